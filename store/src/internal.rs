@@ -31,7 +31,7 @@ pub fn hand_over_vote(log: &Log) -> BoxFuture<'_, ()> {
     log.hand_over()
 }
 
-/// Tells the log which members are down now, from which it learns which member is usually up.
+/// Tells the log which members are down now, so that it can track their availability.
 pub fn set_down(log: &Log, down: &BTreeSet<NodeId>) {
     log.set_down(down);
 }
@@ -41,7 +41,7 @@ pub fn shown_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
     log.published().view::<Shown>(None).part(log.model())
 }
 
-/// Gives the readers of [`shown_state`] a local fork, or the replicated state again. The log is not affected.
+/// Makes [`shown_state`] return a local fork, or the replicated state again. The log is not affected.
 pub fn show_fork(log: &Log, fork: Option<MeshState>) {
     log.published().view::<Shown>(None).set(fork);
 }

@@ -1,7 +1,8 @@
 //! A precision ladder: two or three GGUF files of one model, used as its precisions.
 //!
-//! The rungs take the [`Precision`] slots by size: `Q4`, `Q8` if there are three, and `Exact`. One is the file whose
-//! manifest is registered. Of the others, the log has each part's length, and its hashes once a node has read it.
+//! Each file is a *rung*. From the smallest up, the rungs fill the [`Precision`] slots `Q4`, `Q8` (only if there are
+//! three) and `Exact`. One rung is the file whose manifest is registered. For the others, the log has each part's
+//! length, and its hashes once a node has read it.
 //!
 //! Parts are numbered as in [`Manifest::slices`]: the trunk, then the experts.
 
@@ -16,7 +17,7 @@ use std::sync::Arc;
 pub const REFERENCE_ERROR: f32 = 0.006;
 const NAME_BYTES_MAX: usize = 64;
 const LOCATION_BYTES_MAX: usize = 4096;
-/// The lengths of three rungs then fit into a log entry.
+/// Maximum parts per rung, so that the part lengths of three rungs fit into one log entry.
 const PARTS_MAX: usize = 1 << 17;
 /// Recorded entries are shared between clones in pages of this many parts.
 const PAGE_PARTS: u32 = 64;
@@ -148,7 +149,7 @@ pub struct Ladder {
     rungs: Vec<Rung>,
 }
 
-// Errors are finite. With `Eq`, an `Arc` compares pointers first.
+// Errors are finite, so `Eq` holds. It lets an `Arc` compare pointers first.
 impl Eq for Ladder {}
 
 /// The slots of a ladder of this many rungs.
@@ -273,14 +274,14 @@ impl Ladder {
         self.with_hashes_of(None)
     }
 
-    /// The same rungs, with the hashes that `known` has of their files.
+    /// The same rungs, with the hashes that `known` has recorded for the same files.
     pub(crate) fn with_hashes_of(&self, known: Option<&Self>) -> Self {
         let pages = |rung| Some(known?.rung(known?.slot_of(rung)?)?.pages.clone());
         let rungs = self.rungs.iter().map(|rung| Rung { pages: pages(rung).unwrap_or_default(), ..rung.clone() });
         Self { rungs: rungs.collect() }
     }
 
-    /// The hashes that it has and `known` lacks, of the files that both have.
+    /// The hashes that this ladder has and `known` lacks, for the files that are in both.
     pub fn hashes_beyond(&self, known: &Self) -> Vec<Ranges> {
         let shared = self.rungs.iter().filter_map(|rung| Some((rung, known.rung(known.slot_of(rung)?)?)));
         let batches = shared.flat_map(|(own, known)| {
@@ -340,8 +341,8 @@ impl Rungs {
         self.get(slot).map_or(slot.name(), |rung| &rung.name)
     }
 
-    /// The slot of the rung with this name, in any case. `q4`, `q8` and `exact` name their slots, unless these are
-    /// empty.
+    /// The slot of the rung with this name, ignoring case. `q4`, `q8` and `exact` also name their slots, unless the
+    /// slot is empty.
     pub fn find(&self, name: &str) -> Option<Precision> {
         let named = self.iter().find_map(|(slot, rung)| rung.name.eq_ignore_ascii_case(name).then_some(slot));
         named.or_else(|| name.parse().ok().filter(|slot| self.is_empty() || self.get(*slot).is_some()))

@@ -37,9 +37,9 @@ const OLDEST_FORMAT: u32 = 3;
 pub(crate) const COMBINED_FORMAT: u32 = u32::MAX;
 /// Bytes of a chunk; the last one of a blob may be shorter.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// Longest encoded manifest. A model of 700 GB has 22 MB of chunk hashes.
+/// Maximum size of an encoded manifest. A model of 700 GB has 22 MB of chunk hashes.
 pub const MANIFEST_BYTES_MAX: usize = 64 << 20;
-/// Longest blob. An expert is megabytes; a trunk part or a tokenizer may be a few gigabytes.
+/// Maximum size of a blob. An expert takes megabytes; a trunk part or a tokenizer may take a few gigabytes.
 pub const BLOB_BYTES_MAX: u64 = 1 << 38;
 /// Longest name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -226,8 +226,8 @@ impl BlobEntry {
     /// Whether `bytes` is chunk `index` of this blob.
     pub fn chunk_matches(&self, index: u32, bytes: &[u8]) -> bool {
         let Some(value) = self.chunks.get(index as usize) else { return false };
-        // An entry does not record its format. BLAKE3 separates the two domains, so a match of either kind proves the
-        // content.
+        // An entry does not record its format, so try both kinds of hash. BLAKE3's domain separation makes either match
+        // a proof of the content.
         let is_subtree = || self.chunks.len() > 1 && tree::value(index, bytes) == *value;
         self.chunk_bytes(index) == Some(bytes.len()) && (is_subtree() || blake3::hash(bytes) == *value)
     }

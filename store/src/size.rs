@@ -4,8 +4,8 @@ use std::fmt;
 
 /// A number of bytes that is displayed with a binary unit and one decimal.
 ///
-/// An error rounds a need up and a limit down, so that the two never look equal and the printed need is enough as a
-/// budget.
+/// Error messages round a required size up and a limit down. The two then never look equal, and the printed requirement
+/// is enough as a budget.
 #[derive(Clone, Copy, Debug)]
 pub enum Rounded {
     /// A plain size.
@@ -26,7 +26,7 @@ impl fmt::Display for Rounded {
         let value = match self {
             Self::Nearest(_) => bytes as f64 / unit as f64,
             Self::Up(_) => (bytes * 10).div_ceil(unit) as f64 / 10.0,
-            // A budget of 1.2 GiB has lost a fraction of a byte.
+            // Add 0.9 bytes, so that a budget of 1.2 GiB, which was truncated to whole bytes, still shows as 1.2.
             Self::Down(_) => ((bytes * 10 + 9) / unit) as f64 / 10.0,
         };
         write!(f, "{value:.1} {name}")

@@ -5,9 +5,9 @@ use tokio::sync::watch;
 use super::{Blobs, Usage, quota};
 use crate::disk::space::space;
 
-/// Spare copies leave `1 / FREE_PARTS` of the file system free.
+/// Spare copies of blobs must leave `1 / FREE_PARTS` of the file system free.
 const FREE_PARTS: u64 = 5;
-/// The cap on that reserve, which would otherwise idle hundreds of GiB of a large disk.
+/// The cap on that reserve, which would otherwise leave hundreds of GiB of a large disk unused.
 const FREE_BYTES_MAX: u64 = 20 << 30;
 /// Spare copies leave `1 / QUOTA_PARTS` of the quota free, so that exchanging an expert or storing an adapter evicts no
 /// copy.
@@ -21,7 +21,7 @@ pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
 /// The bytes that spare copies may still take. It is zero on a file system that does not report its size.
 pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
     let Ok(found) = space(&blobs.0.partial) else { return 0 };
-    // The quota has charged interrupted downloads in full, so finishing them takes no more of it.
+    // Interrupted downloads are already charged to the quota in full. Add that back, since finishing them is free.
     let (mut usage, partials) = (blobs.usage(), quota::files(&blobs.0.partial).unwrap_or_default());
     usage.used_bytes = usage.used_bytes.saturating_sub(partials.iter().map(|(_, bytes)| bytes).sum());
     room(found.used_bytes, found.available_bytes, usage)

@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Size of a draft's write buffer.
 const BUFFER_BYTES: usize = 1 << 18;
-/// Longest note: a part of 256 GB has 8 MB of hashes in each of its slices.
+/// Maximum size of an import note. A part of 256 GB has 8 MB of hashes in each of its slices.
 pub(super) const NOTE_BYTES_MAX: usize = 32 << 20;
 /// The first byte of a note's key in the index.
 pub(super) const NOTE_PREFIX: u8 = b'N';

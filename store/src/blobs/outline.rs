@@ -12,7 +12,7 @@ use super::store::Blobs;
 use crate::disk::{DiskError, WriteBatch};
 use crate::ids::BlobId;
 
-/// Peers can ask about any id, so the cache starts over at this size.
+/// The cache is cleared at this size, because peers can ask about arbitrary ids.
 const OUTLINES_MAX: usize = 1 << 18;
 
 /// `None` for a blob that is not in the index.
@@ -55,7 +55,7 @@ impl Blobs {
         found
     }
 
-    /// Every write that changes the record of a blob goes through here, and is announced.
+    /// Writes to the index and notifies watchers. Every change to a blob's record must go through here.
     pub(super) fn write_index(&self, batch: WriteBatch) -> Result<(), DiskError> {
         let changed: Vec<_> =
             batch.keys().filter_map(|key| key.strip_prefix(b"B")?.try_into().ok()).map(BlobId).collect();

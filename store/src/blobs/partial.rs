@@ -3,8 +3,8 @@
 //! There is no bitmap on disk: on resume, a chunk is present if its hash matches. A crash therefore loses only the
 //! chunks that were being written.
 //!
-//! Invariants: a blob has one receiver at a time in this process, and its file is renamed only once its id is proven.
-//! That normally needs no second read, because the chunk hashes of a valid entry combine to the id.
+//! Invariants: a blob has one receiver at a time in this process, and its file is renamed only after its hash is
+//! verified. That normally needs no second read, because the chunk hashes of a valid entry combine to the blob's id.
 
 use super::error::{BlobError, io};
 use super::quota;
@@ -67,7 +67,8 @@ impl Partial {
     }
 
     fn open_claimed(blobs: &Blobs, entry: &BlobEntry) -> Result<Self, BlobError> {
-        // A referenced blob may be downloaded, because the caller has found that its checkpoint changed.
+        // A blob that only references a checkpoint may still be downloaded, as is needed when the checkpoint has
+        // changed.
         if blobs.has_own(&entry.id) {
             return Err(BlobError::Held { id: entry.id });
         }
@@ -179,7 +180,7 @@ impl Partial {
             return Err(BlobError::Incomplete { id, missing });
         }
         sync(&self.file).map_err(io(&self.path))?;
-        // The chunk hashes of manifest format 3 do not prove the id.
+        // In manifest format 3, the chunk hashes do not combine to the id, so hash the whole file.
         if self.entry.check().is_err() {
             let mut hasher = blake3::Hasher::new();
             self.file.rewind().and_then(|()| hasher.update_reader(&self.file).map(drop)).map_err(io(&self.path))?;

@@ -19,7 +19,8 @@ impl Blobs {
     pub fn pin(&self, ids: Vec<BlobId>) -> Pinned {
         let mut pinned = lock(&self.0.pinned);
         ids.iter().for_each(|id| *pinned.entry(*id).or_default() += 1);
-        // Every request with an adapter pins its manifest, which is not worth an inventory.
+        // Do not notify for a single blob: every request with an adapter pins its manifest, and each notification
+        // triggers an inventory.
         self.0.changes.send_if_modified(|()| ids.len() > 1);
         Pinned { blobs: self.clone(), ids }
     }

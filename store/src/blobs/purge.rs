@@ -76,7 +76,7 @@ impl Blobs {
                     busy.push(*id);
                     continue;
                 }
-                // Files first: the index may need their space.
+                // Delete the files first, because the index write may need their space.
                 self.delete(&self.path(id))?;
                 self.delete(&self.partial_path(id))?;
                 Self::forget(&mut batch, id);
@@ -103,7 +103,8 @@ impl Blobs {
 
     fn write_removals(&self, batch: WriteBatch) -> Result<(), BlobError> {
         match self.write_index(batch) {
-            // A record without its file is not held, and later batches free more space.
+            // A full disk is tolerated: a record without its file does not count as stored, and later batches free more
+            // space.
             Ok(()) | Err(DiskError::Full(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }

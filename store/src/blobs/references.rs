@@ -12,7 +12,7 @@ use crate::disk::WriteBatch;
 use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
 
-/// Earlier references that a blob keeps.
+/// Maximum number of fallback references per blob.
 const EARLIER_MAX: usize = 15;
 const EARLIER_BYTES_MAX: usize = EARLIER_MAX * RECORD_BYTES_MAX;
 
@@ -45,7 +45,7 @@ impl Blobs {
         put_record(batch, &index_key(&entry.id), &record, RECORD_BYTES_MAX)
     }
 
-    /// `record`, or an earlier reference if its files are gone.
+    /// Returns `record`, or a fallback reference if the record's files are gone.
     pub(super) fn with_present_files(&self, id: &BlobId, record: Record) -> Record {
         let Keep::Reference(newest) = &record.keep else { return record };
         let is_present = |segments: &Vec<Segment>| segment::check(id, record.bytes, segments).is_ok();
@@ -59,8 +59,8 @@ impl Blobs {
         }
     }
 
-    /// Reads the blob into `buffer` and checks it. If its checkpoint has changed, it refers to an intact one from now
-    /// on.
+    /// Reads the blob into `buffer` and verifies it. If its checkpoint has changed, switches the blob to an intact
+    /// fallback reference.
     pub(super) fn check_or_switch(
         &self,
         entry: &BlobEntry,

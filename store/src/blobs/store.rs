@@ -218,8 +218,8 @@ impl Blobs {
         self.0.quota.read()
     }
 
-    /// Bytes available for weights under both the budget and the file system's free space, if `spare_bytes` were
-    /// deleted first.
+    /// Bytes available for weights under both the budget and the file system's free space, assuming that `spare_bytes`
+    /// are deleted first.
     pub fn space_bytes(&self, spare_bytes: u64) -> u64 {
         let free = free_disk_bytes(&self.0.files).unwrap_or(u64::MAX).saturating_sub(Self::RESERVE_BYTES);
         let Usage { used_bytes, budget_bytes } = self.usage();
@@ -357,11 +357,11 @@ impl Blobs {
 
     /// Promises to keep a blob for [`Self::PROMISE`], so that another node can drop its copy.
     ///
-    /// Nodes that drop a blob at the same time promise it to each other. If promises are firm in only one direction of
-    /// a fixed node order, one copy survives.
+    /// Two nodes that want to drop a blob at the same time promise it to each other. [`Self::discard_copy`] honours
+    /// only firm promises, so if `is_firm` follows a fixed order of the nodes, one copy survives.
     pub fn promise(&self, id: &BlobId, is_firm: bool) {
         let mut promised = lock(&self.0.promised);
-        // Expired promises are dropped only as the map doubles.
+        // Drop expired promises only when the map's size is a power of two, to amortize the scan.
         if promised.len().is_power_of_two() && !promised.contains_key(id) {
             promised.retain(|_, (since, _)| since.elapsed() < Self::PROMISE);
         }

@@ -1,8 +1,8 @@
-//! The channels on which a [`Log`] publishes the released views, whole or for one model. Each exists from its first use
-//! on.
+//! The channels on which a [`Log`] publishes the released views, for the whole mesh or for one model. Each is created
+//! on first use.
 //!
-//! Invariant: extensions are published before the state, so a reader that is woken by the latter never finds an older
-//! version of the former.
+//! Invariant: extensions are published before the state, so a reader that a new state wakes never finds older
+//! extensions.
 
 use super::convert::{write_extensions, write_state};
 use crate::log::{Subscription, View};
@@ -24,8 +24,8 @@ struct Channels {
 struct Buffers {
     /// The state from which the published view was built.
     source: MeshState,
-    /// The view before the published one. The released types own their data, so it is patched instead of copying every
-    /// model for every entry. Only a reader that still holds it forces a copy.
+    /// The previously published view, kept for reuse. The released types own their data, so patching this view avoids
+    /// copying every model for every entry. It is copied only if a reader still holds it.
     spare: Replicated,
 }
 
@@ -56,7 +56,7 @@ impl View for Channels {
         if has_new_extensions {
             std::mem::swap(&mut next.extensions, &mut spare.extensions);
         }
-        // A model's readers see `State::applied` advance, but are not woken for that alone.
+        // Readers of one model's view see `State::applied` advance, but are not woken if nothing else changed.
         let wakes = is_changed || self.model.is_none();
         self.replicated.send_if_modified(|known| {
             known.clone_from(&next);
@@ -77,9 +77,9 @@ impl View for Channels {
 }
 
 impl Subscription {
-    /// The receiver has not seen the present value yet.
+    /// Subscribes to a channel, with the current value marked as unseen.
     fn channel<T>(&self, model: Option<ModelId>, channel: fn(&Channels) -> &watch::Sender<T>) -> watch::Receiver<T> {
-        // The whole view is made first: a new view may be an entry ahead of those that exist.
+        // Create the whole-mesh view first, because a new view may be one entry ahead of the existing ones.
         let whole = self.view::<Channels>(None);
         let channels = model.map_or(whole, |model| self.view(Some(model)));
         let mut receiver = channel(&channels).subscribe();

@@ -5,7 +5,7 @@ use crate::state::mesh::{MeshState, ModelRecord, PrecisionSettings};
 use crate::{Deployment, ExpertId, Extensions, ModelId, Precision, Replicated, State};
 use std::collections::BTreeMap;
 
-/// Moves every field of a view into the stored layout, which has the same ones.
+/// Moves every field of a view into the stored layout, which has the same fields.
 macro_rules! stored {
     ($view:ident: $from:ident => $to:ident { $($field:ident),* }) => {{
         let $from { $($field),* } = $view.clone();
@@ -13,7 +13,7 @@ macro_rules! stored {
     }};
 }
 
-/// The value that these views show.
+/// Builds the replicated value from its released views.
 pub fn gather(state: &State, extensions: &Extensions) -> MeshState {
     let state = stored!(state: State => StoredState {
         mesh, members, next_node_id, invites, models, placement, precisions, preference, preferred, applied, former

@@ -1,4 +1,5 @@
-//! [`Extensions`], the released view of what [`State`] has no field for. Both are encoded as in a snapshot of format 5.
+//! [`Extensions`], the released view of the replicated data that is not in [`State`]. Both are encoded as in a snapshot
+//! of format 5.
 
 use super::convert::gather;
 use super::views::State;
@@ -43,7 +44,7 @@ pub struct Extensions {
     pub split: Split,
     /// The stages and adapters of each model. A model that is absent has the default [`Deployment`].
     pub deployments: BTreeMap<ModelId, Deployment>,
-    /// Further names of registered models. None is also a model's name.
+    /// Aliases of registered models. No alias equals a model's name.
     pub aliases: BTreeMap<String, ModelId>,
     /// The models that are never evicted.
     pub pinned: BTreeSet<ModelId>,
@@ -51,7 +52,7 @@ pub struct Extensions {
     pub wishes: BTreeMap<ModelId, Wish>,
     /// Unregistered models that some member has yet to delete.
     pub removed: BTreeMap<ModelId, Removed>,
-    /// Counts the changes of everything that a [`ResidencyChange`] is planned from, except for drain reports.
+    /// Increases whenever an input to a [`ResidencyChange`] changes, except for drain reports.
     pub revision: u64,
     /// The latest [`Resident::load`].
     pub(crate) loads: u64,
@@ -114,8 +115,8 @@ impl Extensions {
         }
     }
 
-    /// Orders unloaded models from the least recently used: the [revision](Self::revision) at which `model` was last
-    /// unloaded, or 0 if it never was.
+    /// The [revision](Self::revision) at which `model` was last unloaded, or 0 if it never was. It gives the LRU order
+    /// of unloaded models.
     pub fn unloaded_at(&self, model: ModelId) -> u64 {
         self.table.as_ref().and_then(|table| table.unloaded_at.get(&model)).copied().unwrap_or(0)
     }
@@ -137,8 +138,8 @@ impl Extensions {
         state.placement.as_ref().filter(|placement| placement.model == model).or_else(other)
     }
 
-    /// The log as if `model` were its only model, or had none if that is not registered. Members and mesh-wide settings
-    /// stay.
+    /// The view of the log with `model` as its only model, or with no model if `model` is not registered. Members and
+    /// mesh-wide settings are kept.
     pub fn project(&self, state: &State, model: ModelId) -> (State, Self) {
         fn only<T: Clone>(map: &BTreeMap<ModelId, T>, model: ModelId) -> BTreeMap<ModelId, T> {
             map.get(&model).map(|value| (model, value.clone())).into_iter().collect()

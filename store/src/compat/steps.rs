@@ -17,7 +17,7 @@ impl State {
     }
 }
 
-/// Applies one command. A refusal changes nothing. Without an origin its author is not checked.
+/// Applies one command. A refusal changes nothing. Without an origin, its author is not checked.
 pub fn apply(state: &mut State, command: &Command, origin: Option<Origin>) -> Outcome {
     apply_command(state, &mut Extensions::default(), command, origin)
 }

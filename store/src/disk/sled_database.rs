@@ -36,14 +36,14 @@ const QUEUE_MAX: usize = 1024;
 const CACHE_BYTES: u64 = 4 << 20;
 /// The key of the last write's sequence number. No caller's key has this prefix.
 const NUMBER: &[u8] = b"#";
-/// sled releases its lock a moment after the last handle is dropped and has no event for that, so a fresh opener tries
-/// a few times before it concludes that another process has the folder.
+/// Attempts to take sled's lock before concluding that another process has the folder. sled releases the lock shortly
+/// after the last handle is dropped, and does not signal it.
 const LOCK_TRIES: u32 = 10;
 const LOCK_WAIT: Duration = Duration::from_millis(50);
-/// Tries after this process has closed the database: sled's thread pool keeps the lock until its last write has
-/// finished, which takes seconds on a slow disk or a busy machine.
+/// Attempts to take the lock if this process has just closed the database. sled's thread pool keeps the lock until its
+/// last write has finished, which takes seconds on a slow disk or a busy machine.
 const REOPEN_LOCK_TRIES: u32 = 600;
-/// The databases that this process has closed and not tried to open since.
+/// The databases that this process has closed and has not tried to reopen.
 static CLOSED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 /// Interval at which a blocked writer checks for free space.
 const ROOM_PERIOD: Duration = Duration::from_secs(1);
@@ -222,7 +222,7 @@ impl Database for SledDatabase {
 
 impl Drop for SledDatabase {
     fn drop(&mut self) {
-        // The writer ends with its queue. Waiting for it frees sled's lock before this call returns.
+        // The writer thread exits when its queue is closed. Joining it releases sled's lock before this call returns.
         drop(lock(&self.queue).take());
         self.hold.set(WhenFull::Refuse);
         let writer = lock(&self.writer).take();
@@ -329,7 +329,7 @@ impl Writer {
         if synced.is_ok()
             && let Err(error) = self.mark.set(self.number)
         {
-            // The mark lags behind then, which is allowed.
+            // On failure the mark lags behind, which is allowed.
             tracing::debug!(%error, "cannot update the database's durability mark");
         }
         self.guard(synced)
@@ -390,8 +390,8 @@ fn is_of_system(error: &std::io::Error) -> bool {
     !matches!(error.kind(), InvalidData | Other | UnexpectedEof)
 }
 
-/// Threads that `work` starts inherit an hour of timer slack. sled keeps seven I/O threads, which are woken when there
-/// is work, but also time out every second for no purpose.
+/// Runs `work` so that the threads it starts inherit an hour of timer slack. sled's seven I/O threads are woken when
+/// there is work, but would also wake needlessly every second.
 fn with_slack_timers<T>(work: impl FnOnce() -> T) -> T {
     set_timer_slack(Duration::from_secs(3600));
     let output = work();

@@ -10,12 +10,12 @@ use coel_os::file::Space;
 
 /// The variable that imposes a reading.
 pub const TEST_DISK_VARIABLE: &str = "COEL_TEST_DISK";
-/// The reading that tests impose by default: 64 GiB of 1 TiB, which leaves space for copies only because the reserve is capped.
+/// The default reading in tests: 64 GiB free of 1 TiB. Spare copies fit there only because their reserve is capped.
 pub const TEST_DISK_READING: &str = "68719476736/1099511627776";
 /// File systems up to this size are always measured.
 const FILLABLE_BYTES_MAX: u64 = 1 << 30;
 
-/// Of the file system that holds `folder`.
+/// The size and free space of the file system that holds `folder`.
 pub(crate) fn space(folder: &Path) -> io::Result<Space> {
     static IMPOSED: LazyLock<Option<Space>> = LazyLock::new(|| match cfg!(test) {
         true => parse(TEST_DISK_READING),

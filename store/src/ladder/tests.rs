@@ -1,4 +1,4 @@
-//! Ladders of a model with three parts, in which each rung is known by the length of its parts.
+//! Tests with a model of three parts. Each rung is identified by the length of its parts.
 
 use super::*;
 use crate::ids::ExpertId;

@@ -321,8 +321,8 @@ impl Log {
         self.model().or_else(|| self.0.state.borrow().default)
     }
 
-    /// The leader, if one is known. This node itself counts as the leader only while a majority has answered it within
-    /// the time of an election.
+    /// The leader, if one is known. This node counts itself as the leader only while a majority has responded to it
+    /// within the election timeout.
     pub fn leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.0.leader.clone()
     }
@@ -367,8 +367,8 @@ impl Log {
         }
     }
 
-    /// How long a member that has applied the entries up to index `applied` has been behind: the time since this
-    /// process first saw or [heard](Self::heard) from the leader of a later entry. Zero if it knows of none.
+    /// The replication lag of a member that has applied the entries up to `applied`. It is the time since this process
+    /// first learned of a later entry, by applying it or [from the leader](Self::heard), or zero if it knows of none.
     pub fn lag(&self, applied: u64) -> Duration {
         lock(&self.0.timeline).lag(applied, runtime::now())
     }

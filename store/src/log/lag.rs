@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// Indexes seen within this time share one record.
 const RESOLUTION: Duration = Duration::from_secs(1);
-/// Covers at least 17 minutes. A longer lag is underestimated.
+/// Enough records for at least 17 minutes. A longer lag is underestimated.
 const RECORDS_MAX: usize = 1024;
 
 /// Records of a time and the highest index seen then, both ascending.

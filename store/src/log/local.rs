@@ -41,13 +41,13 @@ pub(super) struct LocalMember {
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
-    /// For each member, the earliest log index at which this process knows it to have been one.
+    /// For each member, the earliest log index at which this process saw it as a member.
     pub admitted_by: watch::Receiver<BTreeMap<NodeId, u64>>,
     /// The cause of a fatal error, if any.
     pub fault: watch::Receiver<Option<String>>,
     /// The members' liveness at the last reconciliation.
     pub presence: Mutex<Presence>,
-    /// Held while a member leaves under this leader.
+    /// Held while this leader processes a member's departure.
     pub departure: tokio::sync::Mutex<()>,
     /// Held while this leader decides on or makes a change of voters.
     pub changes: tokio::sync::Mutex<Changes>,
@@ -100,8 +100,8 @@ impl LocalMember {
         votes_alone(self.identity.node, slice::from_ref(&self.voters.borrow()))
     }
 
-    /// Whether the entries that a leader names conflict with entries applied here, and records the conflict. A stale
-    /// leader is exempt, so that Raft can tell it of the newer term.
+    /// Checks whether the log ids in a leader's request conflict with entries applied here, and records any conflict. A
+    /// stale leader is exempt, so that Raft can tell it of the newer term.
     pub fn is_contradicted(
         &self,
         vote: &Vote,

@@ -56,9 +56,9 @@ type SharedSleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
 static SHARED_TIMER: OnceLock<fn(Duration) -> SharedSleep> = OnceLock::new();
 
-/// Moves the periodic work of this process's logs to a timer that other tasks share. It must fire once per tick of
-/// openraft, which is 1.5 heartbeat intervals. `sleep` ends at the last firing within its duration, or else at the
-/// next.
+/// Moves the periodic work of this process's logs to a timer that other tasks share. The timer must fire once per
+/// openraft tick, which is 1.5 heartbeat intervals. `sleep` must end at the last firing within its duration, or at the
+/// next firing if there is none.
 pub fn share_timer(sleep: fn(Duration) -> SharedSleep) {
     SHARED_TIMER.get_or_init(|| sleep);
 }

@@ -212,7 +212,7 @@ impl Simulation {
         };
         let ended = future.poll_unpin(&mut Context::from_waker(&waker)).is_ready();
         let mut world = lock(&self.0.world);
-        // Its own process may have been killed.
+        // The task may have killed its own process.
         match world.tasks.get_mut(&number) {
             Some(task) if !ended => task.future = Some(future),
             _ => {

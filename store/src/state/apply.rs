@@ -114,7 +114,7 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
         Change::Replicas(count @ 1..=REPLICAS_MAX) => state.settings.replicas = Some(count),
         Change::Replicas(count) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,
-        // `Outcome` cannot grow, so the index of the previous entry travels as an epoch.
+        // `Outcome` cannot get a new variant, so the previous entry's index is returned as an epoch.
         Change::Sync => return Ok(Outcome::Epoch(Epoch(state.applied.index))),
         Change::Register { id, model, details, announces } => {
             registration::register(state, id, model, details.unwrap_or(&Default::default()), announces, origin)?;
@@ -137,7 +137,7 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
             outcome = record::step(record, id, change, &state.members, &mut state.move_totals)?;
         }
         Change::Template(change) => {
-            // No change that can be made without a model reads the id.
+            // The id is a dummy: no change that applies to the template reads it.
             let (record, id) = (Arc::make_mut(&mut state.template), ModelId([0; 32]));
             record::step(record, id, change, &state.members, &mut state.move_totals)?;
         }

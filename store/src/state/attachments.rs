@@ -64,7 +64,7 @@ impl Preparation {
 pub struct Provenance {
     /// The source, in a form that is the same for all of its versions.
     pub place: String,
-    /// A hash of the weight files' versions, if their server has told them.
+    /// A hash of the weight files' versions, if their server reported them.
     pub version: Option<BlobId>,
     /// The previous version. A new model replaces it if they have the same name.
     pub replaces: Option<ModelId>,
@@ -81,7 +81,7 @@ pub enum Attachment {
         /// Nodes check that it has the model's source weights.
         manifest: AttachedManifest,
     },
-    /// The measurements in these parts of a registration. A model that is calibrated already keeps its own.
+    /// Sets the calibration, from these parts of a registration. An existing calibration is kept.
     Calibration(Box<(Model, ModelDetails)>),
     /// Sets [`Preparation::is_urgent`]. That starts a new attempt, so it clears the problem.
     Urgency,

@@ -20,7 +20,7 @@ pub(super) enum Change<'a> {
     Replicas(u8),
     Split(Split),
     Sync,
-    /// With `announces`, a further model gets [`Wish::Added`].
+    /// Registers a model. With `announces`, any model but the first gets [`Wish::Added`].
     Register {
         id: ModelId,
         model: &'a Model,

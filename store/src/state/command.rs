@@ -49,7 +49,7 @@ pub enum Command {
         /// it could otherwise vote twice in a term or lack entries that it acknowledged.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         anew: bool,
-        /// The node will author an entry after joining. Entries of version 7 lack this guarantee.
+        /// Whether the node promises to author an entry after joining. Entries of version 7 lack this guarantee.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         speaks: bool,
     },

@@ -60,8 +60,8 @@ pub enum Update {
         /// The value for [`Extensions::details`].
         details: ModelDetails,
     },
-    /// A registration in entry format 4 or earlier. Replaying it must give what a snapshot of that time holds, which
-    /// does not say which model came first.
+    /// A registration in entry format 4 or earlier. Replaying it must give the same state as a snapshot of that format,
+    /// which does not record which model was registered first.
     #[doc(hidden)]
     #[serde(rename = "RegisterModel")]
     LegacyRegisterModel { id: ModelId, model: Model, details: ModelDetails },
@@ -71,7 +71,7 @@ pub enum Update {
     Prepare {
         /// A registered model.
         model: ModelId,
-        /// Announcing the pending layout again changes nothing.
+        /// The next layout. Announcing the pending layout again changes nothing.
         layout: Option<Layout>,
     },
     /// A node has downloaded its part of the pending layout. Only that node may propose it.
@@ -86,24 +86,24 @@ pub enum Update {
     /// [`Command::Place`](super::command::Command::Place) and the model's stages, in one entry. It drops the pending
     /// layout, and the reports of nodes whose layers change. Only the leader may propose it.
     Deploy {
-        /// The epoch that the plan was made at. The next one begins.
+        /// The epoch that the plan was made at. Applying the plan starts the next epoch.
         expect: Epoch,
         /// A registered model.
         model: ModelId,
         /// Stages and replicas.
         layout: Layout,
     },
-    /// Replaces a node's report of the stages that it runs. With none, it also takes back that the node holds the whole
-    /// trunk. Only that node may propose it.
+    /// Replaces a node's report of the stages that it runs. An empty report also withdraws its report of holding the
+    /// whole trunk. Only that node may propose it.
     Running {
         /// A registered model.
         model: ModelId,
         /// The node.
         node: NodeId,
-        /// By device. A stage over other layers than those assigned is ignored.
+        /// The stages by device. A stage whose layers differ from the assigned ones is ignored.
         stages: BTreeMap<u8, RunningStage>,
     },
-    /// Replaces the versions of an adapter, which publishes one, rolls it back or, with none, removes it.
+    /// Replaces the versions of an adapter, to publish a version or roll one back. An empty list removes the adapter.
     Adapter {
         /// A registered model.
         model: ModelId,
@@ -114,7 +114,7 @@ pub enum Update {
         /// The current one last.
         versions: Vec<AdapterVersion>,
     },
-    /// Makes a registered model the default. It is neither loaded nor unloaded by that.
+    /// Makes a registered model the default. This does not load or unload any model.
     SetDefault(ModelId),
     /// Sets an alias, or removes it.
     Alias {
@@ -123,7 +123,7 @@ pub enum Update {
         /// The registered model that it names from now on.
         model: Option<ModelId>,
     },
-    /// Protects a model from eviction, which also withdraws a [`Wish::Unload`], or ends that.
+    /// Pins a model against eviction, or unpins it. Pinning also withdraws a [`Wish::Unload`].
     Pin {
         /// A registered model.
         model: ModelId,
@@ -164,8 +164,8 @@ pub enum Update {
         /// The command.
         command: Command,
     },
-    /// Changes nothing. [`Log::update`](crate::Log::update) returns once this node has applied it, and so everything
-    /// that was agreed before the call.
+    /// A read barrier that changes nothing. [`Log::update`](crate::Log::update) returns once this node has applied it,
+    /// and therefore every entry that was committed before the call.
     Sync,
     /// [`Self::Freeze`] for one model.
     FreezeModel {

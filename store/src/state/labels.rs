@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::NodeId;
 
-/// Longer names lose their middle.
+/// Longer names are shortened in the middle.
 const NAME_CHARS_MAX: usize = 40;
 
 /// A distinct label for each of some nodes: its name, or `NAME#ID` where names would look the same.

@@ -1,12 +1,14 @@
-//! Applies encoded entries, and keeps the meaning that those of formats 1 to 5 had when they were written.
+//! Applies encoded entries, preserving the original meaning of entries of formats 1 to 5.
 //!
 //! One member may replay such entries while another starts from a snapshot taken after them, and both must reach the
-//! same state. Those formats began with one placement and one set of precision settings for the mesh:
+//! same state. Those formats originally had one placement and one set of precision settings for the whole mesh, so a
+//! log has two phases:
 //!
-//! - At first these belong to the placed model, or else to the first by id, and pass on when that changes. That model
-//!   is the default, and entries that name no model mean it.
-//! - The first entry that tells models apart ends this, and fixes [`MeshState::implied`] at the default of that moment:
-//!   an entry without a model was proposed before its author knew of that one. Removing the last model starts over.
+//! - In the single-model phase, the default model is the placed one, or else the one with the lowest id. It owns the
+//!   placement and the settings, and passes them on if the default changes. Entries that name no model apply to it.
+//! - The first entry that distinguishes between models starts the multi-model phase, and fixes [`MeshState::implied`]
+//!   at the current default. Entries that name no model keep applying to that model, because their authors had not seen
+//!   the new phase yet. Removing the last model returns to the single-model phase.
 
 pub(crate) mod snapshot;
 
@@ -62,7 +64,7 @@ impl MeshState {
         Ok(outcome)
     }
 
-    /// Makes `heir` the default, with the placement, settings and residency of the present one.
+    /// Makes `heir` the default, and moves the current default's placement, settings and residency to it.
     fn pass_on(&mut self, heir: ModelId) {
         let old = self.default_record_mut();
         let precision = PrecisionSettings { frozen: None, ..take(&mut old.precision) };
@@ -72,7 +74,8 @@ impl MeshState {
         (new.placement, new.precision, new.moves, new.resident) = passed;
     }
 
-    /// Whether reports on `id` are refused because it is not loaded. They never were before the log told models apart.
+    /// Whether reports on `id` are refused because it is not loaded. In the single-model phase they are always
+    /// accepted.
     pub(super) fn refuses_reports(&self, id: ModelId) -> bool {
         self.implied.is_some() && self.models.get(&id).is_some_and(|record| record.resident.is_none())
     }

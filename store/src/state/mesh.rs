@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-/// Most former meshes that are remembered.
+/// Maximum number of former meshes that are remembered.
 pub(super) const FORMER_MAX: usize = 8;
 pub(crate) const REPLICAS_DEFAULT: u8 = 2;
-/// A placement lists every replica and must fit into one log entry.
+/// Maximum replica target. A placement lists every replica and must fit into one log entry.
 pub const REPLICAS_MAX: u8 = 16;
 pub(crate) const MOVES_KEPT: usize = 64;
 
@@ -34,19 +34,19 @@ pub struct MeshState {
     pub settings: MeshSettings,
     /// Serves the requests that name no model. There is one whenever a model is registered.
     pub default: Option<ModelId>,
-    /// An entry for one model leaves the others' pointers unchanged.
+    /// The registered models. An entry for one model leaves the other records' pointers unchanged.
     pub models: BTreeMap<ModelId, Arc<ModelRecord>>,
-    /// Further names of registered models. None is also a model's name.
+    /// Aliases of registered models. No alias equals a model's name.
     pub aliases: BTreeMap<String, ModelId>,
     /// Unregistered models that some member has yet to delete.
     pub removed: BTreeMap<ModelId, Removed>,
     /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created.
     pub move_totals: BTreeMap<Cause, u64>,
-    /// Counts the changes of everything that the residency is planned from, except for drain reports.
+    /// Increases whenever an input to residency planning changes, except for drain reports.
     pub revision: u64,
     /// The latest [`Resident::load`].
     pub loads: u64,
-    /// Takes the settings that are made while there is no model, and becomes the first model's record.
+    /// Holds the settings that are made while no model is registered. It becomes the first model's record.
     pub template: Arc<ModelRecord>,
     /// The model of entries that name none; see [`legacy`](super::legacy).
     pub implied: Option<ModelId>,
@@ -77,7 +77,7 @@ pub struct ModelRecord {
     /// Counts that are newer than `routing` but not worth a new plan.
     pub routing_checkpoint: Option<Arc<Vec<Vec<u32>>>>,
     pub precision: PrecisionSettings,
-    /// An unloaded model keeps its last one, with no replica ready.
+    /// An unloaded model keeps its last placement, with no replica ready.
     pub placement: Option<Placement>,
     pub deployment: Deployment,
     /// The latest moves, oldest first.
@@ -134,8 +134,8 @@ impl MeshState {
         }
     }
 
-    /// Makes `node`, as `peer`, the only member of the new `mesh`. Models and settings stay, and so does what is placed
-    /// on `node`, which must report it again.
+    /// Makes `node`, with identity `peer`, the only member of the new `mesh`. Models and settings are kept. So are the
+    /// replicas on `node`, which it must report again.
     pub(crate) fn recover(&mut self, node: NodeId, peer: Peer, mesh: MeshId) {
         let mut others = take(&mut self.members);
         // The survivor may have left, or been forgotten.

@@ -139,7 +139,7 @@ pub struct ModelDetails {
     /// [`Model::popularity`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gate_energy: Vec<Vec<f32>>,
-    /// The manifest with further precisions than the one that the model's id hashes.
+    /// The manifest that adds precisions to the original one, whose hash is the model's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<AttachedManifest>,
     /// Set if the model was registered before it was sliced or calibrated.
@@ -160,9 +160,9 @@ pub struct ModelDetails {
 }
 
 impl ModelDetails {
-    /// The most bytes of `files`, names included. A log entry has at most 4 MiB.
+    /// Maximum total bytes of `files`, names included. A log entry has at most 4 MiB.
     pub const FILE_BYTES_MAX: usize = 1 << 20;
-    /// The longest `mtp` blob. Its hashes take 512 KiB of the state.
+    /// Maximum size of the `mtp` blob. Its hashes take 512 KiB of the state.
     #[doc(hidden)]
     pub const MTP_BYTES_MAX: u64 = 16 << 30;
 
@@ -230,8 +230,8 @@ impl Model {
 pub struct Replica {
     /// The assigned precision.
     pub precision: Precision,
-    /// The precision that the node reported as verified and loaded. If it differs from the assigned one, it serves
-    /// until that is loaded.
+    /// The precision that the node reported as verified and loaded. The replica serves at this precision until the
+    /// assigned one is loaded.
     pub ready: Option<Precision>,
 }
 

@@ -90,7 +90,8 @@ impl MeshState {
         }
     }
 
-    /// Each id that selects a model, with that model: first their own, then those of attached manifests.
+    /// Every id that selects a model, paired with that model. The models' own ids come first, then those of attached
+    /// manifests.
     pub fn ids(&self) -> impl Iterator<Item = (ModelId, ModelId)> {
         let attached = self.models.iter().filter_map(|(id, record)| Some((record.details.attached?.id, *id)));
         self.models.keys().map(|id| (*id, *id)).chain(attached.filter(|(id, _)| !self.models.contains_key(id)))
@@ -151,7 +152,7 @@ impl MeshState {
         part
     }
 
-    /// Whether they differ in `applied` at most. Records that they share are not compared.
+    /// Whether the states are equal except for `applied`. Shared records are not compared.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let without_models = |state: &Self| Self { models: BTreeMap::new(), applied: self.applied, ..state.clone() };
         self.models.keys().eq(other.models.keys())

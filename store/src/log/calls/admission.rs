@@ -53,7 +53,8 @@ pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
     verdict
 }
 
-/// The members that could not return if this node left, because they may know none of the others that are `up`.
+/// The members that could not reconnect if this node left, because they may not know any of the other members that are
+/// `up`.
 pub fn stranded_by_leaving(log: &Log, up: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let (local, state, own) = (&log.0, log.0.state.borrow().clone(), log.node_id());
     let staying = state.members.iter().filter(|(node, member)| **node != own && !member.leaving).map(|(node, _)| *node);

@@ -46,7 +46,7 @@ pub(in crate::log) async fn roll_call(
                     // A refusal shows only that the node runs.
                     answered
                         .insert(node, if let RpcReply::Present(reply) = reply { reply } else { RollReply::default() });
-                    // The others may have the same latency, and also need to open a stream.
+                    // Extend the wait: the other members may have the same latency, and may also need to open a stream.
                     until = until.max(started + 2 * (runtime::now() - started));
                 }
             }

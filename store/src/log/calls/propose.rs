@@ -203,7 +203,7 @@ fn any(others: BTreeMap<NodeId, Peer>) -> Option<(NodeId, Peer)> {
     others.into_iter().choose(&mut runtime::rng())
 }
 
-/// Returns once an election could have ended, and a node other than `leader` is known to lead.
+/// Waits for the duration of an election, and then until a node other than `leader` is known to lead.
 async fn replaced(local: &LocalMember, leader: NodeId) {
     runtime::sleep_until(runtime::now() + local.timing.election_max() * 2).await;
     // An error means that the log has stopped.
@@ -220,7 +220,8 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
         biased;
         written = timeout_at(until, local.raft.client_write(proposal)) => written,
         full = local.until_disk_full() => return Attempt::Failed(ProposeError::Full(full)),
-        // A deposed leader gets no response for an entry that its successor's snapshot replaces.
+        // A deposed leader never gets a result for an entry that its successor's snapshot has replaced, so stop
+        // waiting.
         () = replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
     match written {

@@ -71,7 +71,7 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
     }
     match &request {
         RpcRequest::Append(request) => check_append(request)?,
-        // openraft seeks to the offset before it writes, which allocates up to there.
+        // Bound the offset: openraft seeks to it before writing, which allocates that much memory.
         RpcRequest::Snapshot(chunk) if chunk.end() > SNAPSHOT_BYTES_MAX as u64 => {
             let why = format!("a snapshot beyond {SNAPSHOT_BYTES_MAX} bytes");
             return Err(RpcRefusal::Nonsense(why));
@@ -108,7 +108,8 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             }
         }
         RpcRequest::Append(request) => {
-            // The request may now wait behind several fsyncs, which is no reason to replace the leader.
+            // Count the leader as heard now. The request may wait behind several fsyncs, which must not trigger an
+            // election.
             let is_current = request.vote >= local.raft.metrics().borrow().vote;
             if is_current {
                 lock(&local.links).heard(request.vote.leader_id.node_id, runtime::now());

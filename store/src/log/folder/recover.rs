@@ -37,8 +37,8 @@ pub(crate) struct Survivor {
     last: LogEnd,
 }
 
-/// The position of a log's last entry. Of two logs of one mesh, the greater has every entry that either knows to be
-/// committed.
+/// The position of a log's last entry. Of two logs of one mesh, the one with the greater position has every entry that
+/// either log knows to be committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogEnd {
     /// The term of the last entry.
@@ -48,8 +48,8 @@ pub struct LogEnd {
 }
 
 impl Survivor {
-    /// Replays the log in `disk`. Returns `None` if it has no members. This node need not be one: it may have left,
-    /// with no other log surviving.
+    /// Replays the log in `disk`. Returns `None` if it has no members. This node need not be a member: it may have left
+    /// the mesh and still hold the only surviving log.
     pub fn of(disk: &Disk, log: &SledLog, identity: Identity) -> Result<Option<Self>, StoreError> {
         let (mut state, covered) = snapshot(disk)?;
         for entry in log.all_entries()? {

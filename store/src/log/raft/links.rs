@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 
 /// Timeout of a vote or an append, excluding transfer time. It covers opening a stream and several slow fsyncs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The outcome of a smaller call says nothing about bandwidth.
+/// Minimum size of a call whose outcome says something about bandwidth.
 const LARGE_BYTES: usize = 16 << 10;
-/// The transfer time allowed doubles with each abandoned large call, at most this often: down to 1 KiB/s.
+/// Maximum number of times that abandoned large calls double the allowed transfer time. The last doubling allows for 1
+/// KiB/s.
 const DOUBLINGS_MAX: u32 = 4;
 
 /// The type of a call.
@@ -107,7 +108,7 @@ impl Links {
         }
     }
 
-    /// Whether to stop waiting for a call. If it was large and ran out of time, its retry gets more.
+    /// Whether to stop waiting for a call. If a large call timed out, its retry gets more time.
     pub fn abandons(&mut self, call: &Call, now: Instant) -> Option<Abandoned> {
         if self.is_closed {
             return Some(Abandoned::Closed);

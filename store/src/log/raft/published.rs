@@ -20,7 +20,7 @@ pub(crate) trait View: Any + Send + Sync {
     fn has_readers(&self) -> bool;
 }
 
-/// One model's part of the state. Its readers see `applied` advance, but are not woken for that alone.
+/// One model's part of the state. Its readers see `applied` advance, but are not woken if nothing else changed.
 struct ModelView(Option<ModelId>, watch::Sender<Arc<MeshState>>);
 
 impl View for ModelView {
@@ -100,14 +100,14 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// The part of `model`, or the whole. The receiver has not seen the present value yet.
+    /// Subscribes to the state of `model`, or of the whole mesh, with the current value marked as unseen.
     pub fn part(&self, model: Option<ModelId>) -> watch::Receiver<Arc<MeshState>> {
         let mut receiver = model.map_or_else(|| self.state.clone(), |_| self.view::<ModelView>(model).1.subscribe());
         receiver.mark_changed();
         receiver
     }
 
-    /// The view of `model`, or of the whole. It is kept current until the log stops.
+    /// The view of `model`, or of the whole mesh. It is kept current until the log stops.
     pub fn view<V: View>(&self, model: Option<ModelId>) -> Arc<V> {
         let Some(views) = self.views.upgrade() else { return Arc::new(V::new(&self.state.borrow(), model)) };
         let Views { latest, all } = &mut *lock(&views);

@@ -22,12 +22,12 @@ use openraft::{LogId, SnapshotMeta, SnapshotSegmentId, Vote};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Longest rpc and longest reply in bytes. Entries are at most 4 MiB each, batches stop at about
-/// 2 MiB, snapshot chunks are 1 MiB.
+/// Maximum size of an RPC or a reply, in bytes. An entry has at most 4 MiB, batches stop at about 2 MiB, and snapshot
+/// chunks are 1 MiB.
 pub const RPC_BYTES_MAX: usize = 8 << 20;
 
-/// The version of these messages and of the entries that they carry. It changes with any version that members compare,
-/// so that different releases exchange no log traffic.
+/// The version of these messages and of the entries that they carry. It must increase with every format that members
+/// have to agree on, so that incompatible releases exchange no log traffic.
 const VERSION: u8 = 16;
 
 /// The first byte of every call and reply.
@@ -219,7 +219,7 @@ pub(crate) enum RpcReply {
     Vote(VoteResponse<NodeId>),
     Append(AppendEntriesResponse<NodeId>),
     Snapshot(InstallSnapshotResponse<NodeId>),
-    /// The chunk does not continue what was received; start over.
+    /// The chunk does not follow the last one received. The sender must restart the snapshot.
     SnapshotRestart {
         expect: SnapshotSegmentId,
         got: SnapshotSegmentId,
@@ -312,7 +312,7 @@ impl Envelope {
 }
 
 impl RpcReply {
-    /// Never fails: a reply that cannot be encoded becomes a short one that says so.
+    /// Encodes the reply. If that fails, encodes a short error reply instead.
     pub fn encode(&self) -> Vec<u8> {
         encode(self).unwrap_or_else(|error| encode(&Self::Failed(error.to_string())).unwrap_or_else(|_| vec![VERSION]))
     }

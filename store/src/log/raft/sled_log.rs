@@ -23,11 +23,11 @@ use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex};
 
-/// Longest encoded entry. A placement of 6,144 experts on two nodes each has about 0.5 MB.
+/// Maximum size of an encoded entry. A placement of 6,144 experts with two replicas each takes about 0.5 MB.
 pub(crate) const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// Replication reads stop after this many bytes, so that a frame stays below its limit.
 const READ_BYTES_MAX: usize = 2 << 20;
-/// Vote, log ids, identity: all far below this.
+/// Maximum size of a stored vote, log id or identity. All are far smaller.
 const META_BYTES_MAX: usize = 4096;
 
 const VOTE: &[u8] = b"Mv";
@@ -35,7 +35,7 @@ const COMMITTED: &[u8] = b"Mc";
 const PURGED: &[u8] = b"Mp";
 const IDENTITY: &[u8] = b"Mi";
 const OTHERS: &[u8] = b"Mo";
-/// `Mh` held the digests of entry format 1, which are not comparable.
+/// The digests shared with other members. The old key `Mh` held those of entry format 1, which are not comparable.
 const SHARED: &[u8] = b"Mg";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
@@ -334,7 +334,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
         self.meta(VOTE).map_err(StoreError::reading)
     }
 
-    // The committed id only spares a restarted node the wait for a leader, so nobody waits for its fdatasync.
+    // Do not wait for the fdatasync: the stored commit index only saves a restarted node from waiting for a leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let save = async {
             let mut batch = WriteBatch::default();

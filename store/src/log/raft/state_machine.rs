@@ -31,10 +31,10 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// The format of new snapshots, which is their first field. Format 5 has no record for each model, format 4 one
-/// loaded model, format 3 no deployments, format 2 no extensions, and format 1 no such field.
+/// The format of new snapshots, stored as their first field. Format 5 has no per-model records, format 4 has only one
+/// loaded model, format 3 has no deployments, format 2 has no extensions, and format 1 has no format field.
 pub const SNAPSHOT_FORMAT: u32 = 6;
-/// Longest encoded state. A thousand members and ten thousand experts need a few megabytes.
+/// Maximum size of the encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
 const RECORD_BYTES_MAX: usize = 1 << 20;

@@ -15,9 +15,13 @@ use serde_bytes::ByteBuf;
 use std::fmt;
 use std::io::Cursor;
 
-/// The format of new entries. Format 5 has no [`Update::Considered`]. Format 4 has no updates for several models, and
-/// format 3 none of deployments. Format 2 has no [`Payload::Update`], and stores a model's details inside the model.
-/// Format 1 also has `payload` and `author` in place of `body`.
+/// The format of new entries. Each earlier format also lacks what the later ones added:
+///
+/// - Format 5 has no [`Update::Considered`].
+/// - Format 4 has no updates for multiple models.
+/// - Format 3 has no updates of deployments.
+/// - Format 2 has no [`Payload::Update`], and stores a model's details inside the model.
+/// - Format 1 has `payload` and `author` in place of `body`.
 pub const ENTRY_FORMAT: u32 = 6;
 
 /// The result of applying an entry. Only an update yields an error.
@@ -57,7 +61,7 @@ pub struct Entry {
     pub log_id: LogId,
     /// Its content.
     pub payload: Payload,
-    /// The member that proposed the command; absent where there is no command, and in entries of a former build.
+    /// The member that proposed the command. `None` in entries without a command and in those written by older builds.
     pub author: Option<NodeId>,
     /// `payload` and `author` as the leader encoded them; absent in format 1.
     body: Option<ByteBuf>,
@@ -97,7 +101,7 @@ impl TryFrom<StoredEntry> for Entry {
     }
 }
 
-/// The payload and the author. A registration of format 2 that has details is read as the equivalent update.
+/// Decodes the payload and the author. A format 2 registration with inline details becomes the equivalent update.
 fn decode_body(body: &[u8]) -> Result<(Payload, Option<NodeId>), CborError> {
     let (payload, author) = cbor::from_slice(body, body.len())?;
     let Payload::Normal(Command::RegisterModel { id, model }) = payload else { return Ok((payload, author)) };

@@ -7,9 +7,10 @@ use crate::log::voting::voters::majority;
 use crate::state::Applied;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Digests kept up to each member's reported index. After a power cut, a member may restart a few entries behind it.
+/// Number of digests kept up to each member's reported index. After a power cut, a member may restart a few entries
+/// behind that index.
 const SHARED_MAX: usize = 64;
-/// Later entries that are remembered too. A member may apply them and crash before it reports that.
+/// Number of digests kept beyond that index. A member may apply those entries and crash before reporting them.
 const UNREPORTED_MAX: usize = 64;
 
 /// This node's records of the other members' progress.
@@ -79,8 +80,8 @@ impl PeerRecords {
         self.known.durable.get(&node).copied().unwrap_or_default()
     }
 
-    /// Declares this node diverged if a majority of any voter set disagrees with it. A sole voter is not such a
-    /// majority: it committed every entry, so a mismatch means that it was rolled back itself.
+    /// Declares this node diverged if a majority of any voter set disagrees with it. A sole voter does not count as a
+    /// majority: it committed every entry, so a mismatch means that the voter was rolled back.
     pub fn standing(&self, voters: &[BTreeSet<NodeId>]) -> Option<Standing> {
         let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.diverged.contains_key(node)).count();
         let is_outvoted = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));

@@ -159,8 +159,8 @@ impl RollbackQuery {
         self.lost = replaced.or(self.lost).or(went_back);
     }
 
-    /// Adopts a newer voter configuration. A majority of each configuration knows a later one, so following the newest
-    /// reply leads to the current voters.
+    /// Adopts a newer voter configuration. Each configuration's successor is known to a majority of its voters, so
+    /// following the newest reply leads to the current voters.
     pub fn learn(&mut self, electors: Electors) {
         let is_newer = electors.index > self.electors.index || self.electors.voters.is_empty();
         if is_newer && !electors.voters.is_empty() {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 const MODELS: [ModelId; 3] = [ModelId([1; 32]), ModelId([2; 32]), ModelId([3; 32])];
 const ENTRIES: u64 = 300;
 
-/// Unlike `rand`'s generators, it gives the same numbers in every version.
+/// A random generator that, unlike those of `rand`, gives the same numbers in every version.
 struct Dice(blake3::OutputReader);
 
 impl Dice {
@@ -31,7 +31,7 @@ impl Dice {
     }
 }
 
-/// An entry that is usually valid. How long a history keeps to the entries of formats 1 to 4 depends on its seed.
+/// Generates an entry that is usually valid. The seed decides for how long a history uses only formats 1 to 4.
 fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u64, index: u64) -> Entry {
     use Payload::{Normal as C, Update as U};
     let mut nodes: Vec<_> = state.members.keys().copied().collect();
@@ -136,7 +136,7 @@ fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replic
         let outcome;
         (outcome, view) = apply(&entry(&view, &mut dice, seed, index));
         let outcome = outcome.ok().filter(|outcome| !matches!(outcome, Outcome::Refused(_)));
-        // Only the fields that format 5 has, so that the hash outlives additions.
+        // Hash only the fields of format 5, so that new fields do not change the result.
         let deployments = MODELS.map(|id| view.extensions.deployment(id));
         let deployments = deployments.map(|it| (&it.stages, &it.running, &it.pending, it.revisions, &it.adapters));
         let rest = Extensions { deployments: [].into(), ..Extensions::clone(&view.extensions) };
@@ -145,7 +145,8 @@ fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replic
     ids::hex(&hasher.finalize().as_bytes()[..6])
 }
 
-/// Recorded with the step of 8d6fda7, except that a freeze ended when its model's placement passed to another.
+/// Recorded with the transition function of 8d6fda7, changed only to lift a freeze when the placement passes to another
+/// model.
 const RECORDED: [&str; 12] = [
     "e31e0fd71eee",
     "b405a1296590",

@@ -13,7 +13,8 @@ const HALF_LIFE: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Gossip takes about this long to rediscover a member, so a smaller difference is noise.
 const MARGIN_S: u64 = 10;
 
-/// Maximum initial absence of a new member: more than a few reboots, and less than a night.
+/// Maximum absence that a new member starts with, to favour older members. It is longer than a few reboots and shorter
+/// than a night.
 const HEAD_START_MAX_S: f64 = 3600.0;
 
 /// The decayed offline time of each other member.
@@ -52,8 +53,8 @@ impl Absences {
         self.seconds.get(&node).map_or(0, |seconds| *seconds as u32)
     }
 
-    /// Whether this node, `own`, should pass a sole vote to `other`, which has seen it off for `missed_s`. The older
-    /// member wins a tie, so a restart costs it nothing.
+    /// Whether this node, `own`, should pass its sole vote to `other`, which has seen it offline for `missed_s`. The
+    /// older member wins a tie, so a restart does not cost it the vote.
     pub fn yields(&self, own: NodeId, other: NodeId, missed_s: u32) -> bool {
         let (own_s, other_s) = (u64::from(missed_s), u64::from(self.seconds(other)));
         if other < own { other_s < own_s + MARGIN_S } else { own_s > other_s * 5 / 4 + MARGIN_S }

@@ -17,7 +17,7 @@ use std::sync::{Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Time is counted in steps of at most this. A longer one means that this process was suspended.
+/// Maximum time counted in one step. A longer step means that this process was suspended.
 const STEP: Duration = Duration::from_secs(10);
 /// A crash loses at most this much of an ongoing absence.
 const SAVE_PERIOD: Duration = Duration::from_secs(60);

@@ -4,12 +4,12 @@
 //! would. A node that returns from a partition or a pause therefore does not raise the term (Ongaro, "Consensus:
 //! Bridging Theory and Practice", section 9.6). A report that the leader's process has exited shortens the timeout.
 //!
-//! An election takes two round trips and four fsyncs. Both are measured while it runs, and a participant neither starts
-//! nor supports another election until that time has passed. On a LAN this is a few milliseconds.
+//! An election takes two round trips and four fsyncs. Both durations are measured during the election, and a
+//! participant neither starts nor supports another one until the total has passed. On a LAN this is a few milliseconds.
 //!
-//! Invariants: an election needs pre-votes from a majority of each voter set. A node grants none while it leads, hears
-//! a leader or is within the lease, nor to a candidate whose log is behind its own. Time and randomness are arguments,
-//! and the driver does all I/O.
+//! Invariants: an election needs pre-votes from a majority of each voter set. A node grants no pre-vote while it leads,
+//! has recently heard from a leader or is within the leader's lease, nor to a candidate whose log is behind its own.
+//! Time and randomness are arguments, and the driver does all I/O.
 
 use crate::ids::NodeId;
 use rand::Rng;
@@ -56,9 +56,9 @@ pub(in crate::log) enum Input {
     LeaderHeard,
     /// The leader's process is reported to have exited.
     LeaderSuspected,
-    /// This node has voted for another, and saving the vote took this long.
+    /// This node has voted for another node. Carries the duration of the fsync.
     Voted(Duration),
-    /// This node has saved its vote for itself, which took this long.
+    /// This node has voted for itself. Carries the duration of the fsync.
     Stood(Duration),
     /// Time has passed.
     Tick,
@@ -103,7 +103,7 @@ pub(in crate::log) struct Election {
     unanswered: BTreeMap<NodeId, usize>,
     /// The round-trip time of the last granted pre-vote.
     round_trip: Duration,
-    /// An election in which this node voted may be under way until then.
+    /// The time until which an election that this node voted in may still be running.
     electing_until: Option<Instant>,
 }
 
@@ -151,13 +151,13 @@ impl Election {
                 Vec::new()
             }
             Input::Voted(fsync) => {
-                // Standing now would depose the one that is about to lead.
+                // Standing now would depose the candidate that is about to win.
                 self.granted = None;
                 self.await_outcome(fsync, now, rng);
                 Vec::new()
             }
             Input::Stood(fsync) => {
-                // Unless a leader was heard meanwhile.
+                // Skip the wait if a leader was heard in the meantime.
                 if self.electing_until.is_some() {
                     self.await_outcome(fsync, now, rng);
                 }

@@ -162,7 +162,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
         }
         elections.look_for_leader(&local);
         let due = lock(&elections.election).due();
-        // Each heartbeat postpones the deadline, so only one that is close needs a timer of its own.
+        // Each heartbeat postpones the deadline, so use a precise timer only if the deadline is close.
         let is_close = !electorate(&local).leads && due < runtime::now() + local.timing.heartbeat() * 7 / 4;
         drop(local);
         input = tokio::select! {

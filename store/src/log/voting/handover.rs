@@ -1,4 +1,4 @@
-//! A clean shutdown that would cost the quorum first moves the votes to the members that stay.
+//! Hands over this node's vote before a clean shutdown that would otherwise break the quorum.
 //!
 //! The stopping node asks the leader to release it, and keeps voting until then. A non-voter asks too, because it may
 //! be about to be promoted. Only ordinary membership changes are used, so safety does not depend on anything here.
@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 type Roll = BTreeMap<NodeId, RollReply>;
 
-/// Returns once this node can stop without costing the quorum, cannot help any further, or reaches the deadline.
+/// Returns once this node can stop without breaking the quorum, once waiting no longer helps, or at the deadline.
 pub(in crate::log) async fn hand_over(local: &LocalMember) {
     local.attendance.is_stopping.store(true, Ordering::SeqCst);
     let released = async {
@@ -67,7 +67,7 @@ pub(in crate::log) async fn release(local: &LocalMember) -> bool {
     }
 }
 
-/// Asks the voters and the leader whether they stay, and the other members only if that is not enough.
+/// Asks the voters and the leader whether they will keep running. Asks the other members only if those are not enough.
 async fn assess(local: &LocalMember) -> (Handover, Roll) {
     let mut first = local.voters.borrow().clone();
     first.extend(*local.leader.borrow());

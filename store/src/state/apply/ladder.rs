@@ -33,7 +33,8 @@ pub(super) fn set(state: &mut MeshState, id: ModelId, ladder: &Ladder) -> Step<(
     Ok(())
 }
 
-/// Makes every precision in `record` name the same file as before, or the lowest rung if that file is gone.
+/// Remaps the precisions in `record` so that each names the same file as before, or the lowest rung if that file is
+/// gone.
 fn renumber(record: &mut ModelRecord, old: Option<&Ladder>, new: &Ladder) {
     let moved = Precision::ALL.map(|slot| match old {
         Some(old) => old.rung(slot).and_then(|rung| new.slot_of(rung)),
@@ -49,7 +50,7 @@ fn renumber(record: &mut ModelRecord, old: Option<&Ladder>, new: &Ladder) {
     for slot in replicas.chain(trunks).chain(settings) {
         *slot = moved[*slot as usize].unwrap_or(Precision::Q4);
     }
-    // An open end stays open, so that it includes a new rung.
+    // An unbounded end of the range stays unbounded, so that it includes any new rung.
     let end = |slot: Precision, open| moved[slot as usize].filter(|_| slot != open).unwrap_or(open);
     let (lowest, highest) = (precision.bounds.lowest(), precision.bounds.highest());
     precision.bounds = Bounds::new(end(lowest, Precision::Q4), end(highest, Precision::Exact)).unwrap_or_default();
@@ -74,7 +75,7 @@ fn registered_bytes(state: &MeshState) -> usize {
     state.models.values().filter_map(|record| record.details.ladder.as_deref()).map(Ladder::encoded_bytes).sum()
 }
 
-/// Keeps the ladders of the latest removals, as far as the registered ones leave room.
+/// Keeps the ladders of the most recently removed models, within the space that the registered models' ladders leave.
 pub(super) fn trim_removed(state: &mut MeshState) {
     let mut bytes = registered_bytes(state);
     let mut removals: Vec<_> = state.removed.values_mut().collect();

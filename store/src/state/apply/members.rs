@@ -15,7 +15,7 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
             let info = MemberInfo { peer: peer.clone(), name: name.clone(), addresses: addresses.clone() };
             match state.node_of(peer) {
                 Some(node) if !anew => rejoin(state, node, info, origin),
-                // It stopped before it learned of its admission. It has never voted, so it can keep that id.
+                // The node stopped before it learned of its admission. It has never voted, so it can keep its id.
                 Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
                     Ok(Outcome::Joined { node })
                 }
@@ -88,7 +88,7 @@ fn admit(state: &mut MeshState, info: MemberInfo) -> Outcome {
 
 fn rejoin(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: Option<Origin>) -> Step {
     check_info(&info.peer, &info.name, &info.addresses)?;
-    // Only the member itself may change its details. Entries of older releases have no author and may too.
+    // Only the member itself may change its details. Entries of older releases have no author, and are also accepted.
     if origin.is_none_or(|origin| origin.author == node) {
         let member = member(state, node)?;
         member.name = info.name;

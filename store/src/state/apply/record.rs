@@ -17,7 +17,7 @@ pub(super) type Members = BTreeMap<NodeId, Member>;
 /// Refuses changes that are valid only for a loaded model.
 pub(super) fn check_unloaded(record: &ModelRecord, id: ModelId, change: ModelChange) -> Step<()> {
     match change {
-        // Loading it begins the next epoch.
+        // Loading the model will start the next epoch, so this report is stale.
         ModelChange::Ready { epoch, .. } => {
             Err(Refusal::StaleEpoch { expected: epoch, actual: record.epoch().next() }.into())
         }
@@ -97,7 +97,7 @@ pub(super) fn place(
         }
     }
     let old = record.placement.as_ref().filter(|old| old.model == id);
-    // A replica that is wanted at another precision goes on serving at the one it has.
+    // A replica whose assigned precision changes keeps serving at its loaded precision.
     let ready = |expert: &ExpertId, node: &NodeId| old.and_then(|old| old.replicas.get(expert)?.get(node)?.ready);
     let mut replicas: BTreeMap<ExpertId, BTreeMap<NodeId, Replica>> =
         model.experts().map(|expert| (expert, BTreeMap::new())).collect();
@@ -164,8 +164,8 @@ fn add_moves(kept: &mut VecDeque<Move>, move_totals: &mut BTreeMap<Cause, u64>, 
     at_most("moves of one update", moves.len(), MEMBERS_MAX)?;
     let recipients = moves.iter().map(|moved| moved.handed.len()).max().unwrap_or(0);
     at_most("recipients of a move", recipients, MEMBERS_MAX)?;
-    // A repeated batch is recognized by its last move, which is kept the longest. Once that is gone too, the batch is
-    // older than every move that is kept.
+    // A repeated batch is recognized by its last move, which is the last to be dropped. If that move is gone too, the
+    // batch is recognized by being older than every move that is kept.
     let oldest = kept.front().filter(|_| kept.len() == MOVES_KEPT);
     let is_recorded = |last: &Move| kept.contains(last) || oldest.is_some_and(|oldest| last.epoch < oldest.epoch);
     if moves.last().is_some_and(is_recorded) {

@@ -20,7 +20,8 @@ const WIRE_PRECISIONS_MAX: usize = 16;
 /// Maximum size of a model's per-expert table, which then takes at most 640 KiB of a snapshot.
 pub(super) const COUNTS_MAX: usize = 1 << 17;
 
-/// The first model becomes the default, and is loaded. Whether a further one is loaded is left to the planner.
+/// Registers a model. The first model becomes the default and is loaded. The planner decides whether to load later
+/// ones.
 pub(super) fn register(
     state: &mut MeshState,
     id: ModelId,

@@ -1,4 +1,4 @@
-//! The steps that change the default model, pins, wishes and the residency, and that remove models.
+//! Applies the updates that set the default model, pin, load, unload and remove models.
 
 use super::Step;
 use super::deployment::drop_reports;
@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-/// Maximum number of removals that wait for absent members; beyond that, the oldest is dropped. Each takes at most 140
-/// KiB of a snapshot.
+/// Maximum number of removals that wait for absent members; beyond that, the oldest is dropped. Each adds at most 140
+/// KiB to a snapshot.
 pub(super) const REMOVED_MAX: usize = 64;
 
 /// The record of a model that is registered, and is not about to be removed.
@@ -127,7 +127,7 @@ fn remove(state: &mut MeshState, id: ModelId) {
             (next.wish == Some(Wish::Remove), next.resident.is_none(), &next.registration.name)
         });
         state.default = next.map(|(id, _)| *id);
-        // The next first model is loaded by its registration, under a load number of its own.
+        // If no model is left, the next registration loads its model implicitly and needs a fresh load number.
         state.loads += u64::from(next.is_none());
     }
     state.aliases.retain(|_, model| *model != id);
@@ -164,7 +164,7 @@ pub(super) fn freed(state: &mut MeshState, model: ModelId, node: NodeId, number:
 }
 
 /// Drops the removals that every member has carried out, and those of models that are registered again. After a
-/// recovery, members of the former mesh may still come back with the model on disk.
+/// recovery, completed removals are kept, because members of the former mesh may still return with the model on disk.
 pub(super) fn close_removals(state: &mut MeshState) {
     let is_anyone_expected = state.former.iter().any(|former| !former.members.is_empty());
     state.removed.retain(|id, removed| {

@@ -66,7 +66,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Most devices of one node.
+    /// Maximum devices of one node.
     pub const DEVICES_MAX: usize = 16;
 
     /// This device of this node.
@@ -160,7 +160,7 @@ pub struct AdapterVersion {
 }
 
 impl AdapterVersion {
-    /// The most versions that the log keeps of one adapter.
+    /// Maximum number of versions that the log keeps of one adapter.
     pub const KEPT_MAX: usize = 16;
 
     /// The version with this manifest.
@@ -174,7 +174,8 @@ impl AdapterVersion {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Deployment {
-    /// If there are any, a node without a stage loads no trunk. It still takes requests, and may host experts.
+    /// The assigned stages. If there are any, a node without a stage loads no trunk, but still takes requests and may
+    /// host experts.
     pub stages: Stages,
     /// The stages that their nodes have reported as loaded.
     pub running: BTreeMap<Slot, RunningStage>,
@@ -184,9 +185,10 @@ pub struct Deployment {
     pub revisions: u64,
     /// The versions of each adapter by name, the current one last.
     pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
-    /// The members whose offers the deployed plan was made with, and the bytes of memory that each offered.
+    /// The bytes of memory that each member offered when the deployed plan was made.
     pub considered: BTreeMap<NodeId, u64>,
-    /// The context length in tokens that plans reserve before any precision or replica; 0 if none was set.
+    /// The context length, in tokens, that plans reserve memory for before they raise precision or add replicas; 0 if
+    /// unset.
     #[serde(skip_serializing_if = "is_zero")]
     pub context_floor: u32,
 }

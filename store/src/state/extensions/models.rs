@@ -16,7 +16,7 @@ pub type Shares = BTreeMap<NodeId, u64>;
 pub struct Resident {
     /// Distinguishes this load from every other load of any model in the mesh.
     pub load: u64,
-    /// `None` is every node's whole budget, which only the sole loaded model can have.
+    /// Its memory shares. `None` means every node's whole budget, and is allowed only if no other model is loaded.
     pub shares: Option<Shares>,
     /// Set while the model finishes its requests before it is unloaded.
     pub drain: Option<Drain>,
@@ -70,7 +70,8 @@ pub struct Removed {
     pub manifest_bytes: u64,
     /// The manifests of all versions of its adapters.
     pub adapters: BTreeSet<BlobId>,
-    /// The members that have deleted it. Counting these instead of the rest covers a node that returns under a new id.
+    /// The members that have deleted it. Listing these rather than the remaining ones also covers a node that returns
+    /// under a new id.
     pub freed: BTreeSet<NodeId>,
     /// The manifest of its further precisions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -92,7 +93,8 @@ impl Removed {
     }
 }
 
-/// The whole next residency. Start from [the unchanged one](super::Extensions::unchanged_residency).
+/// The complete next residency: which models are loaded, and with which shares. Build it from [the current
+/// one](super::Extensions::unchanged_residency).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ResidencyChange {
@@ -100,7 +102,7 @@ pub struct ResidencyChange {
     pub expect: u64,
     /// The models to have loaded, with their [`Resident::shares`]. A model may be left out only while it is draining.
     pub loaded: BTreeMap<ModelId, Option<Shares>>,
-    /// The loaded models that drain. A running drain keeps its reports; one that is left out is cancelled.
+    /// The loaded models to drain. A drain in progress keeps its reports if it is listed, and is cancelled otherwise.
     pub draining: BTreeSet<ModelId>,
     /// Models with [`Wish::Remove`] to unregister.
     pub remove: BTreeSet<ModelId>,

@@ -51,7 +51,7 @@ pub(crate) struct StoredExtensions {
     pub table: Option<StoredTable>,
 }
 
-/// In format 5, once the log tells models apart.
+/// Present in format 5 once the log has entered its multi-model phase.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StoredTable {
     pub default: ModelId,

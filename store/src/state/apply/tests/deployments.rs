@@ -155,7 +155,7 @@ fn concurrent_changes_of_an_adapter_do_not_overwrite_each_other() {
     mesh.update(B, set(&[one], &[one, two])).unwrap();
     assert_eq!(mesh.update(A, set(&[one], &[one, other])), Err(UpdateRefusal::AdapterChanged("facts".into())));
     assert_eq!(mesh.1.deployment(MODEL).adapters["facts"], [one, two]);
-    // After a rollback the current version is the expected one again, but the other must not be lost.
+    // After a rollback, the current version matches the expected one again, but the other version must not be lost.
     mesh.update(B, set(&[one, two], &[two, one])).unwrap();
     assert_eq!(mesh.update(A, set(&[one], &[one, other])), Err(UpdateRefusal::AdapterChanged("facts".into())));
     mesh.update(A, set(&[two, one], &[])).unwrap();
