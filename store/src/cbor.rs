@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_and_leftovers_are_refused() {
+    fn oversized_input_and_trailing_bytes_are_refused() {
         let bytes = to_vec(&7u32).unwrap();
         assert_eq!(from_slice::<u32>(&bytes, 1), Ok(7));
         assert_eq!(from_slice::<u32>(&[0, 0], 1), Err(CborError::TooLong { bytes: 2, limit: 1 }));

@@ -290,7 +290,7 @@ mod tests {
     use crate::cbor;
 
     #[test]
-    fn ids_read_back_what_they_print() {
+    fn ids_round_trip_through_text() {
         let mesh = MeshId([0xab; 16]);
         assert_eq!(mesh.to_string(), "ab".repeat(16));
         assert_eq!(mesh.to_string().parse(), Ok(mesh));

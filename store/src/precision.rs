@@ -177,7 +177,7 @@ mod tests {
     use crate::cbor;
 
     #[test]
-    fn precisions_are_ordered_and_read_back() {
+    fn precisions_are_ordered_and_round_trip() {
         for precision in Precision::ALL {
             assert_eq!(precision.to_string().parse(), Ok(precision));
             // Commands, reports and the log use the same spelling.
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_read_back_what_they_print() {
+    fn bounds_round_trip_through_text() {
         for (text, lowest, highest) in [
             ("auto", Precision::Q4, Precision::Exact),
             ("q4", Precision::Q4, Precision::Q4),

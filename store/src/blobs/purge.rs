@@ -117,7 +117,7 @@ mod tests {
     use crate::{BlobEntry, NewPart, NewSlices, Segment};
 
     #[test]
-    fn a_purge_frees_own_files_and_spares_checkpoints_and_what_is_in_use() {
+    fn a_purge_deletes_own_files_but_not_checkpoints_or_blobs_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let (blobs, checkpoint) = (Blobs::open(dir.path().join("data")).unwrap(), dir.path().join("checkpoint"));
         std::fs::write(&checkpoint, b"weights").unwrap();

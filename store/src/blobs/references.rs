@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_blob_outlives_all_but_one_of_its_checkpoints() {
+    fn a_shared_blob_is_readable_while_one_checkpoint_remains() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(dir.path().join("data")).unwrap();
         let [first, second, third] = ["first", "second", "third"].map(|name| dir.path().join(name));
@@ -119,7 +119,7 @@ mod tests {
 
         fs::write(&second, WEIGHTS.to_ascii_uppercase()).unwrap();
         assert_eq!(blobs.read_verified(&entry).unwrap(), WEIGHTS);
-        assert_eq!(blobs.read_chunk(&entry.id, 0).unwrap(), WEIGHTS, "unchecked reads follow");
+        assert_eq!(blobs.read_chunk(&entry.id, 0).unwrap(), WEIGHTS, "unverified reads use the fallback too");
 
         fs::remove_file(&first).unwrap();
         assert!(blobs.verify(&entry).unwrap_err().is_source_changed());

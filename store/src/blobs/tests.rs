@@ -127,7 +127,7 @@ fn a_partial_download_resumes() {
 }
 
 #[test]
-fn bytes_from_a_peer_count_only_if_they_match() {
+fn chunks_are_accepted_only_if_their_hashes_match() {
     let (_dir, blobs) = fresh();
     let long = content(CHUNK_BYTES + 100);
     let entry = BlobEntry::of(&long);
@@ -161,7 +161,7 @@ fn chunk_hashes_must_combine_to_the_blob_id() {
 }
 
 #[test]
-fn the_hash_of_the_whole_is_merged_from_its_chunks() {
+fn the_blob_hash_is_merged_from_its_chunk_hashes() {
     let (_dir, blobs) = fresh();
     for bytes in [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES, 4 * CHUNK_BYTES, 7 * CHUNK_BYTES + 1025] {
         let long = content(bytes);
@@ -179,7 +179,7 @@ fn a_damaged_blob_loses_its_bad_chunks_only() {
     overwrite(&blobs.path(&entry.id), CHUNK_BYTES as u64 + 3, &[long[CHUNK_BYTES + 3] ^ 4]);
     blobs.set_back(&entry.id).unwrap();
     assert!(!blobs.has(&entry.id) && blobs.usage() == used);
-    assert_eq!(blobs.list().unwrap(), [(entry.id, entry.bytes)], "it is known that it should be here");
+    assert_eq!(blobs.list().unwrap(), [(entry.id, entry.bytes)], "the blob stays indexed");
     // A store without an index does not take it for a complete blob either.
     drop(blobs);
     fs::remove_dir_all(dir.path().join("index")).unwrap();
@@ -362,7 +362,7 @@ fn a_keyed_draft_resumes_after_its_last_good_chunk() {
     };
     // The last chunk is incomplete.
     let draft = begun(&blobs, 0);
-    assert_eq!(blobs.draft_of(&key).unwrap().bytes(), 0, "one writes to it, and another one begins anew");
+    assert_eq!(blobs.draft_of(&key).unwrap().bytes(), 0, "a second writer gets an empty draft");
     drop((draft, blobs));
     let blobs = Blobs::open(dir.path()).unwrap();
     drop(begun(&blobs, 3));
@@ -425,7 +425,7 @@ fn import_notes_find_previously_stored_parts() {
     assert_eq!(blobs.noted(&[1; 32]).unwrap(), Some(kept[0].clone()));
     assert_eq!(blobs.noted(&[9; 32]).unwrap(), None);
     drop(part(&blobs, 3, Some([&slices[0], &slices[1]])));
-    assert_eq!((unfinished(), blobs.noted(&[3; 32]).unwrap()), (0, None), "a part that was given up leaves nothing");
+    assert_eq!((unfinished(), blobs.noted(&[3; 32]).unwrap()), (0, None), "an abandoned part leaves no files");
 
     // With a blob missing, the part must be imported again.
     fs::remove_file(blobs.path(&kept[0].base.as_ref().unwrap().id)).unwrap();
@@ -499,7 +499,7 @@ fn the_budget_is_enforced_and_errors_give_both_sizes() {
     partial.write(0, piece(&content(3 * CHUNK_BYTES), 0)).unwrap();
     assert!(matches!(blobs.discard(&three.id), Err(BlobError::Busy { .. })));
     drop(partial);
-    assert_eq!(blobs.usage().used_bytes, 7 << 20, "what has arrived stays for the next attempt");
+    assert_eq!(blobs.usage().used_bytes, 7 << 20, "received chunks stay for the next attempt");
     blobs.put(&content(2 * CHUNK_BYTES)).unwrap();
     assert_eq!(blobs.usage().used_bytes, 9 << 20);
     let mut files = vec![(first.id, 6 << 20), (three.id, 1 << 20), (two.id, 2 << 20)];
@@ -556,11 +556,11 @@ fn drafts_count_as_they_are_written_and_references_do_not() {
     let mut unfinished = blobs.draft().unwrap();
     unfinished.write_all(&[1; 10]).unwrap();
     drop(unfinished);
-    assert_eq!(blobs.usage().used_bytes, (3 << 20) + 77, "what was given up is not counted");
+    assert_eq!(blobs.usage().used_bytes, (3 << 20) + 77, "a dropped draft is not counted");
 }
 
 #[test]
-fn an_import_over_fetched_blobs_keeps_them_once() {
+fn importing_fetched_blobs_does_not_duplicate_them() {
     let dir = tempfile::tempdir().unwrap();
     let checkpoint = dir.path().join("model.safetensors");
     let exact = content(2 * CHUNK_BYTES + 5);
@@ -584,7 +584,7 @@ fn an_import_over_fetched_blobs_keeps_them_once() {
     );
     let away = dir.path().join("away");
     fs::rename(&checkpoint, &away).unwrap();
-    assert_eq!(blobs.read_verified(&fetched).unwrap(), exact, "it lies here whatever becomes of the checkpoint");
+    assert_eq!(blobs.read_verified(&fetched).unwrap(), exact, "the fetched copy outlives the checkpoint");
     fs::rename(&away, &checkpoint).unwrap();
 
     // A damaged fetched copy is replaced by the reference, which frees its space.
@@ -632,7 +632,7 @@ fn a_locally_made_blob_replaces_its_partial_download() {
 }
 
 #[test]
-fn a_full_disk_refuses_more_and_keeps_what_is_there() {
+fn a_full_disk_refuses_new_blobs_and_keeps_existing_ones() {
     let (dir, mut blobs) = fresh();
     let held = blobs.put(&[1; 100]).unwrap();
     let room = Room::of(dir.path(), WEIGHTS_RESERVE_BYTES).with(|_| Ok(WEIGHTS_RESERVE_BYTES + 9));

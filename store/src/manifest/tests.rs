@@ -42,7 +42,7 @@ fn sizes_add_up() {
     assert_eq!(Precision::ALL.map(|precision| slices.bytes(precision)), [Some(3), Some(4), Some(7)]);
     for (slice, _) in slices.at(Precision::Q8).unwrap() {
         assert!(slice.is_part_of(Precision::Q8) && !slice.is_part_of(Precision::Exact));
-        assert_eq!(slice.is_part_of(Precision::Q4), slice == Slice::Base, "what raises from Q4 is the refine slice");
+        assert_eq!(slice.is_part_of(Precision::Q4), slice == Slice::Base, "Q4 needs only the base slice");
     }
     let whole = |precision| slices.at(precision).unwrap().iter().map(|(_, blob)| blob.bytes).collect::<Vec<_>>();
     assert_eq!((whole(Precision::Q8), whole(Precision::Exact)), (vec![3, 1], vec![7]));
@@ -118,12 +118,12 @@ fn a_non_canonical_encoding_is_refused() {
 
 proptest! {
     #[test]
-    fn strange_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         prop_assert!(Manifest::decode(&bytes).is_err());
     }
 
     #[test]
-    fn damaged_manifests_are_another_model_or_none(at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn a_damaged_manifest_is_refused_or_has_another_id(at in any::<prop::sample::Index>(), flip in 1u8..) {
         let (mut bytes, id) = sample().encode().unwrap();
         let at = at.index(bytes.len());
         bytes[at] ^= flip;

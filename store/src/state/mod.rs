@@ -380,7 +380,11 @@ mod tests {
         assert!(next.follows(state.mesh) && !next.follows(next.mesh));
         assert_eq!(next.former[0].members[&NodeId(1)].name, "a");
         let left = state.recovered(NodeId(2), Peer(vec![9]), MeshId([2; 16]));
-        assert_eq!((left.members.len(), left.members[&NodeId(2)].name.as_str()), (1, "node-2"), "one that has left");
+        assert_eq!(
+            (left.members.len(), left.members[&NodeId(2)].name.as_str()),
+            (1, "node-2"),
+            "the survivor may be a node that has left"
+        );
         let mut again = next;
         for generation in 0..20 {
             again = again.recovered(NodeId(3), Peer(vec![9]), MeshId([generation; 16]));

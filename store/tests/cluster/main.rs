@@ -48,7 +48,7 @@ async fn the_author_of_an_entry_is_whoever_sent_it() {
         for node in (1..=3).map(NodeId).filter(|node| *node != author) {
             let refused = Outcome::Refused(Refusal::SpeaksForAnother { author, node });
             assert_eq!(mesh.propose(name, Command::Leave { node }).await, refused);
-            assert_eq!(mesh.propose(name, rename(node, "not its own word")).await, refused);
+            assert_eq!(mesh.propose(name, rename(node, "forged name")).await, refused);
         }
         let plan = Command::Place { expect: Epoch(0), model: ModelId([1; 32]), replicas: Assignment::new() };
         match mesh.propose(name, plan).await {
@@ -59,11 +59,11 @@ async fn the_author_of_an_entry_is_whoever_sent_it() {
             // Only the leader's plan is examined.
             outcome => assert_eq!(outcome, Outcome::Refused(Refusal::UnknownModel(ModelId([1; 32])))),
         }
-        assert_eq!(mesh.propose(name, rename(author, "its own word")).await, Outcome::Done);
+        assert_eq!(mesh.propose(name, rename(author, "chosen name")).await, Outcome::Done);
     }
-    assert!(plans_refused > 0, "not all of them led");
+    assert!(plans_refused > 0, "some plans came from followers");
     mesh.until_equal().await;
-    assert!(mesh.state("a").members.values().all(|member| member.name == "its own word"));
+    assert!(mesh.state("a").members.values().all(|member| member.name == "chosen name"));
     mesh.close().await;
 }
 
@@ -90,7 +90,7 @@ async fn two_of_three_go_on_without_the_leader_and_it_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_refuses_to_write_and_keeps_what_was_agreed() {
+async fn a_minority_refuses_writes_and_keeps_committed_entries() {
     let mesh = Mesh::of(&["a", "b", "c"]).await;
     mesh.until_equal().await;
     let leader = mesh.leader().await;
@@ -100,7 +100,7 @@ async fn a_minority_refuses_to_write_and_keeps_what_was_agreed() {
     let own = mesh.log(&leader).node_id();
     let error = mesh.log(&leader).propose(rename(own, "alone"), short).await.unwrap_err();
     assert!(matches!(error, ProposeError::NoLeader | ProposeError::TimedOut { .. }), "{error}");
-    mesh.until("the leader knows that it leads nobody", |mesh| mesh.log(&leader).leader().borrow().is_none()).await;
+    mesh.until("the leader notices that it has no quorum", |mesh| mesh.log(&leader).leader().borrow().is_none()).await;
     let error = mesh.log(&leader).propose(rename(own, "alone"), short).await.unwrap_err();
     assert_eq!(error, ProposeError::NoLeader);
     assert_eq!(mesh.state(&leader), agreed);
@@ -128,7 +128,7 @@ async fn a_mesh_of_one_restarts_with_everything() {
     let agreed = mesh.state("a");
     mesh.stop("a").await;
     mesh.start("a").await;
-    assert_eq!(mesh.state("a"), agreed, "the state is there before anyone was asked");
+    assert_eq!(mesh.state("a"), agreed, "the state is available right after opening");
     assert_eq!((mesh.log("a").mesh_id(), mesh.log("a").node_id()), (id, NodeId(1)));
     assert_eq!(mesh.propose("a", rename(NodeId(1), "again")).await, Outcome::Done);
     let nowhere = Log::open(mesh.dir.path().join("nowhere"), mesh.wires.port("x"), timing()).await;
@@ -188,7 +188,7 @@ async fn foreign_and_malformed_rpcs_are_refused() {
     };
     thief.propose(join, GUARD).await.unwrap();
     thief.reconcile(Presence::default()).await.unwrap();
-    mesh.until("a question is caught", |_| !caught.lock().unwrap().is_empty()).await;
+    mesh.until("a request is captured", |_| !caught.lock().unwrap().is_empty()).await;
     let question = caught.lock().unwrap()[0].clone();
     thief.shutdown().await;
 
@@ -358,7 +358,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_from_the_survivor() {
 
     // The lost voter returns, and the two meshes ignore each other.
     mesh.start("a").await;
-    mesh.until("a leads its own", |mesh| *mesh.log("a").leader().borrow() == Some(NodeId(1))).await;
+    mesh.until("a leads the former mesh", |mesh| *mesh.log("a").leader().borrow() == Some(NodeId(1))).await;
     let refused = String::from_utf8_lossy(&mesh.log("b").handle(peer("a"), Vec::new()).await).into_owned();
     assert!(refused.contains("Malformed"), "{refused}");
     assert_eq!(mesh.state("b").members[&NodeId(2)].name, "heir");
@@ -369,7 +369,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_from_the_survivor() {
     let kept = Log::set_aside(mesh.dir.path().join("a")).await.unwrap();
     assert!(kept.is_dir() && !Log::exists(mesh.dir.path().join("a")));
     assert_eq!(mesh.join("b", "a").await, NodeId(3));
-    assert!(mesh.state("b").former[0].members.is_empty(), "everyone has followed");
+    assert!(mesh.state("b").former[0].members.is_empty(), "all former members have rejoined");
     mesh.close().await;
 }
 
@@ -417,7 +417,7 @@ async fn forgetting_a_dead_member_removes_its_vote() {
         log.reconcile(mesh.without(&ghost)).await.unwrap();
     }
     assert_eq!(mesh.propose(follower, Command::Forget { node: NodeId(3) }).await, Outcome::Done);
-    mesh.reconcile_until("one of two votes", &ghost, |mesh| mesh.voters() == 1).await;
+    mesh.reconcile_until("one of the two members votes", &ghost, |mesh| mesh.voters() == 1).await;
     assert_eq!(mesh.state("a").members.len(), 2);
     assert!(!mesh.log("a").admits(&peer("c")).await);
     mesh.close().await;
@@ -437,10 +437,10 @@ async fn a_returning_voter_does_not_disrupt_the_leader() {
         // Each pre-vote asks both other voters.
         mesh.wires.until_calls_from(away, 2).await;
     }
-    assert_eq!(log.term(), term, "it asks before it stands");
+    assert_eq!(log.term(), term, "it requests pre-votes first");
     mesh.wires.plug(away, &log);
     mesh.until_equal().await;
-    assert_eq!((mesh.log(&leader).term(), mesh.leader().await), (term, leader), "the leader leads on");
+    assert_eq!((mesh.log(&leader).term(), mesh.leader().await), (term, leader), "the leader is unchanged");
     mesh.close().await;
 }
 
@@ -486,11 +486,11 @@ async fn roll_back_sole_voter(written: usize) {
     mesh.until("a leads", |mesh| *mesh.log("a").leader().borrow() == Some(NodeId(1))).await;
     mesh.wires.heal("b");
     mesh.log("a").heard(NodeId(2), mesh.log("b").progress());
-    mesh.until("a is told", |mesh| mesh.log("a").standing().borrow().is_lost()).await;
-    mesh.until("a leads no more", |mesh| mesh.log("a").leader().borrow().is_none()).await;
-    mesh.until("b says so", |mesh| mesh.log("b").parted().borrow().contains_key(&NodeId(1))).await;
+    mesh.until("a detects the rollback", |mesh| mesh.log("a").standing().borrow().is_lost()).await;
+    mesh.until("a steps down", |mesh| mesh.log("a").leader().borrow().is_none()).await;
+    mesh.until("b reports that a has diverged", |mesh| mesh.log("b").parted().borrow().contains_key(&NodeId(1))).await;
     assert!(mesh.log("a").propose(rename(NodeId(1), "more"), Duration::from_millis(300)).await.is_err());
-    assert_eq!(mesh.state("b"), agreed, "what was agreed on is still there");
+    assert_eq!(mesh.state("b"), agreed, "committed entries are kept");
     assert!(!mesh.log("b").standing().borrow().is_lost());
     mesh.close().await;
 }
@@ -514,6 +514,9 @@ async fn an_emptied_log_is_detected_as_a_rollback() {
     let log = Log::join(&folder, NodeId(2), mesh.log("a").mesh_id(), members, port, timing()).await.unwrap();
     mesh.wires.plug("b", &log);
     mesh.nodes.insert("b".into(), log);
-    mesh.until("b is told", |mesh| matches!(*mesh.log("b").standing().borrow(), Standing::WentBack { .. })).await;
+    mesh.until("b detects the rollback", |mesh| {
+        matches!(*mesh.log("b").standing().borrow(), Standing::WentBack { .. })
+    })
+    .await;
     mesh.close().await;
 }

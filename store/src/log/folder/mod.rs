@@ -139,7 +139,7 @@ pub fn kept_log(dir: &Path, mesh: MeshId) -> PathBuf {
 fn free_name(dir: &Path, name: &str) -> PathBuf {
     let numbered = |n: u32| if n == 0 { name.to_owned() } else { format!("{name}-{n}") };
     let mut free = (0..).map(|n| dir.join(numbered(n))).filter(|path| !path.exists());
-    free.next().expect("some number is free")
+    free.next().expect("an unused name exists")
 }
 
 /// Archives the log, even a corrupt one, so that `dir` belongs to no mesh. Returns the log's new path.

@@ -440,7 +440,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn strange_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let _ = Envelope::decode(&bytes);
             let _ = RpcReply::decode(&bytes);
         }

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_a_former_build_are_read_and_have_no_author() {
+    fn entries_of_older_builds_decode_without_an_author() {
         let command = Command::Leaving { node: NodeId(4), leaving: true };
         let membership = Membership::new(vec![BTreeSet::from([NodeId(1)])], ());
         for (former, payload) in [

@@ -121,7 +121,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_history_is_written_in_few_bytes_and_read_again() {
+    fn a_history_encodes_compactly_and_round_trips() {
         let mut history = History::default();
         assert_eq!(read(&cbor::to_vec(&history).unwrap()), Ok(history.clone()));
         (90..190).for_each(|index| history.push(applied(index, index as u8), KEPT));

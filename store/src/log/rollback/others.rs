@@ -116,7 +116,7 @@ mod tests {
     fn a_sole_voter_that_has_diverged_is_no_majority() {
         let (mut others, history) = (PeerRecords::default(), History::default());
         others.mark_diverged(NodeId(1), 7);
-        assert_eq!(others.standing(&[set(&[1])]), None, "no majority: it went back itself");
+        assert_eq!(others.standing(&[set(&[1])]), None, "a diverged sole voter was rolled back itself");
         assert!(!others.heard(NodeId(1), Progress::default(), &history));
     }
 

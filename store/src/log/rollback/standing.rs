@@ -363,7 +363,7 @@ pub(super) mod tests {
     #[test]
     fn a_leader_of_a_superseded_term_is_not_followed() {
         let mut lost = query(&[&[1, 2, 3]]);
-        assert!(!lost.may_follow(NodeId(1), 9), "it does not know yet in which term it voted");
+        assert!(!lost.may_follow(NodeId(1), 9), "its last term is not confirmed yet");
         says(&mut lost, 2, Durable { term: 5, index: 0 });
         assert!(!lost.may_follow(NodeId(1), 4) && lost.may_follow(NodeId(1), 5));
         assert!(RollbackQuery::default().may_follow(NodeId(1), 1), "an empty log knows nobody to ask");
@@ -429,7 +429,7 @@ pub(super) mod tests {
         let told = |index, voters: &[&[u64]]| Memory { electors: electors(index, voters), ..Memory::default() };
         let lets_go = |memory: Memory| memory.confirms_demotion(NodeId(1), &own);
         assert!(lets_go(told(9, &[&[2]])));
-        assert!(!lets_go(told(9, &[&[1, 2, 3], &[2]])), "the change is not agreed on");
+        assert!(!lets_go(told(9, &[&[1, 2, 3], &[2]])), "the change is not committed");
         assert!(!lets_go(Memory { votes: true, ..told(9, &[&[2]]) }));
         assert!(!lets_go(told(6, &[&[2]])), "it is behind");
     }

@@ -240,7 +240,7 @@ async fn an_interrupted_sled_snapshot_does_not_lock_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_fdatasync_is_never_forgotten() {
+async fn a_failed_fdatasync_fails_all_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut calls = 0;
     let sync: SyncFile = Box::new(move |file, _| {

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_leaves_the_vote_with_the_older_member_and_a_night_does_not() {
+    fn the_older_member_keeps_the_vote_after_a_reboot_but_not_a_night_off() {
         let seen: &mut [Absences; 2] = &mut Default::default();
         seen[0].advance(&BTreeSet::new(), 10 * HALF_LIFE);
         assert!(seen[0].admit(NodeId(1)) && !seen[0].admit(NodeId(1)));
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vote_follows_habits_and_not_single_days() {
+    fn the_vote_follows_long_term_availability() {
         let seen = &mut Default::default();
         assert_eq!(passes(seen, 30, [8..20, 8..20]), [false, true]);
         assert_eq!(passes(seen, 30, [8..18, 12..23]), [false, false]);

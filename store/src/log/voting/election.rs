@@ -298,7 +298,7 @@ mod tests {
         assert_eq!(world.at(2003, answer(1, 2, true)), [], "it stands once");
         assert_eq!(world.at(2500, Input::Tick), [], "and then waits for the outcome");
         assert_eq!(world.at(4500, Input::Tick), [Effect::Ask { round: 2, voters: set(&[2, 3]) }]);
-        assert_eq!(world.at(4501, answer(1, 2, true)), [], "of another round");
+        assert_eq!(world.at(4501, answer(1, 2, true)), [], "an answer from another round is ignored");
     }
 
     #[test]
@@ -314,16 +314,16 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_gone_is_replaced_at_once() {
+    fn a_suspected_leader_is_replaced_once_its_lease_expires() {
         let mut world = World::new(&[&[1, 2, 3]]);
         world.at(100, Input::LeaderHeard);
         assert!(!world.grants(110, false), "a leader was heard a moment ago");
         world.at(120, Input::LeaderSuspected);
-        assert!(!world.grants(500, false), "it could not vote yet");
-        assert_eq!(world.at(499, Input::Tick), [], "nor could the others");
-        assert!(world.grants(501, false) && !world.grants(501, true), "not to a log that is behind");
+        assert!(!world.grants(500, false), "the lease has not expired");
+        assert_eq!(world.at(499, Input::Tick), [], "no pre-vote starts within the lease");
+        assert!(world.grants(501, false) && !world.grants(501, true), "a candidate with a shorter log is refused");
         assert_eq!(world.at(600, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3]) }]);
-        assert_eq!(world.at(601, answer(1, 2, false)), [], "it has not noticed yet");
+        assert_eq!(world.at(601, answer(1, 2, false)), [], "voter 2 does not suspect the leader yet");
         assert_eq!(world.at(700, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3]) }]);
         assert_eq!(world.at(705, answer(1, 3, true)), [Effect::Stand], "a late answer counts");
         assert_eq!(world.at(1700, Input::Tick), [], "the election has time to end");
@@ -349,7 +349,11 @@ mod tests {
         world.at(2001, Input::Voted(ms(1)));
         assert_eq!(world.at(2002, answer(1, 3, true)), []);
         assert_eq!(world.at(2400, Input::Tick), []);
-        assert_eq!(world.at(4001, Input::Tick), [Effect::Ask { round: 2, voters: set(&[2, 3]) }], "it does not lead");
+        assert_eq!(
+            world.at(4001, Input::Tick),
+            [Effect::Ask { round: 2, voters: set(&[2, 3]) }],
+            "the other node did not win"
+        );
     }
 
     #[test]
@@ -384,7 +388,7 @@ mod tests {
         assert_eq!(leader.at(5000, Input::Tick), []);
         assert!(!leader.grants(9000, false));
         let mut alone = World::new(&[&[1]]);
-        assert_eq!(alone.at(0, Input::Tick), [Effect::Stand], "it needs nobody's word");
+        assert_eq!(alone.at(0, Input::Tick), [Effect::Stand], "a sole voter needs no pre-vote");
     }
 
     #[test]

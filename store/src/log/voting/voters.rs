@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_odd_number_up_to_five() {
+    fn the_voter_count_is_the_largest_odd_number_up_to_five() {
         check(&[1], &[1], &[], &[1]);
         check(&[1, 2], &[1], &[], &[1]);
         check(&[1, 2, 3], &[1], &[], &[1, 2, 3]);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_learn_before_they_vote() {
+    fn new_members_start_as_learners() {
         let all = set(&[1, 2, 3]);
         let everyone = without(&[1, 2, 3], &[]);
         assert_eq!(group(&[1], &[1], &[1]).next(&all, &everyone), Some(Change::AddLearners(set(&[2, 3]))));
@@ -248,9 +248,9 @@ mod tests {
     fn only_steady_learners_are_promoted() {
         let all = set(&[1, 2, 3]);
         let ready = group(&[1, 2, 3], &[1], &[1, 2, 3]);
-        assert_eq!(ready.next(&all, &without(&[1, 2, 3], &[3])), None, "it is lost");
+        assert_eq!(ready.next(&all, &without(&[1, 2, 3], &[3])), None, "node 3 is lost");
         let (up, steady) = (set(&[1, 2, 3]), set(&[1, 2]));
-        assert_eq!(ready.next(&all, &Presence { up, steady, lost: set(&[]) }), None, "it has just come");
+        assert_eq!(ready.next(&all, &Presence { up, steady, lost: set(&[]) }), None, "node 3 is not steady yet");
         let only_one = Presence { up: set(&[1]), steady: set(&[1]), lost: set(&[]) };
         assert_eq!(ready.next(&all, &only_one), None, "both are down, and not for long");
     }
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vote_of_a_mesh_that_shrinks_goes_to_a_member_that_is_up() {
+    fn a_shrinking_mesh_gives_the_vote_to_a_live_member() {
         let left = group(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]);
         let two_is_silent = Presence { up: set(&[3]), steady: set(&[3]), lost: set(&[]) };
         assert_eq!(left.next(&set(&[2, 3]), &two_is_silent), Some(Change::SetVoters(set(&[3]))));

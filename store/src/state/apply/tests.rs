@@ -142,7 +142,7 @@ fn a_repeated_join_keeps_the_id_and_uses_no_invite() {
     };
     let before = state.clone();
     assert_eq!(apply(&mut state, &again), Outcome::Joined { node: NodeId(2) });
-    assert_eq!(state, before, "what node 2 says of itself is its own word");
+    assert_eq!(state, before, "only node 2 may change its own details");
 
     // The details change if the node itself is the author, or if the entry has none.
     for origin in [Some(Origin { author: NodeId(2), leader: NodeId(1) }), None] {
@@ -178,7 +178,7 @@ fn a_member_that_has_lost_its_log_comes_back_under_a_new_id() {
     assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(4) });
     assert_eq!(state.members.keys().copied().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(4)]);
     assert_eq!(state.node_of(&Peer(vec![2])), Some(NodeId(4)));
-    assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(4) }, "it has not heard the answer");
+    assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(4) }, "a retry gets the same id");
     // Once it has authored an entry, it may have voted under that id too.
     author_entry(&mut state, 4);
     assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(5) });
@@ -203,7 +203,7 @@ fn old_join_entries_replay_to_the_same_ids() {
     let Command::Join { peer, name, addresses, token, now_ms, anew, .. } = anew(4, 8) else { unreachable!() };
     let old = Command::Join { peer, name, addresses, token, now_ms, anew, speaks: false };
     assert_eq!(apply(&mut state, &old), Outcome::Joined { node: NodeId(4) });
-    assert_eq!(apply(&mut state, &old), Outcome::Joined { node: NodeId(5) }, "it may have a vote by now");
+    assert_eq!(apply(&mut state, &old), Outcome::Joined { node: NodeId(5) }, "the previous id may have voted");
     assert!(!state.members[&NodeId(5)].awaited);
 }
 
@@ -261,12 +261,12 @@ fn placements_compare_and_set_the_epoch() {
     let unknown = Command::Place { expect: Epoch(1), model: ModelId([5; 32]), replicas: Assignment::new() };
     refused(&mut state, unknown, Refusal::UnknownModel(ModelId([5; 32])));
     let placement = state.placement.unwrap();
-    assert_eq!(placement.replicas.len(), 4, "experts nobody was given are known to be missing");
+    assert_eq!(placement.replicas.len(), 4, "unassigned experts are listed too");
     assert_eq!(placement.missing().len(), 4);
 }
 
 #[test]
-fn readiness_survives_where_nothing_changed() {
+fn unchanged_replicas_stay_ready() {
     let mut state = three();
     apply(&mut state, &place_of(0, "0.0: 1 2 | 0.1: 2 3"));
     apply(&mut state, &ready_of(1, 1, &["0.0", "0.1"], true));
@@ -279,7 +279,7 @@ fn readiness_survives_where_nothing_changed() {
 }
 
 #[test]
-fn a_replica_serves_at_the_precision_it_has_until_the_wanted_one_is_there() {
+fn a_replica_serves_at_its_loaded_precision_until_the_assigned_one_loads() {
     let mut state = three();
     apply(&mut state, &place_of(0, "0.0: 1"));
     let expert = ExpertId::new(0, 0);
@@ -294,7 +294,7 @@ fn a_replica_serves_at_the_precision_it_has_until_the_wanted_one_is_there() {
     let replicas = [(expert, [(NodeId(1), Precision::Q8)].into())].into();
     apply(&mut state, &Command::Place { expect: Epoch(1), model: ModelId([1; 32]), replicas });
     assert_eq!(replica(&state), Replica { precision: Precision::Q8, ready: Some(Precision::Q4) });
-    assert_eq!(state.placement.as_ref().unwrap().missing().len(), 3, "the other experts, which nobody has");
+    assert_eq!(state.placement.as_ref().unwrap().missing().len(), 3, "only the unassigned experts are missing");
     claim(&mut state, Precision::Q8);
     assert!(replica(&state).is_settled());
 }
@@ -321,7 +321,7 @@ fn sensitivity_needs_the_models_shape_and_valid_losses() {
 }
 
 #[test]
-fn the_mesh_remembers_which_precisions_it_wants() {
+fn precision_settings_are_stored() {
     let mut state = three();
     assert_eq!(state.precisions, Bounds::AUTO);
     let (bounds, preference) = (Bounds::only(Precision::Q8), Preference::Speed);
@@ -330,7 +330,7 @@ fn the_mesh_remembers_which_precisions_it_wants() {
 }
 
 #[test]
-fn experts_are_preferred_until_people_set_precisions_or_another_model_is_placed() {
+fn preferred_experts_are_cleared_by_new_precisions_or_another_model() {
     let mut state = three();
     let prefer = |expert: &str| Command::Prefer { experts: vec![expert.parse().unwrap()], precision: Precision::Q8 };
     refused(&mut state, prefer("0.0"), Refusal::UnknownExpert(ExpertId::new(0, 0)));

@@ -180,11 +180,14 @@ fn members_and_models_are_bounded() {
     };
     refused(&mut state, numbered(MEMBERS_MAX), too_many("members of the mesh", MEMBERS_MAX));
     let known = numbered(MEMBERS_MAX - 1);
-    assert!(matches!(apply(&mut state, &known), Outcome::Joined { .. }), "a member that asks again is no newcomer");
+    assert!(
+        matches!(apply(&mut state, &known), Outcome::Joined { .. }),
+        "a repeated join does not count against the limit"
+    );
 
     for id in 2..=MODELS_MAX as u8 {
         assert_eq!(apply(&mut state, &register_of(id, &format!("m{id}"))), Outcome::Done);
     }
     refused(&mut state, register_of(99, "m99"), too_many("models of the mesh", MODELS_MAX));
-    assert_eq!(apply(&mut state, &register_of(1, "tiny")), Outcome::Done, "one that is registered already");
+    assert_eq!(apply(&mut state, &register_of(1, "tiny")), Outcome::Done, "registering a model again is allowed");
 }

@@ -87,7 +87,10 @@ fn check_authors(before: &State, after: &State, command: &Command, origin: Origi
     let placed = matches!(command, Command::Place { .. });
     for node in before.members.keys().filter(|node| **node != author) {
         // A new placement from the leader may drop other nodes' replicas.
-        assert!(placed || own_data(before, *node) == own_data(after, *node), "node {author} spoke for node {node}");
+        assert!(
+            placed || own_data(before, *node) == own_data(after, *node),
+            "node {author} changed the data of node {node}"
+        );
         assert!(after.members.contains_key(node), "node {author} removed node {node}");
     }
     if wanted(before) != wanted(after) {
@@ -106,7 +109,7 @@ fn check_invariants(before: &State, after: &State, outcome: &Outcome, ever: &mut
         })
     };
     if moved(before) != moved(after) {
-        assert!(after.epoch() > before.epoch(), "another placement is another epoch");
+        assert!(after.epoch() > before.epoch(), "a changed placement has a new epoch");
     }
     for node in after.members.keys().filter(|node| !before.members.contains_key(node)) {
         assert!(ever.insert(*node), "node id {node} was used before");
@@ -159,7 +162,7 @@ proptest! {
     }
 
     #[test]
-    fn strange_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = cbor::from_slice::<Command>(&bytes, 200);
         let _ = cbor::from_slice::<Outcome>(&bytes, 200);
         let _ = cbor::from_slice::<State>(&bytes, 200);

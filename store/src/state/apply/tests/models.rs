@@ -355,7 +355,7 @@ fn removing_the_default_prefers_a_loaded_model_and_removing_the_last_starts_afre
     mesh.update(registration(C)).unwrap();
     assert!(mesh.resident(C).is_some_and(|again| again.shares.is_none() && again.load > c.resident(C).unwrap().load));
     assert!(mesh.extensions.table.is_none() && mesh.extensions.deployments.is_empty());
-    assert!(mesh.extensions.removed.keys().eq(&[B, A]), "what is registered again must not be deleted");
+    assert!(mesh.extensions.removed.keys().eq(&[B, A]), "a re-registered model must not be deleted");
 }
 
 #[test]
@@ -420,7 +420,7 @@ fn a_departure_and_a_recovery_reach_every_model() {
     }
     let removal = recovered.extensions.removed[&C].number;
     recovered.update(Update::Freed { model: C, node: LEADER, removal }).unwrap();
-    assert!(recovered.extensions.removed.contains_key(&C), "the former member may follow with the model on its disk");
+    assert!(recovered.extensions.removed.contains_key(&C), "the former member may rejoin with the model on its disk");
 }
 
 /// An update of one model, and that model.
@@ -523,5 +523,5 @@ fn a_new_version_takes_the_place_of_a_model_in_a_full_mesh() {
     let new = state.record(B);
     assert_eq!((new.pinned, &new.precision, &new.deployment), (true, &before.precision, &before.deployment));
     state.apply_update(&replace(A, B), by(FOLLOWER)).unwrap();
-    assert_eq!([A, B].map(|id| state.successor(id)), [None, Some(A)], "the publisher has gone back");
+    assert_eq!([A, B].map(|id| state.successor(id)), [None, Some(A)], "the replacement was reverted");
 }
