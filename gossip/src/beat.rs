@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// Interval between beats. Equal to the Raft heartbeat interval.
 pub const PERIOD: Duration = Duration::from_millis(375);
 
-/// Changes at each beat. The value is whether there is a source.
+/// Notifies its watchers at each beat. The value is whether a [`Source`] exists.
 static BEATS: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
 
 /// Drives the beat from its first call until it is dropped.

@@ -213,8 +213,9 @@ impl Handle {
         stream::serve(&self.endpoint, protocol, access)
     }
 
-    /// Waits for the check that no earlier process with this identity is alive. Without other members it completes at
-    /// once; if none answers, about a second after the first call of [`Self::set_members`].
+    /// Waits for the check that no earlier process with this identity is alive. Without other members, the check
+    /// completes at once. If no member responds, it completes about a second after the first call of
+    /// [`Self::set_members`].
     ///
     /// # Errors
     /// [`Duplicate`] if an earlier process is alive. This process must then not act as the node.

@@ -13,8 +13,8 @@ use libp2p::{Multiaddr, PeerId};
 use crate::membership::addresses::{is_tcp, split_peer};
 use crate::transport::traversal::is_relayed;
 
-/// One connection per direction plus a replacement for each, doubled. Members bypass the swarm's limits, so this is
-/// their only bound.
+/// Twice the normal maximum of one connection per direction plus a replacement for each. Members bypass the swarm's
+/// limits, so this is their only bound.
 const CONNECTIONS_PER_PEER_MAX: usize = 8;
 
 /// Time a probed QUIC connection may stay silent after another connection to the same peer has answered.

@@ -1,9 +1,9 @@
 //! Tasks that carry gossip messages to and from connected members.
 //!
 //! Each side writes on a stream that it opened itself, so the two directions start and fail independently. The reverse
-//! direction of an inbound stream carries *reflections*: this node's record of the process that opened it. Two
-//! processes may share a peer id, and an outbound stream reaches only one of them. A member that has this node as a
-//! neighbour, but is not a neighbour of this node, gets all its messages that way.
+//! direction of an inbound stream carries *reflections*: this node's record of the process that opened it. They are
+//! needed because two processes may share a peer id, and an outbound stream reaches only one of them. A member that has
+//! this node as a neighbour, but not vice versa, gets all its messages on that reverse direction.
 //!
 //! [`Message::Ask`] is answered here without going through the driver, so that it measures the RTT.
 //!
@@ -191,7 +191,7 @@ async fn run_stream(
     }
 }
 
-/// Sends `messages` on a stream of their own, and again whenever that fails, until the future is dropped.
+/// Sends `messages` on a separate stream, and retries after each failure, until the future is dropped.
 pub(crate) async fn keep_sending(endpoint: &Endpoint, peer: PeerId, messages: &[Message]) {
     loop {
         if let Ok(mut stream) = stream::open(endpoint, peer, GOSSIP).await {

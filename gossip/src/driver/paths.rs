@@ -27,7 +27,7 @@ use crate::membership::view::Path;
 use crate::transport::traversal::{relay_of, relays};
 
 /// Number of reservations to hold; the second is a spare. Relays at private addresses may be useless to remote peers,
-/// so they do not count against public ones.
+/// so they do not count towards the limit for public relays.
 const RELAYS: usize = 2;
 /// Maximum number of relayed addresses kept per member.
 const CIRCUITS_MAX: usize = 8;
@@ -142,7 +142,7 @@ pub(super) struct Paths {
     reached: BTreeSet<Multiaddr>,
     /// Connected peers that have dialled this node directly.
     reached_by: BTreeSet<PeerId>,
-    /// Connected peers whose current process this node has dialled, so they know that they are reachable.
+    /// Connected peers whose current process this node has dialled, which has shown them that they are reachable.
     dialled_back: BTreeSet<PeerId>,
     connections: HashMap<PeerId, Vec<Connection>>,
     /// Relayed addresses of each member.
@@ -449,7 +449,8 @@ impl Paths {
 fn surplus(connections: &[Connection]) -> Vec<ConnectionId> {
     let is_relayed = |connection: &&Connection| connection.end.is_relayed();
     let direct = connections.iter().filter(|connection| !is_relayed(connection));
-    // A direct connection counts only if it answered later: its silence may be the reason for the relayed one.
+    // A direct connection counts only if it has answered since the relayed one opened, which may have been because the
+    // direct one went silent.
     let proven = direct.filter_map(|connection| connection.answered).max();
     let answering = connections.iter().filter(|connection| connection.answered.is_some());
     let latest = answering.filter(is_relayed).map(|connection| connection.since).max();

@@ -101,7 +101,7 @@ pub(crate) struct Driver {
     relay: bool,
     /// Former members and when to disconnect them.
     pending_disconnects: HashMap<PeerId, Instant>,
-    /// With the time of the last sample.
+    /// Each member's RTT estimate, with the time of the last sample.
     rtt: HashMap<PeerId, (RttFilter, Instant)>,
     heard: HashMap<PeerId, Instant>,
     /// Time of the last RTT request to each busy member.
@@ -252,11 +252,12 @@ impl Driver {
     }
 
     fn on_doubt(&mut self, peer: PeerId) {
-        // Consume earlier frames first, so that they do not clear the doubt.
+        // Consume earlier frames first, so that they are not taken as a sign of life after the doubt.
         self.take_heard(peer);
         // The detector handles only monitored members.
         self.feed_state(state::Input::Used(peer));
-        // Each doubt about a slow member would add a connection, until the limit closed one that is in use.
+        // Redial only up to two TCP connections. Otherwise each doubt about a slow member would add one, until the
+        // limit closed a connection that is in use.
         if self.connections.direct_tcp(&peer) < 2 {
             self.feed_detector(liveness::Input::Doubted(peer));
         } else {
@@ -406,7 +407,7 @@ impl Driver {
         self.endpoint.ensure_link(peer);
         self.dials.connected(id, peer);
         if !self.neighbours.contains(&peer) && self.state.liveness(&peer) == Liveness::Down {
-            // One of the two nodes has returned, and neither may be the other's overlay neighbour.
+            // One of the two nodes has come back, and they may not be overlay neighbours.
             self.feed_state(state::Input::Used(peer));
         }
         if self.members.contains(&peer) {
@@ -432,7 +433,7 @@ impl Driver {
         let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
         if !self.connections.remove(&peer, id) {
             if is_broken && was_tcp && !self.connections.has_tcp(&peer) {
-                // Consume earlier frames first, so that they do not clear the doubt at the next tick.
+                // Consume earlier frames first, so that the next tick does not take them as a sign of life.
                 self.take_heard(peer);
                 // TCP reports a dead process at once, but the remaining QUIC connection does not.
                 self.feed_detector(liveness::Input::Doubted(peer));

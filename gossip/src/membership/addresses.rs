@@ -167,7 +167,7 @@ impl AddressBook {
         let direct = listens.iter().filter(|address| !is_of_one_link(address));
         let direct: Vec<_> = direct.filter_map(|address| stripped(peer, address)).collect();
         let entry = self.entry(peer);
-        // The learned ones must be among those kept, or they could never be retracted.
+        // Keep the learned addresses when truncating, or they could never be retracted.
         let mut kept = rank_addresses(direct.iter().cloned());
         kept.sort_by_key(|address| !entry.learned.contains(address));
         kept.truncate(LEARNED_MAX);

@@ -52,8 +52,8 @@ pub struct Thresholds {
     /// Silence after which a member is down; above `suspect_after`. Default 4 s, because a process paused for 2 s may
     /// appear silent for 3 s.
     ///
-    /// A member that rejects this node as a non-member is down after 1.5 times as long, since a new member takes a
-    /// moment to become known.
+    /// A member that rejects this node as a non-member is down after 1.5 times as long, since it takes a moment to
+    /// learn of a new member.
     pub down_after: Duration,
     /// Consecutive refused connections after which a suspect member is down. Default 2, because a single one could hit
     /// the gap during a restart.
@@ -203,7 +203,7 @@ impl Detector {
         verdicts.chain(self.watched.values().map(|watched| watched.dial_at)).flatten().min()
     }
 
-    /// Makes the next dial of each unreachable member due now if it would be due `within` this time.
+    /// Brings forward to now every redial that is due `within` this time.
     pub(crate) fn advance_dials(&mut self, within: Duration, now: Instant) {
         for watched in self.watched.values_mut().filter(|it| it.liveness == Liveness::Down && !it.connected) {
             if watched.dial_at.is_some_and(|at| at <= now + within) {

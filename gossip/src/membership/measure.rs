@@ -8,7 +8,7 @@ use std::time::Duration;
 const RTT_WEIGHT: f64 = 0.2;
 /// A sample that differs from the mean by this factor counts only once the next one confirms it.
 const OUTLIER: u32 = 2;
-/// A smaller difference is scheduling noise, and not worth waking both nodes for another sample.
+/// Differences below this are scheduling noise, and not worth waking both nodes for another sample.
 const NOISE: Duration = Duration::from_micros(500);
 /// Decay factor applied to earlier transfers with each new one.
 const TRANSFER_DECAY: f64 = 0.8;
@@ -54,7 +54,7 @@ impl RttFilter {
         let smoothed = match unconfirmed {
             _ if usual.contains(&sample) => return Self { rtt: next, unconfirmed: None },
             Some(last) if last.min(sample) > *usual.end() => next.smoothed,
-            // All earlier replies were late, as they are while a process starts.
+            // All earlier replies were slow, as happens while a process starts.
             _ if sample < least / OUTLIER => sample,
             // Noise only adds time, so two quick replies show that the mean is wrong.
             Some(last) if last.max(sample) < *usual.start() => last.max(sample),
@@ -65,7 +65,7 @@ impl RttFilter {
 
     /// Whether another sample should be taken soon.
     pub fn is_unconfirmed(&self) -> bool {
-        // A sample equal to the mean is the mean's only evidence.
+        // If the sample equals the mean, the mean rests on that one sample.
         let mean = self.rtt.smoothed;
         self.unconfirmed.is_some_and(|sample| sample == mean || sample.abs_diff(mean) > NOISE)
     }

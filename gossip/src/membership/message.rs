@@ -14,7 +14,7 @@
 //! news    := item*, as `news` has it           part   := depth u8, index u8
 //! ```
 //!
-//! Flags: bit 0 a status, 1 facts, 2 a sighting, 3 and 4 the liveness. Ages are in milliseconds.
+//! Flag bits: 0 has a status, 1 has facts, 2 has a sighting, 3 and 4 the liveness. Ages are in milliseconds.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use libp2p::PeerId;

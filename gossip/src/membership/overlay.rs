@@ -59,8 +59,8 @@ impl Overlay {
 
     /// The nearest live member in each direction of each ring.
     ///
-    /// The adjacent member is included even if it is down, so that its return or a healed partition is noticed. So is
-    /// the first doubtful member on the way.
+    /// The adjacent member is included even if it is down, so that its return or a healed partition is noticed. The
+    /// first doubtful member before the live one is included too.
     pub fn neighbours(&self, stance: impl Fn(&PeerId) -> Stance) -> BTreeSet<PeerId> {
         if self.is_full() {
             return self.members.clone();

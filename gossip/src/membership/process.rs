@@ -4,8 +4,8 @@
 //! the processes, [`Incarnation`] orders their records, and [`Sighting`] is the proof.
 //!
 //! Every start draws a nonce, so no two processes are equal whatever their clocks say. Only a holder of the node's key
-//! can sign a sighting, and it can name another process's nonce only if it was alive after that process started. The
-//! `state` module distributes sightings and acts on them.
+//! can sign a sighting. A sighting contains the other process's nonce, which proves that the signer was alive after
+//! that process started. The `state` module distributes sightings and acts on them.
 
 use libp2p::identity::PublicKey;
 

@@ -41,8 +41,8 @@ use super::record::{Change, Record, Said};
 use super::status::{self, Policy, Publisher, Status};
 use crate::identity::Identity;
 
-/// In a large mesh, facts reach every member, so the minimum interval between non-urgent changes is this times the
-/// number of members.
+/// In a large mesh, the minimum interval between non-urgent changes of facts is this times the number of members,
+/// because each change reaches every member.
 const FACTS_GAP_PER_MEMBER: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
@@ -219,7 +219,7 @@ impl State {
         if is_waiting { now } else { self.watch.due(now).map_or(self.pulse_at, |at| at.min(self.pulse_at)) }
     }
 
-    /// Makes the next heartbeat due now if it would be due `within` this time.
+    /// Brings the next heartbeat forward to now if it is due `within` this time.
     pub(crate) fn advance_pulse(&mut self, within: Duration, now: Instant) {
         if self.pulse_at <= now + within {
             self.pulse_at = now;

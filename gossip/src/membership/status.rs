@@ -40,7 +40,7 @@ impl Status {
 pub struct Policy {
     /// Smallest change of either byte that is sent.
     pub threshold: u8,
-    /// Low-memory watermark. Crossing it in either direction is sent, however small the change.
+    /// Low-memory watermark. A change that crosses it in either direction is sent, however small.
     pub low_memory: u8,
     /// Minimum interval between sends.
     pub gap: Duration,

@@ -55,7 +55,7 @@ pub struct PeerView {
     pub last_heard: Option<Instant>,
 }
 
-/// Whether all members are up, and the views differ at most in when they were last heard.
+/// Whether all members are up and the two views are equal except for `last_heard`.
 pub(crate) fn is_uneventful(before: &Peers, now: &Peers) -> bool {
     before.keys().eq(now.keys())
         && before.values().zip(now.values()).all(|(before, now)| {

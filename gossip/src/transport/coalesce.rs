@@ -1,4 +1,4 @@
-//! Joins the multiplexer's writes, so that a bulk transfer takes few system calls.
+//! Coalesces the multiplexer's writes, so that a bulk transfer takes few system calls.
 //!
 //! Yamux flushes after every frame, and its frames have at most 16 KiB. A full frame is usually followed by another, so
 //! that flush is put off by one poll. Any other flush happens at once.

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::slots::Slots;
 
-/// The handshake takes four round trips.
+/// Timeout for an inbound handshake, which takes four round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A transport wrapper that limits inbound handshakes.

@@ -27,7 +27,7 @@ pub(crate) struct Link {
     heard: Mutex<Option<(u32, Instant)>>,
     /// Whether there has been non-gossip traffic since the driver last checked.
     used: AtomicBool,
-    /// With the time of the last sample.
+    /// The inbound throughput estimate, with the time of the last sample.
     inbound: Mutex<(Throughput, Option<Instant>)>,
     /// When a large frame was last sent.
     sent_large: Mutex<Option<Instant>>,

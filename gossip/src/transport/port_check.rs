@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Longer than a round trip.
+/// Must be longer than a round trip.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether the port refuses a connection.

@@ -41,7 +41,7 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    /// Queues a probe of this connection. It wakes nothing: the swarm's owner must poll next.
+    /// Queues a probe of this connection. No waker is called, so the caller must poll the swarm afterwards.
     pub fn ask(&mut self, peer: PeerId, connection: ConnectionId) {
         self.orders.push_back((peer, connection, Order::Ask));
     }

@@ -45,7 +45,7 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(NetworkBehaviour)]
 pub(crate) struct Behaviour {
-    // First, so that the others never see what it denies.
+    // Must come first, so that the other behaviours never see a connection that it denies.
     pub limits: connection_limits::Behaviour,
     pub identify: Advertiser,
     pub ping: ping::Behaviour,

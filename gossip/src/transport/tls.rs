@@ -206,9 +206,9 @@ fn no_name() -> ServerName<'static> {
     ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// A TLS stream buffered in both directions. Yamux writes a frame's header and body separately; coalesced, they take
-/// one system call, and a short message one record and one packet. rustls reads 4 KiB at a time, and the read buffer
-/// avoids a system call for each.
+/// A TLS stream buffered in both directions. Yamux writes a frame's header and body separately. The write buffer joins
+/// them into one system call and, for a short message, one record and one packet. The read buffer avoids a system call
+/// for each of rustls's 4 KiB reads.
 type Encrypted<C> = Coalesced<TlsStream<BufReader<C>>>;
 const READ_BYTES: usize = 64 << 10;
 

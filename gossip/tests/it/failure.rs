@@ -30,7 +30,8 @@ async fn killed_peer_goes_down_and_pending_requests_fail_retryably() {
         victim.spawn(mute(victim.handle.serve(ECHO, Access::Members).expect("not served yet")));
         let asking = a.clone();
         let pending = tokio::spawn(async move { asking.request(peer, ECHO, Frame::default(), HANG_TIMEOUT * 2).await });
-        // The peer is killed only once the request has a stream: this next stream shows that the server is registered.
+        // Open a second stream to confirm that the server is registered, so that the request has a stream before the
+        // peer is killed.
         guarded("opening", a.open(peer, ECHO)).await.expect("opens");
         victim.kill();
         let error = guarded("the pending request", pending).await.expect("no panic").expect_err("killed");

@@ -125,8 +125,8 @@ async fn facts_arrive_despite_delayed_admission() {
     early.set_facts(Bytes::from_static(b"48 GiB"), false).expect("small");
     let mut attempts = late.unauthorized_attempts();
     early.set_members(members(&[&early, &late]));
-    // After six refusals in a row, `early` waits before it retries its stream, longer each time. It is waiting now.
-    // Meanwhile the stream of `late` comes up and asks for the missing facts.
+    // After six refusals in a row, `early` is backing off before it retries its stream. Meanwhile the stream of `late`
+    // comes up and asks for the missing facts.
     for _ in 0..12 {
         let attempted = guarded("an attempt", attempts.recv()).await.expect("the node runs");
         assert_eq!(attempted, early.local_peer_id());

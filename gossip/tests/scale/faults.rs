@@ -53,7 +53,7 @@ fn partition_heals_after_most_members_failed() {
 #[test]
 fn pairwise_link_failures_cause_no_false_verdicts() {
     let mut world = World::new(40, 4);
-    // Each of the first ten reaches only every other of the rest.
+    // Each of the first ten members reaches only every second one of the rest.
     world.measures.apart =
         (0..10).flat_map(|a| (10..40).filter(move |b| (a + b) % 2 == 0).map(move |b| (a, b))).collect();
     world.run(MINUTE);

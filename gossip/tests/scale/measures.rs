@@ -21,7 +21,7 @@ const NOTHING: View = View { status: None, off_since: None, liveness: Liveness::
 
 pub struct Measures {
     size: usize,
-    /// Number of machines, from the first, that are members.
+    /// Number of machines that are members. They have the lowest indices.
     pub members: usize,
     policy: Policy,
     truth: Vec<Option<Status>>,

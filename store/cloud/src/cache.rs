@@ -53,8 +53,7 @@ impl Cache {
         files_below(&self.snapshot(commit))
     }
 
-    /// Whether a snapshot has a configuration, a tokenizer and all weights, or all files of the GGUF model that is
-    /// meant.
+    /// Whether a snapshot has a configuration, a tokenizer and all weights, or all files of the chosen GGUF model.
     pub(crate) fn is_complete(&self, commit: &str, choice: Option<&Choice>) -> bool {
         match gguf::choose(&self.files(commit).keys().map(String::as_str).collect(), choice) {
             Ok(None) => {}

@@ -41,7 +41,7 @@ const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"
 const NAMES: [&str; 5] = ["SERVICE_ACCOUNT", "IDENTITY_ENDPOINT", "TRANSFORMERS_OFFLINE", "XDG_CACHE_HOME", "HOME"];
 /// Suffixes of the variables that hold paths.
 const PATH_SUFFIXES: [&str; 6] = ["HOME", "_CACHE", "_PATH", "_FILE", "_CREDENTIALS", "SERVICE_ACCOUNT"];
-/// The key of the node's home folder when `HOME` comes from a command.
+/// The key that stores the node's home folder when a command overrides `HOME`.
 const FALLBACK_HOME: &str = "(fallback home)";
 
 impl Environment {
@@ -56,8 +56,8 @@ impl Environment {
         Self(variables.chain(home).collect()).with_absolute_paths()
     }
 
-    /// Whether a variable of this name can affect access to the cloud. Keys of a provider's other products, such as
-    /// `AZURE_OPENAI_API_KEY`, cannot.
+    /// Whether a variable of this name can affect cloud access. Keys for a provider's other products, such as
+    /// `AZURE_OPENAI_API_KEY`, are excluded.
     pub fn reads(name: &str) -> bool {
         let key = name.to_ascii_lowercase();
         match name.split_once('_') {

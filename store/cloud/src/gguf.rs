@@ -7,7 +7,7 @@ use crate::names::{INDEX, SINGLE};
 use std::collections::{BTreeMap, BTreeSet};
 
 const EXTENSION: &str = ".gguf";
-/// Taken in this order if no tag is given and there are several models.
+/// The order of preference if no tag is given and there are several models.
 const DEFAULT_TAGS: [&str; 5] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0"];
 /// Prefixes of files that are not models: draft heads, importance matrices and macOS attributes.
 const COMPANIONS: [&str; 5] = ["mtp-", "eagle3-", "dflash-", "imatrix", "._"];
@@ -90,7 +90,8 @@ pub(crate) fn tag(name: &str) -> Option<&str> {
 
 fn is_model(name: &str) -> bool {
     let file = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
-    // A model that was quantized with an importance matrix has a tag. The matrix has at most that of its float source.
+    // Tell an importance matrix from a model quantized with one: the model has a quantization tag, while the matrix has
+    // no tag or only a float tag.
     let is_matrix = file.ends_with(".imatrix.gguf") && !tag(&file).is_some_and(|tag| tag.contains('q'))
         || file.contains("imatrix") && tag(name).is_none();
     is_gguf(name) && !is_matrix && !file.contains("mmproj") && !COMPANIONS.iter().any(|start| file.starts_with(start))
@@ -110,8 +111,8 @@ fn family(name: &str) -> String {
     untagged.to_ascii_lowercase().replace("imatrix", "").replace(['-', '.', '_'], "")
 }
 
-/// The files among `names` of the GGUF model that `choice` selects. `None` if there is no choice and the names are of a
-/// safetensors checkpoint or of no model. A range selects its first rung, and `auto` the default quantization.
+/// The files among `names` of the GGUF model that `choice` selects. Returns `None` if no choice is given and `names`
+/// contain a safetensors checkpoint or no model. A range selects its first rung, and `auto` the default quantization.
 ///
 /// # Errors
 /// A message that names the missing or ambiguous choice and lists the available models.
@@ -191,7 +192,7 @@ pub(crate) fn quantizations(
     Ok(rungs)
 }
 
-/// The models that match `wanted` best. Of two that differ by `imatrix`, the plain one is meant.
+/// The models that match `wanted` best. If two differ only by `imatrix`, the one without it wins.
 fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
     let is = |text: &str| text.eq_ignore_ascii_case(wanted);
     let words = |text: &str| format!("-{}-", text.to_ascii_lowercase().replace(['.', '/'], "-"));
@@ -208,7 +209,7 @@ fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
     if plain.is_empty() { weighted } else { plain }
 }
 
-/// Each model by its tag, or by its file where the tag does not tell it apart.
+/// Lists each model by its tag, or by its file name if the tag is ambiguous.
 fn list(models: &[&str]) -> String {
     let label = |name: &&str| tag(name).filter(|tag| tagged(models, tag) == [*name]).unwrap_or(name).to_owned();
     let mut labels: Vec<_> = models.iter().take(LISTED_MAX).map(label).collect();

@@ -153,8 +153,8 @@ fn too_many_redirects() -> Problem {
     Problem::Malformed(format!("the server redirects more than {REDIRECTS_MAX} times"))
 }
 
-/// Trusts the system's root certificates and the bundled web PKI roots. Loading the former takes 15 ms, so only this
-/// client does it: the others connect only to this machine.
+/// Trusts the system's root certificates and the bundled web PKI roots. Loading the system's takes 15 ms, so only this
+/// client does it. The program's other HTTP clients connect only to this machine.
 fn tls() -> Result<ClientConfig, Problem> {
     let mut roots = RootCertStore::from_iter(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     // System stores often contain unparsable certificates, which are skipped.

@@ -77,7 +77,7 @@ impl Location {
     pub fn from_argument(text: &str) -> Result<Self, LocationError> {
         let path = Path::new(text);
         match !text.contains("://") && (path.is_dir() || (is_gguf(text) && path.is_file())) {
-            // The dot keeps it a folder when it is printed and parsed again.
+            // A leading `./` keeps it from being parsed as a Hub name after it is printed.
             true if !path.starts_with(".") && !path.starts_with("..") => Ok(Path::new(".").join(path).into()),
             true => Ok(path.to_owned().into()),
             false => text.parse(),

@@ -207,11 +207,12 @@ impl Repository {
         files.map(Vec::as_slice).map_err(|problem| self.error(None, problem))
     }
 
-    /// The files of the GGUF model that the location means, in order. `None` for a safetensors checkpoint. Without a
-    /// tag, a repository with only GGUF files stands for its one model, or else for a usual 4-bit quantization.
+    /// The files of the GGUF model that the location selects, in order. `None` for a safetensors checkpoint. If the
+    /// location has no tag and the repository has only GGUF files, selects the only model, or else a common 4-bit
+    /// quantization.
     pub async fn gguf_files(&self) -> Result<Option<Vec<String>>, Error> {
         let names: BTreeSet<_> = self.files().await?.iter().map(|file| file.name.as_str()).collect();
-        // A local folder stands for the model at its top, as in an import.
+        // For a local folder, only the top level counts, as in an import.
         if self.0.location.folder().is_some() && self.0.choice.is_none() {
             let top = names.iter().copied().filter(|name| !name.contains('/')).collect();
             if let Ok(files @ Some(_)) = gguf::choose(&top, None) {
@@ -221,8 +222,8 @@ impl Repository {
         gguf::choose(&names, self.0.choice.as_ref()).map_err(|why| self.choice_error(why))
     }
 
-    /// The quantizations of the GGUF model that the location means, smallest first; none for a safetensors checkpoint.
-    /// `LOW..HIGH` gives these two and those between them in size, and `LOW..MIDDLE..HIGH` exactly these three.
+    /// The quantizations of the GGUF model that the location selects, smallest first; empty for a safetensors
+    /// checkpoint. `LOW..HIGH` gives those two and all sizes between them, and `LOW..MIDDLE..HIGH` exactly those three.
     pub async fn quantizations(&self) -> Result<Vec<Quantization>, Error> {
         let sizes = self.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
         let found = gguf::quantizations(&sizes, self.0.choice.as_ref()).map_err(|why| self.choice_error(why))?;
@@ -322,7 +323,7 @@ impl Repository {
         match &self.0.source {
             Source::Hub(hub) => {
                 let part = http.get(&hub.url(name)?, hub.token.as_ref(), range, is_retry).await?;
-                // The commit fixes the content, and the Hub's hosts tag it differently.
+                // Ignore ETags: the commit fixes the content, and the Hub's hosts report different ETags for it.
                 Ok(Part { version: None, ..part })
             }
             Source::Web(folder) => http.get(&below(folder, name.split('/')), None, range, is_retry).await,

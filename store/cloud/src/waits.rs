@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::Instant;
 
-/// Parallel requests tend to fail together. A pause is not reported if it ends within this time of one that was.
+/// A pause is not reported if it ends within this time of the last reported one, because parallel requests tend to fail
+/// together.
 const SAME_WAIT: Duration = Duration::from_secs(2);
 const PREFIX: &str = "Waiting ";
 /// Reports kept for a slow subscriber.
@@ -19,11 +20,11 @@ const QUEUED_MAX: usize = 16;
 pub struct Wait {
     /// The cause of the last attempt's failure.
     pub problem: Problem,
-    /// The time until the next one.
+    /// The time until the next attempt.
     pub pause: Duration,
     /// The number of the next attempt, counted from 1.
     pub attempt: u32,
-    /// The number of the last one.
+    /// The maximum number of attempts.
     pub attempts: u32,
 }
 
@@ -95,7 +96,7 @@ impl Reporter {
         Self { sender: broadcast::Sender::new(QUEUED_MAX), current: Mutex::default() }
     }
 
-    /// The subscription begins with the rest of a wait that is in progress at `now`.
+    /// Subscribes to the waits. If one is in progress at `now`, its remainder is delivered first.
     pub(crate) fn subscribe(&self, now: Instant) -> Waits {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let first = current.clone().filter(|(_, end)| now < *end).map(|(wait, end)| Wait { pause: end - now, ..wait });

@@ -107,7 +107,7 @@ impl Driver {
         let is_due = self.asked.get(&peer).is_none_or(|at| now.saturating_duration_since(*at) >= BUSY_PERIOD);
         if is_due && let Some(writer) = self.writers.get(&peer) {
             if is_beat {
-                // Periodic work at both ends would inflate the sample, so defer it to the next tick.
+                // Both nodes run their periodic work now, which would inflate the sample, so defer it to the next tick.
                 self.unsettled_until = self.unsettled_until.max(now + TICK);
                 return;
             }

@@ -43,8 +43,8 @@ pub(super) const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replaces both timeouts for a suspected copy. A busy machine can miss the short ones, and the copy of a sole voter
 /// would then depose the original.
 pub(super) const SUSPECTED_COPY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum interval between outrankings, which keeps two processes from doing so at network speed. Even with a tick
-/// added, it is well below [`SIGHTING_TIMEOUT`].
+/// Minimum interval between outrankings, so that two processes do not outrank each other at network speed. Even with a
+/// tick added, it is well below [`SIGHTING_TIMEOUT`].
 pub(super) const OUTRANK_GAP: Duration = Duration::from_millis(50);
 /// Time a member stays flagged as duplicated after the last evidence.
 const DUPLICATE_FLAG_TTL: Duration = Duration::from_secs(60);

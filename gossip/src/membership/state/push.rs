@@ -16,7 +16,7 @@ use crate::membership::news::{self, News};
 /// An update about one member, ready to send.
 pub(super) struct Update {
     payload: Payload,
-    /// A recipient to skip: the member itself, unless the update suspects it.
+    /// A recipient to skip: the member itself, unless the update reports it as suspect or down.
     skip: Option<PeerId>,
 }
 

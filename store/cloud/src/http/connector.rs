@@ -62,7 +62,8 @@ struct Service {
 }
 
 impl Service {
-    /// `object_store` reads the metadata host from the process only, and falls back to the default address.
+    /// Applies the metadata host override. `object_store` reads that host only from the process environment, and
+    /// otherwise uses the default address.
     fn url(&self, uri: &http::Uri) -> Result<Url, url::ParseError> {
         match &self.metadata_host {
             Some(host) if uri.path().starts_with("/computeMetadata/") => {

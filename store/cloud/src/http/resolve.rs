@@ -139,7 +139,7 @@ impl Http {
 }
 
 impl Target {
-    /// Takes the size and the hash from these headers, unless they are known.
+    /// Takes the size and the hash from these headers, unless they are already known.
     fn describe(&mut self, headers: &HeaderMap, size: &str, tag: &str) {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         // Some servers answer every HEAD with a length of 0.

@@ -34,8 +34,8 @@ struct Download<'a> {
 }
 
 impl Repository {
-    /// Downloads those of the files that the Hugging Face cache lacks, and returns the folder of the snapshot.
-    /// `progress` gets the bytes done and the bytes that were missing.
+    /// Downloads the given files that the Hugging Face cache lacks, and returns the snapshot's folder. `progress`
+    /// receives the bytes downloaded and the total to download.
     ///
     /// # Errors
     /// [`Error`], also for a repository that is not on the Hub. What was downloaded is kept.
@@ -66,7 +66,7 @@ impl Repository {
         });
         let downloads: Vec<_> = downloads.collect();
         stream::iter(downloads).buffer_unordered(FILES_AT_ONCE).try_collect::<()>().await?;
-        // Until now the revision pointed at its previous snapshot, which stays usable offline.
+        // Update the revision only now, so that its previous snapshot stays usable offline during the download.
         if cache.is_complete(&hub.commit, self.0.choice.as_ref())
             && let Err(error) = cache.set_commit(&hub.revision, &hub.commit)
         {
@@ -88,7 +88,7 @@ impl Download<'_> {
         let _lock = lock(&lock_file).await.map_err(self.io(&lock_file))?;
         if usable(&blob, Some(self.bytes)).is_none() {
             let partial = cache.blob(&format!("{id}.incomplete"));
-            // The resumed part may be the damaged one.
+            // The damage may be in the part from an earlier attempt.
             let attempts = if partial.exists() { 2 } else { 1 };
             for attempt in 1..=attempts {
                 if self.fetch(&partial, hash.as_deref()).await? {

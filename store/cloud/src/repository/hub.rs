@@ -55,7 +55,7 @@ fn not_cached(cache: Option<&Cache>) -> Problem {
 }
 
 impl Cloud {
-    /// Pins a revision. Also returns the files if that took a request.
+    /// Pins a revision to a commit. If that took a request, also returns the file list from the response.
     pub(super) async fn open_hub(
         &self,
         name: &str,
@@ -87,7 +87,7 @@ impl Cloud {
         endpoint.ok_or_else(|| Problem::Environment("HF_ENDPOINT is not a URL".into()))
     }
 
-    /// The commit and files of a revision: from the Hub, or from the cache if the Hub is off limits or fails.
+    /// The commit and files of a revision, from the Hub. Uses the cache in offline mode or if the Hub fails.
     pub(super) async fn describe(
         &self,
         name: &str,
@@ -144,7 +144,7 @@ impl Repository {
         if linked.is_some() || hub.is_offline {
             return Ok(linked);
         }
-        // Another revision may have brought the same content.
+        // The same content may have been downloaded for another revision.
         let hash = match hub.listed_hash(name) {
             Some(hash) => Some(hash),
             None => self.resolve_hub(hub, name).await?.hash,

@@ -63,7 +63,7 @@ async fn started() -> (TempDir, Hub, Cloud, Repository) {
     (folder, hub, cloud, repository)
 }
 
-/// The ranges that were asked of the host that serves the weights.
+/// The `Range` headers of the requests for weights.
 fn ranges(hub: &Hub) -> Vec<String> {
     let requests = hub.requests().into_iter().filter(|request| request.is_for_weights);
     requests.map(|request| request.headers["range"].clone()).collect()

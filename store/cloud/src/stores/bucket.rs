@@ -1,7 +1,7 @@
 //! Builds the client of a bucket and chooses its credentials.
 //!
-//! Without configured credentials the instance metadata service is asked once, briefly. If it has none, the bucket is
-//! read anonymously.
+//! If no credentials are configured, the instance metadata service is queried once, with a short timeout. If that
+//! yields none, the bucket is read anonymously.
 
 use super::{aws, problem};
 use crate::environment::Environment;
