@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_survives_its_bytes() {
+    fn an_identity_round_trips_through_bytes() {
         let identity = Identity::generate();
         let again = Identity::from_bytes(&identity.to_bytes()).expect("the same key");
         assert_eq!(again.peer_id(), identity.peer_id());

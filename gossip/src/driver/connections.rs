@@ -224,7 +224,11 @@ mod tests {
         assert_eq!(table.add(peer, id(100), remote(), start + 61 * SECOND), Some(id(1)));
         assert_eq!(table.add(peer, id(101), remote(), start + 62 * SECOND), Some(id(2)), "the first is still closing");
         table.remove(&peer, id(1));
-        assert_eq!(table.add(peer, id(102), remote(), start + 63 * SECOND), Some(id(3)), "one closed, two came");
+        assert_eq!(
+            table.add(peer, id(102), remote(), start + 63 * SECOND),
+            Some(id(3)),
+            "the table is over its limit again"
+        );
     }
 
     #[test]
@@ -237,8 +241,8 @@ mod tests {
         let moved = start + 10 * SECOND;
         table.add(peer, id(2), remote(), moved);
         assert_eq!((table.start_probes(&peer, moved), table.due(start + PING_OVERDUE)), (vec![id(1)], vec![peer]));
-        assert_eq!(table.start_probes(&peer, moved + SECOND / 2), [], "it was asked");
-        assert_eq!(table.stale(moved + 9 * SECOND), [], "a stopped process answers on none");
+        assert_eq!(table.start_probes(&peer, moved + SECOND / 2), [], "a probe is outstanding");
+        assert_eq!(table.stale(moved + 9 * SECOND), [], "none is stale while all are silent");
         table.answered(&peer, id(2), moved + 9 * SECOND);
         assert_eq!(table.stale(moved + 10 * SECOND), []);
         assert_eq!(table.stale(moved + 11 * SECOND), [id(1)]);
@@ -266,7 +270,7 @@ mod tests {
         assert_eq!(table.start_probes(&peer, stopped).len(), 2);
         let resumed = stopped + PROBE_TIMEOUT;
         table.answered(&peer, id(2), resumed);
-        assert_eq!(table.stale(resumed + STALE_AFTER_TCP), [], "what was asked of the other one is forgotten");
+        assert_eq!(table.stale(resumed + STALE_AFTER_TCP), [], "the other connection's old probe no longer counts");
         assert_eq!(table.start_probes(&peer, resumed), [id(1)]);
     }
 

@@ -502,7 +502,7 @@ mod tests {
         let mut paths = Paths::new(PeerId::random(), false);
         paths.add_own(&at(HERE));
         paths.established(relay, id(1), &dialled(RELAY, PortUse::New), now);
-        assert_eq!(steps(&mut paths, [relay], now), [], "it has not said a word yet");
+        assert_eq!(steps(&mut paths, [relay], now), [], "the relay is not identified yet");
         assert_eq!(paths.identified(relay, id(1), &at(address), &[]), Seen::Nothing);
         (paths, relay)
     }
@@ -512,7 +512,7 @@ mod tests {
         let now = Instant::now();
         let (mut paths, relay) = seen_at("/ip4/198.51.100.7/tcp/40000", now);
         let reserve = Step::Reserve { relay, listen: circuit(relay) };
-        assert_eq!(steps(&mut paths, [], now), [], "strangers do not relay");
+        assert_eq!(steps(&mut paths, [], now), [], "non-members are not used as relays");
         assert_eq!(steps(&mut paths, [relay], now), [reserve]);
         let reservation = ListenerId::next();
         paths.reserving(relay, reservation);
@@ -611,14 +611,14 @@ mod tests {
         let begun = now + HEAD_STARTS[1];
         paths.established(peer, id(7), &dialled(&through.to_string(), PortUse::New), begun);
         assert_eq!(paths.path(&peer), Path::Relayed(Some(relay)));
-        assert_eq!(steps(&mut paths, [peer], begun + 2000 * MS), [], "they are punching a hole");
-        assert!(!steps(&mut paths, [peer], begun + 60_000 * MS).is_empty(), "they try again");
+        assert_eq!(steps(&mut paths, [peer], begun + 2000 * MS), [], "a hole punch is in progress");
+        assert!(!steps(&mut paths, [peer], begun + 60_000 * MS).is_empty(), "the hole punch is retried");
 
         paths.established(peer, id(8), &dialled("/ip4/198.51.100.9/udp/4600/quic-v1", PortUse::Reuse), begun);
         assert_eq!(paths.path(&peer), Path::Direct);
-        assert_eq!(steps(&mut paths, [peer], begun), [], "it may not work");
+        assert_eq!(steps(&mut paths, [peer], begun), [], "the direct connection has not answered yet");
         paths.answered(&peer, id(8), begun);
-        assert_eq!(steps(&mut paths, [peer], begun), [], "it may have been silent since");
+        assert_eq!(steps(&mut paths, [peer], begun), [], "its answer is not newer than the relayed connection");
         paths.answered(&peer, id(8), begun + MS);
         assert_eq!(steps(&mut paths, [peer], begun), [Step::Close(id(7))]);
         paths.closed(&peer, id(7));
@@ -655,7 +655,11 @@ mod tests {
         paths.closed(&peer, id(2));
         let as_no_neighbour = |paths: &mut Paths| paths.steps(&[peer].into(), &BTreeSet::new(), later);
         assert_eq!(as_no_neighbour(&mut paths), [], "the connection was idle");
-        assert_eq!(steps(&mut paths, [peer], later), [Step::DialBack { peer, attempt: 0 }], "or it would take a relay");
+        assert_eq!(
+            steps(&mut paths, [peer], later),
+            [Step::DialBack { peer, attempt: 0 }],
+            "a neighbour is dialled back again"
+        );
         paths.restarted(&peer);
         assert_eq!(as_no_neighbour(&mut paths), [Step::DialBack { peer, attempt: 0 }]);
     }

@@ -240,7 +240,7 @@ impl AddressBook {
 
     fn entry(&mut self, peer: PeerId) -> &mut Entry {
         if self.members.contains_key(&peer) {
-            return self.members.get_mut(&peer).expect("looked up the line before");
+            return self.members.get_mut(&peer).expect("the key was just checked");
         }
         if !self.strangers.contains_key(&peer) {
             if self.order.len() >= STRANGERS_MAX
@@ -405,6 +405,6 @@ mod tests {
         all.iter().rev().for_each(|address| assert!(book.confirm(peer, address)));
         assert!(book.retract(peer, &all[..1]).is_empty() && book.retract(peer, &all[..2]).is_empty());
         assert_eq!(book.retract(peer, &all[1..2]), all[..1]);
-        assert_eq!(book.of(&peer), all[1..], "it never named the port that a router maps to it");
+        assert_eq!(book.of(&peer), all[1..], "an address that the peer never reported is kept");
     }
 }

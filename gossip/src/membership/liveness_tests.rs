@@ -179,7 +179,7 @@ fn time_in_which_this_process_did_not_run_is_not_silence() {
     bench.now += Duration::from_secs(30);
     assert_eq!(bench.feed(Input::Tick), []);
     assert_eq!(bench.detector.liveness(&bench.peer), Some(Up));
-    assert_eq!(bench.pass(900 * MS).len(), 2, "what was silence before still counts");
+    assert_eq!(bench.pass(900 * MS).len(), 2, "silence before the pause still counts");
 }
 
 #[test]

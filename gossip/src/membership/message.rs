@@ -138,9 +138,9 @@ pub enum DecodeError {
     Peer,
     #[error("unknown liveness in a gossip message")]
     Liveness,
-    #[error("a part of the members at depth {depth}, where {} is the deepest", Part::DEPTH_MAX)]
+    #[error("bucket depth {depth} exceeds the limit of {}", Part::DEPTH_MAX)]
     Part { depth: u8 },
-    #[error("version 0 of a value that is present")]
+    #[error("a status or facts value has version 0")]
     Version,
     #[error("facts of {bytes} bytes exceed the limit of {FACTS_BYTES_MAX}")]
     Facts { bytes: usize },

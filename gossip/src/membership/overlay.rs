@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn in_a_small_mesh_all_are_neighbours_and_in_a_large_one_four() {
+    fn a_small_mesh_is_fully_connected_and_a_large_one_has_degree_four() {
         let small = neighbours(&peers(FULL_MAX), &BTreeSet::new());
         assert!(small.values().all(|of| of.len() == FULL_MAX - 1));
         for size in [FULL_MAX + 1, 100, 512] {
             let edges = neighbours(&peers(size), &BTreeSet::new());
             assert!(edges.values().all(|of| (2..=4).contains(&of.len())));
             for (me, of) in &edges {
-                assert!(of.iter().all(|other| edges[other].contains(me)), "an edge has two ends");
+                assert!(of.iter().all(|other| edges[other].contains(me)), "neighbourhood is symmetric");
             }
             assert!(depth(&edges).expect("connected") <= 12);
         }

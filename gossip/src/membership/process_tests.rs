@@ -214,7 +214,7 @@ fn copy_detects_the_original_before_it_is_confirmed() {
         let copy = world.start(NODE, Process { started_ms: copy_ms, nonce: 7 }, everyone);
         world.carry();
         let ended = |at: usize| world.actors[at].duplicate_of.is_some();
-        assert_eq!((ended(original), ended(copy)), (copy_ms < 10, copy_ms >= 10), "by the clocks, then by the nonces");
+        assert_eq!((ended(original), ended(copy)), (copy_ms < 10, copy_ms >= 10), "start times decide, then nonces");
         assert!(!world.actors[copy].confirmed);
         assert_eq!(world.alternated, usize::from(copy_ms >= 10), "the neighbour hears the original again");
         // Start another copy right after the original has outranked the first.
@@ -298,7 +298,10 @@ fn forged_or_outdated_sightings_do_not_stop_a_process() {
         let told = Advert { incarnation, sighting: Some(sighting), ..advert(me, 0, None) };
         let message = Message::Delta(vec![told]);
         let outputs = state.handle(Input::Received(a, message.clone()), now, &mut rng);
-        assert!(state.handle(Input::Received(a, message), now, &mut rng).is_empty(), "it says nothing twice");
+        assert!(
+            state.handle(Input::Received(a, message), now, &mut rng).is_empty(),
+            "a repeated message has no effect"
+        );
         outputs.contains(&Output::Duplicate(earlier))
     };
     let now = Instant::now();

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_further_heartbeat_is_uneventful() {
+    fn only_a_change_of_last_heard_is_uneventful() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let up = PeerView {
             liveness: Liveness::Up,

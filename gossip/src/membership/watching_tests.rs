@@ -68,7 +68,7 @@ fn suspicion_is_forwarded_and_refuted_by_its_subject() {
     let suspected = said(far, 5, 3, Liveness::Suspect);
     let outputs = node.handle(Input::Received(from, suspected.clone()));
     assert_eq!(Node::told(&outputs), others.iter().map(|to| (*to, &suspected)).collect::<Vec<_>>());
-    assert_eq!(node.handle(Input::Received(others[0], suspected)), [], "it is no news any more");
+    assert_eq!(node.handle(Input::Received(others[0], suspected)), [], "a known update is not forwarded");
     assert_eq!(node.state.liveness(&far), Liveness::Suspect);
     node.handle(Input::Received(from, said(far, 5, 4, Liveness::Up)));
     assert_eq!(node.state.liveness(&far), Liveness::Up);
@@ -78,7 +78,7 @@ fn suspicion_is_forwarded_and_refuted_by_its_subject() {
     let outputs = node.handle(Input::Received(from, down.clone()));
     let refuted = said(peer(1), 10, 2, Liveness::Up);
     assert_eq!(Node::told(&outputs), node.beside.iter().map(|to| (*to, &refuted)).collect::<Vec<_>>());
-    assert_eq!(node.handle(Input::Received(from, down)), [], "once is enough");
+    assert_eq!(node.handle(Input::Received(from, down)), [], "the report is refuted only once");
     // A second refutation is rate-limited.
     let again = said(peer(1), 10, 2, Liveness::Down);
     assert_eq!(node.handle(Input::Received(from, again)), []);
@@ -130,7 +130,7 @@ fn local_verdict_overrides_gossip() {
     let watched = node.beside.iter().copied().chain([far]).collect();
     assert_eq!(outputs, [Output::Neighbours(watched)]);
     node.handle(Input::Noticed(far, Liveness::Suspect));
-    assert_eq!(node.state.liveness(&far), Liveness::Up, "it was not looked for yet");
+    assert_eq!(node.state.liveness(&far), Liveness::Up, "it has not been dialled yet");
     node.handle(Input::Noticed(far, Liveness::Up));
     node.handle(Input::Received(node.beside[0], said(far, 5, 1, Liveness::Down)));
     assert_eq!(node.state.liveness(&far), Liveness::Up);
@@ -155,7 +155,7 @@ fn unreachable_neighbour_is_replaced_and_reported_once() {
     let chosen = node.state.watch.beside.clone();
     assert!(
         chosen.len() > node.beside.len() && chosen.contains(&lost),
-        "another one instead, and it is still looked for"
+        "a replacement is added, and the lost neighbour is still dialled"
     );
     // Others report it alive.
     node.hears_of(lost, 2);

@@ -68,6 +68,6 @@ mod tests {
         assert_eq!(sent, [0, 0, 2 * FULL_FRAME_BYTES + 5, 7]);
         stream.write_all(&[1; FULL_FRAME_BYTES]).await.unwrap();
         stream.flush().await.unwrap();
-        assert_eq!(stream.io.get_ref().len(), FULL_FRAME_BYTES, "nothing followed it");
+        assert_eq!(stream.io.get_ref().len(), FULL_FRAME_BYTES, "a last full frame is still flushed");
     }
 }

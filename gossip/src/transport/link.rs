@@ -113,8 +113,8 @@ mod tests {
         let link = Link::default();
         let mut held: Vec<_> = (0..STREAMS_PER_PEER_MAX).map(|_| link.admit("/one").expect("a place")).collect();
         assert!(link.admit("/one").is_none());
-        assert!(link.admit("/other").is_some(), "each protocol has places of its own");
+        assert!(link.admit("/other").is_some(), "each protocol has its own limit");
         held.pop();
-        assert!(link.admit("/one").is_some(), "a stream that ended gives its place back");
+        assert!(link.admit("/one").is_some(), "a closed stream releases its permit");
     }
 }

@@ -69,7 +69,7 @@ mod tests {
         assert_eq!(slots.take(&from("10.0.0.2"), 4), Some(1), "not the oldest of all");
         assert_eq!(slots.take(&from("10.0.0.1"), 5), Some(2));
         slots.retain(|number| *number != 5);
-        assert_eq!(slots.take(&from("10.0.0.3"), 6), None, "one place was free");
+        assert_eq!(slots.take(&from("10.0.0.3"), 6), None, "one slot was free");
         assert_eq!(slots.take(&from("10.0.0.4"), 7), Some(0), "each has one, so the oldest goes");
     }
 

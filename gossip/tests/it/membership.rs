@@ -16,7 +16,7 @@ async fn non_member_may_use_only_open_protocols() {
     serve_echo(&a, Access::Members);
     tokio::spawn(echo(a.serve(HANDSHAKE, Access::Anyone).expect("not served yet")));
     let dialed = guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await;
-    assert_eq!(dialed.expect("strangers may connect"), a.local_peer_id());
+    assert_eq!(dialed.expect("non-members may connect"), a.local_peer_id());
     let error = ask(&stranger, a.local_peer_id(), vec![1]).await.expect_err("no member");
     assert!(matches!(error, RequestError::Open(OpenError::Refused { .. })), "{error}");
     assert!(!error.is_retryable());
@@ -40,13 +40,18 @@ async fn oldest_non_member_connection_is_evicted_at_the_limit() {
     let mut strangers = Vec::new();
     for _ in 0..4 {
         let stranger = node(TCP).await;
-        guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("there is a place");
+        guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT))
+            .await
+            .expect("a slot is available");
         stranger.request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT).await.expect("answered");
         strangers.push(stranger);
     }
     let first = guarded("asking", strangers[0].request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT)).await;
     assert!(first.is_err(), "{first:?}");
-    strangers[3].request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT).await.expect("the last one has a place");
+    strangers[3]
+        .request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT)
+        .await
+        .expect("the newest connection has a slot");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +61,7 @@ async fn stalled_handshakes_do_not_block_new_peers() {
     let port: u16 = address.rsplit('/').next().and_then(|port| port.parse().ok()).expect("a port");
     let silent: Vec<_> =
         (0..200).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).expect("accepted")).collect();
-    guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("there is a place");
+    guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("a slot is available");
     join(&[&a, &member]).await;
     drop(silent);
 }
@@ -67,7 +72,7 @@ async fn a_former_member_is_refused_and_forgotten() {
     join(&[&a, &b]).await;
     serve_echo(&a, Access::Members);
     a.set_members(members(&[&a]));
-    let error = ask(&b, a.local_peer_id(), vec![1]).await.expect_err("no member any more");
+    let error = ask(&b, a.local_peer_id(), vec![1]).await.expect_err("no longer a member");
     assert!(matches!(error, RequestError::Open(OpenError::Refused { .. })), "{error}");
     until(&a, |peers| peers.is_empty()).await;
     // b marks a as down, although a is alive and answers pings.
@@ -85,7 +90,7 @@ async fn a_former_member_is_refused_and_forgotten() {
             }
         }
     });
-    let error = opened.await.expect_err("b is nobody to a");
+    let error = opened.await.expect_err("a has forgotten b");
     assert!(matches!(error, OpenError::UnknownPeer { .. } | OpenError::Unreachable { .. }), "{error}");
 }
 

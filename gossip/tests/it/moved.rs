@@ -46,7 +46,7 @@ async fn black_holed_connection_is_closed_when_another_answers() {
         .expect("connects");
     join(&[&a, &b]).await;
     ask(&a, b.local_peer_id(), vec![1]).await.expect("answered");
-    lose.send(true).expect("carried");
+    lose.send(true).expect("the proxy is running");
     guarded("closing the old connection", is_closed).await.expect("closed");
     until(&a, |peers| peers[&b.local_peer_id()].connected).await;
     ask(&a, b.local_peer_id(), vec![2]).await.expect("answered");

@@ -14,7 +14,7 @@ async fn relayed(relay: Config) -> (Handle, Handle, Multiaddr) {
     join(&[&relay, &hidden]).await;
     let mut listening = hidden.listen_address_changes();
     let through = |addresses: &Vec<Multiaddr>| addresses.iter().find(|address| relay_of(address).is_some()).cloned();
-    let found = guarded("a place at the relay", listening.wait_for(|addresses| through(addresses).is_some())).await;
+    let found = guarded("a relay reservation", listening.wait_for(|addresses| through(addresses).is_some())).await;
     let address = through(&found.expect("the node runs")).expect("there is one");
     assert_eq!(relay_of(&address), Some(relay.local_peer_id()));
     (relay, hidden, address)

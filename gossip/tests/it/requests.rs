@@ -100,7 +100,7 @@ async fn a_member_holds_a_bounded_number_of_streams() {
     };
     assert!(matches!(refused, OpenError::Refused { .. }), "{refused}");
     assert_eq!(held.len(), 64);
-    guarded("opening", a.open(to, OTHER)).await.expect("another protocol has places of its own");
+    guarded("opening", a.open(to, OTHER)).await.expect("another protocol has its own limit");
     // The last stream that was opened still works, and streams that are dropped make room.
     let mut last = held.pop().expect("there are some");
     held.clear();

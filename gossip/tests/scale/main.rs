@@ -103,7 +103,7 @@ pub fn settle(world: &mut World) -> Duration {
         }
         assert!(
             world.now - since < SECOND * 120,
-            "{} beliefs are not true, as {:?}",
+            "{} views are wrong, such as {:?}",
             untrue.len(),
             &untrue[..untrue.len().min(4)]
         );

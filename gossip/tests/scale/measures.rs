@@ -171,7 +171,7 @@ impl Measures {
             if !is_right {
                 let belief = (view.liveness, view.status);
                 untrue.push(format!(
-                    "{observer} believes of {seen} {belief:?} where {truth:?} is true, there: {is_there}"
+                    "{observer} sees {seen} as {belief:?}, but its load is {truth:?} (alive: {is_there})"
                 ));
             }
         }

@@ -36,7 +36,7 @@ pub enum Problem {
     #[error("cannot be reached: {0}")]
     Unreachable(String),
     /// The server sends nothing, or too little.
-    #[error("sends nothing for {} s", .0.as_secs_f32())]
+    #[error("sent no data for {} s", .0.as_secs_f32())]
     Stalled(Duration),
     /// The body ended early.
     #[error("the response was cut off {missing} bytes before its end")]

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn imatrix_in_a_name_hides_only_the_matrix() {
+    fn importance_matrices_are_skipped_but_models_named_imatrix_are_not() {
         let names = ["a-BF16-imatrix.gguf", "a-imatrix.gguf", "a-f16.imatrix.gguf", "imatrix_a.gguf"];
         assert_eq!(chosen(&names, None).unwrap(), names[0]);
         assert_eq!(chosen(&["a.IQ2_M.imatrix.gguf"], None).unwrap(), "a.IQ2_M.imatrix.gguf");

@@ -385,7 +385,7 @@ mod tests {
         ] {
             let location: Location = text.parse().unwrap();
             assert_eq!((location.to_string().as_str(), location.name()), (shown, name), "{text}");
-            assert_eq!(shown.parse(), Ok(location), "what is shown can be typed");
+            assert_eq!(shown.parse(), Ok(location), "the displayed form parses again");
         }
         let pinned: Location = format!("org/name@{commit}").parse().unwrap();
         assert!(pinned.is_pinned() && !"org/name@main".parse::<Location>().unwrap().is_pinned());
@@ -422,7 +422,7 @@ mod tests {
         ] {
             let location: Location = text.parse().unwrap();
             assert_eq!((location.to_string().as_str(), location.model_name().as_str()), (shown, name), "{text}");
-            assert_eq!(shown.parse(), Ok(location), "what is shown can be typed");
+            assert_eq!(shown.parse(), Ok(location), "the displayed form parses again");
         }
         for text in ["org/name:", "org/name:../m.gguf", "org/name:a b", "qwen3:8b", "http://host/..%2Fm.gguf"] {
             assert_eq!(text.parse::<Location>(), Err(LocationError::Unknown(text.into())), "{text}");

@@ -78,7 +78,7 @@ async fn a_file_is_resolved_once_without_a_range_and_again_when_its_url_expires(
 }
 
 #[tokio::test]
-async fn more_ranges_than_the_hub_allows_requests_cost_one_resolve() {
+async fn thousands_of_range_reads_need_only_one_resolve() {
     let setup = Setup::new().await;
     let repository = setup.open(&[]).await.unwrap();
     for start in 0..3001 {
@@ -91,7 +91,7 @@ async fn more_ranges_than_the_hub_allows_requests_cost_one_resolve() {
 }
 
 #[tokio::test]
-async fn a_tiktoken_vocabulary_stands_for_the_tokenizer() {
+async fn a_tiktoken_vocabulary_counts_as_a_tokenizer() {
     let setup = Setup::new().await;
     fs::rename(setup.served.path().join("tokenizer.json"), setup.served.path().join("tiktoken.model")).unwrap();
     setup.download(&[CONFIG, "tiktoken.model", INDEX, WEIGHTS, OTHER_SHARD]).await.unwrap();

@@ -76,7 +76,7 @@ async fn a_repository_is_pinned_listed_and_read_by_range() {
     let names: Vec<_> = repository.files().await.unwrap().iter().map(|file| (file.name.as_str(), file.bytes)).collect();
     assert_eq!(names.len(), 6);
     assert!(names.is_sorted() && names.contains(&(WEIGHTS, WEIGHTS_BYTES)), "{names:?}");
-    assert_eq!(hub.requests().len(), 1, "one request says it all");
+    assert_eq!(hub.requests().len(), 1, "one request pins and lists the repository");
 
     assert_eq!(repository.read(WEIGHTS, 1000..200_000).await.unwrap(), weights()[1000..200_000]);
     assert_eq!(repository.read(WEIGHTS, 0..8).await.unwrap(), weights()[..8]);
@@ -159,7 +159,7 @@ async fn an_interrupted_body_resumes_at_its_offset() {
     assert_eq!((cloud.bytes_read() - before.0, hub.bytes_sent() - before.1), (WEIGHTS_BYTES, WEIGHTS_BYTES));
 
     hub.misbehave([Fault::BreakOff(3)]);
-    assert_eq!(repository.read_whole("config.json", 1000).await.unwrap().len(), 26, "a small file begins again");
+    assert_eq!(repository.read_whole("config.json", 1000).await.unwrap().len(), 26, "a whole-file read restarts");
 }
 
 #[tokio::test]
@@ -217,7 +217,7 @@ async fn oversized_lengths_and_unsafe_names_are_rejected_early() {
     let (_folder, hub, _, repository) = started().await;
     hub.misbehave([Fault::Promise(1 << 60)]);
     let error = repository.read_whole("config.json", 1000).await.unwrap_err();
-    assert_eq!(error.problem(), &Problem::Changed, "the listing says otherwise");
+    assert_eq!(error.problem(), &Problem::Changed, "the length differs from the listing");
     let error = repository.read_whole(WEIGHTS, 1000).await.unwrap_err();
     assert_eq!(error.problem(), &Problem::TooLong { bytes: WEIGHTS_BYTES, most: 1000 });
     let before = hub.requests().len();
@@ -300,7 +300,7 @@ async fn a_folder_is_read_by_the_same_rules() {
 }
 
 #[tokio::test]
-async fn a_local_gguf_model_is_found_whatever_is_around_it() {
+async fn a_local_gguf_model_is_found_despite_models_in_subfolders() {
     let (_checkpoint, _hub, cloud, _) = started().await;
     let (folder, shards) = (tempfile::tempdir().unwrap(), ["m-Q8_0-00001-of-00002.gguf", "m-Q8_0-00002-of-00002.gguf"]);
     std::fs::create_dir(folder.path().join("other")).unwrap();

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_profile_fills_in_what_variables_leave_open() {
+    fn variables_override_the_profile() {
         assert_eq!(settings(&[]).unwrap(), "D d== - eu-west-1");
         assert_eq!(settings(&[("AWS_PROFILE", "work")]).unwrap(), "W w t us-west-2");
         assert_eq!(settings(&[("AWS_DEFAULT_REGION", "r")]).unwrap(), "D d== - r");
