@@ -1,6 +1,6 @@
 //! Short hashes that identify members and summarize records in gossip messages.
 //!
-//! They are fast and uniform but not cryptographic: a member that could forge them could as well forge the data itself.
+//! They are fast and uniform. They need not be cryptographic, because a malicious member could forge the data itself.
 
 use libp2p::PeerId;
 

@@ -180,7 +180,7 @@ fn a_damaged_blob_loses_its_bad_chunks_only() {
     blobs.set_back(&entry.id).unwrap();
     assert!(!blobs.has(&entry.id) && blobs.usage() == used);
     assert_eq!(blobs.list().unwrap(), [(entry.id, entry.bytes)], "the blob stays indexed");
-    // A store without an index does not take it for a complete blob either.
+    // Rebuilding the index does not mistake the damaged blob for a complete one.
     drop(blobs);
     fs::remove_dir_all(dir.path().join("index")).unwrap();
     let blobs = Blobs::open(dir.path()).unwrap();
@@ -619,7 +619,7 @@ fn a_locally_made_blob_replaces_its_partial_download() {
     assert_eq!(blobs.read_verified(&entry).unwrap(), whole);
     assert_eq!(blobs.usage().used_bytes, entry.bytes);
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
-    // The partial file is also removed if a crash prevented that.
+    // A partial file that a crash left next to its complete blob is removed at the next open.
     let other = BlobId::of(b"not made");
     for id in [entry.id, other] {
         fs::write(blobs.partial_path(&id), [1]).unwrap();

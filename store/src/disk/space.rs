@@ -1,6 +1,7 @@
-//! The size and free space of a file system: measured, or imposed by a test.
+//! The size and free space of a file system, which tests can override.
 //!
-//! `COEL_TEST_DISK=AVAILABLE/TOTAL`, in bytes, replaces the reading of every file system except those small enough for a test to fill.
+//! `COEL_TEST_DISK=AVAILABLE/TOTAL`, in bytes, overrides the reading of every file system except those small enough for
+//! a test to fill.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +9,7 @@ use std::sync::LazyLock;
 
 use coel_os::file::Space;
 
-/// The variable that imposes a reading.
+/// The environment variable that overrides the reading.
 pub const TEST_DISK_VARIABLE: &str = "COEL_TEST_DISK";
 /// The default reading in tests: 64 GiB free of 1 TiB. Spare copies fit there only because their reserve is capped.
 pub const TEST_DISK_READING: &str = "68719476736/1099511627776";

@@ -39,7 +39,7 @@ impl Driver {
                 () = closed => {}
             }
         };
-        // To an unresponsive peer, this looks like a crash.
+        // A peer that does not receive the goodbye in time sees a crash.
         let _ = tokio::time::timeout(GOODBYE_TIMEOUT, parting).await;
     }
 
@@ -50,7 +50,7 @@ impl Driver {
             self.swarm.remove_listener(listener);
         }
         for peer in self.swarm.connected_peers().copied().collect::<Vec<_>>() {
-            let _ = self.swarm.disconnect_peer_id(peer); // it is connected
+            let _ = self.swarm.disconnect_peer_id(peer); // fails only if already disconnected
         }
         let closing = async {
             while self.swarm.connected_peers().next().is_some() {

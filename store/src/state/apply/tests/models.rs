@@ -188,7 +188,7 @@ fn each_model_has_its_own_placement_and_settings_whichever_is_the_default() {
     mesh.update(Update::SetDefault(B)).unwrap();
     assert_eq!((&mesh.state.placement, mesh.view(A), mesh.view(B)), (&b.state.placement, a, b.clone()));
 
-    // A node that has heard of neither B nor the new default means A.
+    // Entries that name no model still apply to A, because their author may not have seen B or the new default.
     assert_eq!(mesh.command(&Command::NotReady { node: LEADER, experts: vec![EXPERT] }), Outcome::Done);
     mesh.update(Update::Moves(vec![Move::new(LEADER, Cause::Busy)])).unwrap();
     assert_eq!((mesh.view(A).extensions.moves.len(), mesh.view(B).extensions.moves.len()), (1, 0));
