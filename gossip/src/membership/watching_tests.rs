@@ -88,7 +88,7 @@ fn suspicion_is_forwarded_and_refuted_by_its_subject() {
 }
 
 #[test]
-fn a_forged_version_is_outranked_because_no_later_one_would_count() {
+fn a_forged_maximum_version_is_refuted_with_a_new_incarnation() {
     let mut node = Node::new();
     node.handle(Input::SetStatus(STATUS));
     let status = Some(Versioned { version: u64::MAX, age_ms: 0, value: STATUS });
@@ -118,7 +118,7 @@ fn member_without_status_can_be_reported_down() {
     other.handle(Input::Received(other.beside[0], word));
     assert_eq!(other.state.liveness(&far), Liveness::Down);
     other.hears_of(far, 1);
-    assert_eq!(other.state.liveness(&far), Liveness::Up, "it came");
+    assert_eq!(other.state.liveness(&far), Liveness::Up, "its first status clears the report");
 }
 
 #[test]

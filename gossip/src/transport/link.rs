@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn streams_are_limited_per_protocol() {
         let link = Link::default();
-        let mut held: Vec<_> = (0..STREAMS_PER_PEER_MAX).map(|_| link.admit("/one").expect("a place")).collect();
+        let mut held: Vec<_> =
+            (0..STREAMS_PER_PEER_MAX).map(|_| link.admit("/one").expect("below the limit")).collect();
         assert!(link.admit("/one").is_none());
         assert!(link.admit("/other").is_some(), "each protocol has its own limit");
         held.pop();

@@ -66,7 +66,7 @@ mod tests {
         for number in 1..4 {
             assert_eq!(slots.take(&from("10.0.0.1"), number), None);
         }
-        assert_eq!(slots.take(&from("10.0.0.2"), 4), Some(1), "not the oldest of all");
+        assert_eq!(slots.take(&from("10.0.0.2"), 4), Some(1), "the oldest entry of the largest source is evicted");
         assert_eq!(slots.take(&from("10.0.0.1"), 5), Some(2));
         slots.retain(|number| *number != 5);
         assert_eq!(slots.take(&from("10.0.0.3"), 6), None, "one slot was free");

@@ -17,7 +17,7 @@ async fn non_member_may_use_only_open_protocols() {
     tokio::spawn(echo(a.serve(HANDSHAKE, Access::Anyone).expect("not served yet")));
     let dialed = guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await;
     assert_eq!(dialed.expect("non-members may connect"), a.local_peer_id());
-    let error = ask(&stranger, a.local_peer_id(), vec![1]).await.expect_err("no member");
+    let error = ask(&stranger, a.local_peer_id(), vec![1]).await.expect_err("not a member");
     assert!(matches!(error, RequestError::Open(OpenError::Refused { .. })), "{error}");
     assert!(!error.is_retryable());
     let hello = Frame::new("hello", "");
@@ -163,7 +163,9 @@ async fn dialling_names_every_failure() {
     let mut addresses = b.listen_addresses();
     addresses.push(nobody);
     let wanted = Some(Identity::generate().peer_id());
-    let error = guarded("dialling", a.dial(addresses.clone(), wanted, HANG_TIMEOUT)).await.expect_err("somebody else");
+    let error = guarded("dialling", a.dial(addresses.clone(), wanted, HANG_TIMEOUT))
+        .await
+        .expect_err("another peer id answers");
     assert!(error.to_string().contains(&b.local_peer_id().to_string()), "{error}");
     let reached = guarded("dialling", a.dial(addresses, None, HANG_TIMEOUT)).await.expect("b is there");
     assert_eq!(reached, b.local_peer_id());

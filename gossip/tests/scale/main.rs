@@ -148,7 +148,7 @@ fn detect(world: &mut World, health: Health) -> Duration {
     let detected: Vec<Duration> =
         detected.filter(|((observer, _), _)| !struck.contains(observer)).map(|(_, time)| time).collect();
     let expected = struck.len() * (world.size() - struck.len());
-    assert_eq!(detected.len(), expected, "not all have noticed");
+    assert_eq!(detected.len(), expected, "some members did not detect a failure");
     struck.iter().for_each(|&nth| world.restart(nth));
     p99(&detected).unwrap_or_default()
 }
@@ -229,7 +229,7 @@ fn plot(figures: &[Figures]) -> String {
 }
 
 #[test]
-fn a_member_sends_little_however_many_there_are() {
+fn traffic_per_member_stays_low_at_every_mesh_size() {
     let sizes = std::env::var("COEL_SIZES").unwrap_or_else(|_| "3,8,32,128".into());
     let sizes = sizes.split(',').map(|size| size.parse().expect("COEL_SIZES"));
     println!("{}", Figures::HEAD);

@@ -107,7 +107,7 @@ pub(super) fn check(id: &BlobId, bytes: u64, segments: &[Segment]) -> Result<(),
         }
     }
     if total != bytes {
-        let why = format!("its segments have {total} bytes, but it has {bytes}");
+        let why = format!("its segments add up to {total} bytes instead of {bytes}");
         return Err(BlobError::Reference { id: *id, why });
     }
     Ok(())

@@ -240,7 +240,7 @@ fn a_promised_blob_is_not_discarded() {
 }
 
 #[test]
-fn a_flipped_bit_is_found_and_named() {
+fn a_flipped_bit_is_reported_with_its_chunk_and_file() {
     let (_dir, blobs) = fresh();
     let long = content(3 * CHUNK_BYTES);
     let entry = blobs.put(&long).unwrap();
@@ -257,7 +257,7 @@ fn a_flipped_bit_is_found_and_named() {
 }
 
 #[test]
-fn a_truncated_file_is_named() {
+fn a_truncated_file_is_reported_with_its_length() {
     let (_dir, blobs) = fresh();
     let long = content(2 * CHUNK_BYTES);
     let entry = blobs.put(&long).unwrap();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_imposed_reading_replaces_all_but_those_of_small_file_systems() {
+    fn the_override_applies_except_to_small_file_systems() {
         let read = |total_bytes, imposed| {
             let space = reading(Space { total_bytes, used_bytes: total_bytes, available_bytes: 0 }, parse(imposed));
             (space.available_bytes, space.used_bytes)

@@ -136,7 +136,7 @@ impl Mesh {
 }
 
 #[test]
-fn a_sole_model_is_loaded_without_an_entry_and_a_second_one_changes_nothing_for_it() {
+fn the_first_model_is_loaded_implicitly_and_unaffected_by_a_second() {
     let mut mesh = Mesh::of(&[A]);
     mesh.update(Update::SetDefault(A)).unwrap();
     mesh.wish(A, Wish::Load);
@@ -149,7 +149,7 @@ fn a_sole_model_is_loaded_without_an_entry_and_a_second_one_changes_nothing_for_
 }
 
 #[test]
-fn old_registrations_replay_to_what_an_old_snapshot_holds() {
+fn replaying_old_registrations_gives_the_state_of_an_old_snapshot() {
     #[derive(serde::Serialize)]
     enum Format4 {
         RegisterModel { id: ModelId, model: Model, details: ModelDetails },
