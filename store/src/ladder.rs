@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The relative mean squared weight error at which a quantized expert's `Loss::q4` is stated.
+/// The relative mean squared weight error that a quantized expert's `Loss::q4` is measured at.
 pub const REFERENCE_ERROR: f32 = 0.006;
 const NAME_BYTES_MAX: usize = 64;
 const LOCATION_BYTES_MAX: usize = 4096;
@@ -158,7 +158,7 @@ fn slots(rungs: usize) -> impl Iterator<Item = Precision> {
 }
 
 impl Ladder {
-    /// The most rungs.
+    /// Maximum number of rungs.
     pub const RUNGS_MAX: usize = Precision::ALL.len();
 
     /// Sorts the rungs by size and checks them. Exactly one must be registered.

@@ -262,7 +262,7 @@ impl State {
     fn set_members(&mut self, mut members: BTreeSet<PeerId>, now: Instant) {
         members.remove(&self.me);
         match self.inquiry {
-            // A copy may learn of other members only when it has replayed its log.
+            // A suspected copy is not confirmed yet: it may learn of other members only after replaying its log.
             DuplicateCheck::NotStarted if members.is_empty() && !self.is_suspect => {
                 self.inquiry = DuplicateCheck::Confirmed;
                 self.out.push(Output::Confirmed);

@@ -1,6 +1,6 @@
 //! The 16-bit load status that a node gossips, and the policy for sending it.
 //!
-//! The status is the two headroom bytes of the paper's Hello message. Sends are at least [`Policy::gap`] apart. An
+//! The status is the two headroom bytes of the CoEL paper's Hello message. Sends are at least [`Policy::gap`] apart. An
 //! unchanged status is not resent, because heartbeats already show that the node is alive. The caller measures the
 //! headroom and delivers the messages.
 

@@ -45,7 +45,7 @@ fn set<T: Clone + PartialEq>(field: &mut T, value: &T) {
     }
 }
 
-/// Makes `map` hold this part of each record that has it.
+/// Sets `map` to `part` of every record that has one, reusing the unchanged values.
 fn set_each<T: Clone + PartialEq>(
     map: &mut BTreeMap<ModelId, T>,
     mesh: &MeshState,
@@ -113,7 +113,7 @@ fn table(mesh: &MeshState, mut known: BTreeMap<ModelId, StoredModel>) -> Option<
     Some(table)
 }
 
-/// The status field of that name, which is defined on the released view.
+/// The `state_hash` field of the status. It is defined as the hash of the released view.
 pub fn state_hash(state: &MeshState) -> String {
     let mut view = State::default();
     write_state(state, &mut view);

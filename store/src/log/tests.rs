@@ -6,7 +6,7 @@ mod power_cut;
 mod replay;
 mod suite;
 
-/// `base` plus `COEL_SEED`, which selects other faults.
+/// `base` plus `COEL_SEED`, which varies the injected faults.
 fn seed(base: u64) -> u64 {
     base + std::env::var("COEL_SEED").map_or(0, |seed| seed.parse::<u64>().expect("COEL_SEED is a number"))
 }

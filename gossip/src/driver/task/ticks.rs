@@ -21,7 +21,7 @@ const BUSY_PERIOD: Duration = Duration::from_millis(500);
 const RTT_INFLATION_MIN: Duration = Duration::from_millis(2);
 /// Time after a transfer during which [`RTT_INFLATION_MIN`] applies. At other times a high RTT just means a slow link.
 const RTT_INFLATION_WINDOW: Duration = Duration::from_secs(20);
-/// With fewer members than this, publishing the view costs less than a timer.
+/// With fewer members than this, every update is published at once, which is cheaper than a timer.
 const FEW_MEMBERS: usize = 16;
 /// Interval between checks of peers with several connections.
 const PROBE_PERIOD: Duration = Duration::from_secs(3);

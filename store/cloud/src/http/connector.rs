@@ -76,8 +76,8 @@ impl Service {
 
 #[async_trait]
 impl HttpService for Service {
-    /// A failure carries a [`Problem`](crate::Problem) as its source, for the caller to downcast. Error statuses are
-    /// not passed on, because `object_store` needs none of them for reading.
+    /// A failure carries a [`Problem`](crate::Problem) as its source, for the caller to downcast. HTTP error statuses
+    /// become such failures too, because `object_store` does not need to see them for reading.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let failed = |problem| HttpError::new(HttpErrorKind::Unknown, problem);
         let (parts, body) = request.into_parts();

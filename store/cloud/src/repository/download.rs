@@ -88,7 +88,7 @@ impl Download<'_> {
         let _lock = lock(&lock_file).await.map_err(self.io(&lock_file))?;
         if usable(&blob, Some(self.bytes)).is_none() {
             let partial = cache.blob(&format!("{id}.incomplete"));
-            // The damage may be in the part from an earlier attempt.
+            // If a resumed download fails verification, the old part may be at fault, so try once more from the start.
             let attempts = if partial.exists() { 2 } else { 1 };
             for attempt in 1..=attempts {
                 if self.fetch(&partial, hash.as_deref()).await? {

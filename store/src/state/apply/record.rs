@@ -47,7 +47,8 @@ pub(super) fn step(
         }
         ModelChange::NotReady(node, experts) => experts.iter().for_each(|expert| mark(record, *expert, node, None)),
         ModelChange::Precisions(bounds, preference) => {
-            // Nodes refuse new bounds while frozen, but one whose log is behind may not know of the freeze.
+            // Changed settings lift the freeze. Nodes normally refuse to propose them while frozen, but a node whose
+            // log is behind may not know of the freeze.
             let old = &mut record.precision;
             let frozen = old.frozen.take().filter(|_| (old.bounds, old.preference) == (bounds, preference));
             *old = PrecisionSettings { bounds, preference, preferred: BTreeMap::new(), frozen };
@@ -116,7 +117,7 @@ pub(super) fn place(
     Ok(Outcome::Epoch(epoch))
 }
 
-/// Ignores an expert that is not assigned to `node`.
+/// Sets a replica's readiness. Does nothing if the expert is not assigned to `node`.
 fn mark(record: &mut ModelRecord, expert: ExpertId, node: NodeId, ready: Option<Precision>) {
     let hosts = record.placement.as_mut().and_then(|placement| placement.replicas.get_mut(&expert));
     if let Some(replica) = hosts.and_then(|hosts| hosts.get_mut(&node)) {
@@ -149,7 +150,7 @@ fn freeze(ModelRecord { placement, precision, .. }: &mut ModelRecord) -> Step<()
     Ok(())
 }
 
-/// A restored model has no popularity, so only the size of its counts can be checked.
+/// Validates routing counts. A restored model has no popularity to compare the shape with, so only the size is checked.
 fn checked_counts(record: &ModelRecord, id: ModelId, counts: &[Vec<u32>]) -> Step<Arc<Vec<Vec<u32>>>> {
     let popularity = &record.registration.popularity;
     let widths = || counts.iter().map(Vec::len);
