@@ -65,7 +65,7 @@ pub enum LocationError {
     #[error("an address must not contain a password or a query; credentials belong in the environment")]
     Secret,
     /// The address is too long.
-    #[error("an address of {0} bytes; at most {LENGTH_MAX} are read")]
+    #[error("the address has {0} bytes; the limit is {LENGTH_MAX}")]
     TooLong(usize),
 }
 

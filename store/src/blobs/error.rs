@@ -128,7 +128,7 @@ pub enum BlobError {
         id: BlobId,
     },
     /// The blob is being received, or is pinned or promised and cannot be discarded.
-    #[error("blob {id} is being received already")]
+    #[error("blob {id} is in use: it is being received, or is pinned or promised")]
     Busy {
         /// The blob.
         id: BlobId,

@@ -56,8 +56,8 @@ impl From<StoreError> for LogError {
     "{damage}. This node cannot continue as {member}. Keep the data folder: the weights in it are not affected. If \
      another member is left, use a new invite of its mesh here (coel join INVITE): the damaged log is set aside as \
      {kept}, and this node rejoins under a new id. If this node had the only vote, the members, invites and models \
-     that no other member knows of are lost with this log: where another member is left, run `coel recover` on that \
-     one first; where none is, move {log} away, create a mesh with `coel up --new`, and register the model that is \
+     that no other member knows of are lost with this log. In that case, run `coel recover` on another member \
+     first; if none is left, move {log} away, create a mesh with `coel up --new`, and register the model that is \
      stored here with `coel model restore --name NAME`"
 )]
 pub struct DamagedLog {

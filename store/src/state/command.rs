@@ -320,10 +320,8 @@ impl Refusal {
             Self::NotTheLeader { .. } => "leave it to the leader, which plans again by itself",
             Self::NotAMember(_) => "join the mesh first (coel join INVITE)",
             Self::LastMember(_) => "stop the node instead; the mesh ends when its data folder is removed",
-            Self::Needed(_) => {
-                "one that has just joined or started can take over in a moment: try again then, or start one"
-            }
-            Self::StillUp(_) => "run `coel leave` on it; or have it removed as it is (coel kick NODE)",
+            Self::Needed(_) => "start another member, or retry shortly if one has just joined or started",
+            Self::StillUp(_) => "run `coel leave` on it, or remove it by force (coel kick NODE)",
             Self::UnknownModel(_) => "import it first (coel model import DIR)",
             Self::NameTaken { .. } => "import it under another name",
             Self::RegisteredAs { .. } => "use that name",

@@ -42,7 +42,9 @@ impl Repository {
     pub async fn download(&self, names: &[String], progress: impl FnMut(u64, u64) + Send) -> Result<PathBuf, Error> {
         let unusable = |why: &str| self.error(None, Problem::Environment(why.into()));
         let Source::Hub(hub) = &self.0.source else {
-            return Err(unusable("only Hugging Face repositories can be downloaded to the cache; copy it to a folder"));
+            return Err(unusable(
+                "only Hugging Face repositories can be downloaded to the cache; copy this one to a folder",
+            ));
         };
         let cache = hub.cache.as_ref().ok_or_else(|| unusable("there is no cache folder; set HF_HOME"))?;
         let snapshot = cache.snapshot(&hub.commit);
