@@ -18,7 +18,7 @@ async fn killed_peer_goes_down_and_pending_requests_fail_retryably() {
             watching.liveness.suspect_after = HANG_TIMEOUT * 2;
             watching.liveness.down_after = HANG_TIMEOUT * 3;
         } else {
-            // Over QUIC only silence reveals a death; here a short one is enough.
+            // Over QUIC only silence reveals a dead peer, so use short timeouts.
             watching.liveness.ask_after = Duration::from_millis(500);
             watching.liveness.suspect_after = Duration::from_secs(1);
             watching.liveness.down_after = Duration::from_secs(2);

@@ -4,9 +4,9 @@
 //! calls, so the sum has the same bits however a row's remote experts are divided among hosts. Two modes give that up:
 //! BF16, which rounds each host's sum, and `auto`, which adapts to the links.
 //!
-//! A rounding error matters in proportion to the residual that it is added to, not to the value that was rounded. The
-//! output step is therefore derived from the residual, and a row's step gets finer as its experts' gate weights grow
-//! (docs/design/expert-calls.md).
+//! A rounding error matters relative to the residual that it is added to, not relative to the value that was rounded.
+//! The output step is therefore derived from the residual, and a row's step gets finer as its experts' gate weights
+//! grow (docs/design/expert-calls.md).
 
 use std::{fmt, str::FromStr};
 

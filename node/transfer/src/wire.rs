@@ -46,7 +46,7 @@ pub enum Ask {
 pub enum ChunkReply {
     /// The payload is this chunk.
     Chunk(u32),
-    /// The blob or chunk is not stored on this node.
+    /// This node has no usable copy of the blob.
     NotHeld,
     /// The blob is indexed but cannot be read, for the given reason.
     Unreadable(String),

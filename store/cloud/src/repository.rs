@@ -30,7 +30,7 @@ mod hub;
 mod reader;
 pub use reader::Reader;
 
-/// The longest range that is returned in one piece; longer ones are streamed.
+/// The longest range that [`Repository::read`] accepts. Use [`Repository::stream`] for longer ones.
 pub const READ_BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of a checkpoint's shard index.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
@@ -72,7 +72,7 @@ struct Inner {
     states: Mutex<HashMap<String, FileVersion>>,
 }
 
-/// One of the GGUF files that a repository has of a model.
+/// One quantization of a GGUF model in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quantization {

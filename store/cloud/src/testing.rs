@@ -430,7 +430,7 @@ async fn send(
     }
     stream.flush().await?;
     if let Some(Fault::Stall(_)) = fault {
-        // Until the client gives up.
+        // Stall until the client gives up.
         while stream.read(&mut [0; 64]).await? > 0 {}
     }
     Ok(sent == promised)

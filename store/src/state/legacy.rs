@@ -74,8 +74,7 @@ impl MeshState {
         (new.placement, new.precision, new.moves, new.resident) = passed;
     }
 
-    /// Whether reports on `id` are refused because it is not loaded. In the single-model phase they are always
-    /// accepted.
+    /// Whether reports on `id` are refused because it is not loaded. This rule applies only in the multi-model phase.
     pub(super) fn refuses_reports(&self, id: ModelId) -> bool {
         self.implied.is_some() && self.models.get(&id).is_some_and(|record| record.resident.is_none())
     }

@@ -99,8 +99,8 @@ impl Standby {
         let stages = &cx.router.topology.stages;
         self.replicas.retain(|&slot, _| stages.iter().any(|stage| stage.hop.slot == slot && stage.is_usable));
         if let Some(priming) = &mut self.priming {
-            // The replica's host cannot decline for requests that its node runs directly on a complete copy, so check
-            // the load here.
+            // The replica's host does not see requests that its own node runs directly, so it cannot decline the
+            // priming. Check the load here.
             let is_busy = stages.iter().any(|stage| stage.hop.slot == priming.replica && cx.router.load(stage) > 0);
             if is_busy || priming.attempt.tick(cx.settings.silence, cx).is_err() {
                 self.give_up(cx);

@@ -99,7 +99,7 @@ impl Environment {
         merged.extend(
             command.0.iter().filter(|(name, _)| command.get(name).is_some()).map(|(n, v)| (n.clone(), v.clone())),
         );
-        // The node may run as another user, who cannot read the command's home folder.
+        // Keep the node's home as a fallback: the node may run as another user, who cannot read the command's home.
         merged.extend(self.get("HOME").filter(|_| keeps_home).map(|home| (FALLBACK_HOME.to_owned(), home.to_owned())));
         if command.get("HF_ENDPOINT").is_some_and(|url| url != self.hugging_face_endpoint()) {
             // The token file of the node counts as one of its credentials.

@@ -62,8 +62,8 @@ impl History {
         Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
     }
 
-    /// Appends the entries that follow in `later`, up to a length of `count`. Does nothing unless `later` has the last
-    /// entry.
+    /// Appends the entries that follow in `later`, up to a total length of `count`. Does nothing unless `later`
+    /// contains this history's last entry.
     pub fn extend_from(&mut self, later: &Self, count: usize) {
         let Some(last) = self.0.back().copied().filter(|_| self.0.len() < count) else { return };
         if let Ok(at) = later.0.binary_search_by_key(&last.index, |entry| entry.index)
@@ -82,7 +82,7 @@ impl History {
             _ if other == Applied::default() => Comparison::Same,
             Some(own) if *own == other => Comparison::Same,
             Some(_) => Comparison::Other,
-            // It has only entries of format 1, which have no digest to compare.
+            // The other node has only entries of format 1, which have no digest to compare.
             None if other.index < first && other.digest == [0; 16] => Comparison::Same,
             None => Comparison::Unknown,
         }
