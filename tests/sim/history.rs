@@ -16,14 +16,14 @@ use crate::world::World;
 pub struct Report {
     pub seed: u64,
     pub violation: Option<String>,
-    /// States applied and leaders elected.
+    /// The number of states applied plus leaders elected.
     pub steps: u64,
     pub acknowledged: usize,
     pub answers: u64,
     pub virtual_ms: u128,
     /// The count of each disturbance.
     pub disturbances: BTreeMap<Disturbance, u64>,
-    /// Equal for equal histories.
+    /// A hash of the history, to check that a seed replays exactly.
     pub trace: [u8; 32],
 }
 
@@ -185,7 +185,7 @@ async fn disturb_once(world: &mut World) {
 }
 
 /// Destroys a majority of the voters and all machines that are down, then recovers the mesh from a survivor. The other
-/// survivors run in the former mesh until they are invited again.
+/// survivors stay in the old mesh until they are invited again.
 async fn lose_majority(world: &mut World) {
     let (voters, others) = world.voters();
     let lost = (voters.len() / 2 + 1).min(voters.len());

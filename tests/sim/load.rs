@@ -15,7 +15,7 @@ use crate::world::World;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Use {
     cores: f64,
-    /// In multiples of the budget. The node itself holds 0.8, and leaves 0.1 free.
+    /// In multiples of the budget. The node itself uses 0.8, and tries to keep 0.1 free.
     memory: f64,
 }
 
@@ -47,7 +47,7 @@ pub async fn perceive(setup: Setup, node: Node, outside: Outside) {
     }
 }
 
-/// Three settled nodes, and the load on the second.
+/// Forms a mesh of three nodes, and returns the handle that sets the second node's outside load.
 async fn mesh(world: &mut World) -> Outside {
     let outside = world.outside.entry(LAPTOP).or_default().clone();
     settled(world, 3).await;

@@ -1,7 +1,7 @@
 //! Deterministic simulation of a mesh in virtual time.
 //!
-//! The real log and consensus library run with the pure halves of gossip, placement and hosting, on simulated links,
-//! disks and processes. Each seed yields one reproducible history.
+//! The real log and consensus library run with the sans-I/O state machines of gossip, placement and hosting, on
+//! simulated links, disks and processes. Each seed yields one reproducible history.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -129,7 +129,8 @@ fn caught(faults: Faults, first: u64, says: &str) {
 
 #[test]
 fn an_unsynced_vote_is_caught() {
-    // Before the node can vote again, the others tell it the term in which it voted.
+    // Before the node can vote again, its peers report the term in which it voted, so the lost vote looks like a
+    // rollback.
     caught(Faults { unsynced_vote: true, ..Faults::default() }, 3, "no disk was rolled back");
 }
 

@@ -1,4 +1,4 @@
-//! One simulated process: the real log and the pure halves of the node, driven as in a real node.
+//! One simulated process: the real log and the node's sans-I/O state machines, driven as in a real node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -88,7 +88,7 @@ pub struct Setup {
     pub folder: Arc<Mutex<Folder>>,
     pub clock: WallClock,
     pub ended: Endings,
-    /// Other programs on the machine. Without any, the node does not sample it.
+    /// Outside load on the machine. If `None`, the node does not sample the machine.
     pub outside: Option<Outside>,
     /// Set if the mesh has several models.
     pub scene: Option<Scene>,
@@ -415,8 +415,8 @@ async fn stay(setup: Setup, node: Node, log: Log) {
     }
 }
 
-/// Stops a node that is no longer a member, once it has handed over its vote. It was removed, or it left and was
-/// stopped before the handover.
+/// Stops a node that is no longer a member, once it has handed over its vote. This happens if it was removed, or if it
+/// left and was stopped before the handover.
 async fn stop_if_removed(setup: Setup, node: Node, log: Log) {
     let (mut states, id, me) = (log.state(), log.node_id(), peer_key(setup.identity.peer_id()));
     let is_removed = |state: &Arc<State>| state.next_node_id > id.0 && state.node_of(&me).is_none();
@@ -557,7 +557,8 @@ async fn follow_state(setup: Setup, node: Node, log: Log, members: Members) {
     loop {
         let state = states.borrow_and_update().clone();
         if !state.members.is_empty() {
-            // With several models, the default's placement is occasionally replaced. `models` checks those placements.
+            // With several models, the default model's placement is occasionally replaced, so `models` checks
+            // placements instead.
             let unplaced = setup.scene.is_some().then(|| Arc::new(State { placement: None, ..State::clone(&state) }));
             setup.checker.applied(setup.simulation.elapsed(), setup.process, &me, unplaced.as_ref().unwrap_or(&state));
             let peers = state.members.values().filter_map(|member| peer_id(&member.peer));
@@ -657,7 +658,7 @@ async fn lead(setup: Setup, node: Node, log: Log) {
     }
 }
 
-/// All members, dead or not.
+/// A presence that reports every member as up, even dead ones.
 fn everyone(facts: &MeshFacts) -> Presence {
     let all: BTreeSet<NodeId> = facts.state.members.keys().copied().collect();
     Presence { steady: all.clone(), up: all, lost: BTreeSet::new() }

@@ -1,6 +1,6 @@
 //! Regression scenarios for known faults.
 //!
-//! To show that a scenario would detect its fault again, it also runs with the fix disabled from outside the code.
+//! To show that a scenario detects its fault, it also runs with the fix disabled by a flag in [`Faults`].
 
 use std::time::Duration;
 
@@ -145,8 +145,8 @@ fn two_nodes_with_restored_disks_wait_for_the_third() {
     });
 }
 
-/// The only voter's disk is rolled back while the other member is partitioned. It then writes alone, until its log must
-/// be sent as a snapshot.
+/// The only voter's disk is rolled back while the other member is partitioned. The voter then writes until the other
+/// can catch up only by snapshot.
 async fn only_voter_disk_restored(world: &mut World) {
     settled(world, 2).await;
     let voter = world.leading().expect("a settled mesh has a leader");
@@ -347,8 +347,8 @@ fn leaving_before_the_vote_handover_is_caught() {
     assert!(violation.contains("cannot write"), "{violation}");
 }
 
-/// A node loses power right after voting. Meanwhile another, which the first candidate has not reached, starts an
-/// election.
+/// A node loses power right after voting. Meanwhile a third node, which has not heard from the first candidate, starts
+/// its own election.
 async fn power_cut_after_vote(world: &mut World) {
     settled(world, 3).await;
     let leader = world.leading().expect("a settled mesh has a leader");

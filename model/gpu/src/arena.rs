@@ -100,8 +100,8 @@ impl Arena {
         bytemuck::cast_slice(&queue.read(vec![words])()[0][..]).to_vec()
     }
 
-    /// The slab memory that a matrix of `bytes` costs, including its share of the unusable tail of a slab filled with
-    /// such matrices.
+    /// The slab memory charged for a matrix of `bytes`. It includes a share of the tail that is wasted when a slab is
+    /// filled with matrices of this size.
     pub(crate) fn share(&self, bytes: u64) -> u64 {
         let slab = self.allocation_bytes_max() as u64;
         match slab / bytes.max(1) {

@@ -87,7 +87,7 @@ impl Blocks {
         Some(Self { code, bytes: encoding.block_bytes(), ..Self::default() })
     }
 
-    /// The kernel reads whole groups with one scale each.
+    /// `None` unless rows and scale blocks consist of whole groups, since the kernel applies one scale per group.
     fn of_fp8(matrix: &Matrix) -> Option<Self> {
         let (scales, rows, cols) = (matrix.scales()?, matrix.rows(), matrix.cols());
         let [down, across] = [scales.block()[0].min(rows), scales.block()[1].min(cols)];
@@ -101,7 +101,7 @@ impl Blocks {
     }
 }
 
-/// The codebooks as [`codebook`] reads them: the first word of each, by encoding, and then their entries.
+/// The table that [`codebook`] reads: each codebook's word offset, indexed by encoding, followed by the entries.
 pub(crate) fn codebooks() -> Vec<u32> {
     let mut words = vec![0; codebook::IQ3_S + 1];
     let pairs =
@@ -166,7 +166,7 @@ pub(crate) struct MatrixPart {
     pub(crate) place: SlabRange,
     /// The first word of its refine slice, if it has one.
     pub(crate) refine_at: u32,
-    /// The first word after its rows, where the scales and the bias of the whole matrix are.
+    /// The first word after its rows. The whole matrix's scales and bias are stored there.
     pub(crate) floats_at: u32,
 }
 
@@ -198,7 +198,7 @@ impl GpuMatrix {
         }
     }
 
-    /// The word of the slab of `part` where the matrix's bias begins.
+    /// The word offset of the matrix's bias in the slab of `part`.
     pub(crate) fn bias_at(&self, part: &MatrixPart) -> Option<usize> {
         self.has_bias.then(|| part.floats_at as usize + self.blocks().scales)
     }
@@ -385,8 +385,8 @@ fn buffer(bytes: usize) -> Buffer {
     Buffer::new(bytes).expect("the host memory was freed on upload")
 }
 
-/// Splits `rows` rows into `(first, count)` parts of at most `most` bytes. Parts have whole blocks of `block` rows and
-/// `bytes` bytes.
+/// Splits `rows` rows into `(first, count)` parts of at most `most` bytes, at block boundaries. A block has `block`
+/// rows and `bytes` bytes.
 fn cut(rows: usize, block: usize, bytes: usize, most: usize) -> Vec<(usize, usize)> {
     assert!(bytes <= most, "a block of {bytes} bytes exceeds the binding limit of this device");
     let step = most / bytes.max(1) * block;

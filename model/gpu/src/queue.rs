@@ -27,7 +27,7 @@ use crate::{
 
 /// The width of a launch grid. Larger launches wrap into the second axis.
 const CUBES_WIDE: usize = 32768;
-/// The largest recurring upload that is cached, in words, and the most cached uploads.
+/// Limits of the cache of recurring uploads: words per entry, and entries.
 const RECURRING_WORDS_MAX: usize = 1024;
 const RECURRING_MAX: usize = 512;
 
@@ -150,7 +150,7 @@ impl<R: Runtime> Queue<R> {
         self.flush();
         self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
         let (client, handles) = (self.client.clone(), words.into_iter().map(|words| words.0).collect());
-        // CubeCL's future borrows its client, so both move into one of ours. Its first poll only queues the read.
+        // CubeCL's future borrows its client, so an async block owns both. Its first poll only queues the read.
         let mut read = Box::pin(async move {
             let read = client.read_async(handles);
             let mut polled = false;

@@ -1,4 +1,4 @@
-//! The caches that a layer has besides its main one.
+//! Side caches: the caches that a layer has in addition to its KV cache.
 //!
 //! Each is a latent cache whose rows are addressed by position. A repeated or rolled-back step therefore overwrites them, and a
 //! cached prefix shares them, as it does keys and values.
@@ -34,7 +34,7 @@ pub struct SideShape {
     pub width: usize,
     /// Positions per row.
     pub ratio: usize,
-    /// The positions that a token reads, including its own. `None` if it may read all.
+    /// The number of latest positions that a token reads, including its own. `None` if it may read all.
     pub window: Option<usize>,
 }
 
@@ -65,12 +65,12 @@ impl SideShape {
     }
 }
 
-/// A layer's part of a cache, and where the rows of a batch are in it.
+/// One layer of a paged cache, and the location of a batch's rows in it.
 pub struct Paged<'a> {
     pub cache: &'a mut DeviceCache,
     /// The layer's index in `cache`.
     pub slot: usize,
-    /// The spans count positions. In a cache with a row per group, their pages are from [`GroupPages::table`].
+    /// Measured in positions. In a cache with a row per group, their pages come from [`GroupPages::table`].
     pub spans: Vec<Span<'a>>,
 }
 

@@ -61,7 +61,7 @@ pub struct Checkpoint {
     pub(crate) mtp: Option<Tensors>,
     /// The output head, if the checkpoint stores it although it is tied to the embeddings.
     copied_head: Option<TensorView>,
-    /// The stored copies of the constants that hash n-grams.
+    /// The n-gram hash constants that the checkpoint stores.
     pub(crate) hash_constants: Tensors,
     /// The files generated from GGUF metadata; empty for a folder.
     generated: Arc<[(String, Vec<u8>)]>,
@@ -298,7 +298,7 @@ impl Checkpoint {
     }
 }
 
-/// Explains experts of Qwen3-VL whose orientation is not the one that `config.json` implies.
+/// Adds a remedy to the shape error for Qwen3-VL experts that are transposed relative to what `config.json` implies.
 fn with_version_remedy(spec: &ModelSpec, error: LoadError) -> LoadError {
     let LoadError::Shape { file, tensor, expected, found } = &error else { return error };
     match expected[..] {
@@ -459,7 +459,7 @@ fn is_same(one: &TensorView, other: &TensorView) -> Result<bool, ReadError> {
         (one.element, &one.shape) == (other.element, &other.shape) && one.bytes.as_slice() == other.bytes.as_slice();
     one.release();
     other.release();
-    // Lost pages read as zeros, which would look like a mismatch.
+    // Pages that failed to load read as zeros, which would look like a mismatch.
     one.intact()?;
     other.intact()?;
     Ok(is_same)

@@ -47,8 +47,8 @@ impl std::fmt::Display for PartKind {
 
 /// One tensor of a part, with its file range.
 ///
-/// A [packed](Self::is_packed) tensor has the name that a blob stores, its logical shape, and the `dtype` F32, which
-/// says nothing about its bytes.
+/// For a [packed](Self::is_packed) tensor, `name` is the name stored in the blob, `shape` is the logical shape, and
+/// `dtype` is a placeholder F32.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorRange {
     pub name: String,
@@ -62,7 +62,7 @@ pub struct TensorRange {
 }
 
 impl TensorRange {
-    /// Whether this is a quantized tensor, scales of one byte each or a table of integers, whose bytes are not floats.
+    /// Whether the bytes are not plain floats: a quantized tensor, one-byte scales or an integer table.
     pub fn is_packed(&self) -> bool {
         self.packing().is_some()
     }

@@ -1,7 +1,7 @@
 //! The leader's state machine, which reconciles voters, waits for absent members and proposes placements.
 //!
-//! Every node runs a [`Leader`], but only the elected leader's acts. [`Leader::decide`] takes facts and the time and
-//! returns effects, so the driver only gathers facts and submits proposals. Invariants: the same facts at the same
+//! Every node runs a [`Leader`], but it acts only on the elected leader. [`Leader::decide`] takes facts and the time
+//! and returns effects, so the driver only gathers facts and submits proposals. Invariants: the same facts at the same
 //! times give the same effects; a plan is proposed with the epoch that it was based on; nothing is proposed from
 //! incomplete inputs.
 
@@ -45,13 +45,13 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// admission.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The minimum interval between planning with new reports, since traffic changes constantly. A home's first report is
-/// used at once.
+/// The minimum interval between adopting new reports, which change constantly with traffic. A home's first report is
+/// adopted at once.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The most traffic-driven moves in an hour, whatever the reports say.
+/// The limit on traffic-driven moves per hour.
 const MOVES_PER_HOUR: usize = 6;
-/// A node whose compute byte is below this is slowed by outside load, and its measurements are ignored for
-/// `SLOWED_FOR`.
+/// A node whose available CPU share (out of 255) is below this is slowed by outside load, and its measurements are
+/// ignored for `SLOWED_FOR`.
 const SLOWED_BELOW: u8 = 153;
 const SLOWED_FOR: Duration = Duration::from_secs(120);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -65,7 +65,7 @@ pub enum Effect {
     Propose {
         /// The placement.
         command: Command,
-        /// Nodes that were counted.
+        /// The number of nodes that the plan considered.
         nodes: usize,
         /// Bytes assigned beyond memory, for each node that pages.
         paged_bytes: BTreeMap<NodeId, u64>,
@@ -82,12 +82,11 @@ pub enum Effect {
 pub struct Decisions {
     /// The actions for the driver.
     pub effects: Vec<Effect>,
-    /// Records of the changes that the proposed placement begins, with their causes. The driver sets their epoch and
-    /// time, and appends them once the log has accepted the placement. Later steps towards the same plan have none.
+    /// The moves that the proposed placement starts, with their causes. The driver sets their epoch and time, and
+    /// appends them once the log has accepted the placement. Empty for later steps towards the same plan.
     pub moves: Vec<Move>,
-    /// A change of the stages to propose before the effects: a layout to prepare, to withdraw or to deploy. `moves`
-    /// describes a deployment as it does a placement. Once there is nothing to change, it is the record of the offers
-    /// that were considered.
+    /// An update to propose before the effects: it prepares, withdraws or deploys a layout of stages. For a deployment,
+    /// `moves` lists its changes. If nothing needs to change, it records the offers that were considered.
     pub update: Option<Update>,
 }
 
@@ -126,7 +125,8 @@ pub struct Leader {
     idle: Option<Idle>,
 }
 
-/// The inputs of a step that had nothing to do and no deadline. Comparing them is independent of the number of experts.
+/// The inputs of a step that had nothing to do and no deadline. The cost of comparing them does not depend on the
+/// number of experts.
 #[derive(Debug)]
 struct Idle {
     facts: PlanFacts,
@@ -240,8 +240,8 @@ impl Leader {
         (unavailable, inputs)
     }
 
-    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With
-    /// several models, one `Leader` does these, and each loaded model has another for its placement.
+    /// Returns only the model-independent effects: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
+    /// models, one `Leader` handles these, and each loaded model has another for its placement.
     pub(crate) fn decide_membership(&mut self, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
         let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up(), now);
@@ -273,8 +273,8 @@ impl Leader {
     /// Adopts the homes' latest reports for planning, if they differ significantly.
     fn take_reports(&mut self, facts: &PlanFacts, now: Instant) {
         let mut reports = BTreeMap::clone(&facts.reports);
-        // A loaded node looks slow and distant. Shedding handles that, so the full-budget plan keeps its earlier
-        // measurements.
+        // A node under outside load reports low speed and high latency. Load shedding handles that, so the full-budget
+        // plan keeps the node's earlier measurements.
         for &slowed in self.slowed.keys() {
             for (node, report) in &mut reports {
                 let Some(before) = self.reports.get(node) else { continue };
@@ -299,8 +299,8 @@ impl Leader {
     }
 }
 
-/// The update which records that the deployed plan accounts for the current offers. `None` if the log has it, or an
-/// offer is pending.
+/// An update that records the current offers as considered by the deployed plan. `None` if the log already has them, or
+/// an offer or a layout is pending.
 fn considered(facts: &PlanFacts, unavailable: &Unavailable) -> Option<Update> {
     let (_, model) = facts.served()?;
     let deployment = facts.state.deployment(model.id);

@@ -23,14 +23,14 @@ pub fn machine_of(member: &Member) -> usize {
     member.name.parse().expect("members are named by machine")
 }
 
-/// A request that has neither ended nor lost its process.
+/// A request in flight on a live process.
 pub struct Request {
     pub process: Process,
     pub node: NodeId,
     pub model: ModelId,
-    /// The load that it runs under, once it does.
+    /// The number of the model load that serves it, once it has started.
     pub load: Option<u64>,
-    /// Its machine has restarted, and may have reported a drain that this process has not yet read in the log.
+    /// Its machine has restarted. The previous process may have reported a drain that this one has not yet applied.
     pub is_after_restart: bool,
 }
 
@@ -39,13 +39,13 @@ pub struct Request {
 pub struct Hardware {
     /// The `--memory` of its next start, and of the running process.
     pub budget: u64,
-    /// The largest budget that it has ever had. Shares follow a smaller one only once the leader has heard of it.
+    /// The largest budget that it has ever had. Shares shrink to a lower budget only after the leader learns of it.
     pub budget_max: u64,
     /// Its reduced budget under outside load.
     pub allowance: Allowance,
     pub disk: Disk,
     pub process: Option<Process>,
-    /// It is permanently lost, so it may be removed with any last copies that it had.
+    /// It is permanently lost, so removing it may lose last copies.
     pub is_lost: bool,
 }
 
@@ -91,7 +91,7 @@ impl Truth {
         *self.tally.entry(what).or_default() += 1;
     }
 
-    /// Checks that a machine which has left took no last copy with it.
+    /// Checks that a departed machine did not hold the last copy of any part.
     fn left(&mut self, machine: usize) -> Result<(), String> {
         self.count("nodes left");
         let state = &self.latest;
@@ -134,7 +134,7 @@ impl Truth {
                 self.left(machine)?;
             }
         }
-        // Between two entries that are further apart, a model may have been unpinned and pinned again.
+        // Check consecutive entries only: across a gap, a model may have been unpinned and pinned again.
         let is_next = state.applied.index == before.applied.index + 1;
         for id in state.models.keys().filter(|id| is_next && state.record(**id).pinned && before.record(**id).pinned) {
             if before.resident(*id).is_some() && !residency.contains_key(id) {

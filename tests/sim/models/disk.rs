@@ -17,7 +17,8 @@ impl Disk {
         Precision::ALL.into_iter().rfind(is_here)
     }
 
-    /// Like [`Self::best`], but only a ladder's lowest rung counts: no other replaces it, and the cloud has the others.
+    /// Like [`Self::best`], but for a ladder only the lowest rung counts. It cannot be derived from higher rungs, and
+    /// those can be downloaded from the cloud again.
     pub fn kept(&self, model: ModelId, part: &Slices) -> Option<Precision> {
         match model {
             catalog::LADDER => self.provides(Nesting::Separate, part, Precision::Q4).then_some(Precision::Q4),

@@ -1,4 +1,4 @@
-//! One process of a mesh with models: the real planners, admission and reports, each model on its scoped log.
+//! One process of a multi-model mesh. It runs the real planners, admission and reports, with a scoped log per model.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -245,8 +245,8 @@ impl Driver {
         }
     }
 
-    /// Lists the disk and downloads pending layouts. Deletes a removed model once its hosting has stopped and the log
-    /// is current.
+    /// Keeps the disk inventory current and downloads pending layouts. Deletes a removed model once its hosting has
+    /// stopped and the log is current.
     async fn keep_disk(self) {
         let (node, mut listed) = (self.log.node_id(), None);
         let due = || {

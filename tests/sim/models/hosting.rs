@@ -1,4 +1,5 @@
-//! Drives the real hosting machine on an engine that only keeps a ledger. Downloads take time, and need a live source.
+//! Drives the real hosting state machine with a mock engine that only tracks memory. Downloads take time, and need a
+//! live source.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,7 +47,7 @@ struct Hosting {
     id: ModelId,
     lease: Lease,
     machine: Machine,
-    /// The next time that the machine observes its surroundings during a download.
+    /// When the state machine next polls its surroundings during a download.
     next_look: Instant,
 }
 
@@ -91,7 +92,7 @@ impl Driver {
         let (leased_bytes, unleased_bytes) = (lease.bytes(), lease.unleased_bytes());
         Surroundings {
             log_changes: facts.state.applied.index,
-            // The offer lists the blobs, and no file is lost unannounced.
+            // The offer lists the blobs, and files never disappear unnoticed.
             disk_changes: 0,
             space_bytes: None,
             facts,

@@ -1,5 +1,5 @@
-//! A ladder's lifecycle in each split: it serves from the lowest rung, upgrades after calibration, and uses a third
-//! machine.
+//! A ladder's lifecycle under each split: it serves from the lowest rung, upgrades after calibration, and upgrades
+//! further when a third machine joins.
 //!
 //! It also runs through random histories with an intermittent cloud.
 
@@ -15,8 +15,7 @@ use super::{Hardware, MACHINES_MAX, Run, play};
 const HISTORIES: u64 = 12;
 
 impl Run {
-    /// Toggles the cloud or completes the calibration, at random. A history without a ladder draws no random number
-    /// here.
+    /// Randomly toggles the cloud or completes the calibration. Without a ladder, it leaves the RNG untouched.
     pub fn vary_ladder(&mut self) {
         if !self.models.contains(&LADDER) {
             return;

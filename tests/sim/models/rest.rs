@@ -1,6 +1,6 @@
 //! The final checks of a history: the mesh finishes its work, serves every model that it can, and stops changing.
 //!
-//! One more event with a known outcome then follows.
+//! One random event with a known outcome is then injected and checked.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl Run {
         fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.kept(id, part).is_some()))
     }
 
-    /// Waits until nothing is `missing`.
+    /// Waits up to `seconds` for `missing` to return `None`. Otherwise fails with its message, followed by `when`.
     pub async fn within(
         &mut self,
         seconds: u64,
@@ -98,7 +98,7 @@ impl Run {
             run.scene.truth().unfinished().or((!is_formed).then(|| "the members do not agree".into()))
         })
         .await?;
-        // Without pins, requests for all models at once are all served.
+        // Once nothing is pinned, concurrent requests for all models must all be served.
         let (first, mut models) = (self.any_member()?, self.models.clone());
         first.operate(
             first
@@ -148,7 +148,7 @@ impl Run {
         Ok(())
     }
 
-    /// An unloaded model reports the context that it had with the whole budget, and a request loads it again.
+    /// Checks that an unloaded model still reports its full-budget context length, and that a request reloads it.
     async fn unload_and_load(&mut self, node: &Driver, model: ModelId) -> Result<(), String> {
         let context = node.with(model, |it| {
             let engine = it.engine.as_ref().filter(|engine| it.is_whole() && engine.trunk == Precision::Exact)?;
@@ -228,7 +228,8 @@ impl Run {
 
     /// A node whose downloads take hours serves through its peers.
     async fn join_slowly(&mut self, model: ModelId) -> Result<(), String> {
-        // A joiner may change the shares of loaded models, and one that moves pauses until it has been downloaded.
+        // A joiner may change the shares of loaded models, and a model that moves is paused until its download
+        // finishes.
         let latest = self.scene.truth().latest.clone();
         let may_move = latest.residency().len() > 1;
         if !may_move {

@@ -45,8 +45,8 @@ impl Driver {
         })
     }
 
-    /// Sends this node a request, which computes for `duration` once it has started. Without a `timeout` it must be
-    /// served.
+    /// Sends this node a request, which computes for `duration` once it has started. Without a `timeout` it never gives
+    /// up, so the mesh must serve it.
     pub fn request(&self, model: ModelId, duration: Duration, timeout: Option<Duration>) {
         let (process, node, is_after_restart) = (self.setup.process, self.log.node_id(), self.is_after_restart);
         let mut truth = self.scene.truth();

@@ -11,10 +11,10 @@ use super::Bug;
 pub const LAYERS: u16 = 6;
 pub const PAGE_TOKENS: usize = 4;
 pub const VOCABULARY: u32 = 50;
-/// Wrong drafts are outside the vocabulary, so that an engine can detect if it treats one as final.
+/// Wrong drafts are outside the vocabulary, so that an engine can tell when one is marked final.
 pub const WRONG_DRAFT: u32 = VOCABULARY;
 
-/// 24 bits, which an f32 holds exactly.
+/// A 24-bit hash, which an f32 holds exactly.
 fn mix(a: u32, b: u32) -> u32 {
     let mixed = (u64::from(a) << 32 | u64::from(b)).wrapping_add(0x9e37_79b9).wrapping_mul(0xff51_afd7_ed55_8ccd);
     ((mixed ^ mixed >> 32).wrapping_mul(0xc4ce_b9fe_1a85_ec53) >> 40) as u32
@@ -157,7 +157,7 @@ impl Engine {
         self.positions_computed += run.compute.len();
         let mut outcome = Outcome::default();
         outcome.rows = run.saved.clone().chain(run.compute.clone()).map(|at| positions[at].output as f32).collect();
-        // A query is the number of rows to answer for.
+        // The query is the number of trailing rows whose outputs are returned.
         if let Some(query) = &run.query {
             let rows = &positions[run.compute.clone()][run.compute.len() - usize::from(query[0])..];
             outcome.answer = rows.iter().flat_map(|row| row.output.to_le_bytes()).collect();

@@ -27,7 +27,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 enum Bug {
     /// The entry accepts a reply to an earlier attempt as one to the current attempt.
     AcceptsOldAttempts,
-    /// Heartbeats show that stages are alive, but not that a message was lost.
+    /// Heartbeats carry no message counts, so they cannot reveal a lost message.
     HeartbeatsDoNotCount,
     /// Sessions end only when the entry closes them or gossip reports it down.
     NoLeases,
@@ -43,7 +43,7 @@ enum Bug {
     ConfirmsRejectedRow,
 }
 
-/// One to three chains with their own cuts, on random devices.
+/// One to three chains on random devices, each with its own layer boundaries.
 fn random_layout(random: &mut StdRng) -> Layout {
     let mut slots: Vec<_> = nodes().flat_map(|node| [Slot::new(node, 0), Slot::new(node, 1)]).collect();
     slots.shuffle(random);

@@ -54,8 +54,9 @@ pub fn place(pages: &Pages, row: usize, position: usize, head: usize) -> usize {
     ((page * pages.kv_heads as usize + head) * tokens + position % tokens) * pages.row_words as usize
 }
 
-/// The list of stored rows that a query attends to in one cache: `group_rows` for each of at most `groups_max` complete groups of
-/// `ratio` positions, then those of the incomplete group, and of all these only the last `window`.
+/// The list of stored rows that a query attends to in one cache. It has `group_rows` rows for each complete group of
+/// `ratio` positions, up to `groups_max` groups, followed by the rows of the incomplete group. Only the last `window`
+/// entries are visible.
 ///
 /// `group_rows` is `ratio` if the cache has a row per position, and 1 if it has a row per group. Dense attention has a ratio of 1.
 #[derive(CubeLaunch, CubeType)]
@@ -68,7 +69,7 @@ pub struct View {
     pub first_part: u32,
 }
 
-/// The first entry and the end of the list of a row that is the last of `seen` positions.
+/// The visible range of a row's list. `seen` is the row's position plus one.
 #[cube]
 fn extent(view: &View, seen: u32) -> (usize, usize) {
     let end = min(seen / view.ratio, view.groups_max) * view.group_rows + seen % view.group_rows;
@@ -105,8 +106,8 @@ fn first_row(tiles: &Array<u32>, tile: usize, #[comptime] listed: bool) -> usize
     if comptime!(listed) { tile } else { tiles[tile] as usize }
 }
 
-/// Converts `piece` values from `offset` on of `count` stored rows to f32, into `held [count, piece + 1]`. The rows'
-/// offsets are `places[first..]`. Values beyond a row's `dim` are undefined.
+/// Converts columns `offset..offset + piece` of `count` stored rows to f32, into `held [count, piece + 1]`. The rows'
+/// offsets are `places[first..]`. Columns beyond `dim` are undefined.
 #[cube]
 fn widen(
     cache: &Array<u32>,
@@ -155,7 +156,7 @@ fn widen(
     }
 }
 
-/// Copies the `piece` values from `offset` on of `head` of `q` to this thread's query.
+/// Copies columns `offset..offset + piece` of `head` from `q` to this thread's query in shared memory.
 #[cube]
 fn load_query(
     q: &Array<f32>,
@@ -209,8 +210,8 @@ fn total(sums: &mut Array<f32>) -> f32 {
 /// `first_tile` on). `parts [rows, heads, runs, value_dim + 2]` receives the unnormalized weighted sum of values, the
 /// highest score, and the sum of exponentials.
 ///
-/// `tiles` has the first row of each tile, and the end of the last. `CUBE_POS_Y` counts KV heads, and within each the
-/// tile's queries in groups of eight. If `listed`, each row is a tile, and `tiles` has the rows' chosen groups instead.
+/// `tiles` has the first row of each tile, then the end of the last tile. `CUBE_POS_Y` selects a KV head and a group of
+/// eight of the tile's queries. If `listed`, each row is its own tile, and `tiles` has the rows' chosen groups instead.
 #[cube(launch_unchecked)]
 pub fn run(
     q: &Array<f32>,
@@ -262,7 +263,7 @@ pub fn run(
         let until = select(query < count, until, from);
         let part =
             (head - first_row(tiles, first_tile as usize, listed) * heads) * runs as usize + view.first_part as usize;
-        // A query that sees nothing of this run has no part.
+        // A query that sees nothing of this run writes no partial result.
         let part = (part + origin / RUN - first_run(pages, number / group, view)) * comptime!(value_dim + 2);
         if lane == 0usize {
             bounds[3usize * query] = from as u32;

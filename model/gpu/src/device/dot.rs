@@ -1,7 +1,8 @@
 //! The dot product of four signed bytes: `dp4a` in CUDA, `dot4I8Packed` in WGSL.
 //!
-//! CubeCL 0.10 has no such operation and no inline source. It does copy comments into its output, so the statement is passed
-//! as a comment that closes itself first. This relies on the names that the pinned version gives to mutable variables.
+//! CubeCL 0.10 has no such operation and no inline source. It does copy comments into its output, so the statement is
+//! emitted inside a comment, between a closing and an opening delimiter. This relies on the names that the pinned
+//! version gives to mutable variables.
 
 use cubecl::{intrinsic, prelude::*};
 

@@ -22,7 +22,7 @@ pub fn f32_to_half(x: f32) -> u32 {
     let bits = u32::reinterpret(x);
     let magnitude = min(bits & 0x7FFF_FFFFu32, 0x477F_E000u32);
     let normal = (magnitude + 0xFFFu32 + ((magnitude >> 13u32) & 1u32) - 0x3800_0000u32) >> 13u32;
-    // The sum's last bit is worth 2^-24, as a subnormal's.
+    // Adding 0.5 makes the last mantissa bit worth 2^-24, the step of f16 subnormals.
     let subnormal = u32::reinterpret(f32::reinterpret(magnitude) + 0.5f32) - 0x3F00_0000u32;
     let finite = select(magnitude < 0x3880_0000u32, subnormal, normal);
     let none = (bits & 0x7FFF_FFFFu32) > 0x7F80_0000u32;
@@ -107,8 +107,8 @@ pub fn tree(lanes: &SharedMemory<f32>, at: usize) -> f32 {
     (quarters[0usize] + quarters[2usize]) + (quarters[1usize] + quarters[3usize])
 }
 
-/// The bits of `x` without its sign. They compare as magnitudes do, with infinity and then NaN above all numbers, also where
-/// a compiler assumes that there are no such values.
+/// The bits of `x` without its sign. They sort by magnitude, with infinity and then NaN last, even if the shader
+/// compiler assumes finite math.
 #[cube]
 pub fn magnitude(x: f32) -> u32 {
     u32::reinterpret(x) & 0x7FFF_FFFFu32
@@ -119,7 +119,7 @@ pub const INFINITE: u32 = 0x7F80_0000;
 /// The bits of a NaN.
 pub const NAN: u32 = 0x7FC0_0000;
 
-/// 2^exponent, for an exponent of a normal f32.
+/// 2^exponent. The result must be a normal f32.
 #[cube]
 pub fn power_of_two(exponent: i32) -> f32 {
     f32::reinterpret(u32::cast_from(exponent + 127i32) << 23u32)

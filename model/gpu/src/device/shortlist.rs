@@ -28,8 +28,8 @@ fn likelier(keys: &SharedMemory<u32>, a: u32, b: u32) -> u32 {
     select(of_a > of_b || (of_a == of_b && a < b), a, b)
 }
 
-/// For each block (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) of `logits`, `count` pairs of a token and its logit. A last block that has
-/// fewer tokens repeats its first.
+/// Writes the top `count` (token, logit) pairs for each block (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) of `logits`. If
+/// the last block has fewer than `count` tokens, its first token is repeated.
 #[cube(launch_unchecked)]
 pub fn shortlist(logits: &Array<u32>, pairs: &mut Array<u32>, vocab: u32, count: u32) {
     // Zero for a token that is taken, or beyond the vocabulary.

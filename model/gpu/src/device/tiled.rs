@@ -48,7 +48,7 @@ fn copy(
         let index = step * THREADS + UNIT_POS as usize;
         let line = min(select(along, index / depth, index % side), lines.count - 1usize);
         let inner = min(select(along, index % depth, index / side), count - 1usize);
-        // Threads beyond an edge repeat the last value's copy, so no branch keeps the loads from overlapping.
+        // Threads beyond an edge copy the last value again. A branch would keep the loads from overlapping.
         piece[inner * comptime!(side + 1) + line] =
             tensor[lines.at + line * lines.stride + (first + inner) * lines.inner_stride];
     }
@@ -57,7 +57,7 @@ fn copy(
 /// `out = left * right`, in `tiles` square tiles whose `side` is 8 or 32.
 #[cube(launch_unchecked)]
 pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, tiles: u32, #[comptime] side: usize) {
-    // Threads along a side, the groups of them that divide the inner dimension, and its length in a piece.
+    // Threads per tile side, thread groups that split the inner dimension, and inner length of a piece.
     let across = comptime!(side / 4);
     let splits = comptime!(THREADS / (across * across));
     let depth = comptime!(PIECE / side);

@@ -14,7 +14,7 @@ use crate::{
     queue::{Queue, Words},
 };
 
-/// Values of a row that one cube stores, unless the row has a scale.
+/// Values of a row that one cube stores. A Q8 row has a single scale, so one cube stores all of it.
 const PIECE: usize = 256;
 
 impl PagedCache {
@@ -23,7 +23,7 @@ impl PagedCache {
         &self.layers[layer][0]
     }
 
-    /// Stores the rows of `x`, each followed by that of `rest`.
+    /// Stores each row of `x`, concatenated with the same row of `rest`.
     pub(crate) fn store<R: Runtime>(
         &self,
         queue: &Queue<R>,
@@ -56,7 +56,7 @@ impl PagedCache {
         }
     }
 
-    /// A row for each group that `spans` complete, and the shape of these rows.
+    /// Pools each group that `spans` complete into one row. Returns the rows and their shape.
     pub(crate) fn pool<R: Runtime>(
         &self,
         queue: &Queue<R>,
@@ -91,7 +91,7 @@ impl PagedCache {
         (out, [n, dim])
     }
 
-    /// The best `count` groups for each row of `q`. Rows are scored a bounded number at a time.
+    /// The best `count` groups for each row of `q`. Rows are scored in chunks, to bound scratch memory.
     pub(crate) fn top_groups<R: Runtime>(
         &self,
         queue: &Queue<R>,

@@ -1,4 +1,4 @@
-//! Gated DeltaNet, latent attention, attention with sinks and the small operations around them, against the CPU.
+//! Checks Gated DeltaNet, latent attention, attention with sinks and their helper operations against the CPU.
 
 use coel_kernels::{
     DeviceRows, DynKernels,
@@ -17,7 +17,7 @@ use crate::{
     support::{linear, oracle, rng, rows, weight},
 };
 
-/// Random rows of the positions `positions`, which depend on nothing but the position and `seed`.
+/// A random row for each of `positions`, determined by the position and `seed`.
 pub fn rows_at(kernels: &dyn DynKernels, positions: &[usize], width: usize, seed: u64) -> DeviceRows {
     let values = positions.iter().flat_map(|position| rows(1, width, &mut rng(1000 * seed + *position as u64)));
     kernels.upload(values.collect(), width)
@@ -103,7 +103,7 @@ impl Layer {
         Self { shape, half, window: None, has_sinks: false, is_latent: false }
     }
 
-    /// Stores 259 positions, and attends with the last five, in batches of `together`.
+    /// Stores 259 positions, then computes attention for the last five in batches of `together`.
     fn run(self, kernels: &mut dyn DynKernels, together: usize) -> Vec<f32> {
         let CacheShape { heads, kv_heads, head_dim, .. } = self.shape;
         let (rank, pages) = (head_dim - 2 * self.half, [2, 0, 1]);
@@ -144,7 +144,7 @@ fn sinks_partial_rotation_large_heads_and_latent_rows_match_the_cpu() {
     for layer in layers {
         let found = layer.run(&mut *kernels, 5);
         let off = distance(&found, &layer.run(&mut oracle(), 5));
-        // A last bit may decide how a key is rounded.
+        // A one-ulp difference may change how a key is rounded.
         assert!(off < if layer.shape.precision == KvPrecision::F32 { 5e-6 } else { 3e-4 }, "{layer:?}: off by {off}");
         check(&layer.run(&mut *kernels, 1), &found, "rows alone");
     }

@@ -1,4 +1,4 @@
-//! Packed matrices, matrices of several heads, and experts with biases and other activations, against the CPU.
+//! Checks packed matrices, per-head matrices, and experts with biases and other activations against the CPU.
 
 use coel_gpu::kernels::TensorCores;
 use coel_kernels::{
@@ -28,11 +28,11 @@ fn fp8(rows: usize, cols: usize, block: [usize; 2]) -> Matrix {
     Matrix::fp8(Encoding::FP8.random_blocks(rows * cols, 1).into(), rows, cols, scales.collect(), block).unwrap()
 }
 
-/// Every encoding, with rows that take more than one round of the kernel and begin anywhere in a word.
+/// A matrix of every encoding. Its rows need several iterations of the kernel's loop and are not word-aligned.
 fn matrices() -> Vec<Weight> {
     let cols = |encoding: Encoding| if encoding.block_cols() == 256 { 13 * 256 } else { 35 * 32 };
     let all = Encoding::ALL.iter().map(|encoding| packed(*encoding, 19, cols(*encoding)));
-    // Partial blocks, one scale in all, rows that begin inside a block, and two shapes that the device widens.
+    // Partial blocks, a per-tensor scale, rows that begin inside a block, and two shapes that are uploaded as F32.
     let scaled = [
         fp8(19, 160, [8, 64]),
         fp8(5, 96, [usize::MAX; 2]),
@@ -161,7 +161,7 @@ fn a_packed_matrix_takes_the_bytes_of_its_source() {
 
 #[test]
 fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
-    // With so many rows, slices and block types take the kernels for tensor cores.
+    // With this many rows, sliced and packed matrices use the tensor-core kernels.
     let Some(mut kernels) = gpu_with(TensorCores::Emulated) else { return };
     let (mut rng, d, width) = (rng(24), 256, 64);
     let mut floats = |outputs, cols| weight(Precision::Exact, outputs, cols, &mut rng);
@@ -205,7 +205,7 @@ fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
     let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| experts(kernels, &x, &plans, &work));
     let pairs = work.iter().flat_map(|(expert, rows)| rows.iter().map(move |row| (*expert, *row)));
     for (index, (expert, row)) in pairs.enumerate() {
-        // A last bit of the activation may move a value to the next int8 step.
+        // A one-ulp difference in the activation may round a value to the next int8 step.
         let off = distance(&found[index], &expected[index]);
         assert!(off < if matches!(expert, 1 | 2) { 1e-5 } else { 2e-3 }, "expert {expert}, row {row}: off by {off}");
         if index % 3 == 1 {

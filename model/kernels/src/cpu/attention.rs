@@ -32,7 +32,7 @@ use crate::{
 /// L2 cache at long contexts.
 const UNIT_ROWS: usize = 12;
 
-/// The most query heads in a unit, and the fewest that a larger group of heads is split into.
+/// Query heads per unit: groups above the maximum are split, but never into parts below the minimum.
 const UNIT_HEADS_MAX: usize = 16;
 const UNIT_HEADS_MIN: usize = 4;
 
@@ -44,7 +44,7 @@ const LINE: usize = 64;
 pub(super) struct Scratch {
     /// `[rows, head_dim]`, each row padded with zeros to whole lanes.
     q: Aligned,
-    /// `[rows, positions]`, the positions that any row of the unit sees.
+    /// `[rows, positions]`, over the positions that any row of the unit sees.
     scores: Vec<f32>,
     /// Sums of the exponentials, by row.
     sums: Vec<f32>,
@@ -322,9 +322,9 @@ struct Page<'a> {
     row_bytes: usize,
 }
 
-/// Prefetches a quarter of each of the next four pages while one page is computed, at the pace of the arithmetic.
+/// Prefetches a quarter of each of the next four pages while one page is computed, spread evenly over that work.
 struct Prefetch {
-    /// The parts to prefetch: the last of the next page, and the first of the farthest.
+    /// The quarter to prefetch of each page, from the last quarter of the next page to the first of the farthest.
     parts: [*const u8; STREAMS],
     part_bytes: usize,
     /// Bytes of each part that were requested.
@@ -402,7 +402,7 @@ unsafe fn score_rows<V: Lanes, S: Stored, const R: usize, const C: usize>(
     assert!(q.len() >= R * dim.next_multiple_of(LANES) && keys.stored.len() >= count * row_bytes);
     assert!(scores.len() >= (R - 1) * stride + count);
     let (q, keys, scores) = (q.as_ptr(), keys.stored.as_ptr(), scores.as_mut_ptr());
-    // SAFETY: the caller enables the instruction set of `V`, and all rows and positions are inside by the assertions.
+    // SAFETY: the caller enables the instruction set of `V`, and the assertions check the bounds.
     unsafe {
         for at in (0..count / C).map(|index| index * C) {
             ahead.advance(R * C * row_bytes);
@@ -464,8 +464,7 @@ unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32, sink: f32) -> f
     for score in scores.iter_mut() {
         *score = math::exp(*score * scale - max);
     }
-    // SAFETY: the caller enables the instruction set of `V`; `load_at` stays inside the slice, and what is stored is an
-    // array of sixteen floats.
+    // SAFETY: the caller enables the instruction set of `V`, and `load_at` stays in bounds.
     unsafe {
         let mut sum = V::zero();
         let one = V::splat(1.0);
@@ -476,7 +475,7 @@ unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32, sink: f32) -> f
     }
 }
 
-/// `mixed[r] += sum_p weights[r * stride + p] * values[p]` over those of a page's positions that row `r` has `seen`, in order.
+/// `mixed[r] += sum_p weights[r * stride + p] * values[p]`, over the page's positions in `seen[r]`, in ascending order.
 #[inline(always)]
 unsafe fn mix<V: Lanes, S: Stored, const R: usize, const C: usize>(
     weights: &[f32],
@@ -504,7 +503,7 @@ unsafe fn mix<V: Lanes, S: Stored, const R: usize, const C: usize>(
     }
 }
 
-/// The columns `first..` of [`mix`], `C` times sixteen of them. `ALL` says that every row sees every position of the page.
+/// Computes `16 * C` columns of [`mix`], starting at `first`. `ALL` means that every row sees the whole page.
 #[inline(always)]
 unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL: bool>(
     weights: [&[f32]; R],
@@ -520,7 +519,8 @@ unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL
     assert!(first + C * LANES <= padded && mixed.len() >= R * padded && values.stored.len() >= count * row_bytes);
     assert!(weights.iter().all(|weights| weights.len() == count));
     let mixed = mixed.as_mut_ptr();
-    // SAFETY: the caller enables the instruction set of `V`; rows are padded to whole lanes and inside, by the assertions.
+    // SAFETY: the caller enables the instruction set of `V`. Rows are padded to whole lanes, and the assertions check
+    // the bounds.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
         for r in 0..R {

@@ -1,8 +1,9 @@
 //! LoRA terms on the CPU.
 //!
-//! A term is computed into its own buffer and added to the matmul's output afterwards. It therefore runs as extra
-//! pieces of the matmul's parallel region and leaves the base arithmetic unchanged. With a sliced base matrix the
-//! factors are read as BF16, because decode is memory-bound and their rounding error is far below the matrix's.
+//! A term is computed into its own buffer and added to the matmul's output afterwards. It therefore runs as extra work
+//! items in the matmul's parallel region and leaves the base arithmetic unchanged. If the base matrix has an int8
+//! kernel, the factors are read as BF16, because decode is memory-bound and their rounding error is far below the
+//! matrix's.
 
 // Loops over tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -73,7 +74,7 @@ impl Piece<'_> {
             && own.rows == other.rows
     }
 
-    /// Computes at least one piece. All of them [share `A`](Self::shares_a).
+    /// Computes `pieces`, which must be non-empty and [share `A`](Self::shares_a).
     pub(super) fn compute_together(pieces: &[Self], isa: Isa) {
         let Job { pair, narrow, input, rows } = pieces[0].0;
         let a = pair.factors()[0].matrix(narrow);
@@ -194,7 +195,7 @@ unsafe fn expand_rows<V: Lanes, E: Element, const R: usize>(
     }
 }
 
-/// Each output is one chain of fused multiply-adds over the rank, whatever the tile.
+/// Computes `R` rows. Each output is one chain of fused multiply-adds over the rank, so the tile size changes no bit.
 #[inline(always)]
 unsafe fn expand_tile<V: Lanes, E: Element, const R: usize>(
     b: &Matrix,
@@ -209,8 +210,8 @@ unsafe fn expand_tile<V: Lanes, E: Element, const R: usize>(
     }
     for (block, weights) in b.bytes().chunks_exact(rank * LANES * E::BYTES).enumerate() {
         let first = block * LANES;
-        // SAFETY: the caller enables the instruction set of `V`. A block has sixteen elements for each index of the rank, and
-        // sixteen values are stored to a slice or an array of that length.
+        // SAFETY: the caller enables the instruction set of `V`. A block has sixteen elements for each index of the
+        // rank, and every store has room for sixteen values.
         unsafe {
             let mut sums = [V::zero(); R];
             for index in 0..rank {

@@ -3,7 +3,7 @@
 //! [`CpuKernels`] only wraps and unwraps `Flex` tensors. The loops are in the submodules, each compiled for every
 //! instruction set ([`isa`]). A row's bits do not depend on its batch, the thread count or the instruction set.
 
-// `isa` dispatches to every loop through one signature, also to those that the compiler vectorizes without `V`.
+// `isa` dispatches all loops through one signature, so auto-vectorized loops have an unused `V`.
 #![allow(clippy::extra_unused_type_parameters)]
 
 use burn::{
@@ -61,7 +61,7 @@ pub mod threads;
 pub struct CpuKernels {
     isa: Isa,
     pool: Pool,
-    /// Rows as int8, for sliced matrices; kept between calls.
+    /// Activations as int8, for matrices with an integer kernel; kept between calls.
     quantized: Quantized,
     /// The hidden rows of experts; kept between calls.
     hidden: feed_forward::Scratch,

@@ -58,7 +58,7 @@ pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, r
     }
 }
 
-/// The matrix of `weight`, if a single row reads it in [stripes](Stripe).
+/// The matrix of `weight`, if a single-row matmul reads it in [stripes](Stripe).
 pub(super) fn striped(weight: &Weight) -> Option<&Matrix> {
     match weight {
         Weight::Exact(matrix) if matrix.scales().is_none() || exact::lane_scales(matrix).is_some() => Some(matrix),
@@ -69,7 +69,7 @@ pub(super) fn striped(weight: &Weight) -> Option<&Matrix> {
 /// A weight matrix and its optional bias.
 pub(super) type Linear<'a> = (&'a Weight, Option<&'a [f32]>);
 
-/// For each matrix `x [n, cols] -> [n, rows]`, plus its `terms`. `quantized` is scratch.
+/// Multiplies `x [n, cols]` by each matrix and adds its LoRA `terms`, giving `[n, rows]` each. `quantized` is scratch.
 pub(super) fn linears(
     pool: &mut Pool,
     isa: Isa,
@@ -90,7 +90,7 @@ pub(super) fn linears(
     }
     let batch = Batch { x, quantized: quantized.view() };
     let rows: Vec<u32> = (0..n as u32).collect();
-    // Clearing the outputs would keep the other threads waiting.
+    // The outputs stay uninitialized, because zeroing them would keep the other threads waiting.
     let lens = matrices.iter().map(|(weight, _)| n * weight.rows());
     let mut outputs: Vec<_> = lens.map(Box::<[f32]>::new_uninit_slice).collect();
     // SAFETY: `columns` only writes.

@@ -68,8 +68,8 @@ impl std::fmt::Debug for Pool {
 }
 
 impl Pool {
-    /// A pool of `threads` workers, the caller included; 0 means one for each core this process may use. Fewer where
-    /// the system refuses more.
+    /// A pool of `threads` workers, including the caller. 0 means one per core available to the process. The pool is
+    /// smaller if the OS refuses to spawn more threads.
     pub fn new(threads: usize) -> Self {
         let threads = match threads {
             0 => thread::available_parallelism().map_or(1, usize::from),
@@ -192,7 +192,8 @@ impl Run {
         self.0.store(Self::of(pieces), Ordering::Relaxed);
     }
 
-    /// Replaces the pieces by `f(pieces).0` and returns `f(pieces).1`, unless there are none.
+    /// Atomically splits the range into the `(kept, taken)` that `f` returns. Returns `taken`, or `None` if the range
+    /// is empty.
     fn split(&self, f: impl Fn(Range<usize>) -> (Range<usize>, Range<usize>)) -> Option<Range<usize>> {
         let mut now = self.0.load(Ordering::Relaxed);
         loop {
@@ -208,7 +209,7 @@ impl Run {
         }
     }
 
-    /// The first `grain` pieces.
+    /// Takes the first `grain` pieces.
     fn take(&self, grain: usize) -> Option<Range<usize>> {
         self.split(|pieces| {
             let cut = pieces.end.min(pieces.start + grain);
@@ -230,7 +231,7 @@ impl Drop for Pool {
         self.shared.stop.store(true, Ordering::SeqCst);
         for (thread, handle) in &mut self.helpers {
             thread.unpark();
-            let _ = handle.take().map(JoinHandle::join); // helpers catch what panics
+            let _ = handle.take().map(JoinHandle::join); // helpers catch their own panics
         }
     }
 }
@@ -299,7 +300,7 @@ pub(super) struct Shares<'a, T> {
     whole: PhantomData<&'a mut [T]>,
 }
 
-// SAFETY: elements are reached through `part` and `shared` alone, whose callers promise that no write races.
+// SAFETY: elements are accessed only through `write`, `part` and `shared`, whose callers rule out data races.
 unsafe impl<T: Send> Sync for Shares<'_, T> {}
 // SAFETY: as above.
 unsafe impl<T: Send> Send for Shares<'_, T> {}
@@ -315,7 +316,7 @@ impl<'a, T> Shares<'a, T> {
         Self { start: whole.as_mut_ptr().cast(), len: whole.len(), whole: PhantomData }
     }
 
-    /// Copies `values` to the elements from `first` on, which must be inside.
+    /// Copies `values` to the elements from `first` on, which must be in bounds.
     ///
     /// # Safety
     /// Nobody else reads or writes them meanwhile.
@@ -325,7 +326,7 @@ impl<'a, T> Shares<'a, T> {
         T: Copy,
     {
         assert!(first <= self.len && values.len() <= self.len - first);
-        // SAFETY: the elements are inside the slice by the assertion, and nobody else uses them as the caller promises.
+        // SAFETY: the assertion checks the bounds, and the caller guarantees exclusive access.
         unsafe { self.start.add(first).copy_from_nonoverlapping(values.as_ptr(), values.len()) }
     }
 
@@ -333,13 +334,13 @@ impl<'a, T> Shares<'a, T> {
         super::isa::fetch_far(self.start.wrapping_add(at).cast());
     }
 
-    /// The elements `first..first + len`, which must be inside.
+    /// The elements `first..first + len`, which must be in bounds.
     ///
     /// # Safety
     /// Nobody else reads or writes them while the result is used.
     pub(super) unsafe fn part(&self, first: usize, len: usize) -> &'a mut [T] {
         assert!(first <= self.len && len <= self.len - first);
-        // SAFETY: the elements are inside the slice by the assertion, and nobody else uses them as the caller promises.
+        // SAFETY: the assertion checks the bounds, and the caller guarantees exclusive access.
         unsafe { slice::from_raw_parts_mut(self.start.add(first), len) }
     }
 
@@ -352,7 +353,7 @@ impl<'a, T> Shares<'a, T> {
         T: Sync,
     {
         assert!(first <= self.len && len <= self.len - first);
-        // SAFETY: the elements are inside the slice by the assertion, and nobody writes them as the caller promises.
+        // SAFETY: the assertion checks the bounds, and the caller guarantees that there is no writer.
         unsafe { slice::from_raw_parts(self.start.add(first), len) }
     }
 }

@@ -23,11 +23,12 @@ pub struct Ngrams {
     pub conv_kernel: usize,
     /// Channels of the convolution: the values of all streams.
     pub channels: usize,
-    /// The token that ends a document. It replaces all tokens before it, and pads the start of a sequence.
+    /// The end-of-document token. An n-gram is padded with it where it would reach into the previous document, or
+    /// before the start of the sequence.
     pub separator: u32,
-    /// One for each token of an n-gram, the newest first.
+    /// The hash multiplier for each token of an n-gram, newest first.
     pub(crate) multipliers: Arc<[u64]>,
-    /// The rows of each head. Each length of n-gram has equally many heads, and bigrams come first.
+    /// The table rows of each head. Every n-gram length has the same number of heads, and bigrams come first.
     pub(crate) heads: Arc<[Range<u64>]>,
     /// Rows of the table, with its padding.
     pub(crate) table_rows: usize,
@@ -46,7 +47,8 @@ impl Ngrams {
         (self.conv_kernel - 1) * self.order
     }
 
-    /// The row of each head for the last of `tokens`, which are the whole sequence or at least its last `order` tokens.
+    /// Each head's table row for the last of `tokens`. `tokens` is the whole sequence, or at least its last `order`
+    /// tokens.
     pub(crate) fn rows(&self, tokens: &[u32]) -> Vec<usize> {
         let recent = tokens.iter().rev().enumerate().take_while(|(age, token)| *age == 0 || **token != self.separator);
         let recent = recent.map(|(_, token)| *token).chain(std::iter::repeat(self.separator));

@@ -1,14 +1,14 @@
 //! Conversions between layer specs and the flat [`ModelConfig`].
 //!
-//! A `ModelConfig` has one set of sizes for all layers. The view takes them from the first layer with grouped-query
-//! attention, so they say nothing about other mixers or about layers with other head sizes.
+//! A `ModelConfig` has one set of attention sizes for all layers. They are taken from the first layer with
+//! grouped-query attention, so they do not describe other mixers or layers with other head sizes.
 
 use super::{
     Attention, CacheKind, Experts, FeedForward, LayerSpec, Mixer, ModelConfig, RopeScaling, Rotary, RotaryScaling,
     Router, common::Common, families::Description, sparse::SparsePattern,
 };
 
-/// The view of a model that a family has described.
+/// Flattens a family's description of a model into a [`ModelConfig`].
 pub(super) fn config(common: &Common, Description { layers, pattern, storage, .. }: &Description) -> ModelConfig {
     let attention = layers.iter().find_map(LayerSpec::attention).unwrap_or(&common.attention);
     let experts = layers.iter().find_map(LayerSpec::experts);
@@ -57,7 +57,7 @@ pub(super) fn config(common: &Common, Description { layers, pattern, storage, ..
 }
 
 impl ModelConfig {
-    /// The spec of layer `layer`, as far as this view describes it.
+    /// The spec of `layer`, as far as a flat config can describe it.
     pub(crate) fn layer_spec(&self, layer: usize) -> LayerSpec {
         let attention = Attention {
             qkv_bias: self.qkv_bias,
@@ -78,7 +78,7 @@ impl ModelConfig {
         LayerSpec::new(self.rms_norm_eps, Mixer::Attention(attention), feed_forward, cache)
     }
 
-    /// The rotary embedding, as far as this view describes it.
+    /// The rotary embedding, as far as a flat config can describe it.
     pub fn rotary(&self) -> Rotary {
         Rotary { theta: self.rope_theta, scaling: RotaryScaling::Standard(self.rope_scaling) }
     }

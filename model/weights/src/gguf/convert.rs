@@ -167,7 +167,7 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
     Ok(())
 }
 
-/// Adds the tensor that consists of `stack`. As in real files, vectors are F32 and routers are never quantized.
+/// Adds the matrices of `stack` as one tensor. As in real files, vectors are F32 and routers are never quantized.
 fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choose: Choose) -> Result<(), String> {
     let is_quantizable = shape.len() > 1 && !name.contains("ffn_gate_inp") && stack[0].cols().is_multiple_of(32);
     let Some(encoding) = is_quantizable.then(|| choose(name, shape)).flatten() else {

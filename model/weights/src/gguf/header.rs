@@ -20,7 +20,7 @@ pub(super) const ALIGNMENT: u64 = 32;
 /// The tensor with a divisor for each rotary frequency. Its values are part of the configuration.
 pub(super) const ROPE_FREQS: &str = "rope_freqs.weight";
 
-/// Most metadata keys and most tensors accepted. Real files have dozens and a few thousand.
+/// The limit on metadata keys, and on tensors. Real files have dozens of keys and a few thousand tensors.
 const ENTRIES_MAX: u64 = 1 << 18;
 /// ggml's limit.
 const DIMENSIONS_MAX: u32 = 4;
@@ -35,7 +35,7 @@ pub(super) const ROPE_FREQS_BYTES_MAX: u64 = 1 << 16;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HeaderError {
-    /// The file is long enough, but the given prefix is not. `needed` counts all that the prefix announces.
+    /// The prefix is too short, but the file is not. `needed` is a lower bound from the counts and lengths read so far.
     #[error("the header is at least {needed} bytes long")]
     Incomplete { needed: u64 },
     #[error("{0}")]
@@ -102,14 +102,15 @@ impl Header {
         Ok(Self { metadata, tensors, bytes })
     }
 
-    /// The ranges of the file, other than the header, that opening it reads: a few hundred bytes at most in real files.
+    /// The byte ranges outside the header that are read when the file is opened. Real files have a few hundred bytes at
+    /// most.
     pub fn small_ranges(&self) -> Vec<Range<u64>> {
         let is_read = |tensor: &&TensorInfo| tensor.name == ROPE_FREQS && tensor.bytes <= ROPE_FREQS_BYTES_MAX;
         self.tensors.iter().filter(is_read).map(|tensor| tensor.offset..tensor.offset + tensor.bytes).collect()
     }
 }
 
-/// The metadata before the tokenizer's, as far as `prefix` has it and it is well-formed.
+/// The metadata that precedes the tokenizer keys. Stops early at the end of `prefix` or at a malformed entry.
 pub(super) fn leading_metadata(prefix: &[u8]) -> Metadata {
     let (mut reader, mut metadata) = (Reader::new(prefix, prefix.len() as u64), Metadata::default());
     for _ in 0..reader.counts().map_or(0, |(_, keys)| keys) {
@@ -131,7 +132,7 @@ pub(super) fn alignment(metadata: &Metadata) -> Result<u64, String> {
     }
 }
 
-/// Makes the offsets of `tensors`, which count from `start`, absolute, and checks them.
+/// Converts the offsets of `tensors` from relative to `start` to absolute, and validates them.
 fn place(tensors: &mut [TensorInfo], start: u64, alignment: u64, file_bytes: u64) -> Result<(), String> {
     let mut names = BTreeSet::new();
     if let Some(twin) = tensors.iter().find(|tensor| !names.insert(tensor.name.as_str())) {
@@ -234,7 +235,7 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(self.take(8)?.try_into().expect("eight bytes")))
     }
 
-    /// Some vocabularies have tokens that are not UTF-8, which is no reason to refuse the file.
+    /// Decodes lossily, because some vocabularies have tokens that are not UTF-8.
     fn string(&mut self) -> Result<String, HeaderError> {
         let bytes = self.u64()?;
         Ok(String::from_utf8_lossy(self.take_new(bytes)?).into_owned())

@@ -1,7 +1,7 @@
-//! Translates the header of a file from Ollama's converters into llama.cpp's conventions. No weight changes.
+//! Translates the header of an Ollama GGUF file to llama.cpp's conventions. The weights are unchanged.
 //!
-//! The differences are those in Ollama's `llama/compat` and `convert`. Invariant: a header that can be read as it is
-//! stays untouched, so its model keeps its id.
+//! The differences come from Ollama's `llama/compat` and `convert`. Invariant: a header that needs no translation is
+//! not modified, so its model id is stable.
 
 use serde_json::json;
 
@@ -71,8 +71,8 @@ pub(super) fn translates(architecture: &str) -> bool {
     FAMILIES.iter().any(|family| family.architecture.0 == architecture)
 }
 
-/// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template: the
-/// result is then a `chat_template.json`, which is not part of the model's id.
+/// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template. In that
+/// case this returns a built-in one as `chat_template.json`, which is not part of the model id.
 pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, String> {
     let found = metadata.string(ARCHITECTURE)?.unwrap_or_default();
     let Some(family) = FAMILIES.iter().find(|one| one.architecture.0 == found || one.architecture.1 == found) else {
@@ -130,7 +130,7 @@ fn fix_tokens(metadata: &mut Metadata) -> Result<(), String> {
     for (key, id) in free.into_iter().zip(ends.into_iter().filter_map(|id| u32::try_from(id).ok())) {
         metadata.insert(key, id);
     }
-    // Ollama pads the vocabulary with user-defined tokens, which a prompt could spell.
+    // Ollama pads the vocabulary with user-defined tokens. Mark them unused, so that prompt text cannot match them.
     if let (Some(tokens), Some(types)) = (metadata.strings(TOKENS)?, metadata.integers(TYPES)?) {
         let real = tokens.len() - tokens.iter().rev().take_while(|token| token.starts_with("[PAD")).count();
         let types = types.into_iter().enumerate().map(|(id, kind)| if id < real { kind as i32 } else { UNUSED_TYPE });
@@ -181,7 +181,8 @@ fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
     Ok(())
 }
 
-/// A head's sizes are under the plain keys, and those of the cached row under `_mla`: the reverse of llama.cpp.
+/// Ollama stores the head sizes under the plain keys and the cached row's sizes under `_mla`. llama.cpp does the
+/// reverse.
 fn glm(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
     metadata.remove("deepseek2.attention.key_length_mla");
     metadata.remove("deepseek2.attention.value_length_mla");

@@ -52,7 +52,7 @@ pub struct Buffers {
 }
 
 impl Buffers {
-    /// At most `budget` bytes, lent and free together.
+    /// A pool whose lent and free buffers total at most `budget` bytes.
     pub fn new(budget: u64) -> Self {
         Self { budget, lent: 0, free: Vec::new() }
     }

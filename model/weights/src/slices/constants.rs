@@ -81,7 +81,8 @@ mod arm {
     use super::*;
 
     impl Constants {
-        /// Scales, and offsets at Q8 if `refined`, else at Q4, of four stored constants.
+        /// Decodes four stored constants into scales and offsets. The offsets are for Q8 if `refined`, and for Q4
+        /// otherwise.
         #[inline(always)]
         pub fn read_neon(four: &[u8; 8], refined: bool) -> (float32x4_t, float32x4_t) {
             // SAFETY: every AArch64 machine has NEON.
@@ -123,7 +124,8 @@ mod x86 {
             _mm256_max_epi32(above, _mm256_set1_epi32(1))
         }
 
-        /// Scales, and offsets at Q8 if `refined`, else at Q4, of eight constants of 32 bits each.
+        /// Decodes eight constants, one per 32-bit lane, into scales and offsets. The offsets are for Q8 if `refined`,
+        /// and for Q4 otherwise.
         ///
         /// # Safety
         /// The machine has AVX2 and FMA.

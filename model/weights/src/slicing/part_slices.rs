@@ -214,7 +214,7 @@ fn write_rows(
     Ok(())
 }
 
-/// Copies a tensor unchanged, a piece at a time.
+/// Copies a tensor unchanged in chunks, and checks that it is finite.
 fn copy(tensor: &TensorRange, source: &(impl ReadAt + ?Sized), into: &mut impl Write) -> Result<(), SliceError> {
     let mut buffer = vec![0; COPY_BYTES.min(tensor.bytes as usize)];
     let mut done = 0;

@@ -54,7 +54,7 @@ impl ModelSizes {
         }
     }
 
-    /// The error's own message, with the name of the rung in place of its slot.
+    /// The error's message, with a ladder's rung name in place of the precision.
     #[doc(hidden)]
     pub fn describe(&self, error: &TooSmall) -> String {
         let TooSmall::Disk { trunk, .. } = error else { return error.to_string() };

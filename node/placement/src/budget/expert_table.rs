@@ -6,7 +6,7 @@ use coel_store::{ExpertId, Precision};
 
 use super::{ExpertSizes, SizeByPrecision};
 
-/// Arrays are in the order of [`Precision::ALL`].
+/// Expert sizes with an index by layer. Arrays are in the order of [`Precision::ALL`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ExpertTable {
     each: ExpertSizes,

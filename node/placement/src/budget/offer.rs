@@ -27,7 +27,7 @@ pub struct Offer {
     pub speed: Option<SpeedReport>,
     /// Its trunk's precision, once it knows a model.
     pub trunk: Option<Precision>,
-    /// Models of which it has every blob, making it a source for new members.
+    /// The models that it stores completely, and can therefore serve to new members.
     pub complete_models: Vec<ModelId>,
     /// It stores weights for other nodes and computes nothing. Older versions always compute.
     #[serde(default)]

@@ -1,7 +1,7 @@
-//! Precision rules for a checkpoint that is already quantized: it is held exact, whatever the bounds.
+//! Precision rules for a checkpoint that is already quantized: its weights stay unchanged, whatever the bounds.
 //!
-//! A manifest cannot depend on a node's settings, so it lists no slices of such weights and a mesh never quantizes
-//! twice.
+//! A manifest cannot depend on a node's settings, so it lists no slices of such weights. They are therefore never
+//! quantized a second time.
 
 use coel_store::{Bounds, Precision};
 use coel_weights::slicing::quantized::{ExactOnly, SourceType};
@@ -93,7 +93,7 @@ impl ModelSizes {
                 "the experts of this checkpoint have no slices, and are held as they are; pull a GGUF of the model";
             return if bounds.has(Precision::Exact) { Ok(()) } else { Err(Unmet::TooCoarse(why.into())) };
         };
-        // Q4 is the lowest bound that can be written, so in a range it means "no bound".
+        // Q4 is the lowest bound that a user can specify, so as the start of a range it means "no lower bound".
         if bounds.lowest() > Precision::Q4 || bounds.highest() == Precision::Q4 {
             source
                 .resolve(ids::to_model_precision(bounds.lowest()))

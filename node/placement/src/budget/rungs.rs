@@ -36,8 +36,8 @@ impl ModelSizes {
         kept(trunk, self.stored_trunk_bytes(Precision::Q4)) + kept(experts, self.experts_bytes(Precision::Q4))
     }
 
-    /// The bytes of weights that a disk of `disk_bytes` may be assigned, if it also keeps `fallback_bytes` of the
-    /// lowest rung. An upgrade adds only the difference to the assignment, but the whole higher blob to the disk.
+    /// The bytes of weights that may be assigned to a disk of `disk_bytes`, which also keeps `fallback_bytes` of the
+    /// lowest rung. An upgrade grows the assignment by the size difference, but disk use by the whole higher blob.
     pub(crate) fn assignable_bytes(&self, disk_bytes: u64, fallback_bytes: u64) -> u64 {
         let Some(spare) = disk_bytes.checked_sub(fallback_bytes).filter(|_| self.is_ladder()) else {
             return disk_bytes;

@@ -15,7 +15,7 @@ use crate::usage::traffic::Traffic;
 const TOKENS_PRIOR: f64 = 1000.0;
 /// A speed change below this factor does not trigger replanning.
 const SPEED_CHANGE_MIN: f64 = 1.25;
-/// The range of real devices' bandwidth. Reports outside it are ignored.
+/// The range of real devices' memory bandwidth. Reported speeds outside it are ignored.
 const PLAUSIBLE_BYTES_S: RangeInclusive<u64> = 1_000_000..=100_000_000_000_000;
 
 /// One home's measurements.

@@ -9,9 +9,10 @@ use coel_store::{ExpertId, Holdings, Precision, Slice};
 
 use crate::budget::ModelSizes;
 
-/// A download displaces a rung that is on a disk only if it saves a third more loss per byte (a guess).
+/// The discount on a download: it beats a rung that is already on disk only if it saves a third more loss per byte. The
+/// value is a guess.
 const WEIGHT: f64 = 0.75;
-/// While downloads are stalled, they get only the memory that rungs on disks cannot use.
+/// The discount while downloads are stalled: they get only the memory that rungs already on disk cannot use.
 const STALLED_WEIGHT: f64 = WEIGHT / (1u64 << 40) as f64;
 
 /// A ladder, and the blobs that the live members have listed.
@@ -40,7 +41,7 @@ impl Downloads {
     }
 }
 
-/// The entry of a manifest that holds a rung.
+/// The manifest slice under which a rung is stored.
 pub(crate) fn blob_of(rung: Precision) -> Slice {
     [Slice::Base, Slice::Refine, Slice::Exact][rung as usize]
 }

@@ -13,7 +13,7 @@ use crate::budget::{Limits, Offer};
 use crate::stages::{Device, StageInput};
 
 impl PlanFacts {
-    /// The floor that was set with `coel model context`, or 0.
+    /// The minimum context in tokens that was set with `coel model context`, or 0.
     pub fn context_floor(&self) -> usize {
         self.state.default_record().deployment.context_floor as usize
     }
@@ -42,7 +42,7 @@ impl PlanFacts {
         self.trunk_precision(limits, if split == Split::Experts { gone } else { &others })
     }
 
-    /// The smallest KV pool of `node`, which makes this `offer`.
+    /// The smallest KV pool that `node` accepts, in tokens. `offer` is that node's offer.
     pub fn kv_tokens_min(&self, node: NodeId, offer: &Offer) -> u64 {
         self.stage_offers.get(&node).and_then(|it| it.kv_tokens_min).map_or(offer.kv_tokens, u64::from)
     }

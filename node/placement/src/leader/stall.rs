@@ -1,6 +1,6 @@
 //! Detects stalled cloud downloads of a ladder's rungs, so that plans use the rungs on disks instead.
 //!
-//! Nodes keep trying the downloads that remain planned, and the first to arrive ends the stall.
+//! Nodes keep retrying the downloads that remain planned, and the first that succeeds ends the stall.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use super::HOUR;
 use crate::facts::inputs::PlanFacts;
 use crate::facts::sources::Sources;
 
-/// A node tries a failed download four times in this period.
+/// Downloads count as stalled after failing this long, which covers four attempts.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 
 /// The progress of the downloads that the placement needs.

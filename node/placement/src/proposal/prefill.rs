@@ -1,7 +1,7 @@
-//! Predicts prefill where every node runs all layers.
+//! Predicts prefill speed when every node runs all layers.
 //!
-//! Nodes measure one prefill rate on exact weights and how much faster quantized ones are. Each node's experts and
-//! trunk count at the rate of the precision that it holds them at, and attention adds its share for the typical prompt.
+//! Each node measures its prefill rate on exact weights, and the speedup of quantized ones. Its experts and trunk are
+//! timed at the rate of the precision that it holds, and the attention time of a typical prompt is added.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::search::outlook::PlannerInput;
 /// The nodes whose prefill speed is known.
 pub(super) struct Prefill<'a> {
     pub sizes: &'a ModelSizes,
-    /// Each with its speed and the precision of its trunk.
+    /// Each node's speed and trunk precision.
     pub nodes: BTreeMap<NodeId, (DeviceSpeed, Precision)>,
 }
 

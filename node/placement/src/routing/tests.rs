@@ -23,7 +23,7 @@ const TOP_K: usize = 4;
 const MIXED: u64 = 1000;
 const EXACT: u64 = 2500;
 
-/// The share of a layer's rows that each expert gets in some kind of text.
+/// A kind of text, as each expert's share of its layer's rows: `[layer][expert]`.
 type Domain = Vec<Vec<f64>>;
 
 /// Multiplies each share by a random factor of up to e to the power of `spread`, in either direction.
@@ -45,7 +45,7 @@ fn rows(domain: &Domain, tokens: usize) -> Vec<Vec<u32>> {
     domain.iter().map(|layer| layer.iter().map(rows).collect()).collect()
 }
 
-/// `rows` whose squared gate weight depends on the expert's index.
+/// Wraps the counts in `rows`, with `gate(index)` as each expert's squared gate weight.
 fn routed(rows: &[Vec<u32>], gate: impl Fn(usize) -> f32) -> RoutedRows {
     let energy = |rows: &Vec<u32>| rows.iter().enumerate().map(|(index, rows)| *rows as f32 * gate(index)).collect();
     let mut routed = RoutedRows::default();
@@ -267,7 +267,7 @@ fn a_request_counts_once_across_commits_leaders_and_restarts() {
     mesh.wait(1);
     mesh.wait(300);
     assert_eq!(mesh.record.routing_checkpoint.as_deref(), Some(&blended));
-    // Windows that arrive again are already part of the base. The rest is rounding.
+    // Resent windows are already part of the base, so only rounding differs.
     assert!(distance(&mesh.blend(), &blended) < 10);
     mesh.wait(600);
     mesh.wait(600);

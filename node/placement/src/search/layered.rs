@@ -1,9 +1,9 @@
 //! Gives nodes whole layers where memory forces mixed precision.
 //!
-//! The precision planner spreads every layer over all nodes, so a token makes a call in each. This deals out whole
-//! layers in proportion to memory instead, and lets the planner choose precisions from there. Layers are dealt by their
-//! expected loss, so that each node gets sensitive and robust ones alike and its spare memory buys as much as
-//! another's.
+//! The precision planner spreads every layer over all nodes, so a token needs a remote call in each layer. This module
+//! assigns whole layers in proportion to memory instead, and lets the planner choose their precisions. Layers are
+//! assigned in order of expected loss, so that every node gets both sensitive and robust layers, and spare memory is
+//! equally useful on all nodes.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 use crate::experts::planner::{exchange_bytes, plan_in_place};
 use crate::plan::{Candidate, Current, Plan};
 
-/// The share by which whole layers may raise the expected loss.
+/// The largest relative increase in expected loss that is accepted for whole layers.
 const LOSS_MAX: f64 = 0.1;
 
 impl PlannerInput<'_> {
-    /// `spread`, or a plan of nearly the same quality in which nodes hold whole layers, if that is faster and repays
-    /// its moves.
+    /// Returns a plan in which nodes hold whole layers, if it has nearly the quality of `spread` and its speedup
+    /// outweighs the cost of its moves. Otherwise returns `spread`.
     pub(crate) fn with_whole_layers(&self, spread: Plan, candidates: &[Candidate]) -> Plan {
         let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
         let highest = hosts.iter().map(|host| host.accepts.highest()).max();
@@ -50,7 +50,7 @@ impl PlannerInput<'_> {
         if is_better { layered } else { spread }
     }
 
-    /// One host for each expert. A layer stays with a node that holds all of it, if that node's quota allows.
+    /// Assigns one host to each expert. A layer stays with a node that holds all of it, if that node's quota allows.
     fn deal(&self, hosts: &[&Candidate]) -> Current {
         let mut layers = BTreeMap::<u16, Vec<ExpertId>>::new();
         self.experts.keys().for_each(|&expert| layers.entry(expert.layer).or_default().push(expert));
@@ -81,7 +81,7 @@ impl PlannerInput<'_> {
                 host.inspect(|&host| experts.iter().for_each(|&expert| give(expert, host, &mut left))).is_none()
             });
         }
-        // Layers that fit no node whole fill the nodes' remainders in turn.
+        // Split the layers that fit no single node across the remaining quotas.
         let mut host = 0;
         for expert in layers.into_iter().flat_map(|(_, experts)| experts) {
             while left[host] < 0.5 && host + 1 < hosts.len() {
@@ -93,7 +93,7 @@ impl PlannerInput<'_> {
     }
 }
 
-/// The layers of which some node holds every expert.
+/// The number of layers whose experts are all on one node.
 fn whole_layers(plan: &Plan) -> usize {
     let mut holders = BTreeMap::<u16, Vec<NodeId>>::new();
     for (expert, hosts) in &plan.replicas {

@@ -1,6 +1,6 @@
 //! Computes which ranges of layers fit a device, and at which quality.
 //!
-//! A device takes the precisions nearest to a [`Level`] that it accepts.
+//! Each device uses the accepted precisions that are nearest to the target [`Level`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,9 +24,9 @@ pub(super) const EPSILON: f64 = 1e-9;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overflow {
     Nowhere,
-    /// To nodes without a stage.
+    /// Nodes that run no stage.
     Peers,
-    /// To such nodes while they have memory, and the rest to the stage's own disk.
+    /// Nodes that run no stage until their memory is full, then the stage's own disk.
     Disk,
 }
 
@@ -34,11 +34,12 @@ pub(super) enum Overflow {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Level {
     pub trunk: Precision,
+    /// The target expert precision, from 0 (all lowest) to [`FILL_MAX`] (all best).
     pub fill: f64,
     pub overflow: Overflow,
-    /// Only devices that accept the best precisions of the mesh take part.
+    /// Excludes devices that do not accept the mesh's best precisions.
     pub is_strict: bool,
-    /// Devices whose KV pool is shorter take no part.
+    /// Excludes devices whose KV pool has fewer tokens.
     pub tokens_min: usize,
 }
 
@@ -143,12 +144,12 @@ pub(super) struct Planner<'a> {
     experts: Vec<ExpertSums>,
     experts_of: Vec<usize>,
     paging_bytes_min: [u64; 3],
-    /// The loss of each device with unlimited memory.
+    /// The loss that each device would reach with unlimited memory.
     least_loss: Vec<f64>,
 }
 
 impl<'a> Planner<'a> {
-    /// Every device has its smallest KV pool.
+    /// Starts every device at its smallest KV pool.
     pub fn new(input: &'a StageInput<'a>) -> Self {
         let (sizes, devices) = (input.sizes, &input.devices);
         let layers = LayerSizes::new(sizes);
@@ -241,7 +242,7 @@ impl<'a> Planner<'a> {
         self.least_loss.iter().all(|least| loss <= least + EPSILON)
     }
 
-    /// Whether a device takes part at this level.
+    /// Whether a device is eligible at this level.
     pub fn admits(&self, device: usize, level: Level) -> bool {
         (!level.is_strict || self.is_best(self.least_loss[device])) && self.context(device) >= level.tokens_min
     }
@@ -278,7 +279,7 @@ impl<'a> Planner<'a> {
         memory_bytes.min(budget.disk_bytes.unwrap_or(u64::MAX))
     }
 
-    /// Whether a device with this room can page experts.
+    /// Whether a device may page experts, and `room` has enough memory for it.
     pub fn can_page(&self, device: usize, room: ExpertRoom) -> bool {
         let has_memory = |accepts: Bounds| room.memory_bytes >= self.paging_bytes_min[accepts.lowest() as usize];
         self.input.devices[device].pages && self.accepts[device].is_some_and(has_memory)

@@ -1,9 +1,9 @@
 //! The order in which a model's trunk and experts gain precision, and the expected loss at each step.
 //!
-//! Slices have a fixed order, because each precision has 256 times less error than the one below. The files of a ladder
-//! are closer together, and the coldest experts are better left at the lowest one until the trunk has reached the
-//! highest. Their levels are therefore the Pareto front of bytes and expected loss. It follows the calibration, so
-//! traffic swaps no trunk.
+//! Slices have a fixed order, because each precision has 256 times less error than the one below. The rungs of a ladder
+//! are closer together, so it pays to leave the coldest experts at the lowest rung until the trunk has reached the
+//! highest. A ladder's levels are therefore the Pareto front of bytes and expected loss. The front uses calibration
+//! data only, so traffic never changes a trunk's precision.
 
 use coel_store::Precision;
 
@@ -79,8 +79,8 @@ impl Levels {
         each.collect()
     }
 
-    /// The levels that lose less than every smaller one. The trunk never falls along them, but the fill does where it
-    /// rises.
+    /// The Pareto front: the levels with less loss than every smaller level. Trunk precision never decreases along it,
+    /// but the fill may drop where the trunk is upgraded.
     fn front(&self, sizes: &ModelSizes, curve: &[(f64, f64)]) -> Vec<(Precision, f64)> {
         let mut points = Vec::new();
         for (trunk, _) in sizes.rungs().iter() {

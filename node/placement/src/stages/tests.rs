@@ -144,9 +144,9 @@ struct Node {
     accepts: Bounds,
     /// Its speed, as a multiple of [`CORE`].
     speed: f64,
-    /// A link's ping is the larger of its two nodes'.
+    /// The ping of a link is the larger `ping_us` of its two nodes.
     ping_us: u32,
-    /// It was not given `--kv-tokens`.
+    /// Its KV pool is not fixed by `--kv-tokens`.
     grows_kv: bool,
 }
 
@@ -220,7 +220,7 @@ impl Mesh {
         mesh
     }
 
-    /// A node joins, or restarts with other settings.
+    /// Adds a node, or restarts it with other settings.
     fn start(&mut self, id: u64, node: Node) {
         let (id, sizes) = (NodeId(id), self.sizes());
         let member = Member { peer: Peer(vec![id.0 as u8]), name: format!("node-{id}"), ..Member::default() };
@@ -274,7 +274,7 @@ impl Mesh {
         self.measure();
     }
 
-    /// Every node reports its round trips.
+    /// Refreshes every node's report of round-trip times.
     fn measure(&mut self) {
         let report = |(&id, node): (&NodeId, &Node)| {
             let others = self.nodes.iter().filter(|(other, _)| **other != id);
@@ -342,7 +342,7 @@ impl Mesh {
         self.log.len() > before
     }
 
-    /// The live nodes download and load their assignments.
+    /// Lets the live nodes download and load their assignments.
     fn work(&mut self) {
         let deployment = self.context.extensions.deployment(MODEL).clone();
         for node in &self.facts.up() - &self.stuck {
@@ -399,7 +399,7 @@ impl Mesh {
         stages.values().map(|stage| stage.trunk).chain(replicas.values().flat_map(BTreeMap::values).copied()).collect()
     }
 
-    /// The reserved context as deployed: that of the largest route.
+    /// The largest context that a deployed route reserves, in tokens.
     fn context_tokens(&self) -> usize {
         let (layout, mut reached) = (self.layout(), BTreeMap::from([(0, usize::MAX)]));
         let mut stages: Vec<_> = layout.stages.values().collect();
@@ -429,7 +429,7 @@ impl Mesh {
         Proposal::with_stages(&self.facts, &self.context, None, None, split).unwrap()
     }
 
-    /// Checks the deployed stages against the budgets as a node counts them, and that they serve the whole model.
+    /// Checks that the deployed stages fit each node's budgets and cover the whole model.
     #[track_caller]
     fn check(&self) {
         let (layout, sizes) = (self.layout(), self.sizes());

@@ -12,7 +12,7 @@ use coel_weights::packed::{Encoding, FP4_LEVELS, IQ4_LEVELS};
 
 use super::vector::{Rows, Vector, each};
 
-/// Runs of four columns in a group.
+/// Quads (four adjacent columns) per group.
 pub(super) const QUADS: usize = 8;
 
 /// Q2_K: levels of at most 12, with an integer scale and minimum for each half of a group.
@@ -23,10 +23,10 @@ pub(super) const FOUR_BITS: u8 = 4;
 pub(super) const FIVE_BITS: u8 = 5;
 /// Levels below 64 that are stored plus 32, with a scale for each half of a group.
 pub(super) const SIX_BITS: u8 = 6;
-/// The same for the IQ2 levels, which are stored plus 64.
+/// Like [`SIX_BITS`], for the IQ2 levels, which are stored plus 64.
 pub(super) const SEVEN_BITS: u8 = 7;
 pub(super) const EIGHT_BITS: u8 = 8;
-/// Marks six or seven bits whose halves have the same scale.
+/// Flag on [`SIX_BITS`] or [`SEVEN_BITS`]: both halves of a group have the same scale.
 pub(super) const WHOLE: u8 = 16;
 pub(super) const SIX_BITS_WHOLE: u8 = SIX_BITS | WHOLE;
 pub(super) const SEVEN_BITS_WHOLE: u8 = SEVEN_BITS | WHOLE;
@@ -36,7 +36,8 @@ pub(super) const SEVEN_BITS_WHOLE: u8 = SEVEN_BITS | WHOLE;
 pub(super) struct Cell<V: Copy> {
     /// Unsigned bytes, four columns in each lane.
     pub(super) levels: [V; QUADS],
-    /// The scale and the offset. At [`SIX_BITS`] and [`SEVEN_BITS`] the two scales, and at [`TWO_BITS`] the units of `codes`.
+    /// The scale and the offset. At [`SIX_BITS`] and [`SEVEN_BITS`], the scale of each half. At [`TWO_BITS`], the
+    /// super-block scales that multiply `codes`.
     pub(super) constants: [V; 2],
     /// Only at [`TWO_BITS`], as 16-bit pairs: the first half's scale twice, the second's twice, and the two minimums.
     pub(super) codes: MaybeUninit<[V; 3]>,
@@ -143,7 +144,7 @@ formats! {
     Q2K, Q2_K, TWO_BITS, |block, put| {
         let (units, codes) = (V::words(block.at(68))[3], V::words(block));
         let (unit, offset) = (units.widen_f16(), units.shr(16).widen_f16().xor(V::splat(1 << 31)));
-        // Odd groups save a shift by keeping four times their levels, with a quarter of the unit.
+        // Odd groups skip a shift: their levels stay multiplied by four, and their scale is divided by four.
         let units = [unit, unit.times(V::splat(0.25f32.to_bits()))];
         for half in 0..2 {
             let words = V::eight_words(block.at(16 + 32 * half));
@@ -232,8 +233,8 @@ pub(super) unsafe fn fp4_scale<V: Vector>(word: V) -> V {
     }
 }
 
-/// The unit and the sixteen signed scale codes of Q3_K or Q6_K. Q3_K's unit is for eight times its levels, which are
-/// then stored plus 32 like those of Q6_K.
+/// The super-block scale and the sixteen signed scale codes of Q3_K or Q6_K. Q3_K's scale is divided by eight, because
+/// its levels are multiplied by eight so that they are stored plus 32, like those of Q6_K.
 #[inline(always)]
 pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4]) {
     // SAFETY: the caller's promises.
@@ -339,7 +340,7 @@ unsafe fn join<V: Vector>(mut low: [V; QUADS], high: [V; QUADS]) -> [V; QUADS] {
     low
 }
 
-/// 16 bytes of each row, whose low nibbles are the first 16 columns.
+/// Unpacks 16 bytes of each row: the low nibbles are columns 0..16, and the high nibbles columns 16..32.
 #[inline(always)]
 unsafe fn nibbles<V: Vector>(rows: Rows) -> [V; QUADS] {
     // SAFETY: the caller's promises.

@@ -48,7 +48,7 @@ pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [
     }
 }
 
-/// A group of a Q2_K row times `values`, given the dot products of its halves' levels.
+/// The dot product of one group of a Q2_K row with `values`. `dots` has the unscaled result for each half of the group.
 fn q2_k(row: &[u8], group: usize, dots: [i32; 2], values: &[i8; 32]) -> f32 {
     let block = &row[group / 8 * Encoding::Q2_K.block_bytes()..];
     let [unit, minimum_unit] = [80, 82].map(|at| f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const());

@@ -6,7 +6,7 @@ pub(super) use crate::cpu::stripe::Rows;
 /// A vector of 32-bit lanes, which an operation reads as integers, bytes or floats.
 ///
 /// # Safety
-/// Call the methods only below a function that enables the instruction set. Pointers need no alignment.
+/// Call the methods only from a function that enables the instruction set. Pointers need no alignment.
 pub(super) trait Vector: Copy {
     const LANES: usize;
 
@@ -19,7 +19,8 @@ pub(super) trait Vector: Copy {
         let ([a, b, c, d], [e, f, g, h]) = unsafe { (Self::words(rows), Self::words(rows.at(16))) };
         [a, b, c, d, e, f, g, h]
     }
-    /// In each lane, the entry of `table` whose index is that lane's `field`th `I`. The table must have it.
+    /// Per-lane table lookup. Reads each lane as an array of `I`, and uses its element `field` as the index, which must
+    /// be in bounds.
     #[inline(always)]
     unsafe fn gather<I: Copy + Into<usize>>(&self, field: usize, table: &[u32]) -> Self {
         let mut entries = *self;
@@ -34,9 +35,9 @@ pub(super) trait Vector: Copy {
         entries
     }
     unsafe fn splat(value: u32) -> Self;
-    /// `bytes` in every run of four lanes.
+    /// Broadcasts `bytes` to every 128-bit block.
     unsafe fn repeat(bytes: [u8; 16]) -> Self;
-    /// For each byte of `indices`, that byte of the same run of four lanes. An index is below 16, or 255 to give zero.
+    /// Byte shuffle within each 128-bit block, like `pshufb`. An index is below 16, or 255 to give zero.
     unsafe fn shuffle(self, indices: Self) -> Self;
     unsafe fn min_bytes(self, other: Self) -> Self;
     unsafe fn and(self, other: Self) -> Self;
@@ -79,7 +80,7 @@ macro_rules! each {
 
 pub(super) use {each, methods};
 
-/// An instruction set's way to add the products of four unsigned levels and four signed values to each lane.
+/// A four-way byte dot product, like `vpdpbusd`: each lane accumulates four unsigned levels times four signed values.
 ///
 /// # Safety
 /// As [`Vector`].

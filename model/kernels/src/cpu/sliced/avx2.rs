@@ -18,7 +18,8 @@ use super::{
 use coel_weights::slices::{NIBBLES, constants};
 
 /// # Safety
-/// The machine has the instruction set; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
+/// The CPU supports the instruction set, `rows` are in bounds of `x`, and the slices and `x` have `cells.groups`
+/// groups.
 #[target_feature(enable = "avx2,fma")]
 pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     // SAFETY: the caller's promises; this function enables the instruction set.
@@ -257,7 +258,7 @@ mod tests {
 
         #[inline(never)]
         unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i {
-            // SAFETY: all are 32 bytes, of any value.
+            // SAFETY: all these types have 32 bytes, and every bit pattern is valid.
             unsafe {
                 let mut sums: [i32; 8] = transmute(sums);
                 let levels: [u8; 32] = transmute(levels);

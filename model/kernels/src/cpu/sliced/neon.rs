@@ -15,7 +15,8 @@ use super::{
 use coel_weights::slices::{NIBBLES, constants::Constants};
 
 /// # Safety
-/// The machine has the instruction set; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
+/// The CPU supports the instruction set, `rows` are in bounds of `x`, and the slices and `x` have `cells.groups`
+/// groups.
 #[target_feature(enable = "dotprod")]
 pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     // SAFETY: the caller's promises; this function enables the instruction set.
@@ -169,10 +170,10 @@ impl Scaling {
     }
 }
 
-/// The levels of four rows, by four columns.
+/// The levels of four rows, with four columns per vector.
 #[inline(always)]
 fn levels(cell: Packed<'_>, quarter: usize) -> [uint8x16_t; QUADS] {
-    // SAFETY: every AArch64 machine has NEON; what is loaded is a slice of 16 bytes.
+    // SAFETY: every AArch64 machine has NEON, and each load reads a slice of 16 bytes.
     unsafe {
         let mut levels = [vdupq_n_u8(0); QUADS];
         for pair in 0..QUADS / 2 {
@@ -189,7 +190,7 @@ fn levels(cell: Packed<'_>, quarter: usize) -> [uint8x16_t; QUADS] {
 
 #[inline(always)]
 fn values((values, _): Group<'_>) -> [int8x16_t; 2] {
-    // SAFETY: both are 32 bytes, of any value.
+    // SAFETY: both types have 32 bytes, and every bit pattern is valid.
     unsafe { std::mem::transmute(values.0) }
 }
 

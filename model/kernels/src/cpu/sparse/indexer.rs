@@ -1,4 +1,4 @@
-//! Scores the groups that rows see, and keeps each row's best.
+//! The sparse-attention indexer: scores each row's visible groups and selects the top k.
 
 use std::ops::Range;
 
@@ -60,7 +60,7 @@ pub(in crate::cpu) fn top_groups(
     out
 }
 
-/// The rows and groups of each unit. Up to `together` rows of one session share the lanes.
+/// Splits the work into units of `[rows, groups]`. Up to `together` rows of one session share a vector's lanes.
 fn units(rows: &[(SessionRows<'_>, usize)], together: usize) -> Vec<[Range<usize>; 2]> {
     let (mut units, mut first) = (Vec::new(), 0);
     let sessions = rows.chunk_by(|a, b| std::ptr::eq(a.0.pages, b.0.pages) && a.1 <= b.1);

@@ -79,7 +79,7 @@ fn mixers(source: &Source) -> Result<Value, String> {
     }))
 }
 
-/// The n-gram embeddings. A file has the constants of their hash, and not the seed that transformers derives them from.
+/// The config of the n-gram embeddings. GGUF stores the hash constants, whereas transformers derives them from a seed.
 fn ngrams(source: &Source) -> Result<Value, String> {
     let Source { keys, table, .. } = source;
     if !table.has(NGRAM_TABLE) && !keys.is_array("ple.layers") {
