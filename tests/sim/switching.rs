@@ -1,7 +1,7 @@
 //! Two or three machines are shut down, sleep, crash and return, in every order and in the middle of a handover.
 //!
 //! The checker watches for a second leader in a term and for lost commands. In addition, a shutdown or a return must
-//! not cost the quorum, and the votes must be back once all machines are. `COEL_SEED` varies the timing.
+//! not lose the quorum, and the voter set must be restored once all machines are back. `COEL_SEED` varies the timing.
 //! `COEL_SWITCHING_CASE` runs one case.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -291,7 +291,7 @@ fn interruptions() -> Vec<Interruption> {
 fn check_interruptions(stride: usize) {
     let struck = Mutex::new(BTreeSet::new());
     check(&interruptions(), stride, async |world, case| {
-        // No message or write takes less than the step between two cases.
+        // Every message and write takes at least the interval between two cases, so no state is skipped.
         let ms = Duration::from_millis;
         world.set_speeds(Link { delay: ms(1)..ms(2), bits_per_s: None }, ms(2)..ms(3));
         let mut house = House::new(world, case.machines).await;
@@ -302,7 +302,7 @@ fn check_interruptions(stride: usize) {
         for machine in case.stopping {
             house.begin((ShutDown, *machine)).await;
         }
-        // The number of the change's two entries that a log has.
+        // A change of voters has two log entries. Counts those that a log has.
         let entries = |log: &Log| match log.electorates() {
             now if now == before => 0,
             now => 3 - now.len(),

@@ -52,7 +52,7 @@ pub struct Host {
     started: Duration,
     /// The start time by its own wall clock.
     started_ms: u64,
-    /// A process has ended on it before.
+    /// A previous process has run on it.
     old: bool,
     /// Backups of the disk and the folder.
     images: Vec<Image>,

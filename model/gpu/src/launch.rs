@@ -47,7 +47,8 @@ arguments! {
     ViewLaunch<R> => View,
 }
 
-/// `launch!(module::kernel::Kernel, queue, cubes, threads, [arguments], [constants])` on the runtime `R`. Unsafe: bounds are not checked.
+/// `launch!(module::kernel::Kernel, queue, cubes, threads, [arguments], [constants])` on the runtime `R`. Unsafe:
+/// bounds are not checked.
 macro_rules! launch {
     ($module:ident::$function:ident::$kernel:ident, $queue:expr, $cubes:expr, $threads:expr,
      [$($argument:expr),* $(,)?] $(, [$($constant:expr),* $(,)?])? $(,)?) => {{

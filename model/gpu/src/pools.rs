@@ -1,7 +1,7 @@
 //! CubeCL's memory pools, which hold temporary buffers, and how much they reserve.
 //!
-//! A buffer goes to the first pool that accepts its size, and a pool grows by whole pages. Weights and KV caches are allocated
-//! outside the pools.
+//! A buffer goes to the first pool that accepts its size, and a pool grows by whole pages. Weights and KV caches are
+//! allocated outside the pools.
 
 /// The most words that a queue caches for reuse, per buffer and in total.
 pub(crate) const KEPT_WORDS_MAX: usize = 1 << 17;
@@ -28,8 +28,8 @@ impl Pool {
 pub struct Pools(Vec<Pool>);
 
 impl Pools {
-    /// The pools of a CUDA device with `total` bytes. CubeCL 0.10 has no setting for them: the largest page is a quarter of the
-    /// device, and each smaller one a quarter of the previous, until one is below 32 MiB.
+    /// The pools of a CUDA device with `total` bytes. CubeCL 0.10 has no setting for them: the largest page is a
+    /// quarter of the device, and each smaller one a quarter of the previous, until one is below 32 MiB.
     pub fn cuda(total: u64) -> Self {
         let mut pools = vec![Pool { page: total / 4, buffer_max: total / 4 }];
         while pools[0].page >= 32 * MIB {
@@ -61,8 +61,9 @@ impl Pools {
         cubecl::MemoryConfiguration::Custom { pool_options }
     }
 
-    /// The bytes that the pools reserve for `buffers`, which are live at the same time, and for the small buffers that the
-    /// kernels keep. Each size is a maximum: smaller batches leave pages behind in every smaller pool, and these count too.
+    /// The bytes that the pools reserve for `buffers`, which are live at the same time, and for the small buffers that
+    /// the kernels keep. Each size is a maximum: smaller batches leave pages behind in every smaller pool, and these
+    /// count too.
     pub fn bytes_for(&self, buffers: &[u64]) -> u64 {
         let (kept_bytes, kept_count) = (4 * KEPT_WORDS_MAX as u64, KEPT_TOTAL_MAX / KEPT_WORDS_MAX + 1);
         let mut buffers: Vec<u64> = buffers.iter().copied().chain((0..kept_count).map(|_| kept_bytes)).collect();

@@ -1,8 +1,8 @@
-//! Returns the device memory of threads that have ended to the driver.
+//! Releases the device memory of exited threads to the driver.
 //!
-//! CubeCL allocates separately for each thread that uses a device, and keeps that memory after the thread has ended. No other
-//! thread would reuse it. Its pinned and staging buffers in host memory cannot be freed at all, so the next thread on the device
-//! takes them over.
+//! CubeCL allocates separately for each thread that uses a device, and keeps that memory after the thread has ended. No
+//! other thread would reuse it. Its pinned and staging buffers in host memory cannot be freed at all, so the next
+//! thread on the device takes them over.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -28,8 +28,8 @@ pub enum Gpu {
 /// The streams of threads that have finished with a device.
 static RETIRED: Mutex<Vec<(Gpu, StreamId)>> = Mutex::new(Vec::new());
 
-/// The retired streams of one device that hold no device memory any more. The lock is held while more are cleaned, so that a
-/// second caller of [`reclaim`] waits for that, and a hung device blocks no other.
+/// The retired streams of one device whose memory has been released. The lock is held during cleaning, so a concurrent
+/// [`reclaim`] waits for it. Each device has its own lock, so a hung one blocks no other.
 type Cleaned = Arc<Mutex<Vec<StreamId>>>;
 
 fn cleaned(gpu: Gpu) -> Cleaned {

@@ -18,7 +18,7 @@ impl<'a, V> From<&'a Angles> for Rotary<'a, V> {
     }
 }
 
-/// RoPE cosines and sines for the position of each row, both `[n, head_dim / 2]`.
+/// RoPE cosines and sines for the position of each row, both `[n, half]`.
 #[derive(Clone, Debug)]
 pub struct Angles {
     half: usize,
@@ -33,7 +33,7 @@ impl Angles {
         Self { half, cos, sin }
     }
 
-    /// Half the head dimension: the number of angles per position.
+    /// The number of angles per position: half the number of rotated values in a head.
     pub fn half(&self) -> usize {
         self.half
     }

@@ -1,8 +1,8 @@
 //! The boundary for executors that compute whole layers from their specs.
 //!
-//! The engine normally composes a layer from the fused operations of [`Kernels`](crate::Kernels). Kernels that provide an
-//! [`Interpreter`] define each block themselves. The engine still schedules batches, manages cache pages and runs routed experts,
-//! here or on peers.
+//! The engine normally composes a layer from the fused operations of [`Kernels`](crate::Kernels). Kernels that provide
+//! an [`Interpreter`] define each block themselves. The engine still schedules batches, manages cache pages and runs
+//! routed experts, here or on peers.
 
 use std::ops::Range;
 
@@ -12,8 +12,8 @@ use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows, recurrent:
 
 /// Builds decoders on one device.
 pub trait Interpreter {
-    /// Loads `layers` without their routed experts, and the final norm and output head if the range ends the model. `tensors` has
-    /// [`range_tensors`](coel_weights::layout::range_tensors).
+    /// Loads `layers` without their routed experts, and the final norm and output head if the range ends the model.
+    /// `tensors` has [`range_tensors`](coel_weights::layout::range_tensors).
     fn load(&self, spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Box<dyn Decoder>, LoadError>;
 }
 
@@ -45,8 +45,9 @@ pub trait Decoder: Send {
     /// The residual stream for rows of the embedding table.
     fn embed(&self, rows: DeviceRows) -> DeviceRows;
 
-    /// Runs the layer's mixer on the rows of `spans`, whose state is in layer `slot` of `cache`. Returns the new residual stream
-    /// and its norm, which is the input of the routed experts, or of the feed-forward block in a dense layer.
+    /// Runs the layer's mixer on the rows of `spans`, whose state is in layer `slot` of `cache`. Returns the new
+    /// residual stream and its norm, which is the input of the routed experts, or of the feed-forward block in a dense
+    /// layer.
     fn mix(
         &self,
         layer: usize,
@@ -84,7 +85,8 @@ pub trait Decoder: Send {
     /// The router's logits, `[n, experts]`, for a layer with experts.
     fn scores(&self, layer: usize, normed: &DeviceRows) -> DeviceRows;
 
-    /// Like [`scores`](Self::scores), given both results of the mixer. Some routers norm the residual stream themselves.
+    /// Like [`scores`](Self::scores), given both results of the mixer. Some routers norm the residual stream
+    /// themselves.
     fn stream_scores(&self, layer: usize, _residual: &DeviceRows, normed: &DeviceRows) -> DeviceRows {
         self.scores(layer, normed)
     }
@@ -92,8 +94,8 @@ pub trait Decoder: Send {
     /// The experts that `scores` select for each row, in any order, with the weights of their outputs.
     fn choose(&self, layer: usize, scores: DeviceRows) -> Vec<Vec<(u16, f32)>>;
 
-    /// The residual stream after the layer. `routed` is the weighted sum of the routed experts' outputs, and `None` in a dense
-    /// layer. The dense block or shared expert is computed here.
+    /// The residual stream after the layer. `routed` is the weighted sum of the routed experts' outputs, and `None` in
+    /// a dense layer. The dense block or shared expert is computed here.
     fn feed_forward(
         &self,
         layer: usize,
@@ -102,7 +104,8 @@ pub trait Decoder: Send {
         routed: Option<DeviceRows>,
     ) -> DeviceRows;
 
-    /// Like [`mix`](Self::mix), with the terms of the `adapted` rows. `None` where the decoder does not support adapters.
+    /// Like [`mix`](Self::mix), with the terms of the `adapted` rows. `None` where the decoder does not support
+    /// adapters.
     fn adapted_mix(
         &self,
         _layer: usize,
@@ -115,8 +118,8 @@ pub trait Decoder: Send {
         None
     }
 
-    /// Like [`feed_forward`](Self::feed_forward), with the terms of the `adapted` rows. `None` where the decoder does not support
-    /// adapters.
+    /// Like [`feed_forward`](Self::feed_forward), with the terms of the `adapted` rows. `None` where the decoder does
+    /// not support adapters.
     fn adapted_feed_forward(
         &self,
         _layer: usize,

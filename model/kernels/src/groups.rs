@@ -1,7 +1,8 @@
-//! Attention over groups of consecutive positions: where a group's row is stored, and the arguments of pooling and attending.
+//! Attention over groups of consecutive positions: where a group's row is stored, and the arguments of pooling and
+//! attending.
 //!
-//! Group `g` has the positions `g * ratio..(g + 1) * ratio`, and a row at position `p` sees the first `(p + 1) / ratio` groups.
-//! A cache with a row per group is a latent cache in which group `g` takes the place of position `g`.
+//! Group `g` has the positions `g * ratio..(g + 1) * ratio`, and a row at position `p` sees the first `(p + 1) / ratio`
+//! groups. A cache with a row per group is a latent cache in which group `g` takes the place of position `g`.
 
 use std::borrow::Cow;
 
@@ -9,8 +10,8 @@ use crate::kv::{CacheShape, Span};
 
 /// Maps a session's pages to those of a cache with one row per group.
 ///
-/// A group's row belongs to the page of its last position. It depends on no later position, so it is shared, overwritten and freed
-/// with that page.
+/// A group's row belongs to the page of its last position. It depends on no later position, so it is shared,
+/// overwritten and freed with that page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupPages {
     page_tokens: usize,
@@ -60,11 +61,12 @@ pub fn completed<'a>(span: &Span<'a>, ratio: usize) -> Span<'a> {
 /// Parameters for pooling the stored rows of a group into one row.
 pub struct Pooling<'a, V> {
     pub ratio: usize,
-    /// Whether values and logits have two halves. A group then pools the first half at the previous group's positions, and the
-    /// second half at its own. It needs a `bias`.
+    /// Whether values and logits have two halves. A group then pools the first half at the previous group's positions,
+    /// and the second half at its own. It needs a `bias`.
     pub overlap: bool,
-    /// Without it, the result is the mean. With it, a stored row is `width` values followed by their logits, and each column is
-    /// weighted by a softmax over positions. It is `[ratio, width]`, and is added to the logits by position in the group.
+    /// Without a bias, pooling is the mean. With one, a stored row is `width` values followed by their logits, and each
+    /// column is weighted by a softmax over positions. The bias is `[ratio, width]`, and is added to the logits by
+    /// position in the group.
     pub bias: Option<&'a V>,
 }
 
@@ -80,9 +82,9 @@ pub struct Groups<'a, R, C> {
     pub ratio: usize,
     /// The result of `top_groups`. `None` gives the same bits as a list of all groups that a row sees.
     pub chosen: Option<&'a R>,
-    /// A cache with a row per group, a layer in it, and the spans with its page tables. It has the width and precision of the
-    /// main cache. A row attends to its window and then to the groups' rows.
+    /// The cache of pooled rows, the layer in it, and spans with its page tables. It has the width and precision of the
+    /// main cache. A row attends to its window and then to the groups' pooled rows.
     ///
-    /// Without it, a row attends to every position of the groups, and then to those of its own incomplete group.
+    /// If `None`, a row attends to every position of the groups, and then to those of its own incomplete group.
     pub pooled: Option<(&'a C, usize, &'a [Span<'a>])>,
 }

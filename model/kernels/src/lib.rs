@@ -62,7 +62,7 @@ pub fn is_batch_invariant(class: &str) -> bool {
     !class.starts_with("burn")
 }
 
-/// The three matrices of a gated feed-forward block: `down(silu(gate(x)) * up(x))`.
+/// The three matrices of a gated feed-forward block: `down(activation(gate(x), up(x)))`, by default SwiGLU.
 #[derive(Clone, Debug)]
 pub struct Gated<M> {
     pub gate: M,

@@ -1,7 +1,7 @@
 //! LoRA terms, which adapters add to a matrix's outputs: `W x + B (A x)`.
 //!
-//! The weights stay in host memory and belong to no device, so an expert can move between a GPU and the CPU without them.
-//! Kernels that need another form, a device copy or BF16, make it on first use.
+//! The weights stay in host memory and belong to no device, so an expert can move between a GPU and the CPU without
+//! them. Kernels that need another form, a device copy or BF16, make it on first use.
 //!
 //! The terms of a sliced expert read int8 activations, as the expert does. A peer that receives only those therefore
 //! computes the same bits.
@@ -66,14 +66,14 @@ pub struct LowRank {
 }
 
 impl LowRank {
-    /// Packs row-major `a [rank, inputs]` and `scale` times the transpose of `bt [rank, outputs]`. `None` unless `rank` is in
-    /// `1..=RANK_MAX` and both have that rank.
+    /// Packs row-major `a [rank, inputs]` and `scale` times the transpose of `bt [rank, outputs]`. `None` unless `rank`
+    /// is in `1..=RANK_MAX` and both have that rank.
     pub fn new(a: &[f32], bt: &[f32], rank: usize, scale: f32) -> Option<Self> {
         Self::split(a, bt, rank, scale).map(|[whole]| whole)
     }
 
-    /// Like [`new`](Self::new), for `N` equally tall matrices that were adapted as one, such as a fused gate and up projection.
-    /// The pairs share `A`.
+    /// Like [`new`](Self::new), for `N` equally tall matrices that were adapted as one, such as a fused gate and up
+    /// projection. The pairs share `A`.
     pub fn split<const N: usize>(a: &[f32], bt: &[f32], rank: usize, scale: f32) -> Option<[Self; N]> {
         let divides = |values: &[f32], parts| !values.is_empty() && values.len().is_multiple_of(parts);
         if !(1..=RANK_MAX).contains(&rank) || !divides(a, rank) || !divides(bt, rank * N) {
@@ -109,7 +109,8 @@ impl LowRank {
     }
 }
 
-/// The host memory of `pairs`, with the BF16 copies that the CPU may make. A shared `A` of consecutive pairs counts once.
+/// The host memory of `pairs`, with the BF16 copies that the CPU may make. A shared `A` of consecutive pairs counts
+/// once.
 pub fn bytes<'a>(pairs: impl IntoIterator<Item = &'a LowRank>) -> u64 {
     let mut previous: Option<&LowRank> = None;
     let exact = pairs.into_iter().map(|pair| {

@@ -1,11 +1,13 @@
 //! The operations of a decoder layer, declared once.
 //!
-//! Each declaration becomes a method of [`Kernels`](crate::Kernels), a method of [`DynKernels`](crate::DynKernels), and the call
-//! from the second to the first. `handle![Rows]` is the device's own tensor type in `Kernels` and the erased one in `DynKernels`.
+//! Each declaration becomes a method of [`Kernels`](crate::Kernels), a method of [`DynKernels`](crate::DynKernels), and
+//! the call from the second to the first. `handle![Rows]` is the device's own tensor type in `Kernels` and the erased
+//! one in `DynKernels`.
 //!
-//! To add an operation, declare it here and implement it for each device. Give it a body that uses other operations: both traits
-//! are public, so a method without a default would break their implementations elsewhere. Where that is impossible, the default
-//! is [`unsupported`], and the loader checks `has_extended_operations` or `has_stream_operations`.
+//! To add an operation, declare it here and implement it for each device. Give it a body that uses other operations:
+//! both traits are public, so a method without a default would break their implementations elsewhere. Where that is
+//! impossible, the default is [`unsupported`], and the loader checks `has_extended_operations` or
+//! `has_stream_operations`.
 
 /// The default of an operation that other operations cannot express.
 pub(crate) fn unsupported(operation: &str) -> ! {
@@ -42,8 +44,8 @@ macro_rules! operations {
                 self.linears(x, &[(matrix, bias)]).pop().expect("one output for each matrix")
             };
 
-            /// Like `linears`, plus the low-rank `terms`, which read `x` as f32. Rows without a term have the same bits as there.
-            /// The default computes the terms on the host.
+            /// Like `linears`, plus the low-rank `terms`, which read `x` as f32. Rows without a term are bit-identical
+            /// to `linears`. The default computes the terms on the host.
             fn adapted_linears(
                 self: &mut Self,
                 x: &handle![Rows],
@@ -144,15 +146,16 @@ macro_rules! operations {
                 $crate::operations::unsupported("attend")
             };
 
-            /// An empty cache that stores keys only, and so takes half the memory of `cache`. It has one key head, whose
-            /// `head_dim` values are the latent vector followed by the rotary key.
+            /// An empty cache that stores keys only, and so takes half the memory of `cache`. It has one key head,
+            /// whose `head_dim` values are the latent vector followed by the rotary key.
             fn latent_cache(self: &Self, _shape: CacheShape) -> handle![Cache] {
                 $crate::operations::unsupported("latent_cache")
             };
 
-            /// Takes the absorbed queries `[n, heads * rank]`, the rotary queries `[n, heads * rope]` and the compressed rows
-            /// `[n, rank + rope]` of `spans`. Stores each row with its first `rank` values normed and the rest rotated. Returns
-            /// `[n, heads * (rank + rope)]`: for each head the absorbed query, then the rotated one.
+            /// Takes the absorbed queries `[n, heads * rank]`, the rotary queries `[n, heads * rope]` and the
+            /// compressed rows `[n, rank + rope]` of `spans`. Stores each row with its first `rank` values normed and
+            /// the rest rotated. Returns `[n, heads * (rank + rope)]`: for each head the absorbed query, then the
+            /// rotated one.
             #[allow(clippy::too_many_arguments)]
             fn append_latent(
                 self: &mut Self,
@@ -172,9 +175,9 @@ macro_rules! operations {
                 $crate::operations::unsupported("state_cache")
             };
 
-            /// Gated DeltaNet between its input and output projections: convolution, delta rule and gated norm. Takes the
-            /// projections `qkv [n, channels]`, `z [n, value_heads * value_dim]`, `b` and `a [n, value_heads]` of the rows of
-            /// `spans`, and returns the shape of `z`. Splitting a span in two changes no bit.
+            /// Gated DeltaNet between its input and output projections: convolution, delta rule and gated norm. Takes
+            /// the projections `qkv [n, channels]`, `z [n, value_heads * value_dim]`, `b` and `a [n, value_heads]` of
+            /// the rows of `spans`, and returns the shape of `z`. Splitting a span in two changes no bit.
             fn delta_net(
                 self: &mut Self,
                 _cache: &mut handle![Cache],
@@ -186,8 +189,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("delta_net")
             };
 
-            /// Whether the device has the operations below, and DeltaNet's sigmoid gate. Layers with several residual streams, an
-            /// indexer or compressed attention are refused at load otherwise.
+            /// Whether the device has the operations below, and DeltaNet's sigmoid gate. Layers with several residual
+            /// streams, an indexer or compressed attention are refused at load otherwise.
             #[doc(hidden)]
             fn has_stream_operations(self: &Self) -> bool {
                 false
@@ -224,7 +227,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("store_rows")
             };
 
-            /// One row for each group that `spans` complete, from the rows stored in a latent cache. There is at least one.
+            /// One row for each group that `spans` complete, from the rows stored in a latent cache. There is at least
+            /// one.
             #[doc(hidden)]
             fn pool_groups(
                 self: &mut Self,
@@ -236,9 +240,9 @@ macro_rules! operations {
                 $crate::operations::unsupported("pool_groups")
             };
 
-            /// The best `count` of the groups that each row sees, `[n, count]`: their numbers as f32, ascending, and then -1.
-            /// `cache` has a key for each group, whose score is `sum_h weights[h] * max(q[h] . key, 0)` for `q [n, heads * head_dim]`
-            /// and `weights [n, heads]`, which default to 1. The earlier of two equal groups is better.
+            /// The top `count` visible groups of each row, `[n, count]`, as ascending f32 indices padded with -1.
+            /// `cache` has a key for each group, whose score is `sum_h weights[h] * max(q[h] . key, 0)` for `q [n,
+            /// heads * head_dim]` and `weights [n, heads]`, which default to 1. Ties go to the earlier group.
             #[doc(hidden)]
             #[allow(clippy::too_many_arguments)]
             fn top_groups(
@@ -301,8 +305,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("write_streams")
             };
 
-            /// `sigmoid(sign(t) * sqrt(|t|)) * value [n, d]` for each stream of `keys` and `queries [n, streams * d]`, where
-            /// `t = key . query / sqrt(d)`. `|t|` is raised to `NGRAM_SCORE_MIN`.
+            /// `sigmoid(sign(t) * sqrt(|t|)) * value [n, d]` for each stream of `keys` and `queries [n, streams * d]`,
+            /// where `t = key . query / sqrt(d)`. `|t|` is clamped to at least `NGRAM_SCORE_MIN`.
             #[doc(hidden)]
             fn ngram_gate(
                 self: &mut Self,
@@ -313,8 +317,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("ngram_gate")
             };
 
-            /// `a + (b + silu(c))`, where `c` is the depthwise convolution of the rows in a latent cache with `weights [taps, width]`.
-            /// The last tap reads the row's own position, and each other one `dilation` positions before the next.
+            /// `a + (b + silu(c))`, where `c` is the depthwise convolution of the rows in a latent cache with `weights
+            /// [taps, width]`. Taps are `dilation` positions apart, and the last one reads the row's own position.
             #[doc(hidden)]
             #[allow(clippy::too_many_arguments)]
             fn add_convolution(

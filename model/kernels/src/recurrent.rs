@@ -1,7 +1,7 @@
 //! Recurrent layers: the pool that holds their state, and the arguments of gated DeltaNet.
 //!
-//! A slot holds the state of one sequence at one position, for all layers of the pool. A step reads one slot and writes another,
-//! so it can be repeated or discarded. The caller tracks which sequence has which slot.
+//! A slot holds the state of one sequence at one position, for all layers of the pool. A step reads one slot and writes
+//! another, so it can be repeated or discarded. The caller tracks which sequence has which slot.
 
 /// The dimensions of a gated DeltaNet layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,8 +59,8 @@ impl StateShape {
 
 /// Consecutive rows of a batch that continue one sequence.
 ///
-/// Within a batch, a slot that one span writes is neither read nor written by any other, nor read by that span. Several spans may
-/// read the same slot.
+/// Within a batch, a slot that one span writes is neither read nor written by any other, nor read by that span. Several
+/// spans may read the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateSpan {

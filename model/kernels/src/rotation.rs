@@ -2,7 +2,7 @@
 
 use crate::angles::Angles;
 
-/// An optional norm of each head, and then a rotation of one pair of its values for each angle.
+/// Normalizes each head if `norm` is set, then rotates one pair of its values per angle.
 pub struct Rotation<'a, V> {
     pub head_dim: usize,
     /// The first rotated value of a head.

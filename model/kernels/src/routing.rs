@@ -48,9 +48,11 @@ pub struct Scoring<'a> {
     pub ungated_shared: bool,
     /// Multiplies each expert's weight last, `[num_experts]`.
     pub expert_scales: Option<&'a DeviceVector>,
-    /// If set, a row's step follows the mean square of its `residual` instead of the mean exponent, and has at least this exponent.
+    /// If set, a row's step follows the mean square of its `residual` instead of the mean exponent, and has at least
+    /// this exponent.
     pub square_step_min: Option<i8>,
-    /// Each row's distinct experts in any order, `[n, top_k]`, where they do not depend on the scores. Those only weight them.
+    /// Preselected experts for hash routing, `[n, top_k]`, distinct within a row and in any order. The scores then only
+    /// weight them.
     pub chosen: Option<&'a [u16]>,
 }
 
@@ -168,8 +170,8 @@ pub trait Routing {
         experts: &[Option<&DeviceExpert>],
     ) -> RoutedOutputs;
 
-    /// Like [`routed_experts`](Self::routed_experts), with the shared expert's terms for the `adapted` rows. `None` where the
-    /// device cannot add them.
+    /// Like [`routed_experts`](Self::routed_experts), with the shared expert's terms for the `adapted` rows. `None`
+    /// where the device cannot add them.
     fn adapted_routed_experts(
         &mut self,
         _layer: usize,

@@ -1,7 +1,7 @@
 //! Side caches: the caches that a layer has in addition to its KV cache.
 //!
-//! Each is a latent cache whose rows are addressed by position. A repeated or rolled-back step therefore overwrites them, and a
-//! cached prefix shares them, as it does keys and values.
+//! Each is a latent cache whose rows are addressed by position. A repeated or rolled-back step therefore overwrites
+//! them, and a cached prefix shares them, as it does keys and values.
 
 use coel_weights::config::{LayerSpec, Pool};
 

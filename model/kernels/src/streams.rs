@@ -6,8 +6,8 @@ pub enum Streams {
     /// Gates come from `stream_gates`. A block reads `sum_s pre[s] * x[s]`, and its output `y` makes stream `j`
     /// `post[j] * y + sum_i comb[i][j] * x[i]`.
     Mixed(usize),
-    /// Gates are logits. A block reads the mean over streams of `sigmoid(gate) * x`, with a gate for each value. It adds
-    /// `2 * sigmoid(gate / streams) * y` to each stream, with a gate for each stream.
+    /// Gates are logits. A block reads the mean over streams of `sigmoid(gate) * x`, with a gate for each value. It
+    /// adds `2 * sigmoid(gate / streams) * y` to each stream, with a gate for each stream.
     Gated(usize),
 }
 
@@ -23,8 +23,8 @@ impl Streams {
 ///
 /// - `pre [streams]`: `sigmoid(z) + eps`. The model's last read has only these.
 /// - `post [streams]`: `2 * sigmoid(z)`.
-/// - `comb [streams, streams]`: the softmax of each row of `z`, plus `eps`. Each Sinkhorn iteration divides the rows and then the
-///   columns by their sum plus `eps`. The first one skips the rows.
+/// - `comb [streams, streams]`: the softmax of each row of `z`, plus `eps`. Each Sinkhorn iteration divides the rows
+///   and then the columns by their sum plus `eps`. The first one skips the rows.
 pub struct StreamGates<'a, V> {
     pub streams: usize,
     /// One for each logit, like the bias.

@@ -198,7 +198,7 @@ fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(Tensor
     let (n, d, width) = (config.num_experts, config.hidden_size, config.moe_intermediate_size);
     let [gates_and_ups, downs, routers] = spelling.map(|name| names.of(name));
     let id = move |index: usize| ExpertId { layer: layer as u16, index: index as u16 };
-    // A tensor that consists of the tensors `which` of every expert, which together have the shape `each`.
+    // A fused tensor that stacks the tensors `which` of every expert. `each` is their combined shape per expert.
     let whole = |name: String, each: &[usize], which: Range<usize>| {
         let pieces = (0..n).flat_map(move |index| expert_tensors(spec, id(index))[which.clone()].to_vec());
         (TensorSpec::new(name, &[&[n], each].concat()), Box::new(pieces) as Pieces<'_>)

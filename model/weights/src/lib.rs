@@ -18,8 +18,8 @@
 //! | [`slicing`] | writing, verifying and reading slice files |
 //! | [`folder`] | uniform access to a checkpoint or a sliced folder |
 //!
-//! Modules depend only on those above them in this table, and on [`error`] and [`atomic_file`]. The crate does no
-//! arithmetic on weights, and knows nothing about devices or its callers.
+//! Modules depend only on those above them in this table, and on [`error`] and [`atomic_file`]. The crate encodes and
+//! decodes weights but runs no inference, and knows nothing about devices or its callers.
 
 pub mod atomic_file;
 pub mod checkpoint;

@@ -117,8 +117,8 @@ impl Matrix {
         Self::checked(bytes, Elements::Floats(dtype), [rows, cols], cols.checked_mul(dtype.size())?)
     }
 
-    /// A matrix of ggml blocks. `None` unless rows are whole blocks and `bytes` holds exactly `rows` of them, and for
-    /// [`Encoding::FP8`], which needs [`Self::fp8`].
+    /// A matrix of ggml blocks. `None` unless rows are whole blocks and `bytes` holds exactly `rows` rows. Also `None`
+    /// for [`Encoding::FP8`], which needs [`Self::fp8`].
     pub fn packed(bytes: WeightBytes, encoding: Encoding, rows: usize, cols: usize) -> Option<Self> {
         let row_bytes = encoding.row_bytes(cols).filter(|_| encoding != Encoding::FP8)?;
         Self::checked(bytes, Elements::Blocks(encoding), [rows, cols], row_bytes)

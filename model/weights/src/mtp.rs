@@ -20,7 +20,7 @@ const EMBEDDING_NORM: &str = "model.enorm.weight";
 const HIDDEN_NORM: &str = "model.hnorm.weight";
 const PROJECTION: &str = "model.eh_proj.weight";
 
-/// The tensors around the layer: their names here, in DeepSeek and GLM, in Qwen, and in GGUF files.
+/// The tensors around the MTP layer, each with four names: coel's, DeepSeek's and GLM's, Qwen's, and GGUF's.
 const NAMES: [[&str; 4]; 4] = [
     [PROJECTION, "eh_proj.weight", "fc.weight", "nextn.eh_proj.weight"],
     [EMBEDDING_NORM, "enorm.weight", "pre_fc_norm_embedding.weight", "nextn.enorm.weight"],
@@ -69,7 +69,7 @@ impl MtpSpec {
         self.outer_tensors().into_iter().map(|(_, tensor)| tensor).chain(layer).chain(experts)
     }
 
-    /// The name here of a tensor in a safetensors checkpoint, if it belongs to the layer.
+    /// coel's name for a safetensors tensor, if it belongs to the MTP layer.
     pub(crate) fn canonical(&self, stored: &str) -> Option<String> {
         let (own, inner) = (format!("layers.{}.", self.layer), stored.strip_prefix("model.").unwrap_or(stored));
         let rest = [own.as_str(), "mtp.layers.0.", "mtp."].into_iter().find_map(|prefix| inner.strip_prefix(prefix))?;

@@ -55,7 +55,7 @@ impl NgramTable {
         Ok(Some(Self { ngrams, shards: shards.into() }))
     }
 
-    /// Writes the embedding of the last of `tokens`, which are the whole sequence or at least its last
+    /// Writes the embedding of the last of `tokens`. `tokens` is the whole sequence, or at least its last
     /// [`order`](Ngrams::order) tokens.
     ///
     /// # Panics
@@ -84,8 +84,8 @@ impl Shard {
     }
 }
 
-/// Brings the tables of a safetensors checkpoint into the form of the layout. A table in one piece is cut, and each FP8
-/// shard gets the scale that all of them share. Returns the hash constants, which are removed from `tensors`.
+/// Converts the tables of a safetensors checkpoint to the layout's form. An unsharded table is split, and a shared FP8
+/// scale is copied to each shard. Returns the hash constants, which are removed from `tensors`.
 pub(crate) fn arrange(spec: &ModelSpec, tensors: &mut Tensors) -> Result<Tensors, LoadError> {
     let mut stored = Tensors::of_sources(tensors.sources().to_vec());
     for (layer, ngrams) in layers(spec) {

@@ -217,7 +217,7 @@ impl Admission {
     }
 }
 
-/// Lets the running hosting continue under the current load number, instead of restarting.
+/// Keeps hosting running under the current load number, instead of restarting it.
 pub fn adopt_load(admission: &mut Admission) {
     if admission.hosted.is_some() && !admission.is_stopping {
         admission.hosted = admission.residence.load().or(admission.hosted);

@@ -36,8 +36,8 @@ impl ModelSizes {
 }
 
 impl Since {
-    /// Classifies down members as awaited or given up, for a tracker of downtime. Members that have only just gone down
-    /// are in neither set. Only members with replicas in `placed` are awaited.
+    /// Classifies down members as awaited or given up, from the downtimes in `self`. Members that have only just gone
+    /// down are in neither set. Only members with replicas in `placed` are awaited.
     pub fn unavailable(&self, placed: Option<&Placement>, now: Instant) -> Unavailable {
         self.unavailable_if(|node| placed.is_some_and(|placed| placed.of(*node).next().is_some()), now)
     }

@@ -1,5 +1,5 @@
-//! Four models without tensors: a dense one, a small one, and two that each span a typical mesh and do not fit it
-//! together. A fifth is a ladder whose higher rungs are in the cloud.
+//! Five models without tensors: a dense one, a small one, two that each span a typical mesh and do not fit it together,
+//! and a ladder whose higher rungs are in the cloud.
 
 use std::sync::{Arc, LazyLock};
 

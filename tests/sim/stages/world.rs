@@ -40,7 +40,7 @@ enum Event {
         job: Option<Job>,
     },
     LinkBroken(NodeId),
-    /// Gossip and the log reach the node.
+    /// The node receives the current layout and liveness.
     News,
     Tick,
     /// A caller reads its oldest result.
@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    /// The job ends without computing, unless it is too late for that.
+    /// Ends a job without computing it. At random, the cancellation comes too late.
     fn cancel_job(&mut self, slot: Slot, key: SessionKey) {
         if self.random.random_bool(0.3) {
             return;

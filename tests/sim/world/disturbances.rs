@@ -168,8 +168,8 @@ impl World {
         }
     }
 
-    /// Restores a backup of a machine's disk and starts it, but only if there were other voters at both times and they
-    /// are up. They remember its progress, so the mesh continues unharmed once they have told it.
+    /// Restores a backup of a machine's disk and starts it. Requires at least three voters, at the backup and now, all
+    /// of them up. The others know its log progress, so it detects the rollback.
     pub async fn roll_back(&mut self, machine: usize) {
         self.network.heal_all();
         self.simulation.resume_all();
@@ -196,8 +196,8 @@ impl World {
         }
     }
 
-    /// Restores the disks of `machines` while `witness` is off. It remembers their progress, and starts shortly after
-    /// them.
+    /// Restores the disks of `machines` while `witness` is off. The witness knows their earlier progress, and starts
+    /// shortly after them.
     pub async fn roll_back_before(&mut self, machines: &[usize], witness: usize) {
         self.checker.allow_rollbacks();
         self.end(witness, usize::MAX);
@@ -222,13 +222,13 @@ impl World {
         true
     }
 
-    /// Whether a machine knows at least three voters, and all machines are up, may vote and are connected to it.
+    /// Whether a machine knows at least three voters, and every machine is up, may vote and is connected to it.
     fn others_vote(&self, machine: usize) -> bool {
         let may_vote = |of: usize| self.log_of(of).is_some_and(|log| log.standing().borrow().may_vote());
         let linked = |other: usize| other == machine || (self.hears(machine, other) && self.hears(other, machine));
         let mut there = (0..self.hosts.len()).filter(|other| !self.hosts[*other].gone);
         let votes = self.log_of(machine).map(|log| log.voters().borrow().clone()).unwrap_or_default();
-        // Only a lost voter could know the entries that it committed with this one.
+        // If a voter is lost, entries that only it and this machine held could not be recovered.
         let all_left =
             votes.iter().all(|voter| self.running().into_iter().any(|other| self.node_id(other) == Some(*voter)));
         votes.len() >= 3 && all_left && there.all(|other| may_vote(other) && linked(other))
@@ -241,9 +241,9 @@ impl World {
     }
 
     /// Starts a copy of a machine's data folder elsewhere, and waits until one of the two processes has stopped. They
-    /// detect each other through a member that both reach, so no member may be leaving. Without other voters, the copy
-    /// must be the one that stops, or the original's writes meanwhile would be lost; so its clock must show a later
-    /// start.
+    /// detect each other through a member that both reach, so no member may be leaving. Without other voters, stopping
+    /// the original would lose its latest writes. The copy must then be the one that stops, so its clock must show a
+    /// later start.
     pub async fn start_copy(&mut self, machine: usize) {
         let is_later = self.hosts[machine].clock.now_ms() > self.hosts[machine].started_ms;
         let departs = self.nodes().any(Node::departs);

@@ -22,8 +22,8 @@ pub(super) fn folder(key: impl Hash) -> Option<PathBuf> {
 
 /// `root`, or a folder to use instead if its `mma.h` does not compile.
 ///
-/// CubeCL includes `mma.h` in the kernel for tensor cores, which uses nothing of it. That header needs `crt/mma.h`, and NVIDIA
-/// packages this with nvcc instead of with the other headers.
+/// CubeCL includes `mma.h` in the tensor-core kernel, although the kernel does not use it. That header needs
+/// `crt/mma.h`, which NVIDIA packages with nvcc instead of with the other headers.
 pub(super) fn complete_headers(root: &Path) -> PathBuf {
     let repaired = || folder(root).filter(|folder| link_headers(root, folder).is_ok());
     if root.join("include/crt/mma.h").exists() { root.to_owned() } else { repaired().unwrap_or(root.to_owned()) }

@@ -104,7 +104,8 @@ impl Card {
         })
     }
 
-    /// Binds the device's primary context to this thread. The context lasts as long as the process, and CubeCL shares it.
+    /// Binds the device's primary context to this thread. The context lasts as long as the process, and CubeCL shares
+    /// it.
     pub(super) fn make_current(self) -> Result<(), String> {
         static CONTEXTS: Mutex<BTreeMap<sys::CUdevice, usize>> = Mutex::new(BTreeMap::new());
         let contexts = || CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner);

@@ -10,7 +10,7 @@ use std::{
 pub(super) struct Library(ManuallyDrop<libloading::Library>);
 
 impl Library {
-    /// The error is the dynamic loader's.
+    /// Loads a library. The error is the dynamic loader's message.
     pub(super) fn open(name: &Path) -> Result<Self, String> {
         // SAFETY: the initializers of NVIDIA's libraries have no preconditions.
         match unsafe { libloading::Library::new(name) } {
@@ -27,7 +27,7 @@ impl Library {
     /// # Safety
     /// `F` must be the pointer type of the symbol.
     pub(super) unsafe fn function<F: Copy>(&self, name: &CStr) -> Result<F, String> {
-        // SAFETY: the caller's.
+        // SAFETY: the caller guarantees the symbol's type.
         let symbol = unsafe { self.0.get::<F>(name) };
         symbol.map(|symbol| *symbol).map_err(|_| format!("it lacks {}", name.to_string_lossy()))
     }

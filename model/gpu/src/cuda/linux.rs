@@ -33,8 +33,8 @@ pub(super) fn loaded_file(_name: &Path, symbol: *const c_void) -> Option<PathBuf
 
 /// Makes `dlopen(name)` return the symbols of `target`, whatever the library path holds.
 ///
-/// The loader matches a name against the sonames of loaded libraries before it searches, and `dlsym` also looks in a library's
-/// dependencies. So it is enough to load an empty library that has the soname `name` and depends on `target`.
+/// The loader matches a name against the sonames of loaded libraries before it searches, and `dlsym` also looks in a
+/// library's dependencies. So it is enough to load an empty library that has the soname `name` and depends on `target`.
 pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
     let write = || {
         let mut header = [0; HEADER_BYTES];
@@ -46,7 +46,7 @@ pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
             descriptor => unsafe { File::from_raw_fd(descriptor) },
         };
         file.write_all(&empty_library(&header, name, target))?;
-        // It stays open: the loader would mistake a later file with the same number for this one.
+        // Leak the descriptor: the loader would mistake a later file with the same number for this one.
         Ok(file.into_raw_fd())
     };
     let descriptor = write().map_err(|error| error.to_string())?;
@@ -82,13 +82,14 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
     let strings_at = hash_at + hash.len();
     let words = |values: &[usize]| values.iter().flat_map(|value| (*value as u64).to_ne_bytes()).collect::<Vec<_>>();
 
-    // Identification, type, machine and version; then the entry point, and the offsets of the segment and section tables.
+    // Identification, type, machine and version; then the entry point, and the offsets of the segment and section
+    // tables.
     let mut file = [&like[..24], &words(&[0, HEADER_BYTES, 0]), &like[48..52]].concat();
     file.extend([HEADER_BYTES, SEGMENT_BYTES, SEGMENTS, 0, 0, 0].iter().flat_map(|size| (*size as u16).to_ne_bytes()));
     let segments: [_; SEGMENTS] = [
         (libc::PT_LOAD, 0, strings_at + strings.len(), PAGE),
         (libc::PT_DYNAMIC, dynamic_at, DYNAMIC_BYTES, 8),
-        // Without this one, the loader would make every stack executable.
+        // Without this segment, the loader would make every stack executable.
         (libc::PT_GNU_STACK, 0, 0, 16),
     ];
     for (kind, at, bytes, alignment) in segments {
@@ -108,11 +109,11 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
     [file, words(dynamic.as_flattened()), vec![0; SYMBOL_BYTES], hash, strings].concat()
 }
 
-/// Sets an environment variable while other threads run. `setenv` may free the array that another thread's `getenv` is reading,
-/// so this publishes a new array and leaves the old one intact. A reader sees either array whole.
+/// Sets an environment variable while other threads run. `setenv` may free the array that another thread's `getenv` is
+/// reading, so this publishes a new array and leaves the old one intact. A reader sees either array whole.
 ///
-/// This bypasses the locks of std and libc, so a change that another thread makes at the same moment can be lost. The only
-/// caller holds the toolchain's lock, and coel changes its environment nowhere else.
+/// This bypasses the locks of std and libc, so a change that another thread makes at the same moment can be lost. The
+/// only caller holds the toolchain's lock, and coel changes its environment nowhere else.
 pub(super) fn set_variable(name: &str, value: &Path) {
     unsafe extern "C" {
         static mut environ: *mut *mut c_char;
@@ -122,8 +123,8 @@ pub(super) fn set_variable(name: &str, value: &Path) {
         CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()).ok().map(CString::into_raw)
     });
     let array = entries.chain([null_mut()]).collect::<Vec<_>>().leak();
-    // SAFETY: `environ` is an aligned pointer that lives as long as the process. The new array ends with null, and neither it
-    // nor its strings are ever freed.
+    // SAFETY: `environ` is an aligned pointer that lives as long as the process. The new array ends with null, and
+    // neither it nor its strings are ever freed.
     unsafe { AtomicPtr::from_ptr(&raw mut environ) }.store(array.as_mut_ptr(), Ordering::Release);
 }
 

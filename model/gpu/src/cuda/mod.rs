@@ -1,7 +1,7 @@
 //! CUDA device discovery, compiler selection and the on-disk kernel cache.
 //!
-//! [`probe`] must pass before any other CUDA code runs, because CubeCL panics if the driver, NVRTC or the headers are missing.
-//! Any call here can block for as long as the driver does.
+//! [`probe`] must pass before any other CUDA code runs, because CubeCL panics if the driver, NVRTC or the headers are
+//! missing. Any call here can block for as long as the driver does.
 
 use std::{
     path::PathBuf,

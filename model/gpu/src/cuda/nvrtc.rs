@@ -12,7 +12,7 @@ use super::{
     system,
 };
 
-/// Includes what the generated kernels include.
+/// A test kernel with the same includes as the generated ones.
 const TRIAL: &CStr = c"#include <cuda_runtime.h>\n#include <cuda_fp16.h>\nextern \"C\" __global__ void trial() {}\n";
 
 pub(super) struct Nvrtc {
@@ -35,7 +35,7 @@ impl Nvrtc {
         let file = file.ok_or("it does not report its version")?;
         let path = coel_os::path::canonicalize(file).map_err(|error| error.to_string())?;
         let version = Version(major as u32, minor as u32);
-        // NVRTC opens this by its name when it compiles, and older releases do not look in their own folder.
+        // NVRTC opens this by name when it compiles, and older releases do not search their own folder, so preload it.
         let _ = Library::open(&path.with_file_name(system::builtins(version)));
         Ok(Self { library, path, version })
     }
@@ -58,7 +58,8 @@ impl Nvrtc {
         }
     }
 
-    /// Compiles an empty kernel as CubeCL would, with the headers under `root`. The error is the first one in NVRTC's log.
+    /// Compiles an empty kernel as CubeCL would, with the headers under `root`. The error is the first one in NVRTC's
+    /// log.
     pub(super) fn try_compile(&self, target: Target, root: &Path) -> Result<(), String> {
         type Program = *mut c_void;
         type Text = *const c_char;
@@ -74,8 +75,8 @@ impl Nvrtc {
         let options = [target.option()].into_iter().chain(includes.map(|folder| format!("--include-path={folder}")));
         let options = options.map(CString::new).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
         let options: Vec<Text> = options.iter().map(|option| option.as_ptr()).collect();
-        // SAFETY: these are the documented signatures, every string outlives the calls, and the log's buffer has the size that
-        // NVRTC asks for.
+        // SAFETY: these are the documented signatures, every string outlives the calls, and the log's buffer has the
+        // size that NVRTC asks for.
         let (code, log) = unsafe {
             let create: Create = self.library.function(c"nvrtcCreateProgram")?;
             let compile: Compile = self.library.function(c"nvrtcCompileProgram")?;

@@ -1,7 +1,7 @@
 //! Compatibility rules between NVRTC, driver and GPU, with installation advice.
 //!
-//! CubeCL hands the driver PTX, not machine code. A driver rejects the PTX of any newer toolkit, even within one major version,
-//! so NVIDIA's minor version compatibility does not apply.
+//! CubeCL hands the driver PTX, not machine code. A driver rejects the PTX of any newer toolkit, even within one major
+//! version, so NVIDIA's minor version compatibility does not apply.
 
 use std::fmt;
 

@@ -90,8 +90,8 @@ impl Places {
         distinct(asked.chain(names.sonames.iter().map(PathBuf::from)).chain(self.roots.iter().flat_map(in_root)))
     }
 
-    /// The folders that have [`HEADER`], for NVRTC `version` in the file `library`: those of that version first, then those of
-    /// its major version.
+    /// The folders that have [`HEADER`], for NVRTC `version` in the file `library`: those of that version first, then
+    /// those of its major version.
     pub(super) fn headers(&self, library: &Path, version: Version) -> Vec<PathBuf> {
         let (root, above) = (library.ancestors().nth(2), library.ancestors().nth(3));
         // A toolkit, the wheels of CUDA 11 and 12, and a distribution's /usr/lib/TRIPLE.
@@ -142,7 +142,8 @@ fn wheels(packages: &Path) -> [PathBuf; 3] {
     ["cu13", "cuda_nvrtc", "cuda_runtime"].map(|wheel| packages.join("nvidia").join(wheel))
 }
 
-/// The entries of `folder` whose names start with `prefix`: the bare prefix, then by the numbers that follow it, descending.
+/// The entries of `folder` whose names start with `prefix`: the bare prefix, then by the numbers that follow it,
+/// descending.
 fn newest_first(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries

@@ -16,8 +16,8 @@ pub(super) struct Toolchain {
 }
 
 impl Toolchain {
-    /// The first installed NVRTC that suits `target` and compiles a kernel. A process can use only one, so one that also suits
-    /// `all_cards` is preferred. The error says why each one was refused, and what to install.
+    /// The first installed NVRTC that suits `target` and compiles a kernel. A process can use only one, so one that
+    /// also suits `all_cards` is preferred. The error says why each one was refused, and what to install.
     pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, String> {
         let mut for_target_only = None;
         let (mut tried, mut refusals, mut lacks_headers) = (Vec::new(), Vec::new(), None);

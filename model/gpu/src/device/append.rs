@@ -213,8 +213,8 @@ pub fn append_latent(
     }
 }
 
-/// Norms and rotates each head (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) without storing it. The `2 * half` values from `first` on are
-/// rotated, in pairs that are `apart` by 1 or by `half`. Sines are multiplied by `direction`.
+/// Norms and rotates each head (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) without storing it. The `2 * half` values from
+/// `first` on are rotated, in pairs that are `apart` by 1 or by `half`. Sines are multiplied by `direction`.
 #[cube(launch_unchecked)]
 pub fn rotate_heads(
     x: &Array<f32>,

@@ -58,7 +58,8 @@ pub fn place(pages: &Pages, row: usize, position: usize, head: usize) -> usize {
 /// `ratio` positions, up to `groups_max` groups, followed by the rows of the incomplete group. Only the last `window`
 /// entries are visible.
 ///
-/// `group_rows` is `ratio` if the cache has a row per position, and 1 if it has a row per group. Dense attention has a ratio of 1.
+/// `group_rows` is `ratio` if the cache has a row per position, and 1 if it has a row per group. Dense attention has a
+/// ratio of 1.
 #[derive(CubeLaunch, CubeType)]
 pub struct View {
     pub window: u32,

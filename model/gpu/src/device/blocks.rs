@@ -1,7 +1,7 @@
 //! Decodes ggml's block types from their file layout into operands for integer instructions.
 //!
-//! A group of 32 columns becomes signed bytes, its *levels*, and constants for up to three *terms*. Each term is an exact dot
-//! product with the inputs, which [`accumulate`](super::sliced::accumulate) scales and adds:
+//! A group of 32 columns becomes signed bytes, its *levels*, and constants for up to three *terms*. Each term is an
+//! exact dot product with the inputs, which [`accumulate`](super::sliced::accumulate) scales and adds:
 //!
 //! | Term | Dot product of | Scale | Types |
 //! |---|---|---|---|
@@ -9,11 +9,11 @@
 //! | 1 | The first half's levels | The difference of the halves' scales | Those with a scale for every 16 columns |
 //! | 2 | Ones in the first half | The difference of their offsets | Q2_K |
 //!
-//! A *span* is eight groups. An output has a partial sum for each place in a span, and [`total`] adds the eight. Every kernel
-//! keeps this order, so a row has the same bits in any batch.
+//! A *span* is eight groups. An output has one partial sum per position in a span, and [`total`] adds the eight. Every
+//! kernel keeps this order, so a row has the same bits in any batch.
 //!
-//! The encoding is a field of the table and not a compile-time parameter. All threads of a cube take the same branch, and one
-//! launch serves matrices of different encodings.
+//! The encoding is a field of the table and not a compile-time parameter. All threads of a cube take the same branch,
+//! and one launch serves matrices of different encodings.
 
 use cubecl::prelude::*;
 
@@ -42,9 +42,9 @@ pub const IQ4_XS: usize = 12;
 
 /// Groups of a span, and the neighbouring threads that decode one each.
 pub const SPAN: usize = 8;
-/// The place of the offset among a group's constants, after the scales of the terms.
+/// The index of the offset among a group's constants, after the scales of the terms.
 pub const OFFSET: usize = 3;
-/// Four levels of one.
+/// Four packed levels, each equal to 1.
 pub const ONES: u32 = 0x0101_0101;
 
 /// The location of one thread's group within each span of an output.
@@ -57,7 +57,7 @@ pub struct Layout {
     row: usize,
     block: usize,
     group: usize,
-    /// The bytes of the block with the low bits of the first half's codes, of the second half's, and with the high bits.
+    /// Byte offsets in the block: of the first half's low bits, of the second half's low bits, and of the high bits.
     low: usize,
     second: usize,
     high: usize,
@@ -71,7 +71,7 @@ pub struct Layout {
     zero: u32,
 }
 
-/// This thread's layout for one of the tile's outputs. Beyond the matrix, that is the last one.
+/// This thread's layout for one of the tile's outputs. An output beyond the matrix is clamped to the last one.
 #[cube]
 pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     let (encoding, block_bytes) = (field(product, tile, ENCODING), field(product, tile, BLOCK_BYTES));
@@ -141,8 +141,8 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     }
 }
 
-/// Copies `count` groups from the span of group `first` on to shared memory, where each output has `held` words. Returns their
-/// first byte there.
+/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output gets `held` words
+/// there. Returns the byte offset of the copy.
 #[cube]
 pub fn fetch_groups(
     product: &Product,

@@ -1,7 +1,8 @@
-//! Decodes the types whose blocks hold indices into a codebook. Word `encoding` of `codebooks` says where a codebook begins.
+//! Decodes the types whose blocks hold indices into a codebook. Word `encoding` of `codebooks` says where a codebook
+//! begins.
 //!
-//! An entry has the levels of eight columns in IQ1 and IQ2, four in IQ3, and two in IQ4 and MXFP4. Up to IQ3, a block also has a
-//! sign for each column. That is the sign of the level in IQ2 and IQ3, and of an offset of 1/8 in IQ1.
+//! An entry has the levels of eight columns in IQ1 and IQ2, four in IQ3, and two in IQ4 and MXFP4. IQ1, IQ2 and IQ3
+//! blocks also have a sign for each column: that of the level in IQ2 and IQ3, and that of a 1/8 offset in IQ1.
 
 use cubecl::prelude::*;
 
@@ -16,7 +17,8 @@ pub const IQ2_S: usize = 17;
 pub const IQ3_XXS: usize = 18;
 pub const IQ3_S: usize = 19;
 
-/// The levels of sixteen bytes of IQ4 or MXFP4. A byte's entry has its low nibble's level in byte 0, and the other in byte 2.
+/// The levels of sixteen bytes of IQ4 or MXFP4. A byte's entry has its low nibble's level in byte 0, and the other in
+/// byte 2.
 #[cube]
 pub fn look_up_nibbles(codebooks: &Array<u32>, encoding: usize, nibbles: &Array<u32>, levels: &mut Array<u32>) {
     let start = codebooks[encoding];
@@ -41,7 +43,8 @@ fn with_parity(signs: u32) -> u32 {
     signs | (((twos ^ (twos >> 1u32)) & 0x0101_0101u32) << 7u32)
 }
 
-/// Writes the levels of group `group` of the block at byte `block`, one per byte, and the scales and offsets of its two halves.
+/// Writes the levels of group `group` of the block at byte `block`, one per byte, and the scales and offsets of its two
+/// halves.
 #[cube]
 pub fn decode(
     words: &SharedMemory<u32>,
@@ -123,7 +126,8 @@ pub fn decode(
         let index = byte(words, low + entry as usize * low_step) | (top << 8u32);
         let four = codebooks[(start + (index << wide) + (wide & comptime!(part as u32))) as usize];
         let negative = spread_nibble(signs >> comptime!(4 * part as u32));
-        // IQ1's entries are `8 * level - 1`, and the sign adds 0 or 2. Others are positive. Nothing carries between bytes.
+        // IQ1's entries are `8 * level - 1`, and the sign adds 0 or 2. Others are positive. Nothing carries between
+        // bytes.
         let eighths = ((four ^ 0x8080_8080u32) + 0x0202_0202u32 - 2u32 * negative) ^ 0x8080_8080u32;
         levels[part] = select(encoding <= IQ1_M, eighths, (four ^ (negative * 0xFFu32)) + negative);
     }

@@ -1,8 +1,8 @@
 //! Gated DeltaNet in its recurrent form: the convolution, the delta rule and the gated norm.
 //!
-//! A layer's pool is `[slots, slot_values]`. A slot holds the convolution's window `[taps - 1, channels]`, then the matrices
-//! `[value_heads, key_dim, value_dim]`. Every token takes the same operations on an f32 state, so no bit depends on how a
-//! sequence is cut into spans.
+//! A layer's pool is `[slots, slot_values]`. A slot holds the convolution's window `[taps - 1, channels]`, then the
+//! matrices `[value_heads, key_dim, value_dim]`. Every token takes the same operations on an f32 state, so no bit
+//! depends on how a sequence is cut into spans.
 
 use cubecl::prelude::*;
 
@@ -32,7 +32,8 @@ pub struct Rates {
     pub step_bias: Array<f32>,
 }
 
-/// The activated convolution of row `CUBE_POS_Y`, a thread for each channel. The last row of a span also writes the new window.
+/// The activated convolution of row `CUBE_POS_Y`, a thread for each channel. The last row of a span also writes the new
+/// window.
 #[cube(launch_unchecked)]
 pub fn convolve(
     x: &Array<f32>,

@@ -1,6 +1,7 @@
 //! The indexer of sparse attention: a score for each group of positions that a row sees, and the selection of the best.
 //!
-//! `CUBE_POS_Y` counts rows from `first_row` on. Each has `stride` scores, stored as words that compare as the scores do.
+//! `CUBE_POS_Y` counts rows from `first_row` on. Each has `stride` scores, stored as words that compare as the scores
+//! do.
 
 use cubecl::prelude::*;
 
@@ -13,7 +14,7 @@ use super::{
 
 /// Threads per cube.
 pub const THREADS: usize = 256;
-/// The values of a digit of four bits.
+/// The number of values of a four-bit radix digit.
 const DIGITS: usize = 16;
 /// Stride of the digits' counts in shared memory, padded to avoid bank conflicts.
 const COUNTS: usize = THREADS + 1;
@@ -79,7 +80,7 @@ pub fn top_groups(
     let (from, to) = ((CUBE_POS_Y * stride) as usize, row * count as usize);
     let groups = (spans[2usize * row] / ratio) as usize;
     let taken = min(groups, count as usize);
-    // The leading digits of the lowest chosen score, and how many of the scores that begin with them are chosen.
+    // The leading digits of the lowest selected score, and the number of scores with that prefix still to select.
     let mut lowest = 0u32;
     let mut wanted = min(groups as u32, count);
     for pass in 0..8u32 {
@@ -109,7 +110,7 @@ pub fn top_groups(
         lowest = (lowest << 4u32) | digit as u32;
     }
 
-    // From here on a thread has consecutive groups. The counts of the threads before it say where they go.
+    // Each thread now takes consecutive groups. A prefix sum of the threads' counts gives their output positions.
     let share = (groups + (THREADS - 1)) / THREADS;
     let (first, end) = (min(thread * share, groups), min((thread + 1usize) * share, groups));
     counts[thread] = 0u32;

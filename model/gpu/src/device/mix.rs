@@ -23,7 +23,8 @@ const TERM_MAX: f32 = (1u64 << 46) as f32;
 fn rounded(high: i32, low: i32) -> f32 {
     let high = high + (low >> LOW_BITS);
     let low = low & 0xFF_FFFFi32;
-    // An f32 holds 24 bits of the high word. Further ones go to the low word, whose last bits then only break ties.
+    // An f32 holds only 24 bits of the high word. Move any excess to the low word, and fold its last bits into a sticky
+    // bit.
     let moved = select(i32::abs(high) > 0xFF_FFFFi32, 127i32, 0i32);
     let sticky = select((low & moved) == 0i32, 0i32, 128i32);
     let rest = ((high & moved) << LOW_BITS) | (low - (low & moved)) | sticky;

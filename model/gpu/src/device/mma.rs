@@ -1,9 +1,9 @@
 //! Batched matmul of sliced and ggml block matrices on integer tensor cores, bit-identical to [`sliced`](super::sliced)
 //! and [`packed`](super::packed).
 //!
-//! One `mma.m16n8k32` multiplies a cell (16 outputs by 32 columns) by a group of eight rows, exactly. A warp adds its groups in
-//! ascending order, in registers. For slices it takes all groups of one block of outputs. For block types, which are decoded to
-//! cells first, it takes one of the eight partial sums of two blocks.
+//! One `mma.m16n8k32` multiplies a cell (16 outputs by 32 columns) by a group of eight rows, exactly. A warp adds its
+//! groups in ascending order, in registers. For slices it takes all groups of one block of outputs. For block types,
+//! which are decoded to cells first, it takes one of the eight partial sums of two blocks.
 //!
 //! Thread `4 g + t` of a warp supplies word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`. It
 //! receives those two outputs for rows `2 t` and `2 t + 1`. The instruction permutes the columns, but equally in both
@@ -19,7 +19,7 @@ use super::{
 };
 
 const WARP: usize = 32;
-/// Output blocks and threads per cube, for slices and for block types, and rows per cube.
+/// Output blocks and threads per cube for slices, the same for ggml's block types, and rows per cube.
 pub const BLOCKS: usize = 4;
 pub const THREADS: usize = BLOCKS * WARP;
 pub const PACKED_BLOCKS: usize = WARP / BLOCK;
@@ -30,12 +30,13 @@ const ROUND: usize = SPAN;
 const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
 /// Words of an output's undecoded span. This fits Q8_0, the largest type, at any offset in a quad.
 const SPAN_WORDS: usize = 73;
-/// Words of a decoded group: its even words of levels, its odd ones, and its constants. Then those of a warp's two cells.
+/// Words per decoded group (even level words, odd level words, constants), and words for a warp's two cells.
 const DECODED: usize = 12;
 const WARP_WORDS: usize = WARP * DECODED + 4;
 /// Words of a row of a warp's partial sums.
 const SUM_WORDS: usize = WARP + 4;
-/// The bits of 1.5 * 2^23. An integer sum that starts from them can be read as a float, which saves a slow conversion.
+/// The bits of 1.5 * 2^23. An integer accumulator that starts at this value can be reinterpreted as a float, which
+/// saves a slow conversion.
 const FLOAT: i32 = 0x4B40_0000;
 
 /// The contents of cells.
@@ -75,7 +76,8 @@ fn levels(cells: &Cells, cell: usize, term: usize, output: usize, t: usize, #[co
     both
 }
 
-/// This thread's four sums of its `weights`, whose bytes are `A`, times the eight rows at `at`, each plus [`FLOAT`].
+/// One MMA instruction: multiplies `weights`, with byte type `A`, by the eight rows at `at`. Returns this thread's four
+/// sums, each plus [`FLOAT`].
 #[cube]
 fn instruction<A: Scalar>(weights: &Array<u32>, x: &SharedMemory<u32>, at: usize) -> Array<i32> {
     let (g, t) = (UNIT_POS as usize % WARP / 4usize, UNIT_POS as usize % 4usize);

@@ -1,4 +1,4 @@
-//! The CubeCL kernels, with one source for CUDA and Vulkan.
+//! The CubeCL kernels, with one source for CUDA, Vulkan and Metal.
 //!
 //! A kernel sees only arrays of words, descriptor tables and compile-time constants. The arithmetic matches the CPU
 //! kernels operation for operation, so results are bit-identical on devices with IEEE 754 rounding and a fused `fma`.

@@ -1,6 +1,7 @@
 //! RMS norm with the arithmetic of the CPU kernels. A cube handles one row, and also [quantizes](super::quantize) it.
 //!
-//! Thread `t` reads the values `t`, `t + CUBE_DIM`, and so on. So a kernel may write a row in that way and norm it at once.
+//! Thread `t` reads the values `t`, `t + CUBE_DIM`, and so on. A kernel that writes a row in the same pattern can
+//! normalize it without a barrier.
 
 use cubecl::prelude::*;
 

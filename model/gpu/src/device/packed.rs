@@ -1,7 +1,8 @@
 //! Matmul of ggml's block types with a few int8 rows, using integer dot products.
 //!
-//! A cube computes one block of sixteen outputs over a tile of rows. Eight neighbouring threads share an output: they load its
-//! bytes together, each multiplies every eighth group, and shuffles add their sums. [`blocks`](super::blocks) defines the order.
+//! A cube computes one block of sixteen outputs over a tile of rows. Eight neighbouring threads share an output: they
+//! load its bytes together, each multiplies every eighth group, and shuffles add their sums. [`blocks`](super::blocks)
+//! defines the order.
 
 use cubecl::prelude::*;
 
@@ -72,8 +73,8 @@ pub fn packed(
         let layout = layout(product, &tile, output);
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let round = ROUND_BYTES / layout.span_bytes * SPAN;
-        // Unrolling keeps these arrays in registers. WGSL leaves it to the driver, since its compile time grows with the square
-        // of its length.
+        // Unrolling keeps these arrays in registers. WGSL leaves it to the driver, since its compile time grows with
+        // the square of its length.
         let unrolled = comptime!(language == Language::Cuda);
         let mut sums = Array::<f32>::new(rows);
         let mut sources = Array::<usize>::new(rows);

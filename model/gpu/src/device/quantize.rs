@@ -25,7 +25,8 @@ pub fn spread(index: usize) -> usize {
     index + index / GROUP
 }
 
-/// Quantizes `count` [`spread`] values, which are those of `out` from value `first` on: a thread for each group.
+/// Quantizes `count` [`spread`] values in shared memory, which belong at index `first` of `out`. Each thread takes one
+/// group.
 #[cube]
 pub fn put(held: &SharedMemory<f32>, first: usize, count: usize, out: &mut Array<u32>, int8_at: u32) {
     let group = UNIT_POS as usize;

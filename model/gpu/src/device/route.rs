@@ -235,8 +235,8 @@ pub fn route(
 /// Sorts `pairs` into [units](super::product) of `unit_rows`, with one cube per expert. The remaining `units` are left
 /// empty.
 ///
-/// Cubes do not synchronize. Each skips one unit per earlier expert that is chosen, plus one per `unit_rows` of those
-/// experts' pairs.
+/// Cubes do not synchronize. Each finds its first unit from an upper bound on the earlier experts' units: one per
+/// chosen expert, plus one per `unit_rows` of their pairs.
 #[cube(launch_unchecked)]
 pub fn plan(
     routes: &Array<u32>,

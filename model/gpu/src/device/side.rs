@@ -1,4 +1,4 @@
-//! Rows of a cache without values: storing them, and pooling or convolving those of nearby positions.
+//! Kernels for side caches: storing rows, and pooling or convolving those of nearby positions.
 //!
 //! `CUBE_POS_Y` is a row of the page table, and `CUBE_POS_X` a range of columns.
 
@@ -26,7 +26,8 @@ pub fn stored(cache: &Array<u32>, at: usize, index: usize, #[comptime] kind: u32
     }
 }
 
-/// Stores each row of `x`, followed by that of `rest`. A cube takes `piece` values, a multiple of four. In Q8 that is the whole row.
+/// Stores each row of `x`, concatenated with the same row of `rest`. A cube takes `piece` values, a multiple of four,
+/// or the whole row in Q8.
 #[cube(launch_unchecked)]
 pub fn store_rows(
     x: &Array<f32>,
@@ -61,7 +62,8 @@ pub fn store_rows(
     }
 }
 
-/// Pools the group that each row ends, as `coel_kernels::internal::Pooling` describes. With overlap there are two `halves`.
+/// Pools the group that ends at each row, as `coel_kernels::internal::Pooling` describes. `halves` is 2 with overlap,
+/// and otherwise 1.
 #[cube(launch_unchecked)]
 pub fn pool_groups(
     cache: &Array<u32>,

@@ -5,9 +5,10 @@
 //! the groups in ascending order, with two fused multiply-adds each. The integer work is thus parallel, and the floats
 //! add in the same order as in every other kernel class.
 //!
-//! A word holds eight nibbles of one output; masked with `0x000F000F` at four shifts it is two nibbles 16 bits apart, `a` and
-//! `b`. Times `y + 2^16 x` it is `a y + 2^16 (a x + b y)` modulo 2^32. Over sixteen columns both halves stay below 2^15 in
-//! magnitude, so the high half, rounded, is the sum of the products: a multiplication does two columns.
+//! One multiplication handles two columns. A word holds eight nibbles of one output, and masking it with `0x000F000F`
+//! at each of four shifts leaves two nibbles `a` and `b`, 16 bits apart. Multiplying by `y + 2^16 x` gives `a y + 2^16
+//! (a x + b y)` modulo 2^32. Over sixteen columns both halves stay below 2^15 in magnitude, so the rounded high half is
+//! the sum of the products.
 
 use cubecl::prelude::*;
 
@@ -35,7 +36,8 @@ pub fn constants(word: u32, #[comptime] refined: bool) -> (f32, f32) {
     (scale, scale * (zero - 2.25f32 * f32::cast_from(word & 127u32)))
 }
 
-/// `sum` plus a group with this integer `dot` product, `scale` and `offset`. `step` and `inputs` are the row's [`STEP`] and [`SUM`].
+/// `sum` plus a group with this integer `dot` product, `scale` and `offset`. `step` and `inputs` are the row's [`STEP`]
+/// and [`SUM`].
 #[cube]
 pub fn accumulate(sum: f32, dot: f32, scale: f32, offset: f32, step: f32, inputs: f32) -> f32 {
     fma(offset, inputs, fma(dot, scale * step, sum))

@@ -1,4 +1,5 @@
-//! Several residual streams: their gates, and how a block reads and writes them. `coel_kernels::internal::Streams` has the formulas.
+//! Several residual streams: their gates, and how a block reads and writes them. `coel_kernels::internal::Streams` has
+//! the formulas.
 
 use cubecl::prelude::*;
 
@@ -28,7 +29,8 @@ fn balance(matrix: &mut Array<f32>, eps: f32, #[comptime] rows: bool, #[comptime
     }
 }
 
-/// The gates of mixed streams, a thread for each row. A row of `width == streams` logits has only the gates for reading.
+/// The gates of mixed streams, a thread for each row. A row of `width == streams` logits has only the gates for
+/// reading.
 #[cube(launch_unchecked)]
 pub fn stream_gates(
     logits: &Array<f32>,

@@ -1,7 +1,7 @@
 //! Tiled matmul of two f32 tensors over their last two dimensions, with any strides.
 //!
-//! A cube computes a square tile of the output from pieces of both operands in shared memory, and a thread keeps four by four
-//! sums in registers. Where a tile is too small for all threads, they also divide the inner dimension.
+//! A cube computes a square tile of the output from pieces of both operands in shared memory, and a thread keeps four
+//! by four sums in registers. Where a tile is too small for all threads, they also divide the inner dimension.
 
 use cubecl::prelude::*;
 

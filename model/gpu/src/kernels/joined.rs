@@ -20,7 +20,7 @@ pub(super) fn join<R: Runtime>(queue: &Queue<R>, parts: &[Words]) -> Words {
         let bound =
             PartsLaunch::<R>::new(parts.iter().cycle().take(PARTS).map(Words::arg::<R>).collect(), counts().collect());
         let count = cubes((counts().max().unwrap_or(0) as usize).div_ceil(memory::THREADS));
-        // SAFETY: `out` holds all parts, and nothing is read of one that only fills a binding.
+        // SAFETY: `out` has room for all parts, and buffers that only fill unused bindings are not read.
         unsafe { launch!(memory::join::Join, queue, count, memory::THREADS, [bound, out.arg(), at]) };
         at += counts().sum::<u32>();
     }

@@ -91,14 +91,14 @@ pub struct GpuKernels<R: CubeRuntime> {
     /// The (row, expert) pairs of the latest routed batch.
     pairs: Memo<[usize; 4], Pairs>,
     factors: RefCell<Factors>,
-    /// Cosines and sines of the latest batch. DeepSeek-V4 has two bases for rows, and two sizes of groups.
+    /// Cosines and sines of the latest batch. DeepSeek-V4 needs four sets: two RoPE bases and two group sizes.
     angles: Uploaded<4>,
 }
 
 /// Creates the kernels for CUDA device `index`, which must exist. All CUDA devices round alike, so they form one kernel
 /// class.
 ///
-/// Kernels are boxed here, so that this crate compiles what a device needs, and no other does.
+/// The kernels are boxed so that their generic code is compiled only in this crate.
 pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
     Box::new(GpuKernels::cuda(index, tensor_cores))
 }

@@ -111,7 +111,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
     }
 
-    /// For each matrix, with its bias, `x [n, heads * in] -> [n, out]`. Each head has an equal share of a matrix's rows.
+    /// For each matrix, with its bias, `x [n, heads * in] -> [n, out]`. Each head has an equal share of a matrix's
+    /// rows.
     pub(super) fn project(
         &mut self,
         x: &Rows<R>,

@@ -27,7 +27,7 @@ const EXPERTS_MAX: usize = 2048;
 const TOP_K_MAX: usize = 64;
 /// The exponent of the finest step, as on the host.
 const STEP_MIN: i8 = -120;
-/// A shortlist takes a round for each token. Longer ones are left to the host.
+/// The longest shortlist. Each token takes a round of the kernel, so longer ones are left to the host.
 const SHORTLIST_MAX: usize = 64;
 
 /// The inputs of [`Routing::mix`].

@@ -43,7 +43,7 @@ impl Reach {
             |seen: usize| (seen / self.ratio).min(self.groups_max as usize) * self.group_rows + seen % self.group_rows;
         let of_span = |span: &Span<'_>| {
             let first = length(span.past + 1).saturating_sub(self.window as usize) / attention::RUN;
-            // A list gets shorter when its incomplete group is completed, so the last row's need not be the longest.
+            // A list shrinks when its incomplete group is completed, so the last row may not have the longest list.
             let last = (span.past + 1..=span.past + span.rows).rev().take(self.group_rows);
             last.map(|seen| length(seen).div_ceil(attention::RUN) - first).max()
         };
@@ -113,7 +113,8 @@ pub(crate) fn attend<R: Runtime>(
             };
             let ([keys, values], eights) =
                 (&cache.layers[*layer], (tile_rows * heads / kv_heads).div_ceil(attention::QUERIES));
-            // SAFETY: the caller has checked that the pages of spans are pages of their cache; `parts` holds these rows.
+            // SAFETY: the caller has checked that the pages of spans are pages of their cache; `parts` holds these
+            // rows.
             unsafe {
                 launch!(
                     attention::run::Run,

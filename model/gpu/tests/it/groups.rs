@@ -146,7 +146,7 @@ impl Layer {
 
     fn compare(self, kernels: &mut dyn DynKernels) {
         let (end, full) = (3 * self.shape.page_tokens, (self.count + 1) * self.ratio - 1);
-        // Rows that see no group or one, the last that see no more than `count`, and later ones.
+        // Rows that see at most one group, the last rows that see at most `count`, and later rows.
         let spans = [span(self.ratio - 2, 2), span(full - 3, 3), span(end - 3, 3)];
         let batches = [(&spans[..], true), (&spans[..2], false), (&[span(end - 2, 1)], true)];
         let (found, width) = (self.run(kernels, &batches), self.shape.heads * self.shape.head_dim);

@@ -304,7 +304,7 @@ fn experts_match_the_cpu() {
     let expected = experts(&mut oracle(), &x, &plans, &work);
     assert_eq!(found.len(), expected.len());
     for (index, (found, expected)) in found.iter().zip(&expected).enumerate() {
-        // A last bit of the activation may move a value to the next int8 step.
+        // A one-ulp difference in the activation may round a value to the next int8 step.
         assert!(distance(found, expected) < 2e-3, "output {index}: off by {}", distance(found, expected));
     }
 }

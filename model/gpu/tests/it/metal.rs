@@ -63,7 +63,7 @@ fn every_kernel_translates_to_msl() {
     let kernels = Vec::from_iter(log.split("```wgsl").skip(1).map(|rest| translate(rest.split_once("```").unwrap().0)));
     assert_eq!(BTreeSet::from_iter(kernels.iter().map(|(name, _)| name.clone())), declared_kernels());
     for (name, source) in &kernels {
-        // naga names the operands of a dot product after their expressions, and does not notice a repetition.
+        // naga names the operands of a dot product after their expressions, so it can declare a name twice.
         let mut seen = HashSet::new();
         let mut operands = source.lines().filter(|line| line.trim_start().starts_with("packed_char4 "));
         assert!(operands.all(|line| seen.insert(line)), "{name} declares a variable twice");

@@ -31,7 +31,8 @@ pub fn angles(positions: &[usize], half: usize) -> Angles {
     Angles::new(half, cos, sin)
 }
 
-/// Runs `batches` of spans, each with its first position, through one DeltaNet layer, and returns the outputs of each batch.
+/// Runs `batches` of spans, each with its first position, through one DeltaNet layer, and returns the outputs of each
+/// batch.
 fn delta_net(
     kernels: &mut dyn DynKernels,
     shape: DeltaShape,

@@ -17,7 +17,8 @@ pub fn vector(kernels: &dyn DynKernels, count: usize, seed: u64) -> DeviceVector
     kernels.vector(rows(1, count, &mut rng(seed)))
 }
 
-/// Checks the results of `operations` on `n` positions against the CPU's, and that the last row has the same bits alone.
+/// Checks the results of `operations` on `n` positions against the CPU's, and that the last row has the same bits
+/// alone.
 fn compare(
     kernels: &mut dyn DynKernels,
     n: usize,

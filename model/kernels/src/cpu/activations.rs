@@ -36,16 +36,16 @@ pub struct Quantized {
     narrow: Vec<NarrowOffsets>,
 }
 
-/// Two i16, the first in the low bits. Without VNNI a dot product is kept as such a pair of *narrow sums*: one over the first
-/// two columns of every four, and one over the others.
+/// Two i16, the first in the low bits. Without VNNI a dot product is kept as such a pair of *narrow sums*: one over the
+/// first two columns of every four, and one over the others.
 type Pair = u32;
 
 /// Sums over each half of a group's values, for the packed types that are scaled by halves.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Halves {
-    /// -32 times the sums. Dot products with levels that are stored plus 32 start from these.
+    /// -32 times the sums: the initial accumulators of dot products with levels that are stored plus 32.
     pub(super) offsets: [i32; 2],
-    /// Q2_K's minimums multiply these.
+    /// The sums themselves, which are multiplied by Q2_K's minimums.
     pub(super) sums: Pair,
 }
 
@@ -60,7 +60,8 @@ pub(super) struct NarrowOffsets {
 
 impl NarrowOffsets {
     pub(super) const LEVEL_MAX: i8 = 43;
-    /// Half a group may not fit in narrow sums. This is rare: eight values must average 3/4 of the group's largest.
+    /// Flag: a dot product over half a group may overflow the narrow sums. This is rare, since eight values must
+    /// average 3/4 of the group's largest.
     pub(super) const CAN_OVERFLOW: Pair = 1;
 }
 
@@ -95,7 +96,7 @@ fn narrow_sums(values: &Values) -> [[i16; 4]; 2] {
 #[target_feature(enable = "avx2")]
 fn narrow_sums_avx2(values: &Values) -> [[i16; 4]; 2] {
     use std::{arch::x86_64::*, mem::transmute};
-    // SAFETY: both are 32 bytes, of any value.
+    // SAFETY: both are 32 bytes, and every bit pattern is valid.
     let (values, ones) = (unsafe { transmute::<Values, __m256i>(*values) }, _mm256_set1_epi8(1));
     let (sums, magnitudes) = (_mm256_maddubs_epi16(ones, values), _mm256_maddubs_epi16(ones, _mm256_abs_epi8(values)));
     let both = _mm256_add_epi16(_mm256_unpacklo_epi32(sums, magnitudes), _mm256_unpackhi_epi32(sums, magnitudes));
@@ -286,7 +287,8 @@ fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
     let Some((step, scale)) = scales(x.iter().fold(0, |most, x| most.max(x.to_bits() & MAGNITUDE))) else {
         return quantize_body(x, values);
     };
-    // SAFETY: each load is eight of the array's floats, and the transmuted types are 32 bytes of any value.
+    // SAFETY: each load is eight of the array's floats, and the transmuted types are 32 bytes, and every bit pattern is
+    // valid.
     unsafe {
         let round =
             |at: usize| _mm256_cvtps_epi32(_mm256_mul_ps(_mm256_loadu_ps(x.as_ptr().add(at)), _mm256_set1_ps(scale)));
@@ -317,7 +319,7 @@ fn quantize_avx512(x: &[f32; GROUP], values: &mut Values) -> Scale {
     let scale = _mm512_set1_ps(scale);
     let [low, high] = halves.map(|half| _mm512_cvtps_epi32(_mm512_mul_ps(half, scale)));
     let packed = _mm256_set_m128i(_mm512_cvtsepi32_epi8(high), _mm512_cvtsepi32_epi8(low));
-    // SAFETY: `values` has 32 bytes, which is what is stored.
+    // SAFETY: `values` has 32 bytes, the size of the store.
     unsafe { _mm256_storeu_si256(values.0.as_mut_ptr().cast(), packed) };
     Scale { step, sum: step * _mm512_reduce_add_epi32(_mm512_add_epi32(low, high)) as f32 }
 }
@@ -345,7 +347,7 @@ fn quantize_body(x: &[f32; GROUP], values: &mut Values) -> Scale {
     const ROUND: f32 = 12_582_912.0;
     let mut sum = 0;
     for (value, x) in values.0.iter_mut().zip(x) {
-        // At most 127: the division and the product each round by half a unit in the last place.
+        // The result is at most 127, since the division and the product each round by at most half an ulp.
         let whole = (x * scale + ROUND).to_bits() as i32 - ROUND.to_bits() as i32;
         sum += whole;
         *value = whole as i8;

@@ -422,7 +422,8 @@ unsafe fn tile<V: Lanes, S: Stored, const R: usize, const C: usize>(
     dim: usize,
 ) -> [[f32; C]; R] {
     let (padded, row_bytes) = (dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
-    // SAFETY: the caller enables the instruction set of `V` and vouches for the rows, which are padded to whole lanes.
+    // SAFETY: the caller enables the instruction set of `V` and guarantees readable rows, which are padded to whole
+    // lanes.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
         for at in (0..padded).step_by(LANES) {
@@ -444,12 +445,13 @@ unsafe fn tile<V: Lanes, S: Stored, const R: usize, const C: usize>(
 #[inline(always)]
 unsafe fn spread<const R: usize, const C: usize>(tile: [[f32; C]; R], to: *mut f32, stride: usize) {
     for r in 0..R {
-        // SAFETY: the caller vouches for `C` scores in each of `R` rows.
+        // SAFETY: the caller guarantees room for `C` scores in each of `R` rows.
         unsafe { to.add(r * stride).cast::<[f32; C]>().write(tile[r]) };
     }
 }
 
-/// Replaces scores by `exp(score * scale - max)` and returns their sum, added in lanes by position, plus the `sink`'s term.
+/// Replaces scores by `exp(score * scale - max)` and returns their sum, added in lanes by position, plus the `sink`'s
+/// term.
 #[inline(always)]
 unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32, sink: f32) -> f32 {
     let mut highest = [f32::NEG_INFINITY; LANES];

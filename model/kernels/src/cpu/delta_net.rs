@@ -1,8 +1,8 @@
 //! Gated DeltaNet in its recurrent form, and the pool of its state.
 //!
-//! A unit of work is one value head of one span. It convolves the head's inputs, then takes the state through all rows one strip of
-//! columns at a time, so the strip stays in the L1 cache. Columns are independent and each is summed in order of the key index, so
-//! the bits depend neither on how rows are split into spans nor on threads or the instruction set.
+//! A unit of work is one value head of one span. It convolves the head's inputs, then updates the state for all rows,
+//! one strip of columns at a time so that the strip stays in the L1 cache. Columns are independent and each is summed
+//! in key order, so the bits do not depend on the split into spans, the threads or the instruction set.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -28,7 +28,8 @@ const ROWS_AHEAD: usize = 4;
 
 /// Slots of recurrent state. Slots that were never written take no memory.
 ///
-/// For each layer a slot has the matrices, `[value_heads, strips, key_dim, STRIP]` padded with zeros, and then the window.
+/// For each layer a slot has the matrices, `[value_heads, strips, key_dim, STRIP]` padded with zeros, and then the
+/// window.
 #[derive(Debug)]
 pub(super) struct StatePool {
     shape: StateShape,
@@ -131,14 +132,14 @@ pub(super) fn delta_net(
         let unit = Unit { shape, weights, head, rows, before };
         // SAFETY: each worker has its own scratch and is in one unit at a time.
         let scratch = unsafe { &mut scratch.part(worker, 1)[0] };
-        // SAFETY: only this span uses the slot, and only this unit the head.
+        // SAFETY: only this span uses the slot, and only this unit uses the head.
         run(isa, &unit, unsafe { states.part(start(span.write) + head * matrix, matrix) }, scratch);
         for (row, values) in (first..).zip(scratch.outputs.chunks_exact(value_dim.next_multiple_of(STRIP))) {
             // SAFETY: no two units have a row and a head in common.
             unsafe { shares.part((row * heads + head) * value_dim, value_dim) }.copy_from_slice(&values[..value_dim]);
         }
         if head == 0 {
-            // SAFETY: only this span uses the slot, and only this unit its window.
+            // SAFETY: only this span uses the slot, and only this unit uses its window.
             let after = unsafe { states.part(start(span.write) + heads * matrix, window) };
             for (back, to) in after.chunks_exact_mut(widths[0]).rev().enumerate() {
                 match unit.input(span.rows - 1, back) {
@@ -253,8 +254,8 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
 
 /// Applies one row's state update to a strip. The old state is read from `from` if given, otherwise from `strip`.
 ///
-/// The output is `q^T S'` for the new state `S' = decay * S + k d^T`. It is computed as `decay * q^T S + (q . k) d`, so that one pass
-/// over `S` gives both products and the second pass has no chain of additions.
+/// The output is `q^T S'` for the new state `S' = decay * S + k d^T`. It is computed as `decay * q^T S + (q . k) d`, so
+/// that one pass over `S` gives both products and the second pass has no chain of additions.
 #[inline(always)]
 unsafe fn advance<V: Lanes>(
     from: Option<&[f32]>,
@@ -267,7 +268,7 @@ unsafe fn advance<V: Lanes>(
     assert!(q.len() == k.len() && v.len() == STRIP && out.len() == STRIP);
     let (to, is_cold) = (strip.as_mut_ptr(), from.is_some());
     let from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
-    // SAFETY: the caller enables the instruction set of `V`, and all offsets are inside by the assertions.
+    // SAFETY: the caller enables the instruction set of `V`, and all offsets are in bounds by the assertions.
     unsafe {
         let (mut recalled, mut read) = ([V::zero(); VECTORS], [V::zero(); VECTORS]);
         for index in 0..k.len() {

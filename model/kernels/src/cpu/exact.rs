@@ -5,7 +5,8 @@
 //! widened copy exists. As for sliced matrices, the unit of work is a block of [`BLOCK_ROWS`] output rows for some rows
 //! of a batch. It is computed in register tiles of `R` rows by `C` outputs. Results do not depend on tiles or batches.
 //!
-//! FP8 is converted in registers for a single row. The rows of a batch share the conversion, a few weight rows at a time.
+//! For a single row, FP8 is converted in registers. For a batch, a few weight rows at a time are decoded once and
+//! reused by all rows.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -24,7 +25,7 @@ use coel_weights::{
     slices::BLOCK_ROWS,
 };
 
-/// Rows of a packed matrix that are decoded at a time: whole tiles, and little enough to stay in the nearest caches.
+/// Rows of a packed matrix that are decoded at a time: whole tiles, and few enough to stay in cache.
 const ROWS_DECODED: usize = 4;
 
 /// Output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]`, into `sums`. Outputs past the matrix's last
@@ -51,7 +52,7 @@ pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], s
 }
 
 per_isa! {
-    /// Rows `first..` of `matrix` into `out`, little-endian like stored weights.
+    /// Decodes rows `first..` of `matrix` into `out`, little-endian like stored weights.
     fn decode(matrix: &Matrix, first: usize, out: &mut [f32]) = decode_body
 }
 
@@ -166,7 +167,8 @@ unsafe fn stripe_body<V: Lanes, const R: usize, const C: usize>(stripe: Stripe<'
     let scales = lane_scales(matrix);
     assert!((matrix.encoding().is_none() || scales.is_some()) && x.len() == matrix.cols());
     for (depth, sums) in sums.as_chunks_mut().0.iter_mut().enumerate() {
-        // SAFETY: the stripe's rows have this type and the length of `x`; the caller enables the instruction set of `V`.
+        // SAFETY: the stripe's rows have this type and the length of `x`; the caller enables the instruction set of
+        // `V`.
         [*sums] = unsafe {
             match (scales, matrix.dtype()) {
                 (Some(scales), _) => {
@@ -222,7 +224,8 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
         let mut column = 0;
         while column < weights.len() / row_bytes {
             let weights = &weights[column * row_bytes..];
-            // SAFETY: the caller's promises hold for any of its rows, and a tile has no more weight rows than are left.
+            // SAFETY: the caller's contract covers any subset of its rows, and a tile never exceeds the remaining
+            // weight rows.
             unsafe {
                 if !one_by_one && weights.len() >= C * row_bytes {
                     sized::<V, E, R, C>(weights, len, x, rows, lane + column, sums);
@@ -276,8 +279,8 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
     w: Rows,
     len: usize,
 ) -> [[f32; C]; R] {
-    // SAFETY: the caller enables the instruction set of `V`. Whole lanes are loaded only where sixteen elements are left of
-    // a row of `len`; the rest is copied into an array of sixteen first.
+    // SAFETY: the caller enables the instruction set of `V`. Whole lanes are loaded only where sixteen elements are
+    // left of a row of `len`; the rest is copied into an array of sixteen first.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
         let mut at = 0;

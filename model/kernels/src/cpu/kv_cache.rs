@@ -4,7 +4,8 @@
 //! head's part of a page contiguously. A position's address depends only on its session's pages, and a stored row only
 //! on that row's values.
 //!
-//! A latent cache has keys only, which are also read as its values. A recurrent cache has a pool of slots instead of pages.
+//! A latent cache has keys only, which are also read as its values. A recurrent cache has a pool of slots instead of
+//! pages.
 
 use coel_weights::memory::Buffer;
 use half::{f16, slice::HalfFloatSliceExt};
@@ -245,7 +246,7 @@ impl Stored for Q8 {
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(row: *const u8, at: usize) -> V {
-        // SAFETY: as above, behind the four bytes of the scale.
+        // SAFETY: as above. The values follow the four-byte scale.
         unsafe {
             let step = f32::from_le_bytes(row.cast::<[u8; 4]>().read_unaligned());
             V::load_i8(row.add(4 + at)).times(V::splat(step))

@@ -12,7 +12,7 @@ use half::f16;
 /// Sixteen f32 values in registers.
 ///
 /// # Safety
-/// Implementations may use instructions the machine lacks: call them only below a function that enables the
+/// Implementations may use instructions the machine lacks: call them only from a function that enables the
 /// instruction set and was reached through an [`Isa`](super::isa::Isa). Pointers must be readable (or writable) for
 /// 16 elements; they need no alignment.
 #[allow(clippy::missing_safety_doc, reason = "the contract above covers every method")]
@@ -24,14 +24,15 @@ pub trait Lanes: Copy {
     unsafe fn load_bf16(from: *const u8) -> Self;
     /// Sixteen packed F16 values, converted exactly.
     unsafe fn load_f16(from: *const u8) -> Self;
-    /// Sixteen E4M3 values divided by 256. That is the value of the same fields in an F16, subnormals included.
+    /// Sixteen E4M3 values, divided by 256. Copying the bit fields into an F16 gives exactly that, even for subnormals.
     #[inline(always)]
     unsafe fn load_e4m3(from: *const u8) -> Self {
         // SAFETY: `from` is readable for 16 elements, by the trait's contract, and so is the array.
         unsafe {
             let (bytes, mut halves) = (from.cast::<[i8; LANES]>().read(), [0; LANES]);
             for lane in 0..LANES {
-                // The exponent's top bit starts as a copy of the sign. Only NaN carries into it, and leaves it set.
+                // Sign extension sets the F16 exponent's top bit to the sign. The XOR clears it, except for NaN, where
+                // the addition carries and it ends up set.
                 let fields = i16::from(bytes[lane]) << 7;
                 halves[lane] = (fields ^ (fields + 0x80) & 0x4000).to_le();
             }
@@ -305,7 +306,7 @@ mod x86 {
             }
         }
 
-        /// The compiler would split the default into 128-bit halves.
+        /// Overridden because the compiler would split the default into 128-bit halves.
         #[inline(always)]
         unsafe fn load_e4m3(from: *const u8) -> Self {
             // SAFETY: AVX2 is enabled and `from` is readable for 16 elements of one byte, by the trait's contract.

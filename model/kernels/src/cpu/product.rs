@@ -123,7 +123,8 @@ pub(super) fn linears(
     outputs
 }
 
-/// Computes stripe or block `index` of `output [rows.len(), weight.rows()]`. `next` is the matrix that is read afterwards.
+/// Computes stripe or block `index` of `output [rows.len(), weight.rows()]`. `next` is the matrix that is read
+/// afterwards.
 ///
 /// # Safety
 /// During the call, `output` may be used only by calls for other indices of the same matrix and rows.

@@ -1,8 +1,8 @@
 //! The order in which a row-major matrix is read for a single input row.
 //!
 //! That matmul is memory-bound, and a core reads several long sequential streams faster than one. The matrix's whole
-//! blocks are therefore divided into [`STREAMS`] bands of consecutive rows, and a [`Stripe`] takes the next rows of each
-//! band. It has as many rows as a block, and replaces the block with the same index as the unit of work.
+//! blocks are therefore divided into [`STREAMS`] bands of consecutive rows, and a [`Stripe`] takes the next rows of
+//! each band. It has as many rows as a block, and replaces the block with the same index as the unit of work.
 
 use coel_weights::{matrix::Matrix, slices::BLOCK_ROWS};
 

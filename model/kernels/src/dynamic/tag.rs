@@ -1,7 +1,7 @@
 //! Device tags, which catch the use of a handle on the wrong device.
 //!
-//! The handles of two GPUs have the same types, so the type system cannot tell them apart. A kernel that got the other GPU's
-//! buffer would read unrelated memory.
+//! The handles of two GPUs have the same types, so the type system cannot tell them apart. A kernel that got the other
+//! GPU's buffer would read unrelated memory.
 
 use std::{
     fmt,
@@ -34,8 +34,8 @@ impl DeviceTag {
     /// Host memory. Kernels with this tag may share handles of their own types.
     pub const HOST: Self = Self { api: "cpu", number: 0, instance: 0 };
 
-    /// A new tag for kernels on the device `api:number`. Two sets of kernels on one device get different tags, because each has
-    /// its own allocations.
+    /// A new tag for kernels on the device `api:number`. Two sets of kernels on one device get different tags, because
+    /// each has its own allocations.
     pub fn unique(api: &'static str, number: usize) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         Self { api, number, instance: NEXT.fetch_add(1, Ordering::Relaxed) }

@@ -16,7 +16,7 @@ use crate::{
 const LAYER: usize = 1;
 const PAGE_TOKENS: usize = 7;
 
-/// Small integers with a 127 in every `dim`, over 64. All cache precisions store them exactly.
+/// Rows of small integers divided by 64, each starting with 127 / 64. All cache precisions store them exactly.
 fn storable(n: usize, dim: usize, seed: u64) -> Vec<f32> {
     let level = |(at, value): (usize, f32)| if at.is_multiple_of(dim) { 127.0 } else { (value * 16.0).round() };
     rows(n, dim, &mut rng(seed)).into_iter().enumerate().map(|value| level(value) / 64.0).collect()
@@ -81,7 +81,8 @@ fn inputs(kernels: &dyn DynKernels, chunks: &[Chunk], width: usize) -> DeviceRow
     kernels.upload(positions(chunks).into_iter().flat_map(|row| input(row, width)).collect(), width)
 }
 
-/// Checks `run` against `expected` for each row, and that all kernels give those bits for the batch and for its rows alone.
+/// Checks `run` against `expected` for each row, and that all kernels give those bits for the batch and for its rows
+/// alone.
 #[track_caller]
 fn check<S>(
     chunks: &[Chunk],

@@ -228,7 +228,7 @@ proptest! {
         }
     }
 
-    /// Attention over what is stored is attention in f32 over the rounded values, bit for bit.
+    /// Attention over a quantized cache is bit-identical to f32 attention over the rounded values.
     #[test]
     fn attention_matches_f32_over_the_rounded_cache(case in attention_case()) {
         let sessions: Vec<usize> = (0..case.sessions.len()).collect();

@@ -26,7 +26,7 @@ fn lora_term_is_added_only_to_its_rows() {
     let (rng, rank, scale, [outputs, inputs]) = (&mut rng(1), 19, 0.25, [37, 64]);
     let (a, bt, x) = (rows(rank, inputs, rng), rows(rank, outputs, rng), rows(ROWS, inputs, rng));
     let pair = LowRank::new(&a, &bt, rank, scale).unwrap();
-    // Beside a sliced matrix the factors are rounded to BF16.
+    // With a sliced base matrix, the factors are rounded to BF16.
     for (precision, tolerance) in [(Precision::Exact, 1e-6), (Precision::Q4, 4e-3)] {
         let weight = weight(precision, outputs, inputs, rng);
         let adapted = |mut kernels: CpuKernels| {

@@ -1,5 +1,5 @@
 //! Tests matmuls at every precision. All instruction sets, thread counts and batches are compared with single-threaded
-//! portable code, and that with sums in f64.
+//! portable code, which is in turn compared with sums in f64.
 
 use coel_kernels::{
     Gated,

@@ -19,7 +19,8 @@ const WIDTH: usize = STREAMS * D;
 const GATES: usize = STREAMS * (STREAMS + 2);
 const EPS: f32 = 0.01;
 
-/// Checks `run` on random inputs of these `widths` against `expected` for each row, and that all kernels give the same bits.
+/// Checks `run` on random inputs of these `widths` against `expected` for each row, and that all kernels give the same
+/// bits.
 #[track_caller]
 fn check<const N: usize>(
     widths: [usize; N],

@@ -156,7 +156,8 @@ fn stored_hash_constants_must_match_the_configuration() {
     assert!(open([13, 11]).unwrap_err().to_string().contains("ngram_heads_vocab_sizes does not match"));
 }
 
-/// A model with three experts, in which every token takes experts 2 and 0, except that the last takes `last`.
+/// A model with three experts. Every token is routed to experts 2 and 0, except that the last token has the route
+/// `last`.
 fn with_routes(dtype: &'static str, size: usize, last: [i64; 2]) -> Draft {
     let mut draft = Draft::new(json!({"model_type": "deepseek_v4", "n_routed_experts": 3, "num_attention_heads": 1,
         "o_groups": 1, "o_lora_rank": 32, "q_lora_rank": 32}));

@@ -157,7 +157,7 @@ fn text_model(json: &str) -> Result<String, ConfigError> {
     Ok(Value::Object(text).to_string())
 }
 
-/// Checks that the `value` of a key times another size is still a size, and returns that product.
+/// Multiplies a key's `value` by another size, and checks that the product is within the size limit.
 pub(super) fn product(field: &'static str, value: usize, other: usize) -> Result<usize, ConfigError> {
     let product = value.checked_mul(other).filter(|product| *product <= SIZE_MAX);
     product.ok_or_else(|| invalid(field, value, "a width that follows from it exceeds 2^24"))
@@ -256,8 +256,8 @@ impl Raw {
             None if hidden_size.is_multiple_of(heads) => hidden_size / heads,
             None => return Err(invalid("num_attention_heads", heads, "without head_dim it must divide hidden_size")),
         };
-        // transformers cannot load a model whose default does not divide its heads; such a model has one per query
-        // head.
+        // If the default does not divide the query heads, transformers cannot load the model. Assume one KV head per
+        // query head.
         let usual = default.num_key_value_heads.filter(|kv_heads| heads.is_multiple_of(*kv_heads));
         let kv_heads = size("num_key_value_heads", self.num_key_value_heads.unwrap_or(usual).unwrap_or(heads))?;
         if !heads.is_multiple_of(kv_heads) {

@@ -26,7 +26,7 @@ pub struct LayerSpec {
     pub scaled: bool,
     /// `None` for one residual stream.
     pub streams: Option<Streams>,
-    /// Only a layer with streams and a delta net has them.
+    /// N-gram embeddings. Only a layer with streams and a delta net can have them.
     pub ngrams: Option<Ngrams>,
 }
 
@@ -98,8 +98,8 @@ impl LayerSpec {
         self.ngrams.is_some() || self.experts().is_some_and(|experts| experts.router.hashed)
     }
 
-    /// The layer's rotary embedding and the number of values of a head that it turns, which is what
-    /// [`Rotary::frequencies`] takes. `None` for a recurrent layer.
+    /// The layer's rotary embedding and the number of rotated values per head, the argument of [`Rotary::frequencies`].
+    /// `None` for a recurrent layer.
     pub fn rotary(&self) -> Option<(&Rotary, usize)> {
         match &self.mixer {
             Mixer::Attention(attention) => Some((&attention.rotary, attention.rotary_dim)),

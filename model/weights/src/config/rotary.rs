@@ -7,7 +7,7 @@ use std::{f64::consts::TAU, sync::Arc};
 
 use super::{RopeScaling, Yarn};
 
-/// A rotary embedding that turns value `i` of a head together with value `i + head_dim / 2`.
+/// A rotary embedding in the half-split (NeoX) layout: value `i` of a head is paired with value `i + head_dim / 2`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Rotary {

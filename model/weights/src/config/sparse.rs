@@ -38,7 +38,7 @@ struct PatternKeys {
     decoder_sparse_step: Option<usize>,
 }
 
-/// Routed experts with a softmax router. The number of experts and the number that a token uses come with their keys.
+/// Routed experts with a softmax router. The expert count and top-k are each passed with their key's name, for errors.
 pub(super) fn routed(
     (count_key, experts): (&'static str, usize),
     (top_k_key, top_k): (&'static str, usize),

@@ -14,13 +14,13 @@ pub(crate) struct Storage {
     pub offset_norms: bool,
     /// `A_log` holds `-exp(A_log)`.
     pub decay_rates: bool,
-    /// The rotated rows of each query and key head come in pairs: row `2i` turns with row `2i + 1`.
+    /// Rotary pairs are adjacent in each query and key head: row `2i` is paired with row `2i + 1`.
     pub interleaved_rotary: bool,
     /// Latent attention has `KeyUp` and `ValueUp` in place of `KeyValueUp`.
     pub split_key_value_up: bool,
     /// `DeltaInput` includes `DeltaGate`. Each key head has its query, its key, its values and their gates together.
     pub fused_delta_input: bool,
-    /// `DeltaBeta` includes `DeltaAlpha`. Each key head has its rows of the one, then of the other.
+    /// `DeltaBeta` includes `DeltaAlpha`. Each key head has its beta rows, then its alpha rows.
     pub fused_delta_rates: bool,
     /// `IndexQuery` is followed by the rows of `IndexPoolValue`.
     pub fused_indexer: bool,

@@ -13,8 +13,8 @@ struct Keys {
 }
 
 impl Common<'_> {
-    /// The cache of each layer, in a family whose layers can differ. The window is `width` tokens wide and is in the
-    /// layers that `layer_types` names or, without that key, in those for which `usual` is true.
+    /// The cache of each layer, in a family whose layers can differ. A window of `width` tokens applies to the layers
+    /// that `layer_types` marks as sliding. Without that key, it applies where `usual` is true.
     pub fn windows(&self, width: Option<usize>, usual: impl Fn(usize) -> bool) -> Result<Vec<CacheKind>, ConfigError> {
         let types = self.keys::<Keys>()?.layer_types;
         if let Some(types) = &types {
@@ -60,8 +60,8 @@ impl Common<'_> {
         }
     }
 
-    /// For each layer, whether it is of the type `other` and not `full_attention`. `usual` decides without
-    /// `layer_types`.
+    /// For each layer, whether `layer_types` gives it the type `other` instead of `full_attention`. Without that key,
+    /// `usual` decides.
     pub fn layer_types(
         &self,
         other: &str,

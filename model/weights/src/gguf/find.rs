@@ -79,7 +79,7 @@ pub(crate) fn only_model(dir: &Path) -> Result<Option<PathBuf>, LoadError> {
             |folder: &String| names(&dir.join(folder)).into_iter().map(|name| format!("{folder}/{name}")).collect();
         found.extend(found.iter().map(inner).collect::<Vec<Vec<_>>>().concat());
     }
-    // By the name of its first shard, a file of each model that is really there.
+    // Maps each model's first shard name to one of its files that exists.
     let mut models = BTreeMap::new();
     for name in found.into_iter().filter(|name| is_model_name(name) && !dir.join(name).is_dir()) {
         models.entry(shard_names(&name).swap_remove(0)).or_insert(name);

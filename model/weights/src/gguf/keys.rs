@@ -72,7 +72,7 @@ impl Keys<'_> {
         values[..layers].iter().map(|value| self.bounded(key, *value)).collect::<Result<_, _>>().map(Some)
     }
 
-    /// The value that all of `values`, which came from `key`, have; `None` if there are none.
+    /// The value shared by all `values`, which came from `key`. `None` if there are no values.
     pub fn common<T: PartialEq>(&self, key: &str, values: impl IntoIterator<Item = T>) -> Result<Option<T>, String> {
         let mut values = values.into_iter();
         let first = values.next();

@@ -44,7 +44,7 @@ pub(super) fn tensors(
         mapper.rows(NGRAM_TABLE, layout::table_shards(spec, index))?;
     }
     let is_skipped = |name: &str| {
-        // That bias routes only the tokens of images.
+        // That bias is used only to route image tokens.
         let is_unused = |(layer, rest)| (spec.layers().len()..blocks).contains(&layer) || rest == "exp_probs_b_vl.bias";
         name == ROPE_FREQS || layer_of(name).is_some_and(is_unused)
     };
@@ -185,8 +185,8 @@ impl<'a> Mapper<'a> {
     }
 }
 
-/// Whether a stored shape has the elements of `expected` in the same order. Sides of 1 do not count, and a stack of
-/// matrices stands for one matrix with all their rows.
+/// Whether a stored shape has the elements of `expected` in the same order. Dimensions of size 1 are ignored, and a
+/// stack of matrices equals one matrix with all their rows.
 fn is_same_shape(found: &[usize], expected: &[usize]) -> bool {
     let squeezed = |shape: &[usize]| shape.iter().copied().filter(|side| *side != 1).collect::<Vec<_>>();
     match (found, expected) {

@@ -24,7 +24,7 @@ pub(crate) struct Model {
 impl Model {
     /// Reads the headers of `shards`, of which there is at least one. No weight is read.
     pub fn read(shards: Shards) -> Result<Self, LoadError> {
-        // A new architecture often comes with tensor types that the parser would complain about first.
+        // Check this first: a new architecture often has new tensor types too, whose parse error would be less helpful.
         check_gguf_architecture(shards[0].1.as_slice()).map_err(|why| LoadError::invalid(&shards[0].0, why))?;
         let (mut metadata, mut table) = Table::read(shards)?;
         let template = ollama::translate(&mut metadata, &mut table);
@@ -51,7 +51,7 @@ impl Model {
     }
 }
 
-/// Fails if the first bytes of a file show that it is no language model of an architecture that coel runs.
+/// Fails if the start of a file shows that it is not a language model with a supported architecture.
 pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), String> {
     let metadata = header::leading_metadata(prefix);
     match metadata.string("general.architecture")? {

@@ -10,7 +10,7 @@ pub(super) const NGRAM_TABLE: &str = "per_layer_token_embd.weight";
 /// The only tensor of integers, after `blk.N.`.
 pub(super) const TOKEN_EXPERTS: &str = "ffn_gate_tid2eid.weight";
 
-/// Tensors of a layer that converters may write in place of several, with those whose rows they hold.
+/// Fused layer tensors that converters may write, each with the tensors whose rows it holds.
 pub(super) const FUSED: [(&str, &[&str]); 7] = [
     ("attn_qkv.weight", &["attn_q.weight", "attn_k.weight", "attn_v.weight"]),
     ("attn_qkv.bias", &["attn_q.bias", "attn_k.bias", "attn_v.bias"]),

@@ -53,7 +53,7 @@ impl<'a> Table<'a> {
         self.tensors.keys().any(|name| layer_of(name).is_some_and(|(_, rest)| rest == suffix))
     }
 
-    /// A side of the tensor `name`, counted from the last: 0 is its columns and 1 its rows.
+    /// A dimension of the tensor `name`, counted from the last: 0 is its columns and 1 its rows.
     pub fn side(&self, name: &str, from_last: usize) -> Result<usize, String> {
         let (_, tensor) = self.tensors.get(name).ok_or_else(|| format!("tensor {name} is missing"))?;
         Ok(tensor.shape.iter().rev().nth(from_last).copied().unwrap_or(1))

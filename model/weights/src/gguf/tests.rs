@@ -102,7 +102,7 @@ fn sizes_are_checked_before_allocation() {
     let array = |kind: u32, count: u64| [&9u32.to_le_bytes()[..], &kind.to_le_bytes(), &count.to_le_bytes()].concat();
     for value in [array(8, u64::MAX), array(8, 1 << 40), array(12, 1 << 61), array(9, 1 << 40)] {
         check_refused(by_hand(3, &value, &[3, 2], 0, 0), &["truncated", "metadata key k"]);
-        // Nor does a file that is long enough help.
+        // If the file is long enough, the limit on the header size applies.
         let error = Header::parse(&by_hand(3, &value, &[3, 2], 0, 0), u64::MAX).unwrap_err();
         assert_eq!(error.to_string(), "metadata key k makes the header longer than 128 MiB");
     }

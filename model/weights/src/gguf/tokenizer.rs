@@ -70,7 +70,7 @@ pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>,
     let vocabulary = Vocabulary::read(metadata, model == "llama")?;
     let Pipeline { normalizer, pre_tokenizer, decoder, merges, byte_fallback, ignore_merges, adds_bos } =
         read(metadata, &vocabulary)?;
-    // Gemma 4 does not work without BOS, and its first files said that it has none.
+    // Gemma 4 needs BOS, although its early files set `add_bos_token` to false.
     let adds_bos = model == "gemma4" || metadata.boolean(&key("add_bos_token"))?.unwrap_or(adds_bos);
     let adds_eos = metadata.boolean(&key("add_eos_token"))?.unwrap_or(false);
     let post_processor =
@@ -169,7 +169,7 @@ fn tokenizer_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Valu
     let mut config = json!({"tokenizer_class": "PreTrainedTokenizerFast"});
     let Vocabulary { bos, eos, unknown, padding, .. } = *vocabulary;
     for (name, id) in [("bos_token", bos), ("eos_token", eos), ("unk_token", unknown), ("pad_token", padding)] {
-        // A name here would make an ordinary token special.
+        // Naming an ordinary token here would make it special.
         if let Some(id) = id.filter(|id| vocabulary.is_control(*id)) {
             config[name] = vocabulary.text(id).into();
         }
@@ -205,7 +205,7 @@ fn generation_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Val
     }
     for (stored, name) in SAMPLING {
         if let Some(value) = metadata.float(&format!("general.sampling.{stored}"))?.filter(|value| value.is_finite()) {
-            // Through its shortest digits, so that 0.6 does not become 0.6000000238418579.
+            // Convert through the shortest decimal, so that 0.6 does not become 0.6000000238418579.
             config[name] = value.to_string().parse::<f64>().ok().into();
         }
     }

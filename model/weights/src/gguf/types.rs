@@ -1,4 +1,4 @@
-//! ggml's tensor types, and the names of the mixtures of them that files are known by.
+//! ggml's tensor types, and the file type names such as `Q4_K_M`.
 
 use std::fmt;
 
@@ -46,8 +46,9 @@ const FILE_TYPES: [(u32, &str); 18] = [
     (38, "MXFP4"),
 ];
 
-/// The values that name a file only if it has a tensor with a codebook. `llama-quantize` substitutes other types where
-/// rows are not whole blocks. Such a file is named after its commonest type, and that name is part of the model's id.
+/// File types that are reported only if the file has a codebook tensor. `llama-quantize` substitutes other types where
+/// rows are not whole blocks. A file with no codebook tensor is named after its commonest type, and that name is part
+/// of the model's id.
 const CODEBOOK_FILE_TYPES: [(u32, &str); 10] = [
     (19, "IQ2_XXS"),
     (20, "IQ2_XS"),
@@ -104,7 +105,7 @@ impl TensorType {
         self.name == "I32"
     }
 
-    /// Bytes of a tensor of this type. The error continues a sentence about the tensor.
+    /// Bytes of a tensor of this type. The error is a phrase that follows the tensor's name.
     pub(super) fn bytes(self, shape: &[usize]) -> Result<u64, String> {
         let (cols, outer) = shape.split_last().unwrap_or((&1, &[]));
         if !cols.is_multiple_of(self.block_cols) {

@@ -1,12 +1,12 @@
-//! Which rows of a stored projection make up the matrices that executors get.
+//! Maps the rows of stored projections to the matrices that executors use.
 
 use crate::{
     config::{Attention, DeltaNet, LatentAttention, LayerSpec, Mixer, Storage},
     layout::Role,
 };
 
-/// For each matrix that is not used as it is stored: the stored role, the role that it gives, and the stored rows that
-/// it has, in order. `KeyValueUp`, part of which is transposed, is not listed.
+/// Lists each matrix that must be rearranged, as (stored role, resulting role, stored rows in order). `KeyValueUp`,
+/// part of which is transposed, is not listed.
 pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Role, Vec<usize>)> {
     let mut list = Vec::new();
     match layer.mixer {
@@ -45,7 +45,7 @@ pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Rol
     list
 }
 
-/// For heads that consist of runs of `lengths` rows, the rows of each run in all heads.
+/// Splits every head into consecutive runs of `lengths` rows. Returns each run's row indices over all heads.
 pub(super) fn runs<const N: usize>(heads: usize, lengths: [usize; N]) -> [Vec<usize>; N] {
     let (width, mut end) = (lengths.iter().sum(), 0);
     lengths.map(|length| {
@@ -59,8 +59,8 @@ fn of_each_head(heads: usize, width: usize, rows: impl Iterator<Item = usize> + 
     (0..heads).flat_map(|head| rows.clone().map(move |row| head * width + row)).collect()
 }
 
-/// The order that moves the first row of every rotary pair to the first half. A head has `plain` rows, then `rotated`
-/// ones.
+/// The row order that converts interleaved rotary pairs to the half-split layout. A head has `plain` rows, then
+/// `rotated` ones.
 fn half_split(heads: usize, plain: usize, rotated: usize) -> Vec<usize> {
     let width = plain + rotated;
     of_each_head(heads, width, (0..plain).chain((plain..width).step_by(2)).chain((plain + 1..width).step_by(2)))

@@ -1,4 +1,4 @@
-//! The shapes and types of an expert that is copied when it loads, found without reading it.
+//! Predicts the shapes and types of an expert that is converted on load, without reading it.
 
 use std::sync::Arc;
 

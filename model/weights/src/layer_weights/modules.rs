@@ -1,4 +1,4 @@
-//! A layer's matrices as transformers has them, whatever the checkpoint stores. Adapters update these, so that one
+//! A layer's matrices in transformers' layout, whatever the checkpoint stores. Adapters target these, so that one
 //! adapter fits both the safetensors and the GGUF files of a model.
 
 use super::arrangement::arrangement;

@@ -116,7 +116,7 @@ fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
     let even = |signs: usize| signs | (signs.count_ones() as usize & 1) << 7;
     let signed = |entry: [i8; 8], signs: usize| from_fn(|j| entry[j] * (1 - 2 * (signs >> j & 1) as i8));
     let pair = |entries: [[i8; 4]; 2]| from_fn(|j| entries[j / 4][j % 4]);
-    // IQ1 moves an entry up or down by an eighth, so its levels count eighths.
+    // IQ1 adds a delta of +-1/8 to an entry, so its levels are in eighths.
     let moved = |index: usize, down: usize| codebooks::IQ1[index].map(|level| 8 * level + 1 - 2 * down as i8);
     let runs: [[i8; 8]; 4] = from_fn(|r| {
         let run = 4 * g + r;

@@ -35,7 +35,7 @@ const PLACES: f32 = 65535.0;
 const SCALES: i32 = 4;
 /// The number of candidate zero points on each side of the one that centres the group.
 const ZERO_SEARCH_RADIUS: i32 = 3;
-/// Weight of the squared error at eight bits. The one at four bits is 256 times as large and has weight 1.
+/// The weight of the 8-bit squared error. The 4-bit error is 256 times as large, and has weight 1.
 const EIGHT_WEIGHT: i32 = 96;
 /// A group whose range, extended to include zero, is below this is encoded as zeros. The smallest scale would give it
 /// at most four levels.
@@ -185,7 +185,7 @@ pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Slic
 /// Index of the first weight in `bytes` (a whole number of elements) that is not a finite number.
 pub fn first_not_finite(dtype: DType, bytes: &[u8]) -> Option<usize> {
     fn find<const N: usize>(bytes: &[u8], finite: impl Fn([u8; N]) -> bool + Copy) -> Option<usize> {
-        // Test runs branch-free, at memory speed, and search only a run that has a bad weight.
+        // Check chunks without branches, at memory speed, and search only a chunk that has a bad weight.
         const RUN: usize = 4096;
         let elements = bytes.as_chunks::<N>().0;
         let bad = elements.chunks(RUN).position(|run| !run.iter().fold(true, |all, raw| all & finite(*raw)))?;

@@ -85,9 +85,8 @@ impl SliceError {
     }
 }
 
-/// Whether a tensor is sliced: every matrix except small ones that decide routes, a delta net's decay or the mixing of
-/// streams, those that are transposed or cut into heads when they are loaded, and lookup tables other than the
-/// embeddings.
+/// Whether a tensor is sliced. Every matrix is, except: small ones that control routing, a delta net's decay or stream
+/// mixing; those that are transposed or split into heads on load; and lookup tables other than the embeddings.
 pub fn is_sliced(name: &str, shape: &[usize]) -> bool {
     const EXACT: &[&str] = &[
         "gate.weight",

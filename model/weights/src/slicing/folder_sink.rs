@@ -188,8 +188,8 @@ impl<'a> FolderSink<'a> {
     }
 
     /// Opens a completed folder for repair, and returns the other files of `material` that it lacks. Before anything is
-    /// changed, one expert (or one layer of a dense model) must reproduce its listed checksums. This protects the
-    /// slices of another checkpoint with the same shape.
+    /// changed, one expert (or one layer of a dense model) must reproduce its listed checksums. This avoids overwriting
+    /// the slices of another checkpoint with the same shape.
     fn repair<'m, S: ?Sized>(
         material: &'m Material<'_, S>,
         out: &'a Path,

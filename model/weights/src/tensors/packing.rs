@@ -283,9 +283,9 @@ impl Tensors {
         matrix.ok_or_else(|| self.wrong_type(name, view, "BF16, F16 and F32 there"))
     }
 
-    /// Int4's scales as the F16 of Q4_0. BF16 converts exactly from 2^-17 on; smaller scales change by at most 2^-25.
-    /// One above 65504 becomes infinite. No value is refused here, because an expert on disk is checked without being
-    /// read.
+    /// Converts int4's scales to Q4_0's F16. A BF16 scale of at least 2^-17 converts exactly, a smaller one changes by
+    /// at most 2^-25, and one above 65504 becomes infinite. No value is refused here, because an expert on disk is
+    /// validated without being read.
     fn half_scales(&self, scales: &Scales) -> Result<Vec<[u8; 2]>, LoadError> {
         Ok(Vec::<f16>::from_f32_slice(&self.floats(&scales.name)?.1).into_iter().map(f16::to_le_bytes).collect())
     }

@@ -8,7 +8,8 @@ use crate::size::Size;
 
 /// The context that coding agents need.
 const AGENT_TOKENS: usize = 32_768;
-/// The KV cache gets `1 / MEMORY_PARTS` of the memory before precision does, or more if the context floor requires it.
+/// The KV cache has priority over precision for `1 / MEMORY_PARTS` of the memory, or more if the context floor requires
+/// it.
 const MEMORY_PARTS: u64 = 4;
 /// Context lengths derived from memory are multiples of this.
 const ROUNDED_TO: usize = 256;
@@ -24,13 +25,13 @@ impl ModelSizes {
         AGENT_TOKENS.max(floor).min(self.context_tokens)
     }
 
-    /// The context length that takes priority over precision in `memory_bytes`.
+    /// The context length to reserve out of `memory_bytes` before any is spent on precision.
     pub(crate) fn context_in(&self, memory_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
         let tokens = self.footprint.kv_tokens_in(kv, memory_bytes / MEMORY_PARTS) / ROUNDED_TO * ROUNDED_TO;
         tokens.max(floor).min(self.context_wanted(floor))
     }
 
-    /// [`Self::context_in`] for a memory that holds exactly that context and `weight_bytes`.
+    /// [`Self::context_in`] for the memory size that exactly fits `weight_bytes` plus the resulting context.
     pub(crate) fn context_beside(&self, weight_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
         let part = (weight_bytes + self.footprint.buffer_bytes(CHUNK_ROWS)) / (MEMORY_PARTS - 1);
         self.context_in(part.saturating_mul(MEMORY_PARTS), kv, floor)

@@ -1,4 +1,5 @@
-//! The trunk and KV cache of any range of layers in constant time, for searches that try thousands of ranges.
+//! Computes the trunk and KV cache sizes of any layer range in constant time, for searches that try thousands of
+//! ranges.
 //!
 //! The results are never less than those of [`ModelSizes::of_range`], and equal to them if all layers are alike.
 

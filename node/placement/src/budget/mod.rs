@@ -89,9 +89,8 @@ impl SizeByPrecision {
         Self::in_manifest(slices, Nesting::Nested)
     }
 
-    /// Like [`Self::of`], for a manifest with this nesting. A higher rung whose blob is no larger than a lower one's
-    /// counts as one byte larger, so that every rung stays [sensible](Self::sensible) and stepping down never needs
-    /// memory.
+    /// Like [`Self::of`], for a manifest with this nesting. Each rung counts as at least one byte larger than the one
+    /// below, so that all stay [sensible](Self::sensible) and a downgrade never needs more memory.
     pub(crate) fn in_manifest(slices: &Slices, nesting: Nesting) -> Self {
         let (is_separate, mut least) = (nesting == Nesting::Separate, 0);
         let bytes = Precision::ALL.map(|precision| {

@@ -1,5 +1,5 @@
-//! The disk space of a node without `--disk`. Memory bounds most weights, so it is tracked only for models with n-gram
-//! tables.
+//! Accounts for the disk space of a node without `--disk`. Space is tracked only for models with n-gram tables, since
+//! memory already bounds all other weights.
 
 use coel_store::internal::Rounded;
 use coel_store::{Precision, Split};
@@ -10,8 +10,8 @@ use super::{Limits, ModelSizes};
 const MARGIN_PARTS: u64 = 64;
 
 impl ModelSizes {
-    /// The space to offer on a disk that has the model's files and `held_bytes` of its weights. The `last` offer stays
-    /// while it is within the margin.
+    /// The disk space to offer, given that the model's files and `held_bytes` of its weights are already stored.
+    /// Returns the `last` offer if that is still within the margin.
     #[doc(hidden)]
     pub fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
         let margin = self.table_bytes(Precision::Exact) / MARGIN_PARTS;
@@ -21,8 +21,8 @@ impl ModelSizes {
             .unwrap_or(all - margin.min(free_bytes))
     }
 
-    /// Checks that `space_bytes` are enough to run all layers. If the node could run a stage instead, they must also
-    /// hold the experts that fit its memory, because only the stage planner limits those by space.
+    /// Checks that `space_bytes` are enough to run all layers. Unless `split` rules out stages, the experts that fit
+    /// the node's memory are counted too, because only the stage planner can limit them by disk space.
     #[doc(hidden)]
     pub fn check_space(&self, space_bytes: u64, limits: &Limits, trunk: Precision, split: Split) -> Result<(), String> {
         let (room, highest) = (self.expert_room(limits, trunk), limits.experts.highest());

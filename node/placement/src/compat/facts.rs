@@ -47,7 +47,7 @@ pub struct MeshContext {
     pub allowances: BTreeMap<NodeId, Allowance>,
     /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
     pub compute: BTreeMap<NodeId, u8>,
-    /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
+    /// The bounds within which each member may change its trunk's precision. A member without an entry keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
     /// Each member's stage offer, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
@@ -176,8 +176,8 @@ impl Leader {
         self.handle_during_upgrade(facts, &BTreeSet::new(), now)
     }
 
-    /// Like [`Self::handle`], where the members in `incompatible` are running another release. `facts` lists them as
-    /// down, but they keep their votes and their experts for as long as that lasts.
+    /// Like [`Self::handle`], while the members in `incompatible` run another release. `facts` lists them as down, but
+    /// they keep their votes and their experts.
     pub fn handle_during_upgrade(
         &mut self,
         facts: &MeshFacts,
@@ -192,8 +192,8 @@ impl Leader {
         self.decide(&facts.with(context), now)
     }
 
-    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With
-    /// several models, one `Leader` does these, and each loaded model has another for its placement.
+    /// Returns only the model-independent effects: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
+    /// models, one `Leader` handles these, and each loaded model has another for its placement.
     pub fn step_membership(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Vec<Effect> {
         self.decide_membership(&facts.with(context), now)
     }

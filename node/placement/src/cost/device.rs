@@ -64,8 +64,9 @@ impl DeviceSpeed {
         self.byte_s.iter_mut().chain(&mut self.mac_s)
     }
 
-    /// Makes the speeds `at_work` comparable. Real work is slower than the benchmark `at_start`, so a device that has
-    /// not worked yet would look faster than identical ones. It gets the geometric mean of the others' slowdowns.
+    /// Estimates the speeds `at_work` of devices that have only a startup benchmark, `at_start`. Real work is slower
+    /// than the benchmark, so they would look faster than identical devices. They get the geometric mean of the others'
+    /// slowdowns.
     pub fn extrapolate(at_work: &mut [Self], at_start: &[Self]) {
         let ratios = at_work.iter_mut().zip(at_start).map(|(now, &(mut then))| {
             now.figures().zip(then.figures()).map(|(now, then)| *now / *then).collect::<Vec<f64>>()

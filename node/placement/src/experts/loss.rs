@@ -108,8 +108,8 @@ impl ExpectedLoss {
         self.rungs.is_some()
     }
 
-    /// The loss against which trunks are weighed. It ignores traffic and preferences, because a new trunk empties the
-    /// KV cache.
+    /// The expert loss used when choosing trunk precisions. It ignores traffic and preferences, because changing a
+    /// trunk empties the KV cache.
     ///
     /// Before a ladder is calibrated, the experts' importance is unknown but certainly uneven. It is assumed to be
     /// exponentially distributed (a guess), so that the calibration seldom changes the trunk.

@@ -105,8 +105,8 @@ impl Paging<'_> {
         }
     }
 
-    /// The bytes up to which each node keeps the experts that it already stores: its share of `open`, rounded up by one
-    /// expert.
+    /// Each node's byte limit for keeping the experts that it already stores: its current use plus its proportional
+    /// share of the unplaced experts in `open`, rounded up by one expert.
     fn limits(&self, open: &[ExpertId]) -> BTreeMap<NodeId, u64> {
         let cap = |node: NodeId| self.used(node) + self.table.room(node);
         let at = |node: NodeId, load: u128| {

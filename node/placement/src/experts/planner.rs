@@ -20,7 +20,7 @@ use crate::plan::{Candidate, Current, Plan};
 pub(crate) const REPLICAS_DEFAULT: usize = 2;
 /// Most replicas of a hot expert that take priority over precision. Further ones use only memory that precision cannot.
 const HOT_REPLICAS_MAX: usize = 2;
-/// The most that a node's free fraction may trail the emptiest node's before it gives up experts, in millionths.
+/// A node gives up experts once its free fraction is this far below the emptiest node's, in millionths.
 const LAG_MAX: u64 = 30_000;
 /// The fraction of expected loss that moving experts for balance must save.
 const GAIN_MIN: f64 = 0.02;
@@ -236,8 +236,8 @@ impl<'a> ExpertPlanner<'a> {
     }
 
     /// Like [`Self::mixed`], but fills the budgets evenly: an expert stays only if its node's free fraction is close to
-    /// the emptiest node's. Experts are placed one by one, so that those that stay and those that move are equally
-    /// popular. A levelled plan is a fixed point. `None` if some expert fits nowhere.
+    /// the emptiest node's. Experts are placed one by one, so that moved experts are as popular as those that stay.
+    /// Levelling the result again changes nothing. `None` if some expert fits nowhere.
     fn levelled(&self, hot: &BTreeSet<ExpertId>, kept: impl Fn(ExpertId) -> usize) -> Option<Table<'a>> {
         let mut table = self.empty();
         for &expert in &self.by_weight() {

@@ -63,8 +63,7 @@ fn step(
     steps.filter(|step| step.density > 0.0).max()
 }
 
-/// Every upgrade between adjacent `precisions`, as its bytes for all `replicas` and the loss that it saves per byte,
-/// best first.
+/// Every upgrade between adjacent `precisions`, best first, as (bytes over all `replicas`, loss saved per byte).
 pub(crate) fn ranked_steps(
     experts: &ExpertSizes,
     loss: &ExpectedLoss,

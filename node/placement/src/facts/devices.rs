@@ -33,8 +33,8 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    // Offered space has its own margin, and on a full disk equals the stage's size, so the exchange headroom is added
-    // back.
+    // `offered_disk` subtracts exchange headroom, so add it back: offered space has its own margin, and on a full disk
+    // equals the stage's size.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
     let (disk_bytes, pages) = (offer.disk_bytes.or(space_bytes), offer.disk_bytes.is_some());
@@ -49,7 +49,8 @@ pub(crate) fn devices_of(
         fixed_bytes_max: device.fixed_bytes_max,
         disk_bytes: disk.map(|bytes| {
             let weights = u128::from(bytes.saturating_sub(sizes.files_bytes()));
-            // Without paging, the other devices store at most their memory, which leaves the rest for a table.
+            // Without paging, the other devices store no more than fits their memory, so this one may use the rest for
+            // an n-gram table.
             let rest = if pages { 0 } else { weights.saturating_sub(memory - u128::from(device.memory_bytes)) };
             rest.max(weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
         }),
@@ -266,8 +267,8 @@ impl PlanFacts {
 }
 
 /// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that
-/// is the best that a member stores or runs. If none does, it is the precision on the absent or restarting node. A
-/// ladder has no such limit, because a stage serves from a lower rung until it can obtain the planned one.
+/// is the best precision that a member stores or runs, or failing that the one assigned to an absent or restarting
+/// node. A ladder has no such limit, because a stage serves from a lower rung until it can obtain the planned one.
 fn trunk_max(
     facts: &PlanFacts,
     model: &ModelFacts,

@@ -130,7 +130,7 @@ impl Governor {
         let limit = self.limit.unwrap_or(u8::MAX);
         let is_short = |sample: &Sample| limit.saturating_sub(sample.memory) >= MEMORY_STEP;
         let is_lasting = self.window(PRESSURE_AFTER, now).is_some_and(|mut samples| samples.all(is_short));
-        // A limit that is a small part of the budget must still be able to fall.
+        // Scale the step down for a small limit, which could otherwise never be lowered.
         let urgent_step = (limit / 8).clamp(1, MEMORY_STEP);
         let is_urgent = self.window(CRITICAL_PRESSURE_AFTER, now).is_some_and(|mut samples| {
             samples.all(|sample| sample.critical && limit.saturating_sub(sample.memory) >= urgent_step)

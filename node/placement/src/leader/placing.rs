@@ -103,7 +103,7 @@ impl Leader {
         let of = |expert| wanted.replicas.get(expert).cloned().unwrap_or_default();
         let replicas: Assignment = experts.keys().map(|expert| (*expert, of(expert))).collect();
         let is_placed = was_accepted(&replicas);
-        // Where only paging changes, the same replicas are proposed once, so that the cause is recorded.
+        // If only paging changes, propose the same replicas once more to record the cause.
         if is_placed && moves.iter().all(|record| record.paged_bytes == 0) {
             self.settled = Some(inputs);
             return None;
@@ -114,7 +114,7 @@ impl Leader {
         Some((Effect::Propose { command, nodes, paged_bytes: wanted.paged_bytes }, moves))
     }
 
-    /// The part of the plan for these inputs that may be proposed now, and the plan's records unless the log has them.
+    /// The part of the plan that may be proposed now, and the plan's move records if they are not in the log yet.
     fn planned(
         &mut self,
         facts: &PlanFacts,
@@ -136,8 +136,8 @@ impl Leader {
             Ok(target) => target,
             Err((why, partial, reason)) => {
                 report.problem = Some(why);
-                // A first placement must cover the model. An existing one follows the partial plan, so that it stays
-                // accurate.
+                // A first placement must cover the model. An existing one follows the partial plan, so that the log
+                // reflects what nodes hold.
                 let from = Plan { paged_bytes: partial.paged_bytes.clone(), ..as_plan(Some(placed.as_ref()?)) };
                 let next = step(partial);
                 let moves = reason.moves(&from, &next);
@@ -186,7 +186,7 @@ impl Leader {
             replicas: settings.replicas,
             copies: &goal.copies,
         };
-        // While load has displaced replicas, the plan for the full budgets continues from its predecessor.
+        // While load has displaced replicas, start from the previous full-budget plan instead of the placement.
         let displaced = previous.as_ref().filter(|target| {
             let is_back = target.plan == target.full && is_reached(&target.plan);
             target.goal.model == goal.model && target.follows_load && !is_back

@@ -16,8 +16,8 @@ pub(super) struct Restart {
     nodes: BTreeSet<NodeId>,
     stages: Stages,
     replicas: Current,
-    /// The time when the first of them returned. Offers change a few times after that, so several plans start from this
-    /// layout.
+    /// When the first of those nodes returned. Offers change a few times after that, so several plans start from the
+    /// saved layout.
     back_at: Option<Instant>,
 }
 

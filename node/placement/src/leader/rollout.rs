@@ -18,8 +18,8 @@ use crate::facts::inputs::{ModelFacts, PlanFacts, is_serving};
 use crate::plan::Plan;
 use crate::stages::{StageInput, StagedPlan};
 
-/// Nodes get this long to download a pending layout, and a second more for every [`FETCH_BYTES_S_MIN`] of the largest
-/// part.
+/// The base timeout for downloading a pending layout. It grows by one second per [`FETCH_BYTES_S_MIN`] bytes of the
+/// largest part.
 const FETCH_WAIT: Duration = Duration::from_secs(600);
 const FETCH_BYTES_S_MIN: u64 = 10_000_000;
 /// A layout that was not downloaded in time is withdrawn, and prepared again after this long.
@@ -180,8 +180,8 @@ impl Rollout {
         };
         let takers =
             layout.stages.keys().map(|slot| slot.node).chain(plan.candidates.iter().map(|candidate| candidate.node));
-        // A down node is replanned away within seconds. Until then, a layout that needs it must not replace one that
-        // serves.
+        // The plan drops a down node within seconds. Until then, a layout that needs that node must not replace one
+        // that serves.
         let missing = &takers.collect::<BTreeSet<_>>() - &(&pending.fetched - &facts.down());
         if missing.is_empty() {
             return None;

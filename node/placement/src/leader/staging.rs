@@ -1,8 +1,8 @@
 //! Chooses the leader's target layout, and decides when to replan.
 //!
-//! A change of budgets, members or settings is acted on at once. A change of measurements alone must gain more the more
-//! recently layers moved, because each move costs downloads and a pause. A new leader counts its election as such a
-//! move.
+//! A change of budgets, members or settings triggers replanning at once. If only measurements change, the required
+//! speedup is higher the more recently layers moved, because each move costs downloads and a pause. A new leader counts
+//! its election as such a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -153,14 +153,13 @@ impl Staging {
             target.goal == goal && (target.seen == seen || is_under_way)
         };
         if !self.target.as_ref().is_some_and(holds) {
-            // A node that has just gone down returns or counts as absent within seconds.
+            // Wait: within seconds, a node that has just gone down either returns or counts as absent.
             if !goal.nodes().is_disjoint(&facts.down()) {
                 return RolloutStep::Wait;
             }
             let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
             input.incumbents.extend(former.cloned());
-            // Outside load moves layers if it binds, and they move back when it ends. Other changes in load move
-            // nothing.
+            // Outside load moves layers only if they no longer fit under it, and they move back when it ends.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
                 let unloaded = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
                 change.is_some() && unloaded.change_to(&goal, &facts.state).is_none()

@@ -62,7 +62,7 @@ pub(super) struct Target {
     pub full: Plan,
     /// That plan under `loads`.
     pub plan: Plan,
-    /// Load has displaced replicas, or had when this target was made.
+    /// Outside load displaces replicas in this target, or did so when it was created.
     pub follows_load: bool,
     /// The change that is not in the log's records yet.
     pub unrecorded: Option<TargetChange>,

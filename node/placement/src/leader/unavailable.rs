@@ -36,8 +36,8 @@ impl Unavailable {
 }
 
 impl Since {
-    /// Classifies down members as awaited or given up, for a tracker of downtime. Members that have only just gone down
-    /// are in neither set. Only a member that `holds` something is awaited.
+    /// Classifies down members as awaited or given up, from the downtimes in `self`. Members that have only just gone
+    /// down are in neither set. Only a member that `holds` something is awaited.
     pub(crate) fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
         let down = self.longer_than(COVER_AFTER, now);
         let mut gone = self.longer_than(REPLACE_AFTER, now);
@@ -54,7 +54,7 @@ pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unava
     let holds = |node: &NodeId| {
         placed.filter(|_| !without_share.contains(node)).is_some_and(|placed| {
             let mut stages = facts.state.deployment(placed.model).stages_of(*node);
-            // The last node that runs all layers is the only source for stages that would replace it.
+            // If the last node that runs all layers is down, replacement stages have no other source of weights.
             let is_last_whole = facts.has_stages()
                 && facts.state.settings.split != Split::Experts
                 && placed.trunk_ready.contains(node)

@@ -11,7 +11,7 @@ use coel_store::NodeId;
 use super::needs::{BEST, FLOOR, Level, Room, Rooms};
 use super::packing::{Packing, Shares, Tenant, pack};
 
-/// The service that shares give a model. Fields are in order of priority.
+/// The quality of service that a model gets from its shares. Fields are in order of priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Quality {
     /// `None` if the model does not fit in memory.

@@ -39,12 +39,12 @@ pub struct Prospect {
     is_wanted: bool,
     /// Some live node is still loading its part.
     is_loading: bool,
-    /// A node that cannot serve it alone has a request, which this node and its live peers can serve under the
+    /// A node that cannot serve it alone has a request for it, and the live nodes together can serve it under the
     /// committed placement.
     pub needs_peers: bool,
     /// This node cannot serve it, but a live peer loads it on demand.
     pub has_host: bool,
-    /// That peer, once it is ready, unless the committed placement has a route.
+    /// That peer, once it is ready. `None` if the committed placement has a route.
     pub borrowed_from: Option<NodeId>,
     /// The longest wait of the requests of this node and its guests.
     waited: Option<Duration>,
@@ -60,7 +60,7 @@ pub struct Prospects {
 }
 
 impl Prospects {
-    /// `facts` may have a fork of the `agreed` state.
+    /// `agreed` is the committed state. The state in `facts` may be a local fork of it.
     pub fn of(facts: &ResidencyFacts, agreed: &MeshState, is_loading: impl Fn(ModelId, NodeId) -> bool) -> Self {
         let mut all = Self::default();
         let down = facts.down();

@@ -50,14 +50,14 @@ pub(super) struct Host {
     pub scratch_bytes: u64,
     /// It has every blob, so the model takes none of its quota.
     pub is_complete: bool,
-    /// As in its [`Demand`](super::Demand). A [`Room`] excludes all models' kept bytes, and a packing also its tenants'
-    /// used bytes.
+    /// See [`Demand`](super::Demand). A [`Room`] excludes the kept bytes of all models. During packing it also excludes
+    /// the tenants' used bytes.
     pub disk_kept_bytes: u64,
     pub disk_used_bytes: u64,
 }
 
 impl Host {
-    /// The model's disk quota if `room` is left to it, including the space that it already takes.
+    /// The model's disk quota: the free space in `room` plus the space that the model already uses.
     fn disk_bytes(&self, room: Room) -> Option<u64> {
         let bytes = room.disk_bytes?.saturating_add(self.disk_kept_bytes).saturating_add(self.disk_used_bytes);
         Some(if bytes > self.budget.disk_bytes? { room.disk_bytes.max(self.budget.disk_bytes)? } else { bytes })

@@ -160,8 +160,8 @@ fn pack_in(
     Some(packing)
 }
 
-/// The penalty for the tenant at `index` leaving only `left_bytes` of `node`: zero if the others' placements still fit,
-/// and higher if their requests arrive there.
+/// The penalty if the tenant at `index` leaves only `left_bytes` free on `node`. It is zero if the other tenants'
+/// placements still fit, and highest if it displaces one whose requests arrive there.
 fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: NodeId, left_bytes: u64) -> u64 {
     let others = tenants.iter().zip(&packing.shares).enumerate().filter(|(other, _)| *other != index);
     let (mut claimed, mut harm) = (0u64, 1);

@@ -108,7 +108,7 @@ impl ModelPlanner {
         let has_stopped = |node: &NodeId| facts.nodes.get(node).is_some_and(|facts| facts.stopped);
         let stopped: BTreeSet<_> = down.difference(&gone).copied().filter(has_stopped).collect();
         let excused = &(&(&sure & &down) | &gone) | &stopped;
-        // A model that cannot be obtained is not placed either.
+        // An unobtainable model is not placed, so it causes no download either.
         let is_free = |&id: &ModelId| facts.needs_no_download(id) || !facts.can_obtain(id);
         if !stopped.is_empty() && residency.keys().all(is_free) {
             gone.extend(stopped);

@@ -175,7 +175,8 @@ impl<'a> Round<'a> {
         let removed = self.with_wish(&[Wish::Remove]);
         let unloaded =
             self.facts.state.models.keys().filter(|id| !self.residency.contains_key(id) && !removed.contains(id));
-        // Loading a new version beside the old one would resize that, and its file may have been overwritten.
+        // A new version waits for the old one's removal. Loading both would resize the old one, whose file may have
+        // been overwritten.
         let unloaded = unloaded
             .filter(|id| !self.facts.state.record(**id).details.replaces().is_some_and(|old| removed.contains(&old)));
         let mut wanted: Vec<_> = unloaded.filter_map(|&id| Some((Reverse(waited(id)?), id))).collect();
@@ -317,8 +318,8 @@ impl<'a> Round<'a> {
         !victims.is_empty()
     }
 
-    /// Whether the shares should change from `present` to `next`. Each change raises a sum that only a change in demand
-    /// can lower, so the changes terminate.
+    /// Whether the shares should change from `present` to `next`. Under constant demand, every accepted change
+    /// increases a bounded score, so the shares converge.
     fn is_better(&self, present: &BTreeMap<ModelId, Shares>, next: &BTreeMap<ModelId, Shares>) -> bool {
         let quality = |(id, shares): (&ModelId, &Shares)| self.tenants[id].quality(shares, &self.rooms);
         let pairs: Vec<(Quality, Quality)> = present.iter().map(quality).zip(next.iter().map(quality)).collect();
@@ -383,7 +384,7 @@ impl<'a> Round<'a> {
         victims
     }
 
-    /// Lets `victims` drain once each has had its turn, and cancels the drains that are no longer needed.
+    /// Drains each of `victims` once its turn has ended, and cancels the drains that are no longer needed.
     fn drain(&mut self, victims: &[ModelId], why: &str) {
         let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
         for id in self.change.draining.clone() {

@@ -39,9 +39,9 @@ impl<'a> LayerUse<'a> {
 /// One layer of one home: the order in which its experts are dropped, and the resulting costs.
 #[derive(Default)]
 pub(crate) struct LayerOrder {
-    /// The last ones are kept longest.
+    /// The experts in the order in which they are dropped.
     order: Vec<u16>,
-    /// The cost in seconds per token, and the bytes, with `0..=experts` of them kept.
+    /// The cost in seconds per token, and the bytes used, indexed by the number of experts kept.
     loss: Vec<f64>,
     bytes: Vec<u64>,
     /// The expert counts that are optimal at some price per byte, ascending.

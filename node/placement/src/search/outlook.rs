@@ -30,7 +30,7 @@ pub(crate) struct PlannerInput<'a> {
     /// Bytes of trunk that a token reads at each home.
     pub homes: &'a BTreeMap<NodeId, u64>,
     pub preference: Preference,
-    /// The mesh's replication setting. 1 is exact; a higher number is a minimum where memory allows.
+    /// The mesh's replication setting. 1 means exactly one replica; a higher number is a minimum where memory allows.
     pub replicas: usize,
     /// The nodes with complete copies, which hold every expert.
     pub copies: &'a BTreeSet<NodeId>,

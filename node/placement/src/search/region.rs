@@ -1,6 +1,6 @@
 //! Excludes slow nodes as hosts under mixed precision.
 //!
-//! Each additional node then raises precision, but a slow or distant one delays all the others.
+//! Under mixed precision, each additional host raises precision, but a slow or distant one delays all the others.
 //! [`PlannerInput::without_slow`] excludes such nodes if decode becomes much faster. If everything fits at the highest
 //! accepted precision, [`arrange`](super::arrange) decides instead. Invariant: an excluded node holds only spare
 //! replicas, at the precision of the primary, in case a host fails.

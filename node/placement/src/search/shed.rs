@@ -207,7 +207,7 @@ impl<'a> Shedding<'a> {
         }
     }
 
-    /// Plans the mesh again without spare replicas, if a node has more left than it may page.
+    /// Replans without spare replicas, if a node still holds more excess than it may page.
     fn lower_precision(&self) -> Option<Plan> {
         let may_page = !self.input.loss.is_ladder();
         let pages = |node: NodeId| may_page && self.candidates[&node].page_bytes_max >= self.used(node);

@@ -54,7 +54,7 @@ pub(crate) fn partition(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Optio
     Some((0..parts.len()).map(owned).collect())
 }
 
-/// Deals the experts out in proportion to memory. Returns the part of each, `[layers][experts]`.
+/// Assigns the experts to parts in proportion to memory. Returns each expert's part, `[layers][experts]`.
 fn deal(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Option<Vec<Vec<usize>>> {
     let total: u64 = bytes.iter().flatten().sum();
     let rooms: Vec<u64> = parts.iter().map(|part| part.room_bytes.min(total)).collect();

@@ -160,8 +160,8 @@ impl<'a> Search<'a> {
         Some(prefetched.find(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best)).unwrap_or(best))
     }
 
-    /// The chains that reuse the downloads made during the import: with the same cut, then only in the same order.
-    /// Otherwise measurement noise would decide both.
+    /// Chains that reuse the downloads made during the import: first with the same layer boundaries, then with only the
+    /// same device order. Otherwise measurement noise would decide both.
     fn as_prefetched(&self, set: &BTreeSet<usize>) -> Option<Vec<Vec<Fitted>>> {
         let planner = self.planner;
         let start = |&device: &usize| Some((*planner.input.prefetched.get(&planner.node(device))?, device));

@@ -1,7 +1,7 @@
 //! Chooses among layouts: context and precision first, then independence from other nodes, then predicted time.
 //!
-//! The deployed layout is always a contender while it fits. No other replaces it that has less context or precision,
-//! nor one that decodes more slowly unless it has more of either.
+//! The deployed layout is always a contender while it fits. Its replacement must have at least the same context and
+//! precision, and may decode more slowly only if it has more of one of them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -23,7 +23,8 @@ pub(crate) const SETTLED_GAIN: f64 = 1.15;
 pub(crate) const SLOWDOWN_MAX: f64 = 0.05;
 /// The decode speedup required before a node that can serve alone depends on another, which may be switched off.
 const DEPENDENCE_GAIN: f64 = 1.5;
-/// Layers do not move for a change in expected loss within this factor, nor in context within `CONTEXT_HYSTERESIS`.
+/// Layers do not move if the expected loss changes by less than this factor. `CONTEXT_HYSTERESIS` does the same for
+/// context.
 pub(super) const LOSS_HYSTERESIS: f64 = 1.1;
 const CONTEXT_HYSTERESIS: f64 = 1.25;
 
@@ -204,8 +205,8 @@ impl Planner<'_> {
         self.cheapest(&both, least_loss)
     }
 
-    /// The best continuation of the deployed layout: one that keeps its context, then by precision, context and speed.
-    /// Without one, the complete copies are the baseline.
+    /// The best contender that continues the deployed layout. Those that keep its context come first, ranked by
+    /// precision, then context, then speed. If none continues it, the complete copies are the baseline.
     fn baseline(&self, all: &[Contender]) -> Option<Contender> {
         let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
         if deployed.is_empty() && self.has_hysteresis() {
@@ -244,7 +245,7 @@ impl Planner<'_> {
             && (self.prefers_speed() || !old.merit.is_more_precise_than(&new.merit))
     }
 
-    /// Whether `new` has enough more context or precision to be worth a move, and a slower decode.
+    /// Whether `new` gains enough context or precision to justify a move and slower decode.
     fn gains_quality(&self, old: &Contender, new: &Merit) -> bool {
         let (floor, is_free) = (self.input.context_floor, !self.has_hysteresis());
         let (context, old) = (if is_free { old.merit.context } else { old.offered_tokens }, &old.merit);
@@ -261,7 +262,7 @@ impl Planner<'_> {
     fn keeps_speed(&self, old: &Merit, new: &Contender) -> bool {
         let mut entries: Vec<NodeId> = old.tokens_s.keys().copied().collect();
         prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
-        // Only a change of the mesh may cost some speed. Later refinements would add to it.
+        // Only a change to the mesh may cost speed. If later refinements could too, their losses would accumulate.
         let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && !new.is_incumbent;
         let (new, lost) = (&new.merit, if is_refinement { EPSILON } else { SLOWDOWN_MAX });
         entries.iter().all(|node| new.tokens_s[node] >= (1.0 - lost) * old.tokens_s[node])

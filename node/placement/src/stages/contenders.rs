@@ -99,8 +99,9 @@ impl Planner<'_> {
         [FILL_MAX, 1.0, 0.0].into_iter().take(if prefers_speed { 3 } else { 1 })
     }
 
-    /// The results of `search` at the highest grade that has any: with all devices, and without those whose own settings
-    /// would lower precision or context. Experts leave their stage only to stay lossless, or to fit at all.
+    /// The results of `search` at the highest grade that has any. It runs with all devices, and again without those
+    /// whose settings would lower precision or context. Experts overflow from their stage only if that keeps the model
+    /// lossless, or if nothing else fits.
     fn climb(&self, grades: &[Grade], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = grades.iter().position(|grade| grade.level == Level::BEST) else { return Vec::new() };
         let longest = self.reserving(grades[grades.len() - 1].tokens);
@@ -157,7 +158,7 @@ impl Planner<'_> {
         let fitting: Vec<_> =
             admitted.filter_map(|(&device, layers)| self.fit(device, layers.clone(), level)).collect();
         let routes = routes(&fitting, self.layers.count()).into_iter().filter(|route| route.len() >= stages_min);
-        // Speed plays no part here, so that noise cannot turn a replica into the stage that the others must copy.
+        // Ignore speed here. Otherwise noise could swap the roles of a stage and its replica.
         let retained = |one: &Contender| {
             let all = one.chain().into_iter().flat_map(|chain| &chain.stages);
             Reverse(all.filter(|stage| ranges.get(&stage.device) == Some(&stage.layers)).count())

@@ -14,7 +14,7 @@ use super::timing::{LAN_S, OWN_TRAFFIC, Timing};
 
 /// A replica is not worth its download if requests through it would take this many times as long.
 const SLOWER_MAX: f64 = 3.0;
-/// Nor if it is distant: its links add more than this fraction of a token's time, and more than any LAN would.
+/// A replica is too distant if its links add more than this fraction of a token's time, and more than any LAN would.
 const FARTHER_MAX: f64 = 0.5;
 
 /// A deployed replica stays until it exceeds those limits by this factor.
@@ -40,8 +40,8 @@ impl Planner<'_> {
                 let Some(stage) = kept.get(&budget.slot) else { continue };
                 let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
                 if layers.end <= self.layers.count() && layers.clone().all(|layer| count(&all, layer) < copies) {
-                    // A partial replica was evaluated with its other pieces. Alone, it would be charged for a detour
-                    // that no route takes.
+                    // A partial replica was already evaluated together with its other pieces. Evaluating it alone would
+                    // charge it for a detour that no route takes.
                     let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
                         || chain.iter().all(|stage| stage.layers.end != layers.end);
                     let replica = self.copy(device, layers, chain, &all);
@@ -131,8 +131,9 @@ impl Planner<'_> {
         (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
     }
 
-    /// Whether a route through `replicas` is within `slack` times the limits for a replica. The limits apply in both
-    /// directions. Otherwise a slow or distant node would get a stage just so that a good one can be its replica.
+    /// Whether a route through `replicas` is within `slack` times the limits for a replica. The chain must meet the
+    /// same limits relative to that route. Otherwise a slow or distant node could get a stage, with a fast node as its
+    /// replica.
     fn is_useful(&self, chain: &[Fitted], replicas: &[Fitted], slack: f64) -> bool {
         let has_traffic = |stage: &Fitted| self.input.written.get(&self.node(stage.device)) >= Some(&OWN_TRAFFIC);
         let keeps_up = |route: Timing, other: Timing, has_traffic: bool| {

@@ -1,4 +1,4 @@
-//! Evaluates the whole mode with the cost model of stages, so that the two can be compared.
+//! Evaluates the whole mode (no stages) with the cost model of stages, so that the two can be compared.
 //!
 //! A node that can serve alone holds a complete copy at its own best precision, and requests go to the most precise
 //! copies. Nodes pool their experts only under `--split experts`, or if no chain fits.
@@ -44,7 +44,8 @@ impl Planner<'_> {
         homes.filter(|(device, _)| self.can_hold(*device, &self.all())).map(copies).sum()
     }
 
-    /// The context of a home that pools its experts with the others. Each may give up the same fraction of its room.
+    /// The context of a home that pools its experts with the others. Every home may spend the same fraction of its
+    /// expert memory on KV cache.
     fn pooled_context(&self, device: usize) -> Option<usize> {
         let (input, budget) = (self.input, &self.input.devices[device]);
         let own = |planner: &Self| {
@@ -71,8 +72,8 @@ impl Planner<'_> {
         homes().next().is_some() && (self.pooled_copies(homes()) >= 2.0 || is_planned().is_ok())
     }
 
-    /// The layouts of complete copies: those in memory together, unless only one is wanted, and each that pages by
-    /// itself.
+    /// The layouts made of complete copies. Copies that fit in memory form one layout, unless only one replica is
+    /// wanted. Every other copy is a layout of its own.
     pub fn wholes(&self) -> Vec<Contender> {
         let (input, mut planner) = (self.input, self.clone());
         let homes = self.devices().filter(|&device| input.devices[device].whole_trunk.is_some());

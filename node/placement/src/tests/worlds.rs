@@ -170,7 +170,7 @@ proptest! {
         let plan = world.arranged();
         let placed = std::mem::replace(&mut world.current, replicas_of(&plan, true));
         let again = world.arranged();
-        // The exception: a placement that is only reachable via the first.
+        // Replanning changes nothing, unless the second plan was unreachable from the original placement.
         prop_assert!(again == plan || !search::arrange::is_reachable(&again, &placed, &world.nodes, &world.experts), "{plan:?} {again:?}");
     }
 

@@ -7,12 +7,13 @@ use coel_weights::slices::Precision;
 
 use crate::cpu::isa::{Isa, Level};
 
-/// Runs `$step` for accumulators `\i` of 0 to 11, many times, with zeros in all registers; returns the number of steps.
+/// Loops over `$step` for the accumulators `\i` = 0 to 11, with all registers zeroed. Returns the number of steps.
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 macro_rules! steps {
     ($step:literal) => {{
         const TURNS: usize = 20_000;
-        // SAFETY: an `Isa` exists only for a set this machine has; only registers that are declared as clobbered change.
+        // SAFETY: an `Isa` exists only for a set this machine has; only registers that are declared as clobbered
+        // change.
         unsafe {
             #[cfg(target_arch = "x86_64")]
             std::arch::asm!(

@@ -1,8 +1,8 @@
 //! Reads the IQ1, IQ2 and IQ3 types, whose levels come from codebooks, into [`Cell`]s.
 //!
-//! Lookups dominate the cost, so an entry is compressed to one 32-bit word with a nibble for each column: the low nibbles
-//! are the first quad of a run of eight columns, and the high ones the second. Signs are merged into the nibbles, and a
-//! shuffle turns those into levels.
+//! Lookups dominate the cost, so an entry is compressed to one 32-bit word with a nibble for each column: the low
+//! nibbles are the first quad of a run of eight columns, and the high ones the second. Signs are merged into the
+//! nibbles, and a shuffle turns those into levels.
 
 // The loops index several arrays at once and unroll to registers.
 #![allow(clippy::needless_range_loop)]
@@ -29,15 +29,15 @@ static IQ2_S: [u32; 1024] = compress(&codebooks::IQ2_S, &IQ2_MAGNITUDES, 1);
 static IQ3_XXS: [u32; 256] = compress(&codebooks::IQ3_XXS, &IQ3_XXS_MAGNITUDES, 1);
 static IQ3_S: [u32; 512] = compress(&codebooks::IQ3_S, &IQ3_S_MAGNITUDES, 1);
 
-/// 32 plus the level of each nibble, whose lowest bit is set if the entry is moved down.
+/// Maps a nibble to its level plus 32. The nibble's lowest bit is set if the entry's delta is negative.
 const IQ1_M_LEVELS: [u8; 16] = [25, 23, 0, 0, 33, 31, 0, 0, 41, 39, 0, 0, 0, 0, 0, 0];
 const IQ2_LEVELS: [u8; 16] = signed_levels(&IQ2_MAGNITUDES, 64, 1);
 // The levels of these two are halved and their scales doubled, so that twice as many products fit in a 16-bit sum.
 const IQ3_XXS_LEVELS: [u8; 16] = signed_levels(&IQ3_XXS_MAGNITUDES, 64, 2);
 const IQ3_S_LEVELS: [u8; 16] = signed_levels(&IQ3_S_MAGNITUDES, 15, 2);
 
-/// Evaluates `$body`, two vectors of 16-bit indices, for each of `0..$count`. A block's indices are all computed before its
-/// lookups, which would otherwise wait behind the previous group's arithmetic.
+/// Evaluates `$body`, two vectors of 16-bit indices, for each of `0..$count`. A block's indices are all computed before
+/// its lookups, which would otherwise wait behind the previous group's arithmetic.
 macro_rules! indices {
     ($name:ident in $count:literal => $body:expr) => {{
         let mut all = [[V::splat(0); 2]; $count];
@@ -144,7 +144,7 @@ formats! {
     }
 }
 
-/// Each column's nibble is `step` times the position of its level in `levels`.
+/// Packs each codebook entry into one word. A column's nibble is `step` times the index of its level in `levels`.
 const fn compress<const COLS: usize, const LEN: usize>(
     entries: &[[i8; COLS]; LEN],
     levels: &[i8],
@@ -162,7 +162,7 @@ const fn compress<const COLS: usize, const LEN: usize>(
     words
 }
 
-/// `(zero + level) / divisor` for each nibble, which has the position of a magnitude below its sign bit.
+/// Maps a nibble to `(zero + level) / divisor`. Its top bit is the sign, and the others index `magnitudes`.
 const fn signed_levels(magnitudes: &[i8], zero: i8, divisor: u8) -> [u8; 16] {
     let (mut table, mut at) = ([0; 16], 0);
     while at < magnitudes.len() {
@@ -176,7 +176,7 @@ const fn signed_levels(magnitudes: &[i8], zero: i8, divisor: u8) -> [u8; 16] {
 /// `factor` times the f16 that starts the block.
 #[inline(always)]
 unsafe fn unit<V: Vector>(block: Rows, factor: f32) -> V {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { V::words(block)[0].widen_f16().times(V::splat(factor.to_bits())) }
 }
 
@@ -187,8 +187,8 @@ unsafe fn scale<V: Vector>(unit: V, word: V, shift: u32, mask: u32) -> V {
     unsafe { unit.times(word.shr(shift).and(V::splat(mask)).shl(1).or(V::splat(1)).float()) }
 }
 
-/// Four indices into a table: 0 and 2 in one vector, 1 and 3 in the other. Their low bytes are those of `low`, and the other
-/// bits are already in place in `high`.
+/// Builds four 16-bit table indices per lane: 0 and 2 in one vector, 1 and 3 in the other. `low` has their low bytes,
+/// and `high` has the other bits, already in position.
 #[inline(always)]
 unsafe fn join<V: Vector, const LEN: usize>(_table: &[u32; LEN], low: V, high: [V; 2]) -> [V; 2] {
     const { assert!(LEN.is_power_of_two() && LEN >= 256) };
@@ -237,7 +237,7 @@ unsafe fn with_signs<V: Vector>(runs: [V; 4], signs: V) -> [V; 4] {
     }
 }
 
-/// Joins the entries of a codebook of four columns.
+/// Joins pairs of four-column codebook entries into runs of eight columns.
 #[inline(always)]
 unsafe fn runs<V: Vector>([[a, b, c, d], [e, f, g, h]]: [[V; 4]; 2]) -> [V; 4] {
     // SAFETY: the caller enables the instruction set.
@@ -251,7 +251,7 @@ unsafe fn quads<V: Vector>(runs: [V; 4]) -> [V; QUADS] {
     [a, b, c, d, e, f, g, h]
 }
 
-/// [`quads`] as indices into `table`.
+/// Looks up each nibble of the [`quads`] in `table`.
 #[inline(always)]
 unsafe fn levels<V: Vector>(runs: [V; 4], table: [u8; 16]) -> [V; QUADS] {
     // SAFETY: the caller enables the instruction set.

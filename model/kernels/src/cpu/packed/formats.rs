@@ -237,7 +237,7 @@ pub(super) unsafe fn fp4_scale<V: Vector>(word: V) -> V {
 /// its levels are multiplied by eight so that they are stored plus 32, like those of Q6_K.
 #[inline(always)]
 pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4]) {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         if const { matches!(F::ENCODING, Encoding::Q6_K) } {
             return (V::words(block.at(194))[3].shr(16).widen_f16(), V::words(block.at(192)));
@@ -265,7 +265,7 @@ pub(super) struct KScales<V> {
 impl<V: Vector> KScales<V> {
     #[inline(always)]
     pub(super) unsafe fn read(block: Rows) -> Self {
-        // SAFETY: the caller's promises.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             let [units, scales, minimums, rest] = V::words(block);
             Self {
@@ -343,7 +343,7 @@ unsafe fn join<V: Vector>(mut low: [V; QUADS], high: [V; QUADS]) -> [V; QUADS] {
 /// Unpacks 16 bytes of each row: the low nibbles are columns 0..16, and the high nibbles columns 16..32.
 #[inline(always)]
 unsafe fn nibbles<V: Vector>(rows: Rows) -> [V; QUADS] {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let words = V::words(rows);
         let ([a, b, c, d], [e, f, g, h]) = (field(words, 0, 15), field(words, 4, 15));
@@ -364,11 +364,12 @@ pub(super) unsafe fn translate<V: Vector, const N: usize>(mut levels: [V; N], ta
 /// The levels of Q5_0 and Q5_1, whose fifth bits start at byte `at` of the block, before the nibbles.
 #[inline(always)]
 unsafe fn five_bits<V: Vector>(block: Rows, head: [V; 4], at: usize) -> [V; QUADS] {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let mut levels = nibbles::<V>(block.at(at + 4));
         for quad in 0..QUADS {
-            // Move the quad's four bits to the top of a byte, copy that byte to the whole lane, and keep one bit in each copy.
+            // Move the quad's four bits to the top of a byte, copy that byte to the whole lane, and keep one bit in
+            // each copy.
             let byte = at + quad / 2;
             let copies = pick(head[byte / 4].shl(if quad % 2 == 0 { 4 } else { 0 }), [byte as i8 % 4; 4]);
             levels[quad] = levels[quad].or(copies.and(V::splat(0x8040_2010)).min_bytes(bytes(16)));

@@ -1,7 +1,7 @@
 //! The loops that all vector instruction sets share.
 //!
-//! One row of a batch is multiplied with each cell while the cell is still in registers. For more rows, 512 columns are
-//! unpacked into the first-level cache once, and the rows pass them in tiles. That path is compiled once per level width
+//! A single row is multiplied with each cell while the cell is still in registers. For more rows, 512 columns are
+//! unpacked into the L1 cache once and multiplied with the rows in tiles. That path is compiled once per level width
 //! instead of once per type.
 
 // Tiles index several arrays at once and unroll to registers.
@@ -69,14 +69,14 @@ macro_rules! kernel {
                     Encoding::MXFP4 => typed::<formats::Mxfp4>,
                     other => unreachable!("{other} has no integer kernel"),
                 };
-                // SAFETY: the caller's promises; the format is the block's.
+                // SAFETY: the caller upholds this function's contract; the format is the block's.
                 unsafe { typed(block, x, rows, sums) }
             }
 
             #[target_feature(enable = $features)]
             unsafe fn typed<F: Format>(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
                 use $unpack as unpack;
-                // SAFETY: the caller's promises. `unpack` initializes the groups that `multiply` reads.
+                // SAFETY: guaranteed by the caller. `unpack` initializes the groups that `multiply` reads.
                 unsafe {
                     if let ([row], [sums]) = (rows, &mut *sums) {
                         return loops::single::<$dot, F>(block, x, *row, sums);
@@ -96,7 +96,8 @@ macro_rules! kernel {
                     for first in (0..x.groups()).step_by(CHUNK) {
                         let groups = first..x.groups().min(first + CHUNK);
                         unpack::<F>(block, groups.clone(), &mut chunk);
-                        // `unpack` prefetches the first half of the chunk's share.
+                        // Each chunk prefetches its share of a later block: `unpack` the first half, `multiply` the
+                        // second.
                         let done = (groups.start + groups.end) * BLOCK_ROWS / 2;
                         multiply(&chunk, groups, Prefetch::new::<F>(block, done, BLOCK_ROWS / 2), x, rows, sums);
                     }
@@ -113,7 +114,7 @@ macro_rules! kernel {
                 rows: &[u32],
                 sums: &mut [Sums],
             ) {
-                // SAFETY: the caller's promises; this function enables the instruction set.
+                // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
                 unsafe { loops::multiply::<$dot, BITS, P, $tile>(chunk, groups, prefetch, x, rows, sums) }
             }
         }
@@ -130,7 +131,7 @@ macro_rules! unpacker {
             groups: std::ops::Range<usize>,
             chunk: &mut $crate::cpu::packed::loops::Chunk<$vector, $parts>,
         ) {
-            // SAFETY: the caller's promises; this function enables the instruction set.
+            // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
             unsafe { $crate::cpu::packed::loops::unpack::<$vector, F, $parts>(block, groups, chunk) }
         }
     };
@@ -148,7 +149,7 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Starts at the stored size of `done` groups of one row, and advances by that of `step` groups.
+    /// `done` is the starting offset and `step` the advance per call, both in stored groups of one row.
     #[inline(always)]
     pub(super) fn new<F: Format>(block: Block, done: usize, step: usize) -> Self {
         Self { next: block.ahead.at(bytes::<F>(done)).row(0), step: bytes::<F>(step) }
@@ -217,7 +218,7 @@ pub(super) unsafe fn single<D: Dot, F: Format>(block: Block, x: View<'_>, row: u
     }
 
     for (part, sums) in sums.chunks_exact_mut(D::Vector::LANES).enumerate() {
-        // SAFETY: the caller's promises; `sums` has the size of a vector.
+        // SAFETY: the caller upholds this function's contract; `sums` has the size of a vector.
         unsafe {
             let (ahead, step) = (block.ahead.skip(part * D::Vector::LANES), bytes::<F>(D::Vector::LANES / STREAMS));
             let mut sink = Multiply::<D> { x, at: row as usize, sums: [[D::Vector::splat(0)]], ahead, step };
@@ -253,7 +254,7 @@ pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
     for part in 0..P {
         let prefetch =
             Prefetch::new::<F>(block, groups.start * BLOCK_ROWS + part * groups.len() * V::LANES / 2, V::LANES / 2);
-        // SAFETY: the caller's promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { read::<V, F>(block, part, groups.clone(), &mut Store { chunk, group: 0, part, prefetch }) };
     }
 }
@@ -268,12 +269,12 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
     rows: &[u32],
     sums: &mut [Sums],
 ) {
-    // With 256-bit vectors a group does not fit in the sixteen registers, so there is no gain in keeping it for all tiles,
-    // unless it has to be converted.
+    // With 256-bit vectors a group does not fit the sixteen registers, so reusing it across tiles pays off only if it
+    // needs conversion.
     if const { D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) } {
         const { assert!(R <= 4) };
         for (rows, sums) in rows.chunks(R).zip(sums.chunks_mut(R)) {
-            // SAFETY: the caller's promises.
+            // SAFETY: guaranteed by the caller.
             unsafe {
                 // Aligns the stack frame, so that no spilled vector crosses a cache line.
                 std::hint::black_box(D::Vector::splat(0));
@@ -291,7 +292,7 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
     }
     for (cells, group) in chunk.iter().zip(groups) {
         prefetch.advance();
-        // SAFETY: the caller's promises; these cells are initialized.
+        // SAFETY: the caller upholds this function's contract; these cells are initialized.
         unsafe {
             let [cells, high] = &convert::<D, BITS, P>(&*cells.as_ptr().cast());
             let operand = Operand::<D, BITS, P> { cells, high };
@@ -313,7 +314,8 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
     rows: &[u32],
     sums: &mut [Sums],
 ) {
-    // SAFETY: the caller's promises; these cells are initialized, and a tile has the size of `R` sums.
+    // SAFETY: the caller upholds this function's contract; these cells are initialized, and a tile has the size of `R`
+    // sums.
     unsafe {
         let (rows, sums) = (*rows.as_ptr().cast::<[u32; R]>(), sums.as_mut_ptr().cast::<Tile<D, P, R>>());
         let mut tile = sums.read_unaligned();
@@ -342,7 +344,7 @@ unsafe fn inputs<'a, const R: usize>(x: View<'a>, group: usize, rows: &[u32; R])
     }
 }
 
-/// The two fields of an [`Operand`].
+/// Converts cells to the `cells` and `high` fields of an [`Operand`].
 #[inline(always)]
 unsafe fn convert<D: Dot, const BITS: u8, const P: usize>(cells: &[Cell<D::Vector>; P]) -> [[Cell<D::Vector>; P]; 2] {
     let (mut cells, mut high) = (*cells, *cells);
@@ -411,7 +413,8 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                     dots[r] = [D::Vector::splat((-4 * (x[r].halves.offsets[0] + x[r].halves.offsets[1])) as u32); P];
                 }
             }
-            // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32.
+            // A narrow sum overflows once its quads' levels exceed 32767 / (2 * 127) = 129 in total. That allows eight
+            // quads of levels below 16, or four below 32.
             if const { BITS == FIVE_BITS && D::NARROW } {
                 Self::add_quads::<R, 0, 4>(self.cells, 1, x, &mut dots);
                 Self::add_quads::<R, 4, 8>(self.cells, 1, x, &mut dots);
@@ -470,7 +473,8 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
 
     /// The dot products of the signed levels in quads `FROM..TO`, which are half of a group.
     ///
-    /// A narrow sum may wrap around on the way if its result fits. At six bits it does: 8 * 32 * 127 is below 2^15.
+    /// Intermediate narrow sums may wrap, provided that the final one fits. At six bits it always fits: 8 * 32 * 127 is
+    /// below 2^15.
     #[inline(always)]
     unsafe fn half<const R: usize, const FROM: usize, const TO: usize>(&self, x: [Group<'_>; R]) -> Tile<D, P, R> {
         // SAFETY: the caller enables the instruction set.
@@ -479,7 +483,8 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
             for r in 0..R {
                 let offset = match (D::NARROW, BITS & !WHOLE == SEVEN_BITS) {
                     (true, false) => D::Vector::splat(x[r].narrow.six_bits[FROM / 4]),
-                    // Volatile, because a broadcast from memory is cheaper than one from the register that held the flag.
+                    // Volatile, because a broadcast from memory is cheaper than one from the register that held the
+                    // flag.
                     (true, true) => D::Vector::splat((&raw const x[r].narrow.seven_bits[FROM / 4]).read_volatile()),
                     (false, doubled) => D::Vector::splat(x[r].halves.offsets[FROM / 4] as u32).shl(doubled.into()),
                 };

@@ -20,8 +20,8 @@
 //! acc = fma(fma(D1, s1, D0 * s0), d, acc)
 //! ```
 //!
-//! Q2_K's halves have the scales `u * c` and the minimums `v * n`, for integers `c` and `n`. With `S0` and `S1` the sums of
-//! the activations' values, it does
+//! Q2_K's halves have the scales `u * c` and the minimums `v * n`, for integers `c` and `n`. With `S0` and `S1` the
+//! sums of the activations' values, it does
 //!
 //! ```text
 //! acc = fma(fma(n0 * S0 + n1 * S1, -v, (c0 * D0 + c1 * D1) * u), d, acc)
@@ -89,7 +89,8 @@ pub(super) fn stripe(isa: Isa, stripe: Stripe<'_>, next: Option<&Matrix>, x: Vie
     let (matrix, mut sums) = (stripe.matrix(), [[0.0; BLOCK_ROWS]]);
     let ahead = stripe.later(blocks_ahead(matrix), next).unwrap_or(stripe).rows();
     let block = Block { encoding: checked_encoding(matrix, x, &[row]), rows: stripe.rows(), ahead };
-    // SAFETY: an `Isa` exists only for a set this machine has, a stripe's rows are in its matrix, and shapes are checked.
+    // SAFETY: an `Isa` exists only for a set this machine has, a stripe's rows are in its matrix, and shapes are
+    // checked.
     unsafe { kernel(isa, Some(block.encoding), 1)(block, x, &[row], &mut sums) };
     sums[0]
 }
@@ -149,6 +150,6 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
     }
     let ahead = if first + blocks_ahead * BLOCK_ROWS < matrix.rows() { blocks_ahead * len } else { 0 };
     let own = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
-    // SAFETY: shapes and rows agree by the assertions, and the caller vouches for the instruction set.
+    // SAFETY: shapes and rows agree by the assertions, and the caller guarantees the instruction set.
     unsafe { kernel(Block { encoding, rows: own, ahead: own.at(ahead) }, x, rows, sums) }
 }

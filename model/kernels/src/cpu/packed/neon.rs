@@ -1,4 +1,5 @@
-//! Vectors and dot products of AArch64. `sdot` and `fcvtl` are written as assembly, since their intrinsics are not stable.
+//! Vectors and dot products of AArch64. `sdot` and `fcvtl` are written as assembly, since their intrinsics are not
+//! stable.
 
 use std::{
     arch::{aarch64::*, asm},
@@ -19,7 +20,7 @@ impl Vector for uint32x4_t {
 
     #[inline(always)]
     unsafe fn words(rows: Rows) -> [Self; 4] {
-        // SAFETY: every AArch64 machine has NEON; the caller vouches for the memory.
+        // SAFETY: every AArch64 machine has NEON; the caller guarantees that the memory is readable.
         unsafe {
             let [a, b, c, d] = [0, 1, 2, 3].map(|row| vreinterpretq_u32_u8(vld1q_u8(rows.row(row))));
             let (ac, bd) = (vzip1q_u32(a, c), vzip1q_u32(b, d));
@@ -74,7 +75,7 @@ impl Dot for Sdot {
     /// The half of the group that has the quad.
     #[inline(always)]
     unsafe fn values(group: &Values, quad: usize) -> uint32x4_t {
-        // SAFETY: both are 32 bytes, of any value.
+        // SAFETY: both are 32 bytes, and every bit pattern is valid.
         unsafe { transmute::<[i8; 32], [uint32x4_t; 2]>(group.0)[quad / 4] }
     }
 

@@ -23,7 +23,7 @@ pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [
     sums.fill([0.0; BLOCK_ROWS]);
     let row_bytes = block.encoding.row_bytes(32 * x.groups()).expect("whole blocks");
     for lane in 0..BLOCK_ROWS {
-        // SAFETY: the caller vouches for the rows.
+        // SAFETY: the caller guarantees that the rows are readable.
         let bytes = unsafe { std::slice::from_raw_parts(block.rows.row(lane), row_bytes) };
         for group in 0..x.groups() {
             let Levels { levels, scales, minimums, .. } = block.encoding.levels(bytes, group);

@@ -1,7 +1,8 @@
 //! AVX2 kernels for one input row and Q3_K, Q4_K, Q6_K, Q8_0 or MXFP4.
 //!
-//! With sixteen registers and no VNNI, the shared loops are bound by instructions rather than by memory. These kernels multiply
-//! the levels as they are stored and transpose the partial sums, which takes fewer. The float arithmetic is the same.
+//! With sixteen registers and no VNNI, the shared loops are bound by instruction count rather than by memory. These
+//! kernels multiply the levels as stored and transpose the partial sums instead, which takes fewer instructions. The
+//! float arithmetic is the same.
 
 use std::arch::x86_64::*;
 
@@ -17,7 +18,8 @@ use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
 
 type V = __m256i;
 
-/// Defines a [`Kernel`](super::Kernel) for one row from a function that adds one block of eight matrix rows to their sums.
+/// Defines a [`Kernel`](super::Kernel) for one row from a function that adds one block of eight matrix rows to their
+/// sums.
 macro_rules! kernel {
     ($name:ident, $encoding:ident, $add:expr) => {
         #[target_feature(enable = "avx2,fma,f16c")]
@@ -26,7 +28,7 @@ macro_rules! kernel {
             std::hint::black_box(_mm256_setzero_si256());
             let bytes = Encoding::$encoding.block_bytes();
             let blocks = 32 * x.groups() / Encoding::$encoding.block_cols();
-            // Half a stripe of a wide matrix is far enough to prefetch.
+            // In a wide matrix, prefetching half a stripe ahead is enough.
             let ahead = match V::LANES * bytes * blocks >= AHEAD_BYTES_MIN {
                 true => [block.rows.skip(V::LANES), block.ahead],
                 false => [block.ahead, block.ahead.skip(V::LANES)],
@@ -35,7 +37,7 @@ macro_rules! kernel {
                 let (mut weights, mut ahead) = (block.rows.skip(part * V::LANES), ahead[part]);
                 let (mut sum, mut input) = (_mm256_setzero_si256(), Input { x, at: rows[0] as usize });
                 for _ in 0..blocks {
-                    // SAFETY: the caller's promises.
+                    // SAFETY: guaranteed by the caller.
                     sum = unsafe { $add(weights, ahead, &mut input, sum) };
                     (weights, ahead) = (weights.at(bytes), ahead.at(bytes * V::LANES / STREAMS));
                 }
@@ -75,7 +77,7 @@ impl<'a> Input<'a> {
 #[target_feature(enable = "avx2")]
 #[inline]
 fn pin(mut value: V) -> V {
-    // SAFETY: no instruction.
+    // SAFETY: emits no instruction.
     unsafe { std::arch::asm!("/* {} */", inout(ymm_reg) value, options(nostack, preserves_flags)) };
     value
 }
@@ -113,7 +115,8 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
             let (levels, x) = (block.at(16 + 32 * pair), [input.next(), input.next()]);
             let swapped = each!(group in 0 1 => _mm256_permute2x128_si256::<1>(x[group].0, x[group].0));
             let folded = each!(first in 0 2 => {
-                // The low half of a vector belongs to one of the first four rows, and the high half to one of the others.
+                // The low half of a vector belongs to one of the first four rows, and the high half to one of the
+                // others.
                 let products = each!(row in 0 1 => {
                     let (a, b): (V, V) = (load(levels, first + row), load(levels, first + row + 4));
                     let both = [_mm256_blend_epi32::<0xf0>(a, b), _mm256_permute2x128_si256::<0x21>(a, b)];
@@ -188,10 +191,10 @@ unsafe fn add_mxfp4(block: Rows, ahead: Rows, input: &mut Input<'_>, sum: V) -> 
     }
 }
 
-/// The first word of each row. Unlike [`Vector::words`] it needs no shuffle, and those ports are the busy ones.
+/// The first word of each row. Unlike [`Vector::words`] it avoids the shuffle ports, which are the bottleneck.
 #[inline(always)]
 unsafe fn first_words(block: Rows) -> V {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let [a, b] = each!(quad in 0 4 => {
             let [a, b] = each!(pair in 0 2 => {
@@ -260,10 +263,10 @@ unsafe fn add_halves<F: Format>(block: Rows, ahead: Rows, input: &mut Input<'_>,
     }
 }
 
-/// Four groups of one row, times eight as [`half_scales`] expects.
+/// The levels of four groups of one row, multiplied by eight as [`half_scales`] expects.
 #[inline(always)]
 unsafe fn q3_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let (low, high): (V, V) = (load(block.at(32 + 32 * half), row), load(block, row));
         each!(group in 0 1 2 3 => {
@@ -275,7 +278,7 @@ unsafe fn q3_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
 /// Four groups of one row.
 #[inline(always)]
 unsafe fn q6_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let (low, high): ([V; 2], V) = (load(block.at(64 * half), row), load(block.at(128 + 32 * half), row));
         each!(group in 0 1 2 3 => {

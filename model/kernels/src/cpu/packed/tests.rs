@@ -80,8 +80,8 @@ fn every_kernel_gives_the_portable_bits_in_any_batch() {
     }
 }
 
-/// Rows of the largest levels would overflow a narrow sum that ran too long. Arbitrary bytes give subnormal, huge and
-/// non-finite scales.
+/// Rows of the largest levels would overflow a narrow sum over too many columns. Arbitrary bytes give subnormal, huge
+/// and non-finite scales.
 #[test]
 fn extreme_levels_and_scales_give_the_portable_bits() {
     for encoding in integer_encodings() {

@@ -15,7 +15,7 @@ pub(super) trait Vector: Copy {
     /// The same for 32 bytes.
     #[inline(always)]
     unsafe fn eight_words(rows: Rows) -> [Self; 8] {
-        // SAFETY: the caller's promises.
+        // SAFETY: guaranteed by the caller.
         let ([a, b, c, d], [e, f, g, h]) = unsafe { (Self::words(rows), Self::words(rows.at(16))) };
         [a, b, c, d, e, f, g, h]
     }
@@ -25,8 +25,8 @@ pub(super) trait Vector: Copy {
     unsafe fn gather<I: Copy + Into<usize>>(&self, field: usize, table: &[u32]) -> Self {
         let mut entries = *self;
         for lane in 0..Self::LANES {
-            // SAFETY: a vector is `LANES` words, and the caller vouches for the indices. The read is volatile because a
-            // load is cheaper than extracting the index from a register.
+            // SAFETY: a vector is `LANES` words, and the caller guarantees valid indices. The read is volatile because
+            // a load is cheaper than extracting the index from a register.
             unsafe {
                 let index = (&raw const *self).cast::<u32>().add(lane).cast::<I>().add(field).read_volatile();
                 (&raw mut entries).cast::<u32>().add(lane).write(*table.as_ptr().add(index.into()));
@@ -65,7 +65,7 @@ macro_rules! methods {
     ($(fn $name:ident($($arguments:tt)*) = $body:expr;)*) => {$(
         #[inline(always)]
         unsafe fn $name($($arguments)*) -> Self {
-            // SAFETY: the caller enables the instruction set, and vouches for the memory that is read.
+            // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
             unsafe { $body }
         }
     )*};
@@ -87,7 +87,8 @@ pub(super) use {each, methods};
 pub(super) trait Dot {
     type Vector: Vector;
 
-    /// Whether [`Self::add`] keeps two 16-bit sums in a lane, which [`Vector::dot_pairs`] must combine before they overflow.
+    /// Whether [`Self::add`] keeps two 16-bit sums in a lane, which [`Vector::dot_pairs`] must combine before they
+    /// overflow.
     const NARROW: bool = false;
     /// Whether levels are read as signed bytes.
     const SIGNED: bool = false;

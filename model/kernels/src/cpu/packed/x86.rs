@@ -21,7 +21,7 @@ kernel!(avx512_vnni, "avx512f,avx512bw,avx512vnni,avx2,fma,f16c", Avx512Vnni, ti
 
 #[inline(always)]
 pub(super) unsafe fn load<T>(rows: Rows, row: usize) -> T {
-    // SAFETY: the caller vouches for the memory.
+    // SAFETY: the caller guarantees that the memory is readable.
     unsafe { rows.row(row).cast::<T>().read_unaligned() }
 }
 
@@ -30,7 +30,7 @@ impl Vector for __m256i {
 
     #[inline(always)]
     unsafe fn words(rows: Rows) -> [Self; 4] {
-        // SAFETY: the caller enables the instruction set, and vouches for the memory.
+        // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
         unsafe {
             let mut by_row = [_mm256_setzero_si256(); 4];
             for (row, vector) in by_row.iter_mut().enumerate() {
@@ -97,7 +97,7 @@ impl Vector for __m512i {
 
     #[inline(always)]
     unsafe fn words(rows: Rows) -> [Self; 4] {
-        // SAFETY: the caller enables the instruction set, and vouches for the memory.
+        // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
         unsafe {
             let mut by_row = [_mm512_setzero_si512(); 4];
             for (row, vector) in by_row.iter_mut().enumerate() {
@@ -112,7 +112,7 @@ impl Vector for __m512i {
     /// Half as many loads as two calls of `words`.
     #[inline(always)]
     unsafe fn eight_words(rows: Rows) -> [Self; 8] {
-        // SAFETY: the caller enables the instruction set, and vouches for the memory.
+        // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
         unsafe {
             let (mut early, mut late) = ([_mm512_setzero_si512(); 4], [_mm512_setzero_si512(); 4]);
             for (row, (early, late)) in early.iter_mut().zip(&mut late).enumerate() {
@@ -178,7 +178,8 @@ macro_rules! dot {
             #[inline]
             unsafe fn add(sums: $vector, levels: $vector, values: $vector, _: usize) -> $vector {
                 let mut sums = $add(sums, $products(levels, values));
-                // SAFETY: no instruction. It keeps the compiler from delaying the additions, which would spill products.
+                // SAFETY: emits no instruction. It keeps the compiler from delaying the additions, which would spill
+                // products.
                 unsafe { asm!("/* {} */", inout($register) sums, options(nomem, nostack, preserves_flags)) };
                 sums
             }
@@ -218,7 +219,7 @@ pub(super) mod emulated {
     /// `vpdpbusd` by its definition.
     #[inline(never)]
     unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i {
-        // SAFETY: all are 32 bytes, of any value.
+        // SAFETY: all are 32 bytes, and every bit pattern is valid.
         unsafe {
             let mut sums: [i32; 8] = transmute(sums);
             let levels: [u8; 32] = transmute(levels);

@@ -22,7 +22,7 @@ use coel_weights::slices::{NIBBLES, constants};
 /// groups.
 #[target_feature(enable = "avx2,fma")]
 pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: the caller's promises; this function enables the instruction set.
+    // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
     unsafe { unpacked::block::<Cell<Avx2>>(cells, x, rows, sums) }
 }
 
@@ -30,14 +30,14 @@ pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &m
 /// As [`block`].
 #[target_feature(enable = "avx2,fma,avxvnni")]
 pub(super) unsafe fn block_vnni(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: the caller's promises; this function enables the instruction set.
+    // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
     unsafe { unpacked::block::<Cell<Vnni>>(cells, x, rows, sums) }
 }
 
 /// Multiply-accumulate of unsigned levels and signed values.
 trait Dot {
-    /// Whether levels are whole bytes and sums have 32 bits. Otherwise sums have 16 bits, and the nibbles of each slice are
-    /// multiplied in a pass of their own: a group's sums stay within 8 * 2 * 15 * 127 = 30480.
+    /// Whether levels are whole bytes and sums have 32 bits. Otherwise sums have 16 bits, and the nibbles of each slice
+    /// are multiplied in a pass of their own: a group's sums stay within 8 * 2 * 15 * 127 = 30480.
     const WIDE: bool;
 
     unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i;

@@ -18,14 +18,15 @@ const TILE: usize = 16;
 const BYTES_AHEAD: usize = 4096;
 
 /// # Safety
-/// The machine has the instruction set; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
+/// The CPU supports the instruction set, `rows` are in bounds of `x`, and the slices and `x` have `cells.groups`
+/// groups.
 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx512vnni,avx2,fma")]
 pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     let mut first = 0;
     while first < rows.len() {
         let last = first + tile_rows(rows.len() - first, TILE);
         let (rows, sums) = (&rows[first..last], &mut sums[first..last]);
-        // SAFETY: the caller's promises hold for any of its rows; this function enables the instruction set.
+        // SAFETY: the caller's contract covers any subset of its rows, and this function enables the instruction set.
         unsafe {
             match cells.refine {
                 Some(_) => sized::<true>(cells, x, rows, sums),
@@ -41,7 +42,7 @@ unsafe fn sized<const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32]
     macro_rules! by_len {
         ($($len:literal)*) => {
             match rows.len() {
-                // SAFETY: `rows` and `sums` have the length of the tile; the rest is the caller's promise.
+                // SAFETY: `rows` and `sums` have the length of the tile, and the caller guarantees the rest.
                 $($len => unsafe { tile::<$len, REFINED>(cells, x, rows, sums) },)*
                 _ => unreachable!("tiles are no larger"),
             }
@@ -52,8 +53,8 @@ unsafe fn sized<const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32]
 
 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx512vnni,avx2,fma")]
 unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: there are `R` rows and sums; `group` is below `cells.groups`, so every read is inside a cell of the block or
-    // a group of a row of `x`, as the caller promises.
+    // SAFETY: there are `R` rows and sums; `group` is below `cells.groups`, so every read is inside a cell of the block
+    // or a group of a row of `x`, as the caller promises.
     unsafe {
         let stride = x.rows();
         let (values, scales) = x.as_ptrs();

@@ -1,7 +1,7 @@
 //! Sliced matmul with NEON, using `sdot` or I8MM's `usmmla`.
 //!
-//! A stored vector is four columns of four rows, a quarter of a block. Both instructions are written as assembly, since their
-//! intrinsics are not stable.
+//! A stored vector is four columns of four rows, a quarter of a block. Both instructions are written as assembly, since
+//! their intrinsics are not stable.
 
 // Tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -19,7 +19,7 @@ use coel_weights::slices::{NIBBLES, constants::Constants};
 /// groups.
 #[target_feature(enable = "dotprod")]
 pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: the caller's promises; this function enables the instruction set.
+    // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
     unsafe { unpacked::block::<[Sdot; 4]>(cells, x, rows, sums) }
 }
 
@@ -27,7 +27,7 @@ pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &m
 /// As [`block`].
 #[target_feature(enable = "dotprod,i8mm")]
 pub(super) unsafe fn block_i8mm(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: the caller's promises; this function enables the instruction set.
+    // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
     unsafe {
         match rows.len() {
             // A matrix instruction takes two rows.

@@ -31,24 +31,24 @@ pub(super) type Group<'a> = (&'a Values, &'a Scale);
 /// An unpacked cell, and its product with rows.
 ///
 /// # Safety
-/// Call the methods only below a function that enables the instruction set.
+/// Call the methods only from a function that enables the instruction set.
 pub(super) trait Kernel: Sized {
     unsafe fn unpack(cell: Packed<'_>) -> Self;
 
     /// Adds the cell's products with `R` rows to their sums.
     unsafe fn tile<const R: usize>(&self, x: [Group<'_>; R], sums: &mut [Sums; R]);
 
-    /// The same for a cell that only one tile needs.
+    /// Unpacks and multiplies in one step, for a cell that only one tile needs.
     unsafe fn once<const R: usize>(cell: Packed<'_>, x: [Group<'_>; R], sums: &mut [Sums; R]);
 }
 
 /// [`super::block`] with the kernel `K`.
 ///
 /// # Safety
-/// As [`Kernel`]; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
+/// As [`Kernel`]. Also, `rows` are in bounds of `x`, and the slices and `x` have `cells.groups` groups.
 #[inline(always)]
 pub(super) unsafe fn block<K: Kernel>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: the caller's promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         match cells.refine {
             Some(_) => groups::<K, true>(cells, x, rows, sums),
@@ -59,7 +59,7 @@ pub(super) unsafe fn block<K: Kernel>(cells: Cells<'_>, x: View<'_>, rows: &[u32
 
 #[inline(always)]
 unsafe fn groups<K: Kernel, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: the caller's promises; `group` is below `cells.groups`.
+    // SAFETY: the caller upholds this function's contract; `group` is below `cells.groups`.
     unsafe {
         if (1..=2 * TILE).contains(&rows.len()) {
             let each = tile_rows(rows.len(), TILE);
@@ -93,7 +93,7 @@ unsafe fn few<K: Kernel, const R: usize, const REFINED: bool>(
 ) {
     let mut own = [[0.0; BLOCK_ROWS]; R];
     for group in 0..cells.groups {
-        // SAFETY: the caller's promises; `group` is below `cells.groups`.
+        // SAFETY: the caller upholds this function's contract; `group` is below `cells.groups`.
         unsafe { K::once(packed::<REFINED>(cells, group), rows.map(|row| group_of(x, group, row)), &mut own) };
     }
     sums.copy_from_slice(&own);
@@ -109,7 +109,7 @@ unsafe fn tiles<'a, K: Kernel, const R: usize>(
 ) -> (&'a [u32], &'a mut [Sums]) {
     let (rows, sums) = (rows.as_chunks::<R>(), sums.as_chunks_mut::<R>());
     for (rows, sums) in rows.0.iter().zip(sums.0) {
-        // SAFETY: the caller's promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { cell.tile(rows.map(|row| group_of(x, group, row)), sums) };
     }
     (rows.1, sums.1)

@@ -92,7 +92,8 @@ impl Scratch {
         }
     }
 
-    /// Returns the distance between rows. Whatever else `wide` holds reaches only the padding of results.
+    /// Converts `stored` rows to f32 in `wide`, and returns their stride. Stale contents of `wide` affect only the
+    /// padding of results.
     fn widen(&mut self, isa: Isa, shape: CacheShape, stored: &[&[u8]]) -> usize {
         // The extra line covers the last tile of columns, and keeps rows out of each other's cache sets.
         let stride = shape.head_dim.next_multiple_of(LANES) + LANES;
@@ -132,7 +133,7 @@ unsafe fn tiles<V: Lanes, const T: usize>(
 ) {
     assert!(sums.len().is_multiple_of(T) && (sums.len() - 1) * per_sum + (lines.len() - 1) * per_line < factors.len());
     for (index, sums) in sums.as_chunks_mut::<T>().0.iter_mut().enumerate() {
-        // SAFETY: the caller enables the instruction set of `V`, and all factors are inside by the assertion.
+        // SAFETY: the caller enables the instruction set of `V`, and all factors are in bounds by the assertion.
         unsafe {
             let mut held = [V::zero(); T];
             for t in 0..T {

@@ -149,7 +149,8 @@ impl Keys {
         Ok(Indexer { heads, keys: Pool { width, ..pool }, top_k: size("index_topk", self.index_topk.unwrap_or(512))? })
     }
 
-    /// The rotary embedding of layers with or without a pool, and its width. Flat parameters apply to the former only.
+    /// A layer's rotary embedding and its width. RoPE parameters that are not nested by layer type apply only to layers
+    /// with a pool.
     fn rotary(&self, common: &Common, is_pooled: bool) -> Result<(Rotary, usize), ConfigError> {
         let mut fields = self.rope_scaling.clone().or(self.rope_parameters.clone()).unwrap_or_default();
         match fields.remove(if is_pooled { "compress" } else { "main" }) {
@@ -191,7 +192,7 @@ impl Keys {
     }
 }
 
-/// A layer's entry in a list, which may go on with layers for multi-token prediction.
+/// A layer's entry in a list. The list may have extra entries for multi-token prediction layers.
 fn entry<'a, T>(field: &'static str, list: &'a Option<Vec<T>>, layer: usize) -> Result<Option<&'a T>, ConfigError> {
     let short = |list: &[T]| invalid(field, format!("{} entries", list.len()), "it must name every layer");
     list.as_ref().map(|list| list.get(layer).ok_or_else(|| short(list))).transpose()

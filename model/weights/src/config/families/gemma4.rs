@@ -37,7 +37,7 @@ pub(super) const FAMILY: Definition = Definition {
         rotary: RotaryKeys::ByLayerType,
         ..Dialect::USUAL
     },
-    // Gemma has no names for single experts, so the pieces of its tensors take the usual ones.
+    // Gemma stores only fused experts, so the per-expert pieces get the usual names.
     spelling: Spelling {
         router: Some("router.proj"),
         shared_expert: "mlp",

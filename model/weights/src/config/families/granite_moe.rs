@@ -39,7 +39,7 @@ pub(super) const FAMILY: Definition = Definition {
             ],
             Spelling::FUSED,
         ],
-        // Granite has no names for single experts, so the pieces of its tensors take Mixtral's.
+        // Granite stores only fused experts, so the per-expert pieces get Mixtral's names.
         ..mixtral::FAMILY.spelling
     },
     describe,

@@ -46,9 +46,9 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let width = size("moe_intermediate_size", keys.moe_intermediate_size.unwrap_or(1408))?;
     let experts = FeedForward::Sparse(common.experts(EXPERTS, width, true)?);
     let mut description = common.with_dense_layers(common.layers(attention, experts, common.full_attention(None)?))?;
-    // transformers 4, which wrote the published checkpoints, holds these experts transposed. Shapes cannot decide,
-    // because a peer lays out the parts from the configuration alone. The two tensors cannot both be square, so the
-    // other form is refused.
+    // transformers 4, which wrote the published checkpoints, stores these experts transposed. The layout cannot be
+    // inferred from tensor shapes, because a peer derives it from the configuration alone. A mismatch is always
+    // detected, since the two tensors cannot both be square.
     let is_fused = matches!(common.source, Source::Plain | Source::Fp8 { .. });
     if is_fused && keys.transformers_version.is_none_or(|version| version.starts_with("4.")) {
         description.storage.experts = ExpertForm::TransposedHalves;

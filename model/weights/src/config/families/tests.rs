@@ -191,7 +191,7 @@ fn the_ngram_hash_has_the_published_constants() {
     let shapes: Vec<_> = layout::table_shards(&spec, 1).into_iter().map(|shard| shard.shape).collect();
     assert_eq!(shapes, [[2_500_012, 160]; 128]);
 
-    // An end token hides what precedes it from later tokens, but not from itself.
+    // After an end token, n-grams ignore the tokens before it. The end token's own n-grams still include them.
     assert_eq!(ngrams.rows(&[5, end, 7]), ngrams.rows(&[7]));
     assert_ne!(ngrams.rows(&[5, end]), ngrams.rows(&[end]));
     let [one, other] = [4, 5].map(|first| ngrams.rows(&[first, 6, 7]));

@@ -10,10 +10,10 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Stri
     if keys.nonzero("attention.temperature_scale")?.is_some() {
         return Err(format!("it sets {}, which coel does not compute", keys.name("attention.temperature_scale")));
     }
-    // Files with a split `kv_b` give the sizes of the cached row under the usual keys, and a head's under these.
+    // In files with a split `kv_b`, the usual keys have the cached row's sizes, and these have the head sizes.
     let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
     let rope_dim = keys.size("rope.dimension_count")?;
-    // Files that were converted before the keys for groups existed lack DeepSeek-V3's.
+    // Older files lack the keys for expert groups, so recognize DeepSeek-V3 by its sizes.
     let is_v3 = (source.layers, source.hidden, keys.count("expert_count")?) == (61, 7168, Some(256));
     match keys.metadata.string("tokenizer.ggml.pre")? {
         Some("glm4") => config.family("Glm4MoeLiteForCausalLM", "glm4_moe_lite"),

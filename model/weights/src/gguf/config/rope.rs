@@ -48,7 +48,7 @@ impl Source<'_> {
             "original_max_position_embeddings": original.unwrap_or(keys.size("context_length")?),
             "beta_fast": keys.nonzero("rope.scaling.yarn_beta_fast")?.unwrap_or(32.0),
             "beta_slow": keys.nonzero("rope.scaling.yarn_beta_slow")?.unwrap_or(1.0),
-            // gpt-oss is trained without it, and its older files lack the key.
+            // gpt-oss is trained without truncation, and its older files lack the key.
             "truncate": keys.boolean("rope.scaling.yarn_truncate")?.unwrap_or(keys.architecture != "gpt-oss"),
         });
         if let Some(attention_factor) = keys.nonzero("rope.scaling.yarn_attn_factor")? {

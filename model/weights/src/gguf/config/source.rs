@@ -18,7 +18,7 @@ use crate::{
 pub(super) struct Source<'a> {
     pub keys: Keys<'a>,
     pub table: &'a Table<'a>,
-    /// Without those for multi-token prediction.
+    /// The layer count, excluding multi-token prediction layers.
     pub layers: usize,
     pub hidden: usize,
     pub heads: usize,
@@ -158,7 +158,8 @@ impl<'a> Source<'a> {
         Ok(self.keys.boolean("expert_weights_norm")?.unwrap_or(usually))
     }
 
-    /// For each layer, whether the array `key` marks it. Without one, all are marked but the last of every `period`.
+    /// For each layer, whether the array `key` marks it. Without the array, all layers are marked except every
+    /// `period`th.
     pub fn pattern(&self, key: &str, period: usize) -> Result<Vec<bool>, String> {
         match self.keys.is_array(key) {
             true => Ok(self.keys.per_layer(key, self.layers)?.into_iter().flatten().map(|mark| mark != 0).collect()),

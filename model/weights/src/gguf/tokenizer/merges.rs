@@ -3,8 +3,8 @@
 use super::Metadata;
 use super::vocabulary::{Vocabulary, key};
 
-/// Longer tokens get no merges from scores, which would take quadratic time. SentencePiece's have 16 characters by
-/// default.
+/// No merges are derived for longer tokens, since that takes quadratic time. SentencePiece's default limit is 16
+/// characters.
 const SCORED_BYTES_MAX: usize = 256;
 /// Bounds the memory of derived merges. Published vocabularies have about two per token.
 const DERIVED_PER_TOKEN_MAX: usize = 16;

@@ -116,7 +116,7 @@ impl<'a> Vocabulary<'a> {
             tokens[id].1 = Kind::Control;
         }
         if ends.iter().any(|id| tokens[*id].0 == "<|return|>") {
-            // In Harmony it ends one message of a reply.
+            // In Harmony, `<|end|>` ends one message and not the whole reply.
             ends.retain(|id| tokens[*id].0 != "<|end|>");
         }
 
@@ -151,8 +151,8 @@ impl<'a> Vocabulary<'a> {
         self.ids.get(text).is_some_and(|id| *id < self.model_len && !self.is_control(*id))
     }
 
-    /// The `added_tokens` of `tokenizer.json`. Readers number those beyond the model by position, so none of them is
-    /// skipped.
+    /// The `added_tokens` of `tokenizer.json`. Readers assign ids beyond the BPE model by position, so the list must
+    /// have no gaps there.
     pub fn added_tokens(&self) -> Vec<Value> {
         let added = self.tokens.iter().enumerate();
         let added =

@@ -53,7 +53,7 @@ fn widen(block: Block<'_>, group: usize, weights: &mut [[f32; GROUP]; BLOCK_ROWS
     for (row, weights) in rows.zip(weights) {
         let raw = &row[2 * group * GROUP..][..2 * GROUP];
         for index in 0..VECTORS {
-            // SAFETY: `index` is below a quarter of the group: eight of its 32 halves, into as many of its 32 floats.
+            // SAFETY: `index` is below four, so the eight halves and the eight floats are within the group's 32.
             unsafe {
                 let eight = _mm_loadu_si128(raw.as_ptr().add(16 * index).cast());
                 _mm256_storeu_ps(weights.as_mut_ptr().add(8 * index), _mm256_cvtph_ps(eight));
@@ -62,8 +62,8 @@ fn widen(block: Block<'_>, group: usize, weights: &mut [[f32; GROUP]; BLOCK_ROWS
     }
 }
 
-/// Scales and offsets of sixteen rows, whose constants are written into the cell; `None` if a weight is not finite or a
-/// scale does not fit. Rows that do not exist must hold finite weights.
+/// Finds the constants of sixteen rows, writes them into the cell, and returns the scales and offsets. `None` if a
+/// weight is not finite or a scale does not fit. Padding rows must hold finite weights.
 #[target_feature(enable = "avx2,fma,f16c")]
 fn constants(
     weights: &[[f32; GROUP]; BLOCK_ROWS],
@@ -152,7 +152,7 @@ fn levels(
     let coarse = _mm256_or_si256(_mm256_and_si256(_mm256_srli_epi64::<4>(q), low), _mm256_and_si256(upper, high));
     let fine = _mm256_or_si256(_mm256_and_si256(q, low), _mm256_and_si256(_mm256_slli_epi64::<4>(upper), high));
     let (mut coarse_bytes, mut fine_bytes) = ([0u8; GROUP], [0u8; GROUP]);
-    // SAFETY: the arrays have 32 bytes each, which is what is stored.
+    // SAFETY: the arrays have 32 bytes each, the size of the store.
     unsafe {
         _mm256_storeu_si256(coarse_bytes.as_mut_ptr().cast(), coarse);
         _mm256_storeu_si256(fine_bytes.as_mut_ptr().cast(), fine);

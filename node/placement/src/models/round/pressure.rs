@@ -87,8 +87,8 @@ impl Round<'_> {
         division
     }
 
-    /// Whether `models` exceed the allowance, and still would once their own planners have shed spare experts. Each of
-    /// those works within a part of the allowance that is proportional to its share.
+    /// Whether `models` exceed the node's allowance even after their planners shed spare experts. Each planner gets a
+    /// part of the allowance in proportion to its model's share.
     fn is_short(&self, node: NodeId, allowed: u64, models: &[ModelId]) -> bool {
         let share = |id: &ModelId| u128::from(self.logged_shares(*id).get(&node).copied().unwrap_or(0));
         let all: u128 = models.iter().map(share).sum();

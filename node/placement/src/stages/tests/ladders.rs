@@ -28,8 +28,8 @@ fn mesh(files: &[File], is_in_cloud: bool) -> Mesh {
     let (ladder, mut lowest) = (Ladder::new(rungs.collect()).unwrap(), plain.manifest.source());
     lowest.slices_mut().for_each(|part| part.exact.bytes = part.exact.bytes * files[0].1 / 160);
     let manifest = Arc::new(ladder.combine(&lowest));
-    // A GGUF model derives the bytes of a weight from its highest rung. This config says 2, which halves the trunk's
-    // weight.
+    // A GGUF model derives its bytes per weight from its highest rung. This config implies 2 bytes, which halves the
+    // trunk's share of the loss.
     let sizes = Arc::new(ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec()).with_rungs(ladder.rungs()));
     mesh.facts.model = Some(ModelFacts { id: MODEL, manifest, sizes });
     mesh.extensions().details.entry(MODEL).or_default().ladder = Some(Arc::new(ladder));

@@ -1,4 +1,4 @@
-//! A further node or more memory never makes a mesh worse. `COEL_MESHES` sets the number of random meshes.
+//! Adding a node or memory never makes a mesh worse. `COEL_MESHES` sets the number of random meshes.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

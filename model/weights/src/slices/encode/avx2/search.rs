@@ -45,7 +45,7 @@ impl Groups {
         let mut pairs = [[0u32; 8]; PAIRS];
         let some = _mm256_cmp_ps::<_CMP_GT_OQ>(range, zero);
         let per_range = _mm256_and_ps(_mm256_div_ps(_mm256_set1_ps(PLACES), range), some);
-        // SAFETY: the arrays have eight elements each, which is what is stored.
+        // SAFETY: the arrays have eight elements each, the size of the store.
         unsafe {
             _mm256_storeu_ps(mins.as_mut_ptr(), min);
             _mm256_storeu_ps(factors.as_mut_ptr(), per_range);
@@ -63,14 +63,14 @@ impl Groups {
                 [_mm256_packus_epi32(v[0], v[1]), _mm256_packus_epi32(v[2], v[3])].into_iter().enumerate()
             {
                 let mut eight = [0u32; 8];
-                // SAFETY: the array has 32 bytes, which is what is stored.
+                // SAFETY: the array has 32 bytes, the size of the store.
                 unsafe { _mm256_storeu_si256(eight.as_mut_ptr().cast(), packed) };
                 for (into, pair) in pairs[8 * half..].iter_mut().zip(eight) {
                     into[row] = pair;
                 }
             }
         }
-        // SAFETY: each of the arrays has 32 bytes, which is what is loaded.
+        // SAFETY: each of the arrays has 32 bytes, the size of the load.
         let places = std::array::from_fn(|pair| unsafe { _mm256_loadu_si256(pairs[pair].as_ptr().cast()) });
         Some(Self { places, min, range, least, none })
     }
@@ -126,8 +126,8 @@ impl Groups {
         _mm256_add_ps(_mm256_add_ps(_mm256_cvtepi32_ps(inside), outside(below)), outside(above))
     }
 
-    /// Squared distances to 4-bit levels and [`EIGHT_WEIGHT`] times those to 8-bit levels, where the minimum is at `at`
-    /// (less half a step) and the maximum `span` further.
+    /// The sum of squared distances to 4-bit levels, plus [`EIGHT_WEIGHT`] times that for 8-bit levels. The group's
+    /// minimum is at `at` (less half a step), and its maximum `span` further.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn both(&self, span: __m256i, at: __m256i) -> __m256i {
