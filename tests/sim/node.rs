@@ -242,7 +242,7 @@ async fn open(setup: &Setup, node: &Node, origin: Origin, members: &Members) -> 
     let folder = setup.folder.lock().unwrap().clone();
     if folder.belongs {
         let log = simulation::open(&setup.disk, transport, timing()).await.map_err(failed)?;
-        let log = log.ok_or("the folder belongs to nobody")?;
+        let log = log.ok_or("the folder has no log")?;
         if !log.state().borrow().members.contains_key(&log.node_id()) {
             *members.lock().unwrap() = Some(folder.welcome.values().filter_map(peer_id).collect());
         }

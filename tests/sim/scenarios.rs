@@ -384,7 +384,7 @@ async fn leader_full(world: &mut World, nodes: usize) {
         world.join(first).await;
     }
     world.sleep(20_000).await;
-    let full = world.leading().expect("one leads");
+    let full = world.leading().expect("the mesh has a leader");
     world.fill(full, true);
     world.write(full);
     world.sleep(10_000).await;
@@ -403,7 +403,7 @@ async fn leader_full(world: &mut World, nodes: usize) {
 }
 
 #[test]
-fn a_full_disk_stops_its_node_from_leading_and_no_one_else() {
+fn a_leader_with_a_full_disk_steps_down_and_the_others_continue() {
     hold(20, async |world| leader_full(world, 1).await);
     hold(20, async |world| leader_full(world, 3).await);
 }

@@ -330,7 +330,7 @@ fn check_interruptions(stride: usize) {
         return;
     }
     let phases = BTreeSet::from([[1, 0], [1, 1], [2, 1], [2, 2]]);
-    assert_eq!(struck.into_inner().unwrap(), phases, "entries that the leader and its heir had when struck");
+    assert_eq!(struck.into_inner().unwrap(), phases, "entries of the leader and its successor at the fault");
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn a_mesh_that_shuts_down_as_a_whole_leaves_no_change_half_done() {
 }
 
 #[test]
-fn of_two_machines_the_one_that_is_usually_on_votes() {
+fn the_more_available_of_two_machines_is_the_voter() {
     for (laptop, away) in [(0, Sleep), (0, Crash), (0, ShutDown), (1, Sleep)] {
         hold(2, async |world| {
             let (mut house, desktop) = (House::new(world, 2).await, 1 - laptop);

@@ -70,7 +70,7 @@ impl Driver {
             event = hosting.carry_out(action).await.unwrap_or_else(|event| event);
             streak = (self.now(), if streak.0 == self.now() { streak.1 + 1 } else { 0 });
             if streak.1 > 500 {
-                return self.check(Err(format!("the hosting of {} never waits", name(id))));
+                return self.check(Err(format!("the hosting of {} is in a busy loop", name(id))));
             }
         }
         self.with(id, |it| {

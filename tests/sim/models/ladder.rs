@@ -78,7 +78,7 @@ impl Run {
         let needed = sizes.trunk_bytes(Precision::Q4) + sizes.experts_bytes(Precision::Q4) + raised;
         assert!(raised > 0 && downloaded <= raised + needed / 20, "{split}: {downloaded} bytes for {raised}");
 
-        let third = self.join(0, MESH_BYTES / 2).await.ok_or("no invite at rest")?;
+        let third = self.join(0, MESH_BYTES / 2).await.ok_or("no invite was issued")?;
         let (more, _) = self.settles("with a third machine").await?;
         assert!(more > raised + MESH_BYTES / 8, "{split}: {more} bytes after {raised}");
 

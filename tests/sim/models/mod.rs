@@ -109,7 +109,7 @@ impl Run {
 
     /// Limits a machine's allowance to `percent` of its budget.
     fn press(&self, machine: usize, percent: u64) {
-        self.note(format!("machine {machine} is left {percent} %"));
+        self.note(format!("machine {machine} may use {percent} % of its budget"));
         let Hardware { budget, allowance, .. } = &mut self.scene.truth().machines[machine];
         (allowance.memory_bytes, allowance.critical) =
             ((percent < 100).then(|| *budget * percent / 100), percent <= 10);

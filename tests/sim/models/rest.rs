@@ -236,7 +236,7 @@ impl Run {
             self.scene.truth().download_time = Duration::from_secs(600);
         }
         let (via, budget) = (self.any_member()?.machine(), self.any_budget());
-        let machine = self.join(via, budget).await.ok_or("no invite at rest")?;
+        let machine = self.join(via, budget).await.ok_or("no invite was issued")?;
         self.within(30, "at rest", |run| run.driver(machine).is_none().then(|| "nobody can join".into())).await?;
         self.scene.truth().count(if may_move { "late joiners" } else { "slow joiners" });
         self.sleep(10_000).await?;

@@ -191,7 +191,7 @@ fn failover_computes_only_the_lost_layers_and_a_standby_has_most_of_them_already
 }
 
 #[test]
-fn windows_in_flight_keep_both_stages_busy_and_rollbacks_break_no_attempt() {
+fn pipelined_drafts_overlap_stages_and_rollbacks_cause_no_failover() {
     let [serial, overlapped, _] = [(1, 1.0), (4, 1.0), (11, 0.7)].map(|(windows, right)| {
         let mut world = replicated(false);
         world.style = Style::Drafts { windows, rows: 6, right };

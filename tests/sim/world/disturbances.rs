@@ -303,7 +303,7 @@ impl World {
                 self.mesh = Some(mesh);
                 self.start(machine);
             }
-            other => self.checker.violated(format!("machine {machine} has nothing to go on from: {other:?}")),
+            other => self.checker.violated(format!("machine {machine} cannot recover the mesh: {other:?}")),
         }
     }
 

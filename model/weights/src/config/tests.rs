@@ -307,7 +307,7 @@ fn null_differs_from_an_absent_key_where_transformers_says_so() {
 }
 
 #[test]
-fn a_model_config_never_passes_for_a_family_that_it_cannot_describe() {
+fn a_model_config_is_incomplete_for_a_family_that_it_cannot_describe() {
     for &family in Family::ALL {
         let json =
             json!({"architectures": [family.name()], "hidden_size_per_layer_input": 0, "head_dim": 64}).to_string();

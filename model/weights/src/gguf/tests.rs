@@ -128,7 +128,7 @@ fn a_malformed_header_is_refused() {
 }
 
 #[test]
-fn a_prefix_asks_for_more_and_a_truncated_file_names_its_tensor() {
+fn a_short_prefix_is_incomplete_and_truncation_errors_name_the_tensor() {
     let file = quantized("mixtral").to_bytes();
     let header = Header::parse(&file, file.len() as u64).unwrap();
     for end in (0..header.bytes as usize).step_by(97) {

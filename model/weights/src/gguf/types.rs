@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_file_with_codebooks_is_named_after_them() {
+    fn iq_file_types_require_a_codebook_tensor() {
         assert_eq!(file_type(27, [Encoding::Q4_K, Encoding::IQ3_S].into_iter()), Some("IQ3_M"));
         assert_eq!(file_type(27, [Encoding::Q4_K, Encoding::IQ4_NL].into_iter()), None);
     }

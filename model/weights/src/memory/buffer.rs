@@ -119,7 +119,7 @@ mod tests {
         }
         assert_eq!((buffers.lent, buffers.free.len()), (0, 4));
         let large = buffers.lend(3 * BYTES).unwrap();
-        assert_eq!((large.bytes(), buffers.free.len()), (3 * BYTES, 1), "three small ones made room");
+        assert_eq!((large.bytes(), buffers.free.len()), (3 * BYTES, 1), "three small buffers were released");
         buffers.take_back(large);
         assert_eq!(buffers.free.len(), 2);
     }
@@ -130,15 +130,15 @@ mod tests {
         let [a, b, c] = [0; 3].map(|_| buffers.lend(BYTES).unwrap());
         buffers.take_back(a);
         buffers.set_budget(BYTES);
-        assert_eq!((buffers.bytes(), buffers.free.len()), (2 * BYTES, 0), "what is lent stays so");
+        assert_eq!((buffers.bytes(), buffers.free.len()), (2 * BYTES, 0), "lent buffers are not reclaimed");
         buffers.take_back(b);
-        assert_eq!(buffers.bytes(), BYTES, "and goes when it comes back");
+        assert_eq!(buffers.bytes(), BYTES, "a buffer over the budget is released on return");
         buffers.take_back(c);
         assert_eq!((buffers.bytes(), buffers.free.len()), (BYTES, 1));
     }
 
     #[test]
-    fn a_buffer_is_used_again() {
+    fn a_returned_buffer_is_reused() {
         let mut buffers = Buffers::new(2 * BYTES);
         let mut buffer = buffers.lend(BYTES).unwrap();
         buffer.as_mut_slice()[7] = 9;

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_fewer_bits_are_sliced_and_more_are_refused() {
+    fn requantizing_is_allowed_only_to_fewer_bits() {
         use Precision::{Exact, Q4, Q8};
         for (name, expected) in [
             ("Q3_K_M", [None, None]),

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_is_checked_when_asked() {
+    fn unread_bytes_are_checked_for_finiteness_on_request() {
         let (part, _) = part();
         let mut bytes = vec![0; 12];
         bytes[2..4].copy_from_slice(&[0x80, 0x7f]);

@@ -26,7 +26,7 @@ pub enum TooSmall {
     },
     /// A GPU's CPU offload memory is too small to page experts from disk.
     #[error(
-        "--memory {} below a GPU is too small to read experts from disk, which --disk asks for: that needs \
+        "--memory {} beside a GPU is too small to read experts from disk, as --disk requests: that needs \
          {}; raise --memory or leave --disk out",
         Rounded::Down(*.budget_bytes), Rounded::Up(*.needed_bytes)
     )]

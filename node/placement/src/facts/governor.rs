@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_began_without_a_limit_returns_to_none() {
+    fn a_node_that_started_unlimited_becomes_unlimited_again() {
         let seen = changes(100, |second| (if (10.0..30.0).contains(&second) { 100 } else { 241 }, 255, false));
         assert_eq!(seen, [(16.5, limit(100_000)), (50.0, Allowance::default())]);
     }

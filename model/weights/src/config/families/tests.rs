@@ -311,7 +311,7 @@ fn only_the_text_model_is_loaded() {
 }
 
 #[test]
-fn a_model_config_never_passes_for_a_gguf_file_with_permuted_rows() {
+fn a_model_config_is_incomplete_for_a_gguf_file_with_permuted_rows() {
     let config = |model_type| json!({"model_type": model_type, "gguf": {"architecture": "llama", "type": "Q8_0"}});
     let spec = parse(&config("mixtral"));
     assert!(spec.quantization() == Some("Q8_0") && !ModelSpec::from(spec.config()).is_complete());

@@ -28,7 +28,7 @@ fn dense() -> ModelFacts {
 }
 
 #[test]
-fn a_dense_model_gets_one_empty_placement_which_no_loss_changes() {
+fn a_dense_model_keeps_its_empty_placement_when_nodes_are_lost() {
     let mut world = World::of(dense(), &[0, 0, 0]);
     let first = world.proposed(0).unwrap();
     assert!(first.is_empty());

@@ -165,7 +165,7 @@ fn last_replicas_stay_when_nothing_else_helps() {
 }
 
 #[test]
-fn an_allowance_that_the_share_fits_moves_nothing() {
+fn a_sufficient_allowance_moves_nothing() {
     let mut mesh = Mesh::new(&[40, 40]);
     assert_eq!((mesh.limit(LAPTOP, 20), mesh.limit(LAPTOP, 12), mesh.release()), (vec![], vec![], vec![]));
 }
@@ -215,7 +215,7 @@ fn a_node_under_pressure_covers_for_a_peer_that_is_down() {
 }
 
 #[test]
-fn latencies_measured_under_load_are_not_planned_with() {
+fn latencies_measured_under_load_are_ignored() {
     let mut mesh = Mesh::new(&[8, 8, 8]);
     let report = |round_trip_us| {
         let report = HomeReport { round_trip_us: [(LAPTOP, round_trip_us)].into(), ..HomeReport::default() };

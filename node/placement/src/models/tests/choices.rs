@@ -89,7 +89,7 @@ fn only_as_many_models_are_evicted_as_needed() {
 }
 
 #[test]
-fn a_drain_waits_for_every_live_node_and_is_cancelled_with_its_reason() {
+fn a_drain_waits_for_every_live_node_and_is_cancelled_when_unneeded() {
     let node = NodeBudget { experts: Bounds::only(Q4), ..holding(0.75, DENSE, Q4) };
     let mut mesh = Mesh::with([node; 2], &[DENSE; 2]);
     mesh.slow.insert(NodeId(2));

@@ -33,7 +33,7 @@ fn context_comes_after_fitting_and_before_precision() {
 }
 
 #[test]
-fn a_small_memory_gives_the_context_a_quarter() {
+fn context_gets_a_quarter_of_a_small_memory() {
     for memory_bytes in [3 * GB / 2, 2 * GB, 3 * GB] {
         let mesh = Mesh::settled(GRANITE, [automatic(memory_bytes)]);
         let share = mesh.sizes().kv_bytes(mesh.context_tokens(), KvPrecision::default()) as f64 / memory_bytes as f64;
@@ -64,7 +64,7 @@ fn a_floor_costs_precision_until_it_is_removed() {
 }
 
 #[test]
-fn homes_that_pool_their_experts_reserve_what_the_pool_leaves() {
+fn homes_that_pool_experts_reserve_only_leftover_memory_for_context() {
     let home = automatic(bytes(LARGE, Q4, KV_TOKENS) * 9 / 10);
     let mut mesh = Mesh::new(LARGE, vec![home.clone(); 2]).with(Split::Experts, 2);
     (1..=2).for_each(|id| mesh.start(id, home.clone()));

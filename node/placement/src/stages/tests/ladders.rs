@@ -151,7 +151,7 @@ fn rungs_follow_the_machines_and_their_free_memory_in_every_split() {
 }
 
 #[test]
-fn no_rung_is_made_from_another_and_the_cloud_has_all() {
+fn rungs_are_never_derived_and_cloud_rungs_are_always_obtainable() {
     let (first, second) = (ExpertId::new(0, 0), ExpertId::new(0, 1));
     for is_in_cloud in [false, true] {
         let mut mesh = mesh(&THREE, is_in_cloud);

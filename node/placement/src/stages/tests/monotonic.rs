@@ -154,7 +154,7 @@ fn a_weak_laptop_is_predicted_at_the_speed_of_the_desktop() {
 }
 
 #[test]
-fn a_plan_names_the_node_that_slows_it_and_the_gain() {
+fn a_plan_reports_the_node_that_slows_decode_and_the_quality_gained() {
     let mesh = Mesh::settled(SMALL, vec![holding(SMALL, 0.6); 2]);
     let said = mesh.plan(None).1.tradeoff.unwrap();
     assert!(
