@@ -77,7 +77,7 @@ fn listed() -> &'static [GpuInfo] {
     LISTED.get_or_init(|| adapters().1.iter().map(describe).collect())
 }
 
-/// Whether there is a device of this number.
+/// Checks that device `number` exists.
 pub fn probe(number: usize) -> Result<(), String> {
     pick(listed().len(), number)
 }
@@ -105,7 +105,7 @@ fn may_have_gpu() -> bool {
         let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
         names.into_iter().any(|name| name.to_string_lossy().starts_with(prefix))
     };
-    // Mesa's drivers, NVIDIA's, and Windows' under WSL.
+    // The device files of Mesa, NVIDIA and WSL.
     !cfg!(target_os = "linux") || nodes("/dev/dri", "renderD") || nodes("/dev", "nvidia") || nodes("/dev", "dxg")
 }
 

@@ -127,7 +127,8 @@ impl DeviceCache {
 /// The operations of a decoder layer on some device. Shapes are checked by the caller, who owns the model. See
 /// [`Kernels`] for what each operation means.
 pub trait DynKernels: Send {
-    /// The kernel class, as named in usage records. Replicas of one class give bit-identical results.
+    /// The kernel class, as named in usage records. Replicas of one [batch-invariant](crate::is_batch_invariant) class
+    /// give bit-identical results.
     fn class(&self) -> String;
 
     /// Uploads a packed matrix. Devices that compute in host memory use it in place.

@@ -1,7 +1,7 @@
 //! Mock kernels that simulate a machine of a given speed.
 //!
 //! An operation sleeps for the time that its bytes and FLOPs would take, so many nodes on a few cores can each have
-//! their own speed. Outputs are meaningless hashes of the inputs. As in every kernel class, a row's output depends on
+//! their own speed. Outputs are meaningless hashes of the inputs. As with the tuned kernels, a row's output depends on
 //! that row alone, so completions are the same whichever node computes them.
 
 use std::{
@@ -56,7 +56,7 @@ struct OperationStart {
 impl EmulatedKernels {
     /// Must be called on the compute thread.
     pub fn new(bytes_per_s: f64, flop_per_s: f64) -> Self {
-        // Without it the thread may be woken 50 µs late.
+        // With the default timer slack, the thread may be woken 50 µs late.
         set_timer_slack(Duration::from_nanos(1));
         Self { cpu: CpuKernels::default(), bytes_per_s, flop_per_s, late: Duration::ZERO, computed: thread_cpu_time() }
     }

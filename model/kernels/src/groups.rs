@@ -28,7 +28,7 @@ impl GroupPages {
         self.page_tokens.div_ceil(self.ratio)
     }
 
-    /// Whether every page has the same number of groups. Otherwise each row is a page of its own.
+    /// Whether pages hold whole groups. If not, the group cache uses one page per row.
     fn is_aligned(self) -> bool {
         self.page_tokens.is_multiple_of(self.ratio)
     }
@@ -41,7 +41,7 @@ impl GroupPages {
         }
     }
 
-    /// The page table in that cache of a session with these `pages`.
+    /// Translates a session's `pages` to its page table in the group cache.
     pub fn table(self, pages: &[u32]) -> Cow<'_, [u32]> {
         if self.is_aligned() {
             return Cow::Borrowed(pages);

@@ -105,7 +105,8 @@ pub trait Kernels: Send + 'static {
     /// Layer state for all sessions: pages of keys and values, pages of latent rows, or slots of recurrent state.
     type Cache: Send + 'static;
 
-    /// The kernel class, as named in usage records. Replicas of one class give bit-identical results.
+    /// The kernel class, as named in usage records. Replicas of one [batch-invariant](is_batch_invariant) class give
+    /// bit-identical results.
     fn class(&self) -> String;
 
     /// The tag of the handles that these kernels create and accept as [`DynKernels`]. It never changes. Kernels whose

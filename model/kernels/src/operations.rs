@@ -24,7 +24,7 @@ macro_rules! operations {
             /// The values of `rows`, row-major; waits for the device.
             fn download(self: &Self, rows: handle![Rows]) -> Vec<f32>;
 
-            /// The row ranges `(first, count)` of `rows`, concatenated; at least one.
+            /// Concatenates the row ranges `(first, count)` of `rows`. `ranges` must not be empty.
             fn select(self: &Self, rows: &handle![Rows], ranges: &[(usize, usize)]) -> handle![Rows];
 
             /// For each matrix, with its bias, `x [n, in] -> [n, out]`.
@@ -196,7 +196,7 @@ macro_rules! operations {
                 false
             };
 
-            /// Norm of each `run` values, with a weight for every column of `x`.
+            /// RMS norm of each chunk of `run` values, with a weight for every column of `x`.
             #[doc(hidden)]
             fn group_norm(
                 self: &mut Self,
@@ -214,7 +214,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("rotate")
             };
 
-            /// Stores each row of `x`, followed by that of `rest`, in a latent cache. No span is empty.
+            /// Stores each row of `x`, concatenated with the same row of `rest`, in a latent cache. No span may be
+            /// empty.
             #[doc(hidden)]
             fn store_rows(
                 self: &mut Self,
@@ -227,8 +228,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("store_rows")
             };
 
-            /// One row for each group that `spans` complete, from the rows stored in a latent cache. There is at least
-            /// one.
+            /// Pools each group that `spans` complete into one row, reading from a latent cache. They must complete at
+            /// least one.
             #[doc(hidden)]
             fn pool_groups(
                 self: &mut Self,
@@ -282,7 +283,7 @@ macro_rules! operations {
                 $crate::operations::unsupported("stream_gates")
             };
 
-            /// A block's input: `x [n, streams * d] -> [n, d]`.
+            /// Mixes the streams into a block's input: `x [n, streams * d] -> [n, d]`.
             #[doc(hidden)]
             fn read_streams(
                 self: &mut Self,
@@ -293,7 +294,7 @@ macro_rules! operations {
                 $crate::operations::unsupported("read_streams")
             };
 
-            /// The streams `x [n, streams * d]` after a block with the output `y [n, d]`.
+            /// Writes a block's output `y [n, d]` into the streams `x [n, streams * d]`, and returns the new streams.
             #[doc(hidden)]
             fn write_streams(
                 self: &mut Self,

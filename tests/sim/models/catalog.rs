@@ -18,7 +18,7 @@ use crate::model::slices;
 
 pub const LAYERS: u16 = 6;
 const EXPERTS: u16 = 4;
-/// The exact size in MiB of each model's trunk parts and of its experts. At Q4 they take 5/16 of it.
+/// For each model, the size in MiB of one trunk part and of one expert at exact precision. Q4 takes 5/16 of that.
 const MIB: [(u64, u64); 5] = [(60, 0), (4, 6), (40, 56), (16, 72), (8, 72)];
 /// The memory of the founding nodes together.
 pub const MESH_BYTES: u64 = 1100 << 20;

@@ -71,7 +71,7 @@ pub enum Bug {
     LeavesWithLastCopies,
     /// Hosting is not told which trunks the members have.
     AssumesAnyTrunk,
-    /// A node without weights uses its peers only in a mesh whose residency has ever changed.
+    /// A node without weights routes to its peers only after the first residency change, such as a pin.
     UsesPeersOnlyAfterAPin,
     /// A clean shutdown looks like a crash.
     StopsUnannounced,
@@ -130,7 +130,7 @@ impl Run {
         self.driver(machine).iter().for_each(Driver::begin_stopping);
         self.world.sleep(600).await;
         self.world.shut_down(machine);
-        // A paused process never ends by itself.
+        // Kill the process after a timeout, since a paused one never exits.
         for _ in 0..220 {
             if self.world.is_running(machine) {
                 self.world.sleep(50).await;

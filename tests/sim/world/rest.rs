@@ -28,7 +28,7 @@ impl World {
         (is_latest && states.all(|state| state == first)).then_some(first)
     }
 
-    /// If a forked mesh shows the conflict, recovers it from a random member, as its operator would.
+    /// If the mesh has forked and an operator could notice it, recovers the mesh from a random member.
     async fn decide(&mut self) {
         let there: BTreeSet<NodeId> = self.nodes().filter_map(Node::log).map(|log| log.node_id()).collect();
         let has_quorum = |voters: &BTreeSet<NodeId>| voters.intersection(&there).count() >= majority(voters.len());
@@ -41,7 +41,7 @@ impl World {
         let forks = self.mesh.is_some_and(|mesh| self.checker.forks(mesh));
         let logs = (0..self.hosts.len()).filter_map(|machine| Some((machine, self.log_of(machine)?)));
         let (mut logs, former): (Vec<_>, Vec<_>) = logs.partition(|(_, log)| self.mesh == Some(log.mesh_id()));
-        // A restored disk can belong to a former mesh, with no other machine left.
+        // The only machines left may have been restored from backups of an earlier mesh.
         let is_gone = logs.is_empty();
         if is_gone {
             logs = former;
@@ -109,7 +109,7 @@ impl World {
         if self.can_write(next, Duration::from_secs(5)).await {
             written.insert(next);
         } else if self.log_of(next).is_some() {
-            // A refused write also adds a log entry.
+            // Pause before the retry, since even a rejected write adds a log entry.
             self.sleep(RETRY_PAUSE_MS).await;
         }
         Some(next)

@@ -94,7 +94,7 @@ impl Places {
     /// those of its major version.
     pub(super) fn headers(&self, library: &Path, version: Version) -> Vec<PathBuf> {
         let (root, above) = (library.ancestors().nth(2), library.ancestors().nth(3));
-        // A toolkit, the wheels of CUDA 11 and 12, and a distribution's /usr/lib/TRIPLE.
+        // Header locations relative to the library in a toolkit, in CUDA 11 and 12 wheels, and in /usr/lib/TRIPLE.
         let beside =
             [root.map(Path::to_owned), above.map(|above| above.join("cuda_runtime")), above.map(Path::to_owned)];
         let all = self.cuda_path.iter().cloned().chain(beside.into_iter().flatten()).chain(self.roots.iter().cloned());
@@ -142,8 +142,8 @@ fn wheels(packages: &Path) -> [PathBuf; 3] {
     ["cu13", "cuda_nvrtc", "cuda_runtime"].map(|wheel| packages.join("nvidia").join(wheel))
 }
 
-/// The entries of `folder` whose names start with `prefix`: the bare prefix, then by the numbers that follow it,
-/// descending.
+/// The entries of `folder` whose names start with `prefix`. The bare prefix comes first, then the others by descending
+/// version.
 fn newest_first(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries

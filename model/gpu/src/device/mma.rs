@@ -47,7 +47,7 @@ enum Kind {
     Decoded,
 }
 
-/// Cells in shared memory. A slice's cell is named by its number, and a decoded one by its first word in `base`.
+/// Cells in shared memory. A sliced cell is addressed by its index, and a decoded one by its word offset in `base`.
 #[derive(CubeType)]
 struct Cells {
     base: SharedMemory<u32>,
@@ -131,7 +131,7 @@ fn emulation(
     sums
 }
 
-/// Adds a `term` of a cell times `group` of the round's inputs to this thread's `sums` of its warp's block `block`.
+/// Multiplies one `term` of a cell with input group `group`, and adds the result to this thread's `sums` for `block`.
 #[cube]
 fn add_cell(
     cells: &Cells,

@@ -73,8 +73,8 @@ pub fn packed(
         let layout = layout(product, &tile, output);
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let round = ROUND_BYTES / layout.span_bytes * SPAN;
-        // Unrolling keeps these arrays in registers. WGSL leaves it to the driver, since its compile time grows with
-        // the square of its length.
+        // Unrolling keeps these arrays in registers. For WGSL it is left to the driver, since compile time is quadratic
+        // in the source length.
         let unrolled = comptime!(language == Language::Cuda);
         let mut sums = Array::<f32>::new(rows);
         let mut sources = Array::<usize>::new(rows);

@@ -29,8 +29,7 @@ fn balance(matrix: &mut Array<f32>, eps: f32, #[comptime] rows: bool, #[comptime
     }
 }
 
-/// The gates of mixed streams, a thread for each row. A row of `width == streams` logits has only the gates for
-/// reading.
+/// Computes the gates of mixed streams, with one thread per row. If `width == streams`, a row has only the `pre` gates.
 #[cube(launch_unchecked)]
 pub fn stream_gates(
     logits: &Array<f32>,
@@ -107,7 +106,7 @@ pub fn read_streams(
     emit(sum, at, end, out, int8_at);
 }
 
-/// The streams after a block with the output `y`, a thread for each of their `values`.
+/// Writes a block's output `y` into the streams `x`, with one thread for each of the `values` results.
 #[cube(launch_unchecked)]
 pub fn write_streams(
     x: &Array<f32>,

@@ -17,7 +17,7 @@ fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
     let Some(mut kernels) = gpu() else { return };
     // Three groups of three. With the selection bias, every value that experts are chosen by is negative.
     let scores: [[f32; 9]; 3] = [
-        // The best expert is alone in its group, and the bias lifts the second group above the third.
+        // The best expert's group loses on its sum, and the bias lifts the second group above the third.
         [0.9, 0.1, 0.1, 0.6, 0.1, 0.2, 0.6, 0.5, 0.5],
         [0.1, 0.8, 0.7, 0.1, 0.1, 0.1, 0.6, 0.6, 0.6],
         // Ties go to the lower group, and to the lower expert.
@@ -45,7 +45,7 @@ fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
                 "row {row}: {expert} by {weight}"
             );
         }
-        // The weights follow the experts of all rows, and a row's last is the shared expert's.
+        // The weights come after all rows' expert ids. A row's last weight is the shared expert's.
         assert_eq!(words[9 + 3 * row + 2], 1.0);
     }
 }

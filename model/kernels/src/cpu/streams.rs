@@ -32,7 +32,7 @@ pub(super) fn gates(row: &mut [f32], how: &StreamGates<'_, Vec<f32>>) {
 }
 
 per_isa! {
-    /// A block's input. `out` starts as zeros.
+    /// Mixes the streams `x` into a block's input. `out` starts as zeros.
     pub(super) fn read(x: &[f32], gates: &[f32], streams: Streams, out: &mut [f32]) = read_body
 }
 
@@ -58,7 +58,7 @@ unsafe fn read_body<V: Lanes, const R: usize, const C: usize>(
 }
 
 per_isa! {
-    /// The streams `x` after a block with the output `y`. `out` starts as zeros.
+    /// Computes the new streams from the old ones, `x`, and a block's output `y`. `out` starts as zeros.
     pub(super) fn write(x: &[f32], y: &[f32], gates: &[f32], streams: Streams, out: &mut [f32]) = write_body
 }
 

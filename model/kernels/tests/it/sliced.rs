@@ -31,7 +31,7 @@ fn every_instruction_set_matches_portable() {
     }
 }
 
-/// Under an emulator the CPU model is known. An instruction set that went undetected there would go untested.
+/// Under an emulator the CPU model is known, so check the detection: an undetected instruction set would go untested.
 #[test]
 fn the_expected_instruction_set_is_found() {
     match std::env::var("COEL_REQUIRE_ISA") {
@@ -128,7 +128,7 @@ fn large_batch_matches_single_rows() {
 #[test]
 fn experts_take_their_rows_in_the_order_given() {
     let mut rng = rng(4);
-    // A width that is no multiple of a group, which only exact matrices may have.
+    // The width is not a multiple of the group size, which only exact matrices allow.
     let odd = Gated {
         gate: weight(Precision::Exact, 50, 64, &mut rng),
         up: weight(Precision::Q4, 50, 64, &mut rng),
@@ -159,7 +159,7 @@ fn feed_forward_matches_separate_matmuls() {
         let found = experts(&mut oracle(), &x, &plans, &[(index, vec![0, 1, 2])]).concat();
         let (gate, up) = (linear(&mut oracle(), &x, &expert.gate), linear(&mut oracle(), &x, &expert.up));
         let hidden: Vec<f32> = gate.iter().zip(&up).map(|(gate, up)| gate / (1.0 + (-gate).exp()) * up).collect();
-        // The library's exponential differs in last bits, which may move a value to the next int8 step.
+        // The standard library's `exp` differs by a few ulps, which may round a value to the next int8 step.
         check_close(&found, &reference(&hidden, &expert.down), 2e-3);
     }
 }

@@ -79,8 +79,9 @@ pub struct Indexer {
 /// out      = Output concat(OutputDown[g] concat(mixed[h] of group g))
 /// ```
 ///
-/// `rotate` turns the last `rope_dim` values in adjacent pairs, `2i` with `2i + 1`. `unrotate` turns them back by the
-/// query's position. Sinks work as in [`Attention`](super::Attention), and all norms use the layer's epsilon.
+/// `rotate` applies RoPE to the last `rope_dim` values in adjacent pairs, `2i` with `2i + 1`. `unrotate` applies the
+/// inverse rotation for the query's position. Sinks work as in [`Attention`](super::Attention), and all norms use the
+/// layer's epsilon.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct CompressedAttention {

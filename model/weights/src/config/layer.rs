@@ -252,7 +252,7 @@ impl Attention {
 /// out       = Output concat(ValueUp[h] mixed[h])
 /// ```
 ///
-/// `rotate` turns value `i` with value `i + rope_dim / 2`, as in [`Attention`].
+/// `rotate` applies RoPE, pairing value `i` with value `i + rope_dim / 2`, as in [`Attention`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct LatentAttention {

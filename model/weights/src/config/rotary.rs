@@ -31,8 +31,8 @@ pub enum RotaryScaling {
     },
 }
 
-/// Llama 3.1's scaling. A frequency that turns more than `high_freq_factor` times within the original context is kept,
-/// one that turns less than `low_freq_factor` times is divided by `factor`, and those in between are interpolated.
+/// Llama 3.1's scaling. A frequency with more than `high_freq_factor` periods within the original context is kept, one
+/// with fewer than `low_freq_factor` is divided by `factor`, and those in between are interpolated.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Llama3 {

@@ -60,7 +60,7 @@ impl WeightBytes {
         Ok(bytes)
     }
 
-    /// The bytes `range` of these, or `None` if it is out of bounds.
+    /// The sub-range `range`, or `None` if it is out of bounds.
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {
         let (start, end) = (self.range.start.checked_add(range.start)?, self.range.start.checked_add(range.end)?);
         (start <= end && end <= self.range.end).then(|| Self { owner: self.owner.clone(), range: start..end })

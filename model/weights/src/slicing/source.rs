@@ -59,7 +59,7 @@ pub struct SourceFiles {
     identities: Vec<Identity>,
 }
 
-/// A file is assumed unchanged while these fields are.
+/// A file is assumed unchanged as long as these fields are equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity {
     /// Canonical.

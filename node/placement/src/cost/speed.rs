@@ -53,7 +53,7 @@ pub struct Speeds {
     pub wire: BTreeMap<NodeId, WirePrecision>,
     /// The size of a layer's shared expert, in units of one routed expert.
     pub shared_experts: f64,
-    /// The prefill work of the rest of all layers, in units of one routed expert.
+    /// The prefill work of all layers excluding their experts, in units of one routed expert.
     pub trunk_experts: f64,
 }
 
@@ -159,7 +159,7 @@ impl Speeds {
         add_like(&mut self.link_bytes_s, node, like, f64::max);
     }
 
-    /// Removes differences that noise can cause. A small gain that depends on them does not justify a move.
+    /// Equalizes speeds that differ only by noise, so that such differences do not justify a move.
     pub(crate) fn levelled(&self) -> Self {
         Self {
             bytes_s: level(self.bytes_s.clone()),

@@ -17,7 +17,7 @@ impl<K: Ord, T: Ord + Copy> Index<K, T> {
         self.0.entry(size).or_default().insert(candidate);
     }
 
-    /// The smallest valid candidate among the sizes that `fits` accepts. Invalid ones are removed lazily.
+    /// The first valid candidate in `T`'s order, among the sizes that `fits` accepts. Invalid ones are removed lazily.
     fn first(&mut self, fits: impl Fn(&K) -> bool, is_valid: impl Fn(T) -> bool) -> Option<T> {
         let each = self.0.iter_mut().filter(|(size, _)| fits(size)).filter_map(|(_, candidates)| {
             while !is_valid(*candidates.first()?) {

@@ -57,7 +57,7 @@ pub(super) struct Rollout {
     waiting: Option<(u64, Instant)>,
     /// The stages whose download timed out, with the time and the error message.
     failed: Option<(Stages, Instant, String)>,
-    /// The experts that the latest records describe, and the step that was proposed with them.
+    /// The expert plan whose move records were last proposed, and the step that carried them.
     recorded: Option<(Plan, Assignment)>,
 }
 
@@ -243,7 +243,7 @@ impl Rollout {
         if !is_recorded {
             self.recorded = Some((plan.experts.clone(), next.replicas.clone()));
         }
-        // Where only paging changes, the same replicas are proposed once, so that the cause is recorded.
+        // If only paging changes, propose the same replicas once more to record the cause.
         if is_placed && moves.is_empty() {
             return Action::default();
         }

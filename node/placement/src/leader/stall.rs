@@ -26,7 +26,7 @@ impl Stall {
     /// Updates the state from changed facts. Scans every replica.
     pub fn observe(&mut self, facts: &PlanFacts, now: Instant) {
         let Some((downloads, placed)) = Sources::of(facts).downloads().zip(facts.state.placement()) else { return };
-        // A replica is reported ready before its blob is listed.
+        // Check readiness too, because a replica is reported ready before its blob is listed.
         let is_missing = |&(expert, rung): &(ExpertId, Precision)| {
             placed.hosts(expert).all(|(_, ready)| ready != rung) && downloads.is_needed(expert, rung)
         };

@@ -24,7 +24,8 @@ const ACTIVE_FOR: Duration = Duration::from_secs(60);
 const LONG_IDLE: Duration = Duration::from_secs(300);
 /// A model gets more copies once it has served this long, so that they do not slow down its first requests.
 const COPY_AFTER: Duration = Duration::from_secs(10);
-/// Precision moves from one model to another only once the shares are this old, and for `TRADE_GAIN` times the demand.
+/// One model may gain precision at another's expense only once the shares are this old, and only if its demand-weighted
+/// gain is `TRADE_GAIN` times the loss.
 const TRADE_AFTER: Duration = Duration::from_secs(60);
 const TRADE_GAIN: u64 = 2;
 const WEIGHT_MAX: u64 = 64;
@@ -490,7 +491,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The loaded models without `victims`, and `newcomer`.
+    /// The loaded models, minus `victims` and plus `newcomer`.
     fn with(&self, victims: &[ModelId], newcomer: Option<ModelId>) -> Vec<ModelId> {
         self.residency.keys().copied().filter(|id| !victims.contains(id)).chain(newcomer).collect()
     }

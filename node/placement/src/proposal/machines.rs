@@ -27,7 +27,7 @@ use crate::stages::{Device, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
-/// Only the last this many machines are simulated as joining one by one.
+/// The number of machines, at the end of the list, whose joins are simulated one by one.
 const JOINS_MAX: usize = 8;
 
 /// The mesh settings for planning hypothetical machines.
@@ -88,8 +88,7 @@ impl Proposal {
     }
 }
 
-/// Plans for machines that join in the order of the list, so that none of them makes the plan of the earlier ones
-/// worse.
+/// Plans as if the machines joined in list order, so that adding one never makes the plan worse.
 ///
 /// # Errors
 /// As for [`Proposal::for_machines_with_stages`].

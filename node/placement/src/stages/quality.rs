@@ -1,7 +1,8 @@
 //! The quality scale: one sequence of grades along which neither precision nor context ever falls.
 //!
-//! Precision follows the model's [levels](super::levels). Before each step the context grows to a quarter of the memory
-//! that the step needs. That depends on the model and not on the budgets, so more memory can only reach a higher grade.
+//! Precision follows the model's [levels](super::levels). Before precision rises to the next level, the KV cache grows
+//! to a quarter of the memory that this level needs. The scale depends on the model and not on the budgets, so more
+//! memory never gives a lower grade.
 
 use std::ops::Range;
 

@@ -31,7 +31,7 @@ pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), String>
     let (local, global) = (local?, global?);
     let has = |layer: usize, tensor: &str| table.has(&format!("blk.{layer}.{tensor}.weight"));
     let lacks_values = |layer: usize| !sliding[layer] && has(layer, "attn_k") && !has(layer, "attn_v");
-    // The divisors are 1 for the pairs that turn, and huge for the rest.
+    // The divisors are 1 for the rotated pairs, and huge for the rest.
     let divisors = table.rope_freqs(source.head_dim / 2)?.ok_or("tensor rope_freqs.weight is missing")?;
     let turning = divisors.iter().take_while(|divisor| **divisor == 1.0).count();
     if divisors[turning..].iter().any(|divisor| *divisor < 1e20) {

@@ -48,8 +48,8 @@ enum Kind {
 
 impl Kind {
     fn of(stored: i64, text: &str) -> Self {
-        // Converters store some control tokens as user-defined so that llama.cpp prints them. Gemma opens with `<|` and
-        // closes with `|>`.
+        // Converters store some control tokens as user-defined so that llama.cpp prints them. Gemma's have a bar on
+        // only one side, as in `<|turn>` and `<turn|>`.
         let looks_like_control = text.starts_with('<') && text.ends_with('>') && text.contains(['|', '｜']);
         match stored {
             2 | 3 => Self::Control,
@@ -100,7 +100,7 @@ impl<'a> Vocabulary<'a> {
         let (bos, eos) = (id("bos", Some(1))?, id("eos", Some(2))?);
         let (unknown, padding) = (id("unknown", Some(0))?, id("padding", None)?);
         let mut ends: BTreeSet<_> = [eos, id("eot", None)?, id("eom", None)?].into_iter().flatten().collect();
-        // In Qwen's and Gemma's vocabularies, `</s>` is an HTML tag.
+        // Require a control token, because `</s>` is an HTML tag in Qwen's and Gemma's vocabularies.
         let is_end = |(text, kind): &(Cow<str>, Kind)| *kind == Kind::Control && END_TOKENS.contains(&text.as_ref());
         ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
         // GLM ends its turn by opening the next one.
