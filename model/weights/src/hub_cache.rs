@@ -63,7 +63,7 @@ mod tests {
         fs::create_dir_all(snapshot("one")).unwrap();
         assert_eq!(checkpoint(&folder), snapshot("one"));
         fs::create_dir_all(snapshot("two")).unwrap();
-        assert_eq!(checkpoint(&folder), folder, "two, and nobody says which");
+        assert_eq!(checkpoint(&folder), folder, "two snapshots and no ref");
         fs::create_dir(folder.join("refs")).unwrap();
         fs::write(folder.join("refs/main"), "two\n").unwrap();
         assert_eq!(checkpoint(&folder), snapshot("two"));

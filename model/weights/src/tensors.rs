@@ -151,7 +151,7 @@ impl Tensors {
                 Dtype::I64 => ElementType::I64,
                 // U8 tensors are accepted only if the metadata marks the file as a slice.
                 Dtype::U8 if slice.is_some_and(|slice| is_cells(&info.shape, slice)) => {
-                    ElementType::Cells(slice.expect("seen just now"))
+                    ElementType::Cells(slice.expect("checked by the match guard"))
                 }
                 other => {
                     let (found, accepted) = (format!("{other:?}"), "BF16, F16 and F32");

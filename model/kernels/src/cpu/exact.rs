@@ -265,7 +265,7 @@ unsafe fn sized<V: Lanes, E: Element, const R: usize, const C: usize>(
                         sums[column..column + C].copy_from_slice(&tile);
                     }
                 })*
-                _ => unreachable!("tiles are no larger"),
+                _ => unreachable!("unsupported tile size"),
             }
         };
     }

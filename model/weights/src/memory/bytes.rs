@@ -227,12 +227,12 @@ mod tests {
         assert_eq!((bytes.as_slice()[9], both.intact()), (7, Ok(())));
         std::fs::File::options().write(true).open(&path).unwrap().set_len(4096).unwrap();
         let sum: u64 = bytes.as_slice().iter().map(|byte| u64::from(*byte)).sum();
-        assert_eq!(sum, 7 * 4096, "what is gone reads as zeros");
+        assert_eq!(sum, 7 * 4096, "truncated pages read as zeros");
         let lost = Err(ReadError::Lost { file: path });
         assert_eq!((both.intact(), bytes.intact()), (lost.clone(), lost));
-        assert_eq!((one.intact(), whole.intact()), (Ok(()), Ok(())), "who computes with other files goes on");
-        assert!(bytes.owned().is_err(), "no copy is made of what is not there");
+        assert_eq!((one.intact(), whole.intact()), (Ok(()), Ok(())), "users of other files are unaffected");
+        assert!(bytes.owned().is_err(), "a truncated file cannot be copied");
         drop(bytes);
-        assert_eq!(both.intact(), Ok(()), "nobody computes with it any more");
+        assert_eq!(both.intact(), Ok(()), "a dropped mapping is no longer checked");
     }
 }

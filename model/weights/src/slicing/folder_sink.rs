@@ -288,7 +288,7 @@ impl SliceSink for FolderSink<'_> {
     }
 
     fn finish(&mut self, index: usize, made: Made<TemporaryFile>, _: Option<Infallible>) -> Result<(), SlicingError> {
-        let Made::Slices(written) = made else { unreachable!("a folder holds no part exactly") };
+        let Made::Slices(written) = made else { unreachable!("a folder stores only slices") };
         let mut files = self.listed[index].clone();
         let is_other =
             |slice: &SliceFile, file: &TemporaryFile| !slice.blake3.is_empty() && slice.blake3 != file.checksum();

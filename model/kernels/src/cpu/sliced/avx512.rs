@@ -44,7 +44,7 @@ unsafe fn sized<const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32]
             match rows.len() {
                 // SAFETY: `rows` and `sums` have the length of the tile, and the caller guarantees the rest.
                 $($len => unsafe { tile::<$len, REFINED>(cells, x, rows, sums) },)*
-                _ => unreachable!("tiles are no larger"),
+                _ => unreachable!("unsupported tile size"),
             }
         };
     }

@@ -69,7 +69,7 @@ unsafe fn groups<K: Kernel, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, 
                     [a, b] => few::<K, 2, REFINED>(cells, x, [a, b], sums),
                     [a, b, c] => few::<K, 3, REFINED>(cells, x, [a, b, c], sums),
                     [a, b, c, d] => few::<K, 4, REFINED>(cells, x, [a, b, c, d], sums),
-                    _ => unreachable!("tiles are no larger"),
+                    _ => unreachable!("unsupported tile size"),
                 }
             }
             return;

@@ -171,7 +171,7 @@ fn stored_slices_are_reused_only_for_the_same_weights() {
         let mut sink = Memory { found: Some((1, found)), ..Memory::new(2) };
         run(&parts, &bytes, &mut sink).unwrap();
         assert_eq!(sink.entries, whole.entries);
-        assert_eq!(sink.found.is_some(), left, "it is used only where it belongs");
+        assert_eq!(sink.found.is_some(), left, "only an entry for the same weights is reused");
     }
 }
 
