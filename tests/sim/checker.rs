@@ -35,7 +35,7 @@ pub enum Disturbance {
     MessagesLost,
     DiskFull,
     DiskRestored,
-    /// A restore that possibly no member can detect.
+    /// A restore from backup that may go unnoticed by every member.
     DiskRestoredUndetected,
     FolderCopied,
     ClockJumped,

@@ -120,7 +120,7 @@ impl<'a> House<'a> {
         }
     }
 
-    /// Whether a majority of the latest voters is on, and of both sets during a change.
+    /// Whether a majority of the latest voters is running. During a joint configuration, both sets need one.
     fn is_majority_on(&self) -> bool {
         let running: Vec<Log> = self.machines(Return).into_iter().filter_map(|it| self.world.log_of(it)).collect();
         let on: BTreeSet<NodeId> = running.iter().map(Log::node_id).collect();
@@ -291,7 +291,7 @@ fn interruptions() -> Vec<Interruption> {
 fn check_interruptions(stride: usize) {
     let struck = Mutex::new(BTreeSet::new());
     check(&interruptions(), stride, async |world, case| {
-        // Every message and write takes at least the interval between two cases, so no state is skipped.
+        // Cases are 1 ms apart, and every message and write takes at least that long, so the fault hits every state.
         let ms = Duration::from_millis;
         world.set_speeds(Link { delay: ms(1)..ms(2), bits_per_s: None }, ms(2)..ms(3));
         let mut house = House::new(world, case.machines).await;
@@ -302,7 +302,7 @@ fn check_interruptions(stride: usize) {
         for machine in case.stopping {
             house.begin((ShutDown, *machine)).await;
         }
-        // A change of voters has two log entries. Counts those that a log has.
+        // A change of voters takes two log entries. This counts how many of them a log has.
         let entries = |log: &Log| match log.electorates() {
             now if now == before => 0,
             now => 3 - now.len(),

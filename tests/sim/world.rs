@@ -73,7 +73,7 @@ pub struct World {
     pub faults: Faults,
     pub rng: StdRng,
     pub hosts: Vec<Host>,
-    /// Other programs, by machine. A process sees the entry that is there when it starts.
+    /// Simulated load from other programs, by machine. A process reads its entry once, at startup.
     pub outside: BTreeMap<usize, Outside>,
     /// Set if the mesh has several models.
     pub scene: Option<Scene>,
@@ -263,8 +263,8 @@ impl World {
         done.then_some(Origin::Join { mesh: log.mesh_id(), via: peer, token })
     }
 
-    /// `coel join` on the data folder of a machine that is out of the mesh, with a new invite from `via`. Its old log
-    /// is discarded.
+    /// Simulates `coel join`, with a new invite from `via`, on a machine that is out of the mesh. Its old log is
+    /// discarded.
     pub async fn invite_again(&mut self, machine: usize, via: usize) {
         let Some(origin) = self.invite(via).await else { return };
         if self.is_in(machine) {

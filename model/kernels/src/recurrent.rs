@@ -59,8 +59,8 @@ impl StateShape {
 
 /// Consecutive rows of a batch that continue one sequence.
 ///
-/// Within a batch, a slot that one span writes is neither read nor written by any other, nor read by that span. Several
-/// spans may read the same slot.
+/// Within a batch, no two spans write the same slot, and no span reads a slot that is written. Several spans may read
+/// the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateSpan {

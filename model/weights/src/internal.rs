@@ -41,8 +41,8 @@ pub fn hash_constants(checkpoint: &Checkpoint) -> &Tensors {
     &checkpoint.hash_constants
 }
 
-/// Checks the n-gram hash that a checkpoint stores against its configuration, which [`Checkpoint::open_headers`] does
-/// not.
+/// Checks a checkpoint's stored n-gram hash constants against its configuration. [`Checkpoint::open_headers`] skips
+/// this check.
 pub fn check_hash_constants(checkpoint: &Checkpoint, stored: &Tensors) -> Result<(), LoadError> {
     crate::ngram_table::check_constants(checkpoint.spec(), stored)
 }

@@ -164,8 +164,8 @@ impl Driver {
         facts
     }
 
-    /// The input of one model's hosting or planners. Planners ignore a live member's offering for another load or
-    /// share.
+    /// The input for one model's hosting or planners. Planners ignore a live member's offering if it was made for a
+    /// different load or share.
     pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> PlanFacts {
         let state = mesh_state(self.scoped(id)).borrow().clone();
         let resident = state.resident(id);

@@ -1,5 +1,5 @@
-//! Decodes the types whose blocks hold indices into a codebook. Word `encoding` of `codebooks` says where a codebook
-//! begins.
+//! Decodes the types whose blocks hold indices into a codebook. `codebooks[encoding]` is the offset of that encoding's
+//! codebook.
 //!
 //! An entry has the levels of eight columns in IQ1 and IQ2, four in IQ3, and two in IQ4 and MXFP4. IQ1, IQ2 and IQ3
 //! blocks also have a sign for each column: that of the level in IQ2 and IQ3, and that of a 1/8 offset in IQ1.

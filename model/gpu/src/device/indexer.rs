@@ -1,7 +1,6 @@
 //! The indexer of sparse attention: a score for each group of positions that a row sees, and the selection of the best.
 //!
-//! `CUBE_POS_Y` counts rows from `first_row` on. Each has `stride` scores, stored as words that compare as the scores
-//! do.
+//! `CUBE_POS_Y` is the row, relative to `first_row`. Each row has `stride` scores, stored as order-preserving u32 keys.
 
 use cubecl::prelude::*;
 

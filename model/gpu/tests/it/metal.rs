@@ -48,7 +48,7 @@ fn translate(wgsl: &str) -> (String, String) {
         "{name}: {} buffers, {bytes} bytes",
         buffers.len()
     );
-    // The version of macOS 11, the first for ARM.
+    // MSL 2.3 came with macOS 11, the first release for ARM.
     let options = msl::Options { lang_version: (2, 3), ..Default::default() };
     let (source, translated) = msl::write_string(&module, &info, &options, &Default::default()).expect(name);
     translated.entry_point_names[0].as_ref().expect(name);

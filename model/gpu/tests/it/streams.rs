@@ -39,7 +39,7 @@ fn compare(
 #[test]
 fn mixed_streams_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
-    // The first is DeepSeek-V4-Flash.
+    // The first case has the shape of DeepSeek-V4-Flash.
     for (n, streams, d, iterations) in [(3, 4, 4096, 20), (70, 3, 10, 1)] {
         compare(&mut *kernels, n, |kernels, at| {
             let [gates, last] = [streams * (streams + 2), streams].map(|width| {
@@ -63,7 +63,7 @@ fn mixed_streams_match_the_cpu() {
 #[test]
 fn gated_streams_and_ngram_gates_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
-    // The first is Qwen3.8-Flash-Next.
+    // The first case has the shape of Qwen3.8-Flash-Next.
     for (streams, d) in [(4, 2560), (3, 10)] {
         compare(&mut *kernels, 3, |kernels, at| {
             let [x, other] = [1, 2].map(|seed| rows_at(kernels, at, streams * d, seed));

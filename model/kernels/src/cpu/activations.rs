@@ -60,8 +60,8 @@ pub(super) struct NarrowOffsets {
 
 impl NarrowOffsets {
     pub(super) const LEVEL_MAX: i8 = 43;
-    /// Flag: a dot product over half a group may overflow the narrow sums. This is rare, since eight values must
-    /// average 3/4 of the group's largest.
+    /// Flag: a dot product over half a group may overflow the narrow sums. This is rare, since it takes eight values
+    /// whose mean magnitude is 3/4 of the group's maximum.
     pub(super) const CAN_OVERFLOW: Pair = 1;
 }
 

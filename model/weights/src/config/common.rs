@@ -310,7 +310,7 @@ impl Raw {
         }
         let parsed = self.rope_fields().next().map(|(name, fields)| RotaryScaling::parse(name, fields, &context));
         let scaling = parsed.transpose()?.unwrap_or(unscaled.clone());
-        // Families that rotate whole heads ignore the key in the default form.
+        // Families that rotate whole heads ignore `partial_rotary_factor` unless RoPE is scaled.
         let is_whole = !matches!(context.keys, RotaryKeys::Partial(_));
         let part = self.partial_rotary_factor.filter(|part| is_whole && *part as f32 != 1.0 && scaling != unscaled);
         refuse_if("partial_rotary_factor", part, "it rotates whole heads in this family")?;

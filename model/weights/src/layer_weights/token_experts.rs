@@ -14,7 +14,7 @@ use crate::{
 /// A token may have an expert more than once.
 ///
 /// # Errors
-/// [`LoadError`] if the table is missing, or names the first token with an unknown expert.
+/// [`LoadError`] if the table is missing or has an unknown expert. The message names the first such token.
 pub fn token_experts(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Option<Arc<[u16]>>, LoadError> {
     let table = layer_tensors(spec, layer).into_iter().find(|(role, _)| *role == Role::TokenExperts);
     let Some((_, table)) = table else { return Ok(None) };

@@ -1,7 +1,6 @@
 //! A placement under construction: replicas with their precisions, and each node's free memory.
 //!
-//! Invariant: a node's `room` is its budget minus the bytes of its replicas, and is never negative. The planner decides
-//! what to place.
+//! Invariant: a node's `room` is its budget minus the bytes of its replicas, and is never negative.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -124,7 +123,7 @@ impl<'a> Table<'a> {
         self.floor(expert, node).is_some_and(|precision| self.may_hold(expert, node, precision))
     }
 
-    /// The [emptiest](Self::emptiest) of the nodes that [may hold](Self::may_hold_floor) it.
+    /// The [emptiest](Self::emptiest) of the nodes that [may hold](Self::may_hold_floor) the expert.
     pub fn emptiest_for(&self, expert: ExpertId) -> Option<NodeId> {
         let (sizes, held) = (self.experts[&expert], self.replicas.get(&expert));
         let may_hold = |candidate: &&Candidate| {
@@ -191,8 +190,7 @@ impl<'a> Table<'a> {
         (u128::from(self.room(node)) * 1_000_000 / u128::from(budget)) as u64
     }
 
-    /// Whether `node` is the only one in the table that already has the expert, so that any other would have to fetch
-    /// it.
+    /// Whether `node` already has the expert, and all its other planned holders would have to fetch it.
     pub fn is_sole_holder(&self, expert: ExpertId, node: NodeId) -> bool {
         let Some(had) = self.current.get(&expert).filter(|had| had.contains_key(&node)) else { return false };
         self.of(expert).all(|(other, _)| other == node || !had.contains_key(&other))

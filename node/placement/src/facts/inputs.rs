@@ -43,8 +43,7 @@ pub struct MemberFacts {
 }
 
 impl MemberFacts {
-    /// Whether the member's capacity for experts is known, which needs its trunk's precision. A store-only member has
-    /// none.
+    /// Whether the member's capacity for experts is known: it has reported its trunk's precision, or it is store-only.
     pub(super) fn has_known_capacity(&self) -> bool {
         self.offer.as_ref().is_some_and(|offer| offer.trunk.is_some() || offer.store_only)
     }
@@ -84,7 +83,7 @@ pub struct PlanFacts {
     pub cannot_raise: bool,
     /// Each member's reduced offer under outside load.
     pub allowances: BTreeMap<NodeId, Allowance>,
-    /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
+    /// The share of each member's CPU that other programs leave free, as gossiped, from 0 to 255.
     pub compute: BTreeMap<NodeId, u8>,
     /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
@@ -195,7 +194,7 @@ impl PlanFacts {
         experts
     }
 
-    /// The counts that precisions are planned by. They also change when a calibration is attached.
+    /// The routing counts used to choose precisions. They also change when a calibration is attached.
     pub(crate) fn routing(&self, model: ModelId) -> Option<Vec<Vec<u32>>> {
         let record = self.state.models.get(&model)?;
         Some(record.routing.as_deref().unwrap_or(&record.registration.popularity).clone())

@@ -31,7 +31,8 @@ pub(super) struct PlanInputs {
 }
 
 impl Leader {
-    /// Returns a proposal if the next step differs from the placement, with the records of the change that it begins.
+    /// Returns a proposal if the next step differs from the placement, with the move records of the change that it
+    /// starts.
     pub(super) fn place(
         &mut self,
         facts: &PlanFacts,
@@ -198,7 +199,7 @@ impl Leader {
             None => {
                 let start = self.restart.replicas().unwrap_or(input.current);
                 let mut current = displaced.map_or_else(|| start.clone(), |target| held_as(&target.full));
-                // The planner tolerates surplus replicas, so those of the earlier setting are removed first.
+                // The planner tolerates surplus replicas, so remove them first if the replica count was lowered.
                 if is_lowered
                     && let Ok(fewer) = plan_replicated(experts, candidates, &current, input.loss, settings.replicas)
                 {

@@ -21,7 +21,7 @@ use crate::usage::popularity::Popularity;
 
 /// A step of the quality scale that the stage planner climbs: an index into [`LEVELS`].
 pub(super) type Level = usize;
-/// The lowest accepted precisions, with the smallest KV cache. Every other level includes its reserved context.
+/// The lowest accepted precisions, with the smallest KV cache. All higher levels also reserve memory for context.
 pub(super) const FLOOR: Level = 0;
 /// The highest precisions.
 pub(super) const BEST: Level = LEVELS.len() - 1;
@@ -207,8 +207,8 @@ impl<'a> Needs<'a> {
         self.device(node, room).is_some_and(|device| self.can_take_part(&device))
     }
 
-    /// The memory that the model takes at `level` on a single device, on the node where that is least. `None` if no
-    /// node accepts its precisions.
+    /// The least memory that the model takes at `level` on a single device of any node. `None` if no node accepts its
+    /// precisions.
     pub fn memory_bytes(&self, level: Level) -> Option<u64> {
         let on = |sized: &OnNode| {
             let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LEVELS[level].0 as usize], level);
@@ -221,7 +221,7 @@ impl<'a> Needs<'a> {
         self.nodes.values().filter_map(on).min()
     }
 
-    /// The further disk quota of `node` that all blobs at `level` need, beyond the model's current use.
+    /// The additional disk quota that `node` needs for all blobs at `level`, beyond the model's current use.
     pub fn disk_bytes(&self, node: NodeId, level: Level) -> u64 {
         let Some(sized) = self.nodes.get(&node).filter(|sized| !sized.host.is_complete) else { return 0 };
         let fixed = self.sizes.disk_fixed_bytes(sized.trunk[LEVELS[level].0 as usize]) + self.largest_bytes;
@@ -391,8 +391,8 @@ impl<'a> Needs<'a> {
     }
 }
 
-/// Bisects for the smallest value up to `most` that `is_enough`, to within 0.025 %. Returns `most` if no smaller one is
-/// found.
+/// Bisects for the smallest value up to `most` that satisfies `is_enough`, to within 0.025 %. Returns `most` if no
+/// smaller one is found.
 pub(super) fn least(most: u64, is_enough: impl Fn(u64) -> bool) -> u64 {
     let (mut short, mut enough) = (0, most);
     while enough - short > (enough >> 12).max(1) {

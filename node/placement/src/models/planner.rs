@@ -40,7 +40,8 @@ pub struct ModelPlanner {
     pub(super) wished_since: BTreeMap<ModelId, Instant>,
     /// The nodes that had a share of each model when it was last loaded.
     pub(super) former: BTreeMap<ModelId, BTreeSet<NodeId>>,
-    /// Models that were evicted while one of their hosts was under memory pressure, with the last time that one was.
+    /// Models that were evicted while one of their hosts was under memory pressure, with the last time of that
+    /// pressure.
     pub(super) displaced: BTreeMap<ModelId, Instant>,
     /// The residency, and the time of its last change.
     residency: Option<(BTreeMap<ModelId, Resident>, Instant)>,
@@ -116,7 +117,7 @@ impl ModelPlanner {
         Missing { is_unsure: &sure | &gone != missing, is_expected: gone != missing, excused }
     }
 
-    /// Followers track this too, so that a new leader reloads such models.
+    /// Tracks the models that memory pressure has evicted. Followers do so too, so that a new leader reloads them.
     fn note_displaced(&mut self, facts: &ResidencyFacts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
         let (allowed, before) = (facts.allowed_bytes(), std::mem::take(&mut self.displaced));
         for (id, hosts) in self.former.iter().filter(|(id, _)| facts.state.record(**id).wish.is_none()) {

@@ -25,7 +25,7 @@ pub struct PipelinePlan {
     pub stages: Vec<StagePlan>,
     /// One for each node that takes requests.
     pub routes: Vec<RoutePlan>,
-    /// For described machines without stages, the precision of the trunk on each of [`Proposal::homes`].
+    /// The precision of the trunk on each of [`Proposal::homes`]. Set only for hypothetical machines without stages.
     pub trunks: Vec<Precision>,
     /// The context that the plan reserves. KV caches may grow beyond it into free memory.
     pub context_tokens: Option<usize>,
@@ -75,7 +75,7 @@ impl PipelinePlan {
     }
 }
 
-/// Describes `plan` beside the `deployed` layout.
+/// Describes `plan` and compares it with the `deployed` layout.
 pub(super) fn describe(
     input: &StageInput<'_>,
     plan: &StagedPlan,

@@ -1,4 +1,5 @@
-//! The files for small vocabularies. `model/scripts/gguf_tokenizers.py` compares real ones with llama.cpp.
+//! Tests of the tokenizer files generated for small vocabularies. `model/scripts/gguf_tokenizers.py` compares real ones
+//! with llama.cpp.
 
 use super::*;
 
