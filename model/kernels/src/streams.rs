@@ -3,8 +3,8 @@
 /// The number of streams, and the meaning of the gates with which a block reads and writes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Streams {
-    /// Gates come from `stream_gates`. A block reads `sum_s pre[s] * x[s]`, and its output `y` makes stream `j`
-    /// `post[j] * y + sum_i comb[i][j] * x[i]`.
+    /// Gates come from `stream_gates`. A block reads `sum_s pre[s] * x[s]`. With the block's output `y`, stream `j`
+    /// becomes `post[j] * y + sum_i comb[i][j] * x[i]`.
     Mixed(usize),
     /// Gates are logits. A block reads the mean over streams of `sigmoid(gate) * x`, with a gate for each value. It
     /// adds `2 * sigmoid(gate / streams) * y` to each stream, with a gate for each stream.

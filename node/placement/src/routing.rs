@@ -1,4 +1,4 @@
-//! Live routing counts, blended into the popularity that chooses precisions.
+//! Live routing counts, blended into the expert popularity that precisions are chosen by.
 //!
 //! An expert's error scales with the square of its gate weight, and the import's sensitivity includes the gate weights
 //! of the calibration text. A live row therefore counts by its squared gate weight relative to that expert's mean at
@@ -27,8 +27,8 @@ const ONE: f64 = (1 << 24) as f64;
 const HORIZON_TOKENS: f64 = 4096.0;
 /// The weight of a longer request is capped at this many tokens.
 const REQUEST_TOKENS_MAX: f64 = 256.0;
-/// Within one request, an expert counts for at most this multiple of its current share, or an even share if that is
-/// more.
+/// Within one request, an expert's share is capped at this multiple of its current share, or at the uniform share if
+/// that is larger.
 const OUTLIER_FACTOR: f64 = 4.0;
 /// The training data of a newly published adapter counts as at most this many tokens.
 const TRAINING_TOKENS_MAX: f64 = 2048.0;

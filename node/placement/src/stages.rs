@@ -77,8 +77,8 @@ pub(crate) struct StageInput<'a> {
     pub written: BTreeMap<NodeId, f64>,
     /// The nodes that have every blob, and so download nothing.
     pub sources: BTreeSet<NodeId>,
-    /// Before the first plan, the first layer that each node has begun to download. A source gets the first layer that
-    /// no other node has.
+    /// Before the first plan, the first layer that each node has begun to download. For a node in `sources`, it is the
+    /// first layer that no other node has.
     pub prefetched: BTreeMap<NodeId, usize>,
     pub split: Split,
     pub preference: Preference,

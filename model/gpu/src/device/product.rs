@@ -180,7 +180,7 @@ pub fn bias(product: &Product, tile: &Tile, output: usize) -> f32 {
     f32::reinterpret(bits)
 }
 
-/// Writes `sum` plus its [`bias`], if the tile has such a row and such an output.
+/// Writes `sum` plus its [`bias`], unless `row` or `output` is outside the tile.
 #[cube]
 pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32, bias: f32, out: &mut Array<f32>) {
     if row < tile.rows && output < field(product, tile, OUTPUTS) {

@@ -70,7 +70,8 @@ fn rank(keys: &SharedMemory<u32>, index: usize, count: usize) -> usize {
     rank
 }
 
-/// Clears the `keys` of all experts outside the `kept` groups whose two best `choices` have the highest sums.
+/// Keeps the `kept` best groups, ranked by the sum of their two highest `choices`, and clears the `keys` of all other
+/// experts.
 #[cube]
 fn keep_groups(
     choices: &SharedMemory<f32>,

@@ -67,7 +67,7 @@ mod terms;
 
 /// The backend whose tensors the kernels take.
 pub type Backend<R> = CubeBackend<R, f32, i32, u32>;
-/// A tensor's buffer may continue after its floats with their int8 form.
+/// A tensor's buffer holds its floats, optionally followed by their int8 form.
 type Rows<R> = Tensor<Backend<R>, 2>;
 
 /// A descriptor table, cached while its matrices and biases stay the same.
@@ -133,7 +133,7 @@ impl GpuKernels<WgpuRuntime> {
     }
 }
 
-/// The whole buffer of rows: every tensor here is made by [`GpuKernels::rows`].
+/// The tensor's whole buffer. Every tensor here is created by [`GpuKernels::rows`].
 fn words<R: CubeRuntime>(rows: &Rows<R>) -> Words {
     match rows.clone().into_primitive() {
         TensorPrimitive::Float(rows) => Words(rows.handle),

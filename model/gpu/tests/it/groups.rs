@@ -34,7 +34,7 @@ fn shape(count: usize, heads: usize, head_dim: usize, precision: KvPrecision) ->
     CacheShape { layers: 2, pages: 3, page_tokens: count.div_ceil(3), heads, kv_heads: 1, head_dim, precision }
 }
 
-/// A cache whose second layer is full of random rows. It has values if it has several heads of keys.
+/// A cache whose second layer is full of random rows. With one KV head it is a latent cache.
 fn filled(kernels: &mut dyn DynKernels, shape: CacheShape) -> DeviceCache {
     let (n, dim) = (3 * shape.page_tokens, shape.head_dim);
     let mut rng = rng(n as u64);

@@ -1,4 +1,4 @@
-//! Weights, rows and the documented results, for tests of any kernel class.
+//! Random weights and rows, and reference results, for tests of any kernel class.
 
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
@@ -111,7 +111,7 @@ pub fn check_close(found: &[f32], expected: &[(f64, f64)], tolerance: f64) {
     }
 }
 
-/// Three experts of different precisions, their down matrices of another precision than the others.
+/// Five experts: one for each precision, and two whose matrices mix all three.
 pub fn mixed(d: usize, width: usize, rng: &mut ChaCha8Rng) -> Vec<Gated<Weight>> {
     let [q4, q8, exact] = Precision::ALL;
     let plans = [[q4; 3], [q8; 3], [exact; 3], [q4, q8, exact], [exact, q4, q8]];

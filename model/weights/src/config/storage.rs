@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{ConfigError, SIZE_MAX, invalid};
 
-/// The conventions that a checkpoint's tensors follow. The default is none.
+/// The storage conventions that a checkpoint's tensors follow. By default none applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Storage {
     /// Norms multiply by `1 + weight`, except the one inside a delta net.

@@ -1,8 +1,8 @@
 //! Maps GGUF tensors to the tensors of the layout.
 //!
 //! A tensor of the layout is a whole GGUF tensor or consecutive rows of one: the experts of a layer are stacked, and
-//! converters can fuse matrices that have the same input. Invariant: every tensor of the file is used or is
-//! known to be of no use, so a file with parts that coel does not compute is refused.
+//! converters can fuse matrices that have the same input. Invariant: every tensor in the file is either used or
+//! explicitly skipped, so a file with unsupported parts is rejected.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,8 @@ use crate::{
     tensors::{ElementType, Packing, TensorView, Tensors},
 };
 
-/// The tensors of `spec` under the layout's names, in place. Layers from `spec`'s last up to `blocks` are for
-/// multi-token prediction, and are skipped.
+/// The tensors of `spec` under the layout's names, in place. Blocks after the last layer of `spec`, up to `blocks`, are
+/// for multi-token prediction and are skipped.
 pub(super) fn tensors(
     spec: &ModelSpec,
     architecture: &str,
@@ -44,7 +44,7 @@ pub(super) fn tensors(
         mapper.rows(NGRAM_TABLE, layout::table_shards(spec, index))?;
     }
     let is_skipped = |name: &str| {
-        // That bias is used only to route image tokens.
+        // `exp_probs_b_vl.bias` is used only to route image tokens.
         let is_unused = |(layer, rest)| (spec.layers().len()..blocks).contains(&layer) || rest == "exp_probs_b_vl.bias";
         name == ROPE_FREQS || layer_of(name).is_some_and(is_unused)
     };

@@ -1,4 +1,4 @@
-//! The released input of the model planner. Each method converts it to [`ResidencyFacts`].
+//! The model planner's input type in the released API. Each method converts it to [`ResidencyFacts`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

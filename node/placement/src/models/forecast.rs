@@ -12,8 +12,8 @@ use crate::stages::{Device, Merit, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 
 impl ResidencyFacts {
-    /// The layers whose exact weights peers are expected to need before a model that this node imports can serve. There
-    /// are none if another model is loaded, since the new one then waits for a request.
+    /// For a model that this node imports, the layers that each peer is expected to need at exact precision before the
+    /// model can serve. Empty if another model is loaded, since the new one then waits for a request.
     pub fn expected_layers(&self, sizes: &ModelSizes) -> Vec<(NodeId, Range<usize>)> {
         let (mut devices, settings) = (Vec::new(), self.state.precision());
         for (node, host) in self.hosts(None, &self.rooms()) {

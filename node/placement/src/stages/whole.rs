@@ -52,7 +52,7 @@ impl Planner<'_> {
             let home = planner.homes(Precision::Q4).find(|(home, _)| *home == device)?;
             Some(planner.pooled_copies([home].into_iter()))
         };
-        // Below one copy, experts may need even the memory within the safety margin.
+        // If the homes together hold less than one copy, experts may also need the safety margin, so reserve nothing.
         let copies = self.pooled_copies(self.homes(Precision::Q4));
         let needed = own(self).filter(|_| !input.experts.is_empty() && copies >= 1.0)? / copies;
         let most = input.sizes.context_in(budget.memory_bytes, budget.kv, input.context_floor);
@@ -114,7 +114,8 @@ impl Planner<'_> {
         })
     }
 
-    /// The context of a copy whose KV pool has grown into memory that precision cannot use, up to the wanted one.
+    /// The context of a copy whose KV pool has grown into the memory left after precision, capped at the wanted
+    /// context.
     fn grown_context(&self, copy: &Fitted) -> usize {
         let (mut planner, level) = (self.clone(), Level::new(copy.trunk, copy.fill));
         let steps = self.input.sizes.context_wanted(self.input.context_floor) / KV_TOKENS_STEP;

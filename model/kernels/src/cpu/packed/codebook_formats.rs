@@ -216,7 +216,7 @@ unsafe fn spread_sevens<V: Vector>(word: V) -> V {
     }
 }
 
-/// Sets the top bit of each byte that has an odd number of other bits.
+/// Sets the top bit of each byte whose low seven bits have odd parity.
 #[inline(always)]
 unsafe fn with_parity<V: Vector>(signs: V) -> V {
     const ODD: [u8; 16] = [0, 128, 128, 0, 128, 0, 0, 128, 128, 0, 0, 128, 0, 128, 128, 0];
