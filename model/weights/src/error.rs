@@ -27,8 +27,8 @@ pub enum LoadError {
     )]
     Pointer { file: String, name: String },
     #[error(
-        "{file}: tensor lm_head.weight differs from model.embed_tokens.weight (in {other}), although config.json ties them; where \
-         the model has a head of its own, set tie_word_embeddings to false there"
+        "{file}: tensor lm_head.weight differs from model.embed_tokens.weight (in {other}), although config.json ties them; if \
+         the model has its own output head, set tie_word_embeddings to false in config.json"
     )]
     Untied { file: String, other: String },
     #[error("{file}: the safetensors header is malformed: {why}; fetch the file again")]

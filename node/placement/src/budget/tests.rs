@@ -66,7 +66,7 @@ fn a_quantized_model_is_planned_at_its_own_size_whatever_the_bounds() {
     assert!(matches!(sizes.check_precisions(&limits), Err(Unmet::TooCoarse(why)) if why.contains("FP8")));
     assert_eq!([q8, Bounds::AUTO].map(|bounds| sizes.of_host(0..1).check_expert_bounds(bounds)), [Ok(()), Ok(())]);
     assert!(sizes.of_host(0..1).check_expert_bounds(q4).is_err());
-    assert_eq!(self::sizes().check_precisions(&limits), Ok(()), "slices keep any bounds");
+    assert_eq!(self::sizes().check_precisions(&limits), Ok(()), "a sliced model satisfies any bounds");
 }
 
 #[test]
