@@ -184,7 +184,7 @@ pub(crate) async fn run_until(
     let data = config.data.clone();
     std::fs::create_dir_all(&data).map_err(data_fault(&data))?;
     let _lock = lock(&data)?;
-    // Left by a node that was killed, or copied with the folder.
+    // Remove a stale file, left by a node that was killed or copied with the folder.
     NodeFile::remove(&data);
     raise_open_files();
     limit_free_heap(config.limits.memory_bytes);
@@ -507,7 +507,7 @@ async fn serve(
         socket,
     };
     file.write(&data).map_err(io("node.json"))?;
-    // Start HTTP only now: a client that sees /healthz respond may run a command, which needs that file.
+    // Start HTTP only now: a client that sees /healthz respond may run a command, which needs `node.json`.
     let generator = Arc::new(parts.generator);
     let stopping = lifecycle.stopping().clone();
     let mut web =

@@ -251,7 +251,7 @@ fn expert_replies() -> Vec<Vec<u8>> {
 
 fn stage_queries() -> Vec<Vec<u8>> {
     let sample = Query::sample(SamplingParams::default(), 3, None, Some(2));
-    // A window that wants three drafts and has two further rows without masks.
+    // A speculative window that requests three drafts, and has two more rows without masks.
     let window = Query::decode(&[vec![4, 3, 2, 0, 0], sample.encode()].concat()).expect("a valid window");
     [Query::Nothing, sample, Query::Score { targets: vec![4, 5], top: 2 }, window].map(|query| query.encode()).into()
 }
@@ -295,7 +295,7 @@ fn adapter_manifests() -> Vec<Vec<u8>> {
     vec![adapter.encode().0.encode()]
 }
 
-/// A request that decodes goes to a worker, which checks it up to the point where it needs weights.
+/// Passes a decoded request to a worker, which validates it up to the point where it needs weights.
 fn is_training_request(bytes: &[u8]) -> bool {
     let Ok(request) = coel_train::Request::from_bytes(bytes) else { return false };
     let weights = Box::new(|_| Err("no weights".into()));

@@ -241,7 +241,7 @@ async fn a_request_through_stages_keeps_its_version_when_it_is_removed_and_a_sta
         assert!(reply.receives(2).await);
         mesh.node(1).kill();
         adapter(&mesh, ENTRY, &["rm", "facts"]).await;
-        // Only the entry node, whose request has pinned the version, is sure to have it still.
+        // Only the entry node is sure to still have the version, because its request has pinned it.
         layer_files(&mesh.nodes()[1].data(), &weights).iter().for_each(|file| _ = std::fs::remove_file(file));
         mesh.node(1).start(&Start::Again).await.unwrap();
         let reply = reply.finish().await.unwrap();

@@ -45,7 +45,7 @@ async fn check_overflows(api: &Api) {
     let longest = KV_TOKENS - 1;
     let (status, reply) = api.ask("messages", json!({"messages": words(longest - frame), "max_tokens": 32000})).await;
     assert_eq!((status, &reply["usage"]["output_tokens"]), (200, &json!(1)), "{reply}");
-    // Beyond the KV cache, the context, and the first piece that is tokenized.
+    // Prompts that exceed the KV cache, the context, and the first chunk of text that is tokenized.
     for tokens in [KV_TOKENS, 3000, 40_000] {
         let messages = words(tokens - frame);
         assert_eq!(api.count(messages.clone()).await as usize, tokens);
@@ -93,7 +93,7 @@ async fn check_roles(api: &Api) {
         assert_eq!(reply["usage"][used], tokens, "{reply}");
     }
     assert_eq!(api.count(late).await, tokens);
-    // Neither can be continued.
+    // Neither conversation can be continued as an assistant prefill, but both can be counted.
     let call = json!({"role": "assistant", "content": [{"type": "tool_use", "id": "1", "name": "now", "input": {}}]});
     assert!(api.count(json!([said("assistant", "Hi")])).await < api.count(json!([said("user", "Hi"), call])).await);
 }

@@ -21,7 +21,8 @@ async fn import(mesh: &Mesh, dir: PathBuf) -> Result<ModelInfo, String> {
     imported.map_err(|error| format!("{error:#}"))
 }
 
-/// The prompt tokens of a chat that needs both extra files: one for each of three documents. `None` if it is refused.
+/// Counts the prompt tokens of a chat that needs both extra files. Each of its three documents renders as one token.
+/// `None` if it is refused.
 async fn prompt_tokens(mesh: &mut Mesh, index: usize) -> Option<u64> {
     until(mesh, index, "service", |status| status.readiness.ready).await;
     let body = json!({"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1, "chat_template": "rag",

@@ -191,7 +191,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     let data = tempfile::tempdir().unwrap();
     let mut terminal = Terminal::start(command(data.path(), &["run", model.dir().to_str().unwrap()], LOOPBACK));
     terminal.exchange("", PROMPT).await;
-    // First with Ctrl-A, which moves to the start of the line; then from the history.
+    // Enter the question with Ctrl-A, which moves to the start of the line, and then recall it from the history.
     for keys in ["is the capital of France?\x01What \r", &format!("{UP}{UP}\r")] {
         terminal.exchange(keys, "Paris␛").await;
         let rest = terminal.exchange("\x03", PROMPT).await;

@@ -29,7 +29,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     let original = mesh.nodes()[0].data();
     let node = mesh.add(spec("copy")).unwrap();
     copy_folder(&original, &node.data()).unwrap();
-    // The copy does not know where the original listens now; the other member does.
+    // The copy does not know the original's current address, so only the other member can detect the duplicate.
     std::fs::remove_file(node.data().join("listening.json")).unwrap();
     // It may exit before its first status request.
     let _ = node.start(&Start::Again).await;

@@ -39,7 +39,8 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
             data[offsets[0].as_u64().unwrap() as usize] ^= 1;
         }
     });
-    // With a tokenizer of a published model's size, the request after the restart arrives before the node has read it.
+    // Pad the tokenizer to a published model's size, so that the request after the restart arrives before the node has
+    // read it.
     let tokenizer = other.dir().join("tokenizer.json");
     let padded = std::fs::read_to_string(&tokenizer).unwrap() + &" ".repeat(24 << 20);
     std::fs::remove_file(&tokenizer).unwrap();
@@ -53,7 +54,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
         assert!(said.contains("model 'first'") && said.contains("exists only once, on desk"), "{said}");
     }
 
-    // The model comes from a client, which takes no copy of the other one.
+    // The second model is imported on an entry-only node, which stores no copy of the first.
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop") }], &invite).await.unwrap();
     let laptop = mesh.nodes()[1].data();

@@ -20,7 +20,7 @@ const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 async fn download_resumes_after_a_kill() {
     let _turn = turn().await;
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
-    // The model takes about 10 s.
+    // At this rate, the model takes about 10 s to download.
     let slow = ["--upload-limit", "3MB/s"].map(Into::into).into();
     mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };

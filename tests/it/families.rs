@@ -59,7 +59,7 @@ fn assert_same(reply: &Transcript, expected: &Transcript) {
     assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
 }
 
-/// The default has recurrent layers, several residual streams, an indexer and n-grams.
+/// The default family has recurrent layers, several residual streams, an indexer and n-grams.
 #[tokio::test]
 async fn both_splits_reply_like_one_node_and_survive_a_kill() {
     check_family(&setting::<String>("COEL_FAMILY").unwrap_or_else(|| "qwen4-exp".into())).await;
@@ -114,7 +114,8 @@ async fn check_family(family: &str) {
     let mut expected = Vec::new();
     {
         let (_mesh, alone) = mesh(&model, &shares, Split::Auto, &[shares.whole()], Goal::SERVING).await;
-        // In reverse, so that the other one of the first two hits the prefix cache.
+        // Send them in reverse order. Of the two that share a prefix, the cache hit then falls on a different one than
+        // in the split meshes.
         for body in bodies.iter().rev() {
             expected.insert(0, alone.complete(body.clone()).await.unwrap());
         }
@@ -131,7 +132,8 @@ async fn check_family(family: &str) {
             let mut reply = client.start(bodies[2].clone());
             assert!(reply.receives(2).await);
             mesh.node(1).kill();
-            // The other node has layers or experts that every token needs, so only a request that was cut off still runs.
+            // Every token needs layers or experts of the killed node, so a request that is still running was
+            // interrupted by the kill.
             mesh.node(1).start(&Start::Again).await.unwrap();
             let was_running = !reply.has_ended();
             assert_same(&reply.finish().await.unwrap(), &expected[2]);

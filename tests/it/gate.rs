@@ -50,7 +50,7 @@ async fn a_fitted_gate_avoids_the_slow_host_and_leaves_other_sessions_alone() {
     let all_local = Fitter::new(engine, &samples[..6], costs([0.0; 4]), ()).await.unwrap();
     assert!(all_local.refit(1.0, fit.gate.clone()).await.unwrap().gate.is_none(), "it no longer saves any time");
 
-    // On other text, counting the rounds to one host at a time.
+    // Evaluate on held-out text, counting the rounds to one host at a time.
     let gates = [None, fit.gate.clone()];
     let mut shares = Vec::new();
     for host in [[0.0, 0.0, 1.0, 0.0], [0.0, 0.0, 0.0, 1.0]] {

@@ -57,7 +57,7 @@ impl Alone {
         apart(|| self.model.chat(question, params, |_| ()).unwrap())
     }
 
-    /// A prompt whose greedy continuation is long: the golden one whose continuation reaches its end of text last.
+    /// A prompt with a long greedy continuation: the golden prompt that reaches its end-of-text token last.
     pub fn story(&self) -> Vec<u32> {
         let golden = Golden::read(&fixture().join(REFERENCE));
         let is_eos = |token: &u32| self.model.text.tokenizer.is_eos(*token);
@@ -167,7 +167,7 @@ async fn eval_reports_matches_and_fails_on_a_mismatch() {
     assert_eq!((&report["greedy_equal"], &report["greedy_total"]), (&Value::from(320), &Value::from(320)));
     assert_eq!((&report["routes_equal"], &report["routes_total"]), (&Value::from(960), &Value::from(960)));
 
-    // The last token of the last continuation, changed.
+    // Corrupt the last token of the last continuation.
     let folder = tempfile::tempdir().unwrap();
     let changed = folder.path().join("reference.safetensors");
     let mut bytes = std::fs::read(&golden).unwrap();

@@ -14,7 +14,7 @@ use crate::support::{Copy, MODEL, guarded, lone_node, post, seed, sse, turn, unt
 /// Requests that use every field, and odd values as JSON text. The API's own tests try every combination.
 const FULL_REQUESTS: &str = include_str!("../../node/api/src/http/tests/full_requests.json");
 
-/// Refuses everything that some published template refuses of an assistant's turn.
+/// A chat template that rejects every assistant turn that some published template rejects.
 const STRICT: &str = r"
 {%- for tool in tools or [] %}{{ tool.function.name }} {% endfor %}
 {%- for message in messages %}

@@ -1,8 +1,8 @@
 //! The unmodified `openai` and `anthropic` clients from PyPI against a mesh: the API's contract as client code sees it.
 //!
-//! The clients are installed into a virtual environment of its own below the build folder, once. On a machine without
-//! Python or without access to the package index the test is skipped, unless `COEL_REQUIRE_PYTHON` is set.
-//! `COEL_SKIP_PYTHON=1` skips it without trying.
+//! The clients are installed once, into a virtual environment in the build folder. On a machine without Python or
+//! without access to the package index the test is skipped, unless `COEL_REQUIRE_PYTHON` is set. `COEL_SKIP_PYTHON=1`
+//! skips it without trying.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

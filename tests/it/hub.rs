@@ -43,7 +43,7 @@ async fn a_download_serves_later_commands_and_an_offline_pull() {
     let requests = hub.requests().len();
     assert!(coel(&hub, folder, &offline, &generate).await.printed().contains("Paris"));
 
-    // The node knows neither the cache nor the offline mode.
+    // The node is started without the cache and offline variables.
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec("a") }).await.unwrap();
     let data = mesh.nodes()[0].data();

@@ -90,7 +90,7 @@ async fn removed_command_line_interfaces_are_noticed() {
     assert!(command_line::is_accepted("flag coel invite --ttl").await, "a hidden alias");
 }
 
-/// An import is too short for the other test to see it reliably.
+/// Tested directly, because a real import ends too soon for `routes_json_fields_and_metrics_stay` to see it reliably.
 #[test]
 fn an_import_has_its_source_under_both_names() {
     let progress = ImportProgress { source: "/models/a".into(), what: "bytes".into(), done: 1, total: 2 };

@@ -35,7 +35,7 @@ async fn printed_json(data: &Path, line: &str) -> Value {
     serde_json::from_str(coel_at(data, line.split(' ').chain(["--json"])).await.printed()).unwrap()
 }
 
-/// Repeats a command until its JSON is as `wanted`.
+/// Repeats a command until its JSON satisfies `wanted`.
 async fn eventually(data: &Path, line: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     guarded(async {
         loop {

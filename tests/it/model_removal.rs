@@ -113,7 +113,7 @@ async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
     let own = &import(&b, &copy.dir(), "second").await - &first;
     coel_at(&b, ["model", "unload", "second"]).await.printed();
     until_known(&mut mesh, 0, 2).await;
-    // In case it was loaded on a for a moment.
+    // Node `a` may have loaded the model briefly, and so may have some of its blobs.
     let lacks = coel_at(&a, ["weights", "ls", "--model", "second", "--json"]).await;
     let manifest = serde_json::from_str::<serde_json::Value>(lacks.printed()).unwrap()["model"].clone();
     let model = Assigned::read(&a, manifest.as_str().unwrap()).unwrap();

@@ -69,7 +69,7 @@ async fn a_file_that_was_overwritten_replaces_its_model_without_a_failed_request
     coel_at(&data, ["model", "load", "mine", "--pin"]).await.printed();
     add_adapter(&mesh).await;
 
-    // One weight changes, and a longer header moves all the others.
+    // One weight changes, and a longer header shifts all tensors.
     file.tensors.iter_mut().find(|tensor| tensor.shape.len() == 3).unwrap().bytes[0] ^= 1;
     file.metadata.insert("general.description", "corrected ".repeat(20).as_str());
     for path in [&path, &other] {
@@ -131,7 +131,7 @@ async fn an_update_sends_a_peer_only_the_changed_blobs() {
         is_done.set(true);
     };
     tokio::join!(keep_asking(&apis[0], "daily", &is_done), keep_asking(&apis[1], "tiny:facts", &is_done), update);
-    // One of 144 experts, and the manifest.
+    // The update is one of 144 experts, and the manifest.
     let update_bytes = guarded(received_once_whole()).await - whole_bytes;
     assert!((1..whole_bytes / 50).contains(&update_bytes), "{update_bytes} of {whole_bytes}");
 }

@@ -18,7 +18,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::support::{Copy, coel_at, fixture, get, guarded, launcher, post, sse, turn, until};
 
 const POLL: Duration = Duration::from_millis(20);
-/// The planner does not rank models that were used more recently than about this.
+/// Models that were used within about this time count as equally recent for the planner.
 const BUSY_FOR: Duration = Duration::from_millis(200);
 /// More tokens than a connection's buffers hold.
 const LONG: u64 = 1900;

@@ -52,7 +52,8 @@ async fn a_last_stage_loads_the_layer_and_replies_like_a_node_without_room_for_i
         });
         let reply = Client::of(&mesh.nodes()[0]).unwrap().complete(body).await.unwrap();
         assert!(reply.error.is_none() && mesh.nodes().iter().any(has_loaded) == loads, "{reply:?}");
-        // Five tokens are too few for lookup, and leave room for one MTP draft. It is sent before any window of drafts is timed.
+        // Five tokens are too few for lookup, and leave room for one MTP draft. That draft is always sent, because no
+        // speculative window has been timed yet.
         let mut drafted = 0;
         for seed in 0..6 {
             let body = json!({

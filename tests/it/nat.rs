@@ -17,7 +17,7 @@ use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher
 const NAMES: [&str; 3] = ["public", "home", "away"];
 /// Typical one-way delay between two homes in one country.
 const DELAY: Duration = Duration::from_millis(10);
-/// More packets than hole punching takes to succeed or fail.
+/// An upper bound on the packets that hole punching needs to succeed or fail.
 const ATTEMPTS: u64 = 100;
 /// Packets that the lossy relay link must drop during the chats.
 const LOST: u64 = 50;

@@ -156,7 +156,7 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     browser.until(&states("first loaded")).await;
     browser.until("picker.hidden && document.querySelector('#model').textContent === 'first'").await;
 
-    // A download of the bundled model is over too soon to be seen, so the page is given one.
+    // A download of the bundled model is over too soon to be seen, so inject a mock one.
     let loading = json!({
         "id": "1", "name": "big", "state": "loading", "aliases": [], "nodes": ["a"], "bytes_held": 1024, "bytes_assigned": 4096,
     });

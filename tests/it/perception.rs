@@ -37,7 +37,7 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
     mesh.join(vec![sized("home", 0)], &invite).await.unwrap();
     let is_replicated = |status: &Status| status.readiness.ready && is_settled(status) && status.replicas_min == 2;
     until(&mut mesh, HOME, "two replicas of every expert", is_replicated).await;
-    // Until then, the home hands whole requests to a host and makes no expert calls.
+    // Until its trunk is loaded, the home hands whole requests to a host and makes no expert calls.
     until(&mut mesh, HOME, "the home has loaded its trunk", |status| {
         status.own.ledger.is_some_and(|it| it.trunk_bytes > 0)
     })

@@ -32,7 +32,7 @@ const NODES: [&str; 3] = ["a", "b", "c"];
 const ROUNDS: usize = 4;
 /// Rounds between audits, which read the logs from disk.
 const ROUNDS_TO_AUDIT: usize = 4;
-/// Maximum commands per round. The state keeps 1,024 invites, which covers those of two audits.
+/// Maximum commands per round. The state keeps 1,024 invites, enough for the commands of two audit intervals.
 const COMMANDS_MAX: usize = 120;
 const _: () = assert!(2 * ROUNDS_TO_AUDIT * COMMANDS_MAX < 1024);
 /// Pause of a writer whose command failed.

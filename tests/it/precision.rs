@@ -47,7 +47,7 @@ fn held<'a>(manifest: &'a Manifest, status: &Status, node: u64) -> BTreeMap<Expe
 #[tokio::test]
 async fn a_mesh_too_small_for_exact_weights_serves_at_mixed_precision() {
     let _turn = turn().await;
-    // Stages would share the trunk, and have room for exact experts.
+    // Force the expert split: stages would divide the trunk, and so have room for exact experts.
     let (mut mesh, job, budget) = expert_mesh(2, 30).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
     job.verify(&report, &budget).unwrap();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::{coel_at, fixture, get, guarded, launcher, post, spec, start, turn};
 
-/// Waits until the `progress` in the node's status is as `wanted`.
+/// Waits until the `progress` in the node's status satisfies `wanted`.
 async fn until_progress(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
     guarded(async {
         loop {
@@ -33,7 +33,7 @@ async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
     let _turn = turn().await;
     let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
     let mut mesh = Mesh::new(launcher()).unwrap();
-    // Both are so slow that they last until they have been seen.
+    // Throttle the pull and the transfer, so that they last long enough to be observed.
     hub.limit(1 << 20);
     let flags = ["--upload-limit", "1MB/s"].map(Into::into).into();
     let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];

@@ -119,7 +119,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     let hub = hub().await;
     let mut mesh = mesh(&hub, &["a", "b"]).await;
     let (data, (weights, described)) = (mesh.nodes()[0].data(), bytes());
-    // So slow that the pull lasts until it has been seen.
+    // Throttle the pull, so that it lasts long enough to be observed.
     hub.limit(weights / 60);
     let pulling = start(&data, ["model", "pull", REPOSITORY]);
     let shows = |status: &Status| {

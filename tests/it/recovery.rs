@@ -171,7 +171,7 @@ async fn a_node_with_a_corrupt_log_rejoins_with_its_weights() {
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
-    // It never joined, so its folder has no bootstrap member list.
+    // The mesh's creator never joined, so its folder has no bootstrap member list.
     const CREATOR: usize = 0;
     const OTHER: usize = 1;
     let _turn = turn().await;
@@ -207,8 +207,8 @@ async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     std::fs::remove_file(data.join("load.json")).unwrap();
     restore(&data, &backup);
 
-    // It continues in the same process, under a new id and with its weights. The others are paused until a command has
-    // connected, which keeps the blob store open across the restart.
+    // The node continues in the same process, under a new id and with its weights. Pause the others until a command has
+    // connected to it: that connection keeps the blob store open across the internal restart.
     (1..=2).for_each(|other| mesh.node(other).suspend());
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
     let _command = coel_os::channel::connect(&NodeFile::read(&data).unwrap().socket).await.unwrap();

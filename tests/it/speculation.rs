@@ -11,10 +11,11 @@ use serde_json::{Value, json};
 use crate::stages::{ATTEMPTS, alone, assert_same, client, compare, mesh, shares};
 use crate::support::{Copy, coel, coel_at, exclusive_turn, fixture, has_namespaces, testnet, turn};
 
-/// The bundled model continues this with the same line over and over. Lookup's drafts are wrong once it samples.
+/// A prompt that the bundled model continues by repeating one line. Prompt lookup drafts well for greedy decoding, and
+/// badly for sampling.
 const STORY: &str = "The story of the world,\nAnd, in the time of the world's son,\nAnd, in the sun of the sun of the sun\n\
                      Of the sun of the sun of the sun\nOf";
-/// Its next tokens are likely, and lookup cannot know them.
+/// A prompt whose continuation is predictable for a draft model, but not for prompt lookup.
 const CODE: &str = "def __init";
 
 fn request(max_tokens: usize, changes: Value) -> Value {

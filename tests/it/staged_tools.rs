@@ -18,7 +18,7 @@ use crate::browser::Browser;
 use crate::support::{coel_at, fixture, guarded, launcher, turn};
 use crate::weights::ls;
 
-/// The layers whose trunk has a slice in the listing of `data` that is as `wanted`.
+/// The layers that have a trunk slice which satisfies `wanted` in the listing of `data`.
 async fn layers(data: &Path, wanted: impl Fn(&SliceRow) -> bool) -> BTreeSet<usize> {
     let rows = ls(data, &[]).await.slices.into_iter().filter(wanted);
     rows.filter_map(|row| row.part.strip_prefix("layer.")?.parse().ok()).collect()

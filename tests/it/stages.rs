@@ -263,7 +263,7 @@ async fn requests_continue_while_the_split_changes_from_experts_to_layers() {
     let body = request(&Prompts::of(&model).unwrap().take(30), 150, json!({"temperature": 0.9, "seed": 5}));
     let expected = client(&mesh, 0).complete(body.clone()).await.unwrap();
     assert_eq!(Route::of_usage(&expected.usage).0.len(), 1);
-    // Each node gets one request after another until the change is done. It may fall between two of them.
+    // Send requests to each node back to back until the split has changed. The change may fall between two requests.
     let ask_until_staged = async |client: Client| {
         loop {
             let reply = client.start(body.clone()).finish().await.unwrap();

@@ -237,7 +237,8 @@ fn large_crates_have_few_modules_on_few_levels() {
 
 #[test]
 fn the_api_and_weight_transfer_know_nothing_of_the_mesh() {
-    // The table of inner crates keeps out the planner and the node, and gossip from the API. The log is part of the store.
+    // `INNER` already keeps these crates from depending on the planner and the node, and the API on gossip. The log is
+    // part of the store, so it is checked by name.
     let agreed =
         ["Log", "State", "Command", "Update", "Extensions", "Placement", "Deployment", "Member", "log", "state"];
     for name in ["node/api", "node/transfer", "node/base"] {

@@ -44,7 +44,7 @@ async fn planned(mesh: &Mesh, index: usize) -> Option<Precisions> {
     Some(each.collect())
 }
 
-/// Waits until node `index` plans what is placed, all of it is served, and it is as `wanted`.
+/// Waits until the plan of node `index` equals the placement, which is fully served and satisfies `wanted`.
 async fn settled(mesh: &Mesh, index: usize, wanted: impl Fn(&Precisions) -> bool) -> Precisions {
     let mut last = String::new();
     guarded(async {

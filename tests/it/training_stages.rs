@@ -204,7 +204,7 @@ async fn two_stages_train_like_one_process_and_keep_serving() {
         assert!(attempt < 5, "no kill interrupted the request");
     }
 
-    // A run that would never end waits for requests, and does not change them.
+    // An endless run pauses while requests are served, and does not change their replies.
     let mut endless = start(&data, work.args(1_000_000, &["--name", "endless", "--checkpoint-every", "1"]));
     until_metric(&split, 1, "training_layer_passes_total", |passes| passes > 0.0).await;
     let paused = async || {

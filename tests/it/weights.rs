@@ -207,7 +207,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     coel_at(&data, ["weights", "fetch"]).await.refused(1, &["no node runs", "coel up"]);
     let rest = out.path().join("rest");
     coel_at(&data, ["weights".as_ref(), "export".as_ref(), rest.as_os_str()]).await.refused(1, &["start the node"]);
-    // The one with the checkpoint has everything.
+    // The node with the checkpoint has everything.
     mesh.node(0).stop().await;
     let first = mesh.nodes()[0].data();
     coel_at(&first, ["weights".as_ref(), "export".as_ref(), rest.as_os_str()]).await.printed();
@@ -225,7 +225,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         run(command).await.refused(1, &["Permission denied", "run this as the node's user"]);
         closed(0o700);
     }
-    // Its own checkpoint is recognised, and left alone.
+    // Exporting onto the node's own checkpoint leaves it unchanged.
     let model = mesh.nodes()[0].folder().join("model");
     let before = hashes(&model);
     coel_at(&first, ["weights".as_ref(), "export".as_ref(), model.as_os_str()]).await;

@@ -48,7 +48,7 @@ fn allocations<T>(work: impl Fn() -> T) -> usize {
     counts[counts.len() / 2]
 }
 
-/// A call whose experts return their rows, and its sums.
+/// A call whose experts are the identity function, and its sums.
 fn call(rows: usize, hidden: usize, precision: WirePrecision, is_sliced: bool) -> (Call, ExpertSums) {
     let routes = vec![vec![Route { expert: 100, weight: 0.5 }]; rows];
     let mut rows: Vec<f32> = (0..rows * hidden).map(|index| (index as f32).sin()).collect();
@@ -105,7 +105,7 @@ async fn measured_kl_divergence_matches_the_assumptions_of_auto() {
             coel(["eval", "--model", model, "--device", "cpu", "--wire", &wire, "--json", "--text", text]).await;
         let report: Value = serde_json::from_str(ended.printed()).unwrap();
         let (nats, bytes) = (report["kl_divergence"].as_f64().unwrap(), report["bytes_per_token"].as_u64().unwrap());
-        // On so short a text, a few tokens that choose other experts move the mean by a factor of two.
+        // On such a short text, a few tokens that are routed to other experts can change the mean by a factor of two.
         assert!((counted / 50.0..=counted * 2.0).contains(&nats) && bytes < finer_bytes, "{wire}: {report}");
         finer_bytes = bytes;
     }

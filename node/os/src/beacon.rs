@@ -1,4 +1,5 @@
-//! Named flags that one process raises and other processes of the machine can read. A flag falls when its process ends.
+//! Named flags that one process raises and other processes of the machine can read. A flag is lowered when its process
+//! ends.
 //!
 //! On Linux a beacon is an abstract socket, which all users of a network namespace see. Elsewhere it is a lock on an
 //! empty file in the user's temporary folder.

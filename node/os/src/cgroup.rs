@@ -49,7 +49,7 @@ fn group_folders(controller: &str, mount: &str, groups: &str) -> Option<impl Ite
         };
         is_shown.then_some(Path::new(path))
     })?;
-    // A container may see its own group only, under a path that is the host's.
+    // A container may see only its own group, while `/proc` gives the host's path for it.
     let inside = group.strip_prefix(root).ok().filter(|inside| !inside.starts_with("..")).unwrap_or(Path::new(""));
     let outwards = iter::successors(Some(top.join(inside)), |folder| folder.parent().map(Path::to_owned));
     Some(outwards.take_while(move |folder| folder.starts_with(&top)))

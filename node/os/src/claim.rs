@@ -11,7 +11,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// `None` if the name is held already. A system that cannot tell grants every claim.
+    /// Takes the lock; `None` if it is already held. If the system cannot tell, the claim is granted.
     pub fn new(name: &str) -> Option<Self> {
         #[cfg(target_os = "linux")]
         return Self::of(bind(name));

@@ -39,8 +39,8 @@ pub fn host_name() -> Option<String> {
     Some(name.strip_suffix(".local").filter(|_| cfg!(target_os = "macos")).unwrap_or(&name).to_owned())
 }
 
-/// Equal for processes that share a loopback interface. On Windows, also for machines with the same name and user
-/// account.
+/// An id shared by processes that share a loopback interface. On Windows, it also collides for machines with the same
+/// name and user account.
 pub fn loopback_id() -> Option<String> {
     #[cfg(target_os = "linux")]
     return Some(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Whether paths may have drive letters and backslashes.
 pub const HAS_DRIVES: bool = cfg!(windows);
 
-/// [`std::fs::canonicalize`], without Windows' `\\?\` where that changes nothing.
+/// [`std::fs::canonicalize`], omitting Windows' `\\?\` prefix where the path is equivalent without it.
 pub fn canonicalize(path: impl AsRef<Path>) -> io::Result<PathBuf> {
     #[cfg(unix)]
     return std::fs::canonicalize(path);
@@ -22,7 +22,7 @@ pub fn from_bytes(bytes: &[u8]) -> PathBuf {
     String::from_utf8_lossy(bytes).into_owned().into()
 }
 
-/// Whether the path is among the names of devices and standard streams.
+/// Whether the path is under `/dev`, or `\\.\` on Windows.
 pub fn is_device(path: &Path) -> bool {
     path.starts_with("/dev") || HAS_DRIVES && path.as_os_str().as_encoded_bytes().starts_with(br"\\.\")
 }

@@ -7,7 +7,7 @@ thread_local! {
     static NICE: Cell<i32> = const { Cell::new(0) };
 }
 
-/// A thread that is lower already stays so.
+/// Lowers the priority to `nice`, unless it is already lower.
 pub fn lower_to(nice: i32) {
     let nice = nice.min(19);
     if nice > current() {
@@ -51,7 +51,7 @@ pub fn current() -> i32 {
 
 #[cfg(target_os = "linux")]
 fn set(nice: i32) -> io::Result<()> {
-    // On Linux, no process means the calling thread.
+    // On Linux, a process id of `None` means the calling thread.
     Ok(rustix::process::setpriority_process(None, nice)?)
 }
 
@@ -74,7 +74,7 @@ fn set(nice: i32) -> io::Result<()> {
         GetCurrentThread, SetThreadPriority, THREAD_PRIORITY_BELOW_NORMAL, THREAD_PRIORITY_LOWEST,
         THREAD_PRIORITY_NORMAL,
     };
-    // Windows runs a lower level only when no higher one is ready, so nice 1 must not map to one.
+    // Windows runs a lower priority level only when no higher one is ready, so nice 1 must stay at the normal level.
     let priority = match nice {
         ..=1 => THREAD_PRIORITY_NORMAL,
         2..=10 => THREAD_PRIORITY_BELOW_NORMAL,

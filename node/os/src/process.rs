@@ -13,7 +13,7 @@ const OPEN_FILES_WANTED: u64 = 1 << 16;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Memory {
     pub resident_bytes: u64,
-    /// The most that was resident. On macOS, mapped files count only while they are.
+    /// Peak resident memory. On macOS, it includes only the mapped file pages that are resident now.
     pub peak_bytes: u64,
     /// Resident and not backed by a file. On Windows, this is an upper bound.
     pub anonymous_bytes: u64,
@@ -42,7 +42,7 @@ impl ProgramPages {
             match fields[..] {
                 ["Size:", _, "kB"] => pages.mapped_bytes += bytes(),
                 ["Rss:", _, "kB"] => pages.resident_bytes += bytes(),
-                // Pages that the process has written are its own.
+                // Pages that the process has written count as its data, not as the program.
                 ["Anonymous:", _, "kB"] => pages.resident_bytes = pages.resident_bytes.saturating_sub(bytes()),
                 ["VmFlags:", ..] => *is_code |= line.contains(" ex"),
                 [range, _, _, device, inode] if range.contains('-') => file = (device, inode),
@@ -64,7 +64,7 @@ pub fn data_bytes(id: u32) -> Option<u64> {
 }
 
 fn read_proc(id: u32, file: &str) -> Option<String> {
-    // In a PID namespace, /proc may count in another one.
+    // In a PID namespace, /proc may use another namespace's ids.
     let name = if id == std::process::id() { "self".to_owned() } else { id.to_string() };
     procfs::read(format!("/proc/{name}/{file}"))
 }

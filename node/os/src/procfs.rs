@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-/// Elsewhere these paths are ordinary ones, and Wine would show the host's.
+/// Whether this system has `/proc`. Elsewhere it is an ordinary path, and under Wine it would describe the host.
 pub(crate) const EXISTS: bool = cfg!(target_os = "linux");
 
 pub(crate) fn read(path: impl AsRef<Path>) -> Option<String> {
@@ -20,8 +20,8 @@ pub(crate) fn bytes_field(text: &str, key: &str) -> Option<u64> {
     field(text, key)?.strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// User and system time from `/proc/PID/stat`, which counts hundredths of a second. The name before them may hold
-/// anything.
+/// User and system time from `/proc/PID/stat`, which counts hundredths of a second. The process name before them may
+/// contain spaces and parentheses.
 pub(crate) fn cpu_time(stat: &str) -> Option<Duration> {
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     times.map(|ticks| ticks.parse::<u64>().ok().map(|ticks| Duration::from_millis(10 * ticks))).sum()

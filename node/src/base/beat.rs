@@ -22,7 +22,7 @@ const GATHER: Duration = Duration::from_millis(10);
 const IDLE_BELOW: Duration = Duration::from_millis(15);
 
 static RAFT_CALL: Notify = Notify::const_new();
-/// Whether the worker is handling a tick of an idle node, and whether that tick has made a Raft call.
+/// Whether the node was idle before the current tick, and whether that tick has made a Raft call.
 static IS_IDLE_BEAT: AtomicBool = AtomicBool::new(false);
 static HAS_CALLED: AtomicBool = AtomicBool::new(false);
 
@@ -43,7 +43,7 @@ pub(crate) fn follow() {
     RAFT_CALL.notify_one();
 }
 
-/// Ticks until it is dropped. If it fails, each task uses a timer of its own.
+/// Runs the shared timer until the future is dropped. If it fails, each task uses a timer of its own.
 pub(super) async fn run() -> io::Result<()> {
     coel_store::internal::share_timer(|duration| Box::pin(sleep(duration)));
     let (source, alarm) = (Source, Alarm::new()?);

@@ -1,6 +1,6 @@
-//! Medians of floats. The three differ only for an even count, and are `None` without values.
+//! The median, lower median and upper median of floats. Each is `None` for an empty slice.
 
-/// The mean of the two middle values.
+/// For an even count, the mean of the two middle values.
 pub fn median(values: &[f64]) -> Option<f64> {
     middle(values).map(|[lower, upper]| (lower + upper) / 2.0)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// The identity of a shared value. It does not keep the value alive, and [`Arc::make_mut`] gives the value a new one.
+/// The identity of a shared value. It does not keep the value alive, and [`Arc::make_mut`] changes the identity.
 #[derive(Debug)]
 pub(crate) struct Version<T>(Weak<T>);
 
@@ -18,7 +18,7 @@ impl<T> PartialEq for Version<T> {
     }
 }
 
-/// The value for the latest key.
+/// Caches the value for the most recent key.
 #[derive(Debug)]
 pub(crate) struct Memo<K, V>(Mutex<Option<(K, Arc<V>)>>);
 

@@ -45,7 +45,7 @@ impl UsedBlobs {
                 used.ids.insert(version.manifest);
                 match adapter_layers(version.manifest, blobs) {
                     Some(layers) => used.ids.extend(layers),
-                    // An adapter's layers are copied after its manifest, so none are here yet.
+                    // The manifest is absent. Layers are copied after it, so none are here yet.
                     None if blobs.bytes(&version.manifest).is_err() => {}
                     None => used.unknown = Some(model),
                 }

@@ -150,8 +150,8 @@ impl Imports {
     pub(crate) async fn until_idle(&self) {
         let mut changes = self.0.work.changes();
         loop {
-            // Not `is_running`: the lock passes straight to the next waiter, so two of them would see each other
-            // forever.
+            // Do not poll `is_running`: the lock passes directly to the next waiter, so two waiters would each see the
+            // other as a running import forever.
             drop(self.0.turn.lock().await);
             if self.helping().is_none() {
                 return;

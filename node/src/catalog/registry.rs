@@ -216,7 +216,7 @@ impl ModelRegistry {
         built.or_else(|| self.get(id))
     }
 
-    /// The first result of `look` among the known models.
+    /// The first `Some` that `look` returns for a known model.
     pub fn find<T>(&self, look: impl Fn(&Arc<ModelMeta>) -> Option<T>) -> Option<T> {
         self.models.borrow().values().find_map(look)
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "unregistered-";
 const SUFFIX: &str = ".cbor";
-/// Two log entries, and the most hashes that a ladder may have.
+/// Size limit of a file: enough for two log entries and a ladder's maximum number of hashes.
 const BYTES_MAX: usize = 32 << 20;
 
 /// A registration that waits for the quorum.
@@ -89,7 +89,8 @@ impl Unregistered {
             all.extend((own.problem != known.problem).then(|| Attachment::Problem(own.problem.clone())));
         }
         if let Some(own) = &own.ladder {
-            // The mesh may have changed the rungs meanwhile. Its list stays, unless this one only adds to it.
+            // The mesh may have changed the rungs meanwhile. Keep its ladder, unless the local one only adds rungs to
+            // it.
             let is_extended = |known: &Ladder| {
                 !own.has_same_files(known) && known.iter().all(|(_, rung)| own.slot_of(rung).is_some())
             };

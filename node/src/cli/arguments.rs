@@ -116,7 +116,7 @@ fn plain(arg: &Arg, value: &str) -> Result<String, String> {
         Kind::Decimal if value.parse::<f64>().is_ok() => value.to_owned(),
         Kind::Decimal => spelling::decimal(value, "")?.to_string(),
         Kind::Boolean => spelling::boolean(value)?.to_string(),
-        // In lower case, an invite would not be recognized in the error.
+        // Do not lower-case an invite, or the error message would not recognize and hide it.
         Kind::Keyword if !invite::is_in(value) => word(value).to_ascii_lowercase(),
         Kind::Rate | Kind::Time | Kind::Ranges | Kind::Keyword | Kind::Word => word(value),
         Kind::Text | Kind::Path => value.to_owned(),
@@ -220,7 +220,7 @@ impl<'a> Line<'a> {
         let is_adjacent = at + 1 == self.words.len();
         let is_piece = if is_incomplete { !["-h", "--help"].contains(&word) } else { is_adjacent && !is_flag };
         if is_piece && at > self.flags_start && invite::is_in(word) && !introduces_invite(&so_far) {
-            // In this order, clap's error names the stray words.
+            // Put the invite first, so that clap's error names the stray words.
             let stray = std::mem::replace(&mut self.words[at], word.into());
             self.words.push(stray);
         } else if is_piece {

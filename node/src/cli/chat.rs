@@ -28,7 +28,7 @@ use input::{Line, LineEditor};
 const HELP: &str = "/clear  start a new conversation\n/exit   quit (or Ctrl-D)\nCtrl-C  stop the reply\n\
                     Up, Down and Ctrl-R recall earlier messages.";
 
-/// What `coel chat` and `coel run` take.
+/// The arguments that `coel chat` and `coel run` share.
 #[derive(Debug, Args)]
 pub struct ChatArgs {
     /// Send this message, after any text piped to stdin, print the reply and exit.
@@ -107,7 +107,7 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         };
     }
     match scripted(&mut conversation, args).await {
-        // `coel run ... | head`
+        // Stdout was closed, as in `coel run ... | head`.
         Err(ReplyError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         ended => Ok(ended?),
     }

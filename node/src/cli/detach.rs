@@ -20,7 +20,7 @@ use crate::runtime;
 /// Set for the background process.
 const MARKER: &str = "__COEL_DETACHED";
 const LOG_NAME: &str = "coel.log";
-/// A start renames a larger log to `coel.log.1`.
+/// A larger log is rotated to `coel.log.1` at startup.
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Time to watch a node that listens but is not ready. It checks its budgets against the model during this time.
 const WATCH_PERIOD: Duration = Duration::from_secs(3);

@@ -105,7 +105,7 @@ impl LocalArgs {
         Ok(())
     }
 
-    /// Adds the type of a quantized model to a JSON object, and whether it is quantized twice.
+    /// Adds a quantized model's source type to a JSON object, and whether it was requantized.
     fn describe_source(&self, model: &LocalModel, fields: &mut serde_json::Value) {
         if let Some((fields, source_type)) = fields.as_object_mut().zip(model.engine.spec().quantization()) {
             fields.insert("source_type".into(), source_type.into());

@@ -46,7 +46,7 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
     Ok(dir)
 }
 
-/// Opens a model argument for its configuration and sizes. Of a remote checkpoint only the headers are read.
+/// Opens a model argument for its configuration and sizes. For a remote checkpoint, only the headers are read.
 pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
     let model = &path::clean(model).map_err(|error| Failure::usage(format!("{}: {error}", model.display())))?;
     let model = &paths::in_ollama(model)?.map_or_else(|| model.clone(), |found| found.file);
@@ -56,7 +56,7 @@ pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
     })
 }
 
-/// Refuses a dense model in `dir` for `what`, a command or flag that works on experts.
+/// Fails if the model in `dir` is dense. `what` names the command or flag that needs experts.
 pub fn require_experts(dir: &Path, what: &str) -> Result<(), Failure> {
     match ModelFolder::open(dir)?.config().sparse_layers().next() {
         Some(_) => Ok(()),

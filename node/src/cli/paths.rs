@@ -55,7 +55,7 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     let Some(text) = path.to_str().filter(|_| !is_local(path)) else {
         return Ok(path.to_owned().into());
     };
-    // For example, a mistyped `models/org/name`.
+    // If the first component exists here, treat it as a path, such as a mistyped `models/org/name`.
     let begins_here = path.iter().next().is_some_and(|first| Path::new(first).symlink_metadata().is_ok());
     match Location::from_argument(text) {
         Err(LocationError::Unknown(_)) if begins_here => Ok(cleaned.into()),

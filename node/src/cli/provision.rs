@@ -70,7 +70,7 @@ impl WantedModel {
         }
     }
 
-    /// Fails for a name that only a mesh could have.
+    /// Fails for a name that cannot be imported or pulled, and so could only refer to a model already in a mesh.
     pub fn check_obtainable(&self) -> Result<(), Failure> {
         if let Self::Name(name) = self { ollama_file(name).map(drop) } else { Ok(()) }
     }
@@ -83,7 +83,7 @@ impl WantedModel {
                 if location.is_on_hub() && served.name.parse().is_ok_and(|name: Location| name.is_on_hub()) =>
             {
                 let repository = served.name.split(':').next().unwrap_or_default();
-                // Other tags may mean the same file, and no tag may mean any of them.
+                // Different tags may refer to the same file, and an omitted tag may refer to any file.
                 let is_same = location.to_string().trim_start_matches("hf://").eq_ignore_ascii_case(&served.name);
                 match (location.name().eq_ignore_ascii_case(repository), is_same) {
                     (false, _) => Match::Different,
@@ -256,8 +256,8 @@ async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus,
     }
 }
 
-/// Waits until the node serves the scope's model, or its status `is_enough`. A model that the scope names is loaded if
-/// it is not.
+/// Waits until the node serves the scope's model, or its status satisfies `is_enough`. Loads the model if the scope
+/// names one that is unloaded.
 async fn wait_until_ready(
     scope: Scope<'_>,
     gives_up: bool,

@@ -77,7 +77,7 @@ pub fn init(format: LogFormat, default_filter: &str) {
     };
 }
 
-/// `filter`, preceded by directives that make its targets of earlier releases match the same code as they did then.
+/// Prepends directives to `filter`, so that log targets of earlier releases still match code that has moved.
 fn with_moved_targets(filter: &str) -> String {
     let aliases = MOVED.iter().flat_map(|(old, new)| {
         let rests = filter.split(',').filter_map(move |directive| directive.trim().strip_prefix(old));

@@ -23,7 +23,7 @@ use serde::Deserialize;
 use crate::config::flags::{API, Flags, NETWORK, NODE, PRECISION, RESOURCES};
 use crate::config::{ConfigError, Limits, NodeConfig, Priority, Rate, Size, data_folder, devices, keys, size};
 
-/// What `coel up` and `coel join` take. The same names, with `_` for `-`, are the keys of `coel.toml`.
+/// The arguments of `coel up` and `coel join`. The same names, with `_` for `-`, are the keys of `coel.toml`.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case", default)]
 pub struct NodeArgs {

@@ -23,7 +23,7 @@ pub(crate) const PRECISION: &str = "Precision";
 pub(crate) const API: &str = "HTTP API";
 pub(crate) const NETWORK: &str = "Network";
 
-/// What `coel up` and `coel join` take. The same names, with `_` for `-`, are the keys of `coel.toml`.
+/// The arguments of `coel up` and `coel join`. The same names, with `_` for `-`, are the keys of `coel.toml`.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case", default)]
 pub(crate) struct Flags {

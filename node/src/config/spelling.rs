@@ -27,7 +27,7 @@ pub(crate) fn whole_number(text: &str) -> Result<u64, String> {
     read.map_err(|error| bad(text, "a whole number of 0 or more", error, "write digits only"))
 }
 
-/// `32.000` is 32000 in some locales, so it must not pass as 32.
+/// Whether the text is an integer. `32.000` is 32000 in some locales, so it must not pass as 32.
 fn is_integer(number: Decimal, text: &str) -> bool {
     number.is_whole() && !(text.matches('.').count() == 1 && unquote(text).ends_with(".000"))
 }
@@ -80,7 +80,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// A time with units, such as `20ms`, `1.5 hours` or `1h 30m`. A bare number counts in `default_unit`, if there is one.
+/// A time with units, such as `20ms`, `1.5 hours` or `1h 30m`. A bare number has `default_unit`, if given.
 ///
 /// # Errors
 /// The cause, and what to write instead.

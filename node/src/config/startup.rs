@@ -126,10 +126,10 @@ impl StartArgs {
                 data.join(FILE_NAME).display()
             ));
         }
-        // These open the API further, which the next start must not do without the key that guards it now.
+        // These settings widen access to the API. Do not remember them if the key that guards it is not remembered.
         let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
-        // In both units, because `mb/s` is written for either.
+        // Show both units, because users write `mb/s` for either.
         notes.extend(
             args.upload_limit.map(|Rate(bytes)| {
                 format!("Upload limit: {} MB/s ({} Mbit/s)", bytes as f64 / 1e6, bytes as f64 / 125e3)

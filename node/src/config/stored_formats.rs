@@ -31,7 +31,7 @@ const SUPPORTED: [(&str, u32); 6] = [
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Recorded {
-    /// The release that raised a version last.
+    /// The last release that raised a version.
     release: String,
     formats: BTreeMap<String, u32>,
 }

@@ -91,7 +91,7 @@ pub(super) async fn handle(
     })
 }
 
-/// Refuses the name of an adapter that the view's model lacks and another model has.
+/// Fails if the named adapter belongs to another model instead of the view's.
 fn check_model(view: &MeshView, name: &str) -> Result<(), String> {
     let log = view.unscoped().mesh();
     let has_it = |id: ModelId| log.deployment(id).adapters.contains_key(name);

@@ -145,7 +145,7 @@ impl Listener {
     }
 }
 
-// The released type has this impl. Its field removes the socket.
+// Kept because the released type implements `Drop`. A field's own `Drop` removes the socket.
 impl Drop for Listener {
     fn drop(&mut self) {}
 }

@@ -1,4 +1,4 @@
-//! Frees this node's disk of models that were removed, and reports that to the log.
+//! Deletes removed models from this node's disk, and reports that to the log.
 //!
 //! The log keeps a removal until every member has reported, so a node that was absent or was killed halfway finishes
 //! later. Manifests are deleted last, because they list the other blobs. Blobs of registered models and running imports
@@ -94,7 +94,7 @@ impl PurgeHandles {
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
-        // Before the tracker exists, because reading a note marks its blobs as used.
+        // Do this before creating the tracker, because reading a note marks its blobs as used.
         let (node, record) = (self.clone(), removed.clone());
         let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();
@@ -105,7 +105,7 @@ impl PurgeHandles {
             return Ok(());
         }
         let deleted = run_blocking(move || node.delete(model, unlisted, &log)).await;
-        // Also after a partial purge: if the model comes back, its files have to be fetched again.
+        // Do this even after a partial purge: if the model is imported again, its files have to be fetched again.
         self.registry.forget(model).await;
         deleted?;
         let freed = Update::Freed { model, node: view.node(), removal };

@@ -69,7 +69,7 @@ impl ImportContext {
                     meta: importer.registry.registered(id).unwrap_or(meta),
                     name: model.name.clone(),
                 }),
-                // A checkpoint that this release can read is another model.
+                // This release cannot read that model, but it can read the checkpoint, so they differ.
                 Err(RegistryError::Unusable(_)) => {}
                 Err(error) => {
                     warn!(model = model.name, %error, "whether the checkpoint is this model is only known once it is sliced");
@@ -143,7 +143,8 @@ impl ImportContext {
         }
     }
 
-    /// Refuses a new model that the mesh could not run. `is_in_place` if this node reads it without keeping a copy.
+    /// Refuses a new model that the mesh could not run. `is_in_place` is set if this node reads it without keeping a
+    /// copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;

@@ -84,8 +84,8 @@ impl Ahead {
         Self { peers: peers.collect(), is_idle }
     }
 
-    /// The nice value for hashing. The peers finish last, so uploads to them go first, unless that would also put other
-    /// programs first.
+    /// The nice value for hashing. The peers finish last, so hashing yields to uploads, unless it would then also yield
+    /// to other programs.
     pub fn hashing_nice(&self) -> i32 {
         if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { 7 } else { NICE_FAIR }
     }

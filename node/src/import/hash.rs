@@ -23,7 +23,8 @@ const THREADS_MAX: usize = 4;
 const RUN_BYTES: u64 = 64 << 20;
 const RUN_PARTS: usize = 256;
 
-/// Bytes per second above which reading twice costs less than filling the page cache. SATA cannot reach it.
+/// Read rate in bytes per second above which reading twice is cheaper than filling the page cache. SATA cannot reach
+/// it.
 const FAST_DISK: f64 = 8e8;
 /// Slow reads after which a thread reads through the page cache, from where the weights are then loaded.
 const SLOW_READS_MAX: u32 = 256;

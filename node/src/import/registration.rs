@@ -79,7 +79,7 @@ impl Hashed {
             }
         }
         let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
-        // Only its slices can show that this is a lost model of an earlier release.
+        // A lost model of an earlier release can be recognized only by its slices.
         let is_new = context.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
         let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
         // Peers keep only those of the old version's slices that the new manifest lists.
@@ -119,7 +119,8 @@ impl Hashed {
         let weights = |meta: &ModelMeta| Vec::from_iter(meta.manifest.slices().map(|slices| slices.exact.id));
         let inherited = old.filter(|old| weights(&old.meta) == weights(&meta)).map(|old| state.record(old.meta.id));
         let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
-        // Under a disk budget, slices may displace the exact weights on the other nodes before they could be measured.
+        // Under a disk budget, slices may evict the exact weights on other nodes before a deferred calibration reads
+        // them.
         let is_last_chance = !is_own && importer.limits.disk_bytes.is_some() && !is_local();
         let calibrates_later = !is_calibrated && until != Until::Complete && !meta.sizes.is_dense() && !is_last_chance;
         let (mut measured, mut details) = match is_calibrated || calibrates_later {

@@ -140,7 +140,7 @@ fn keep(workspace: &mut dyn Workspace, batch: Vec<(&mut Slices, NewPart)>) -> Re
     Ok(())
 }
 
-/// Writes a part's base and refine slice. `None` if slices cannot express its weights.
+/// Writes a part's base and refine slice. `None` if its weights are outside the range of the slice format.
 fn write<W: Write>(
     blobs: &Blobs,
     kind: &PartKind,

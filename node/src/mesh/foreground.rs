@@ -1,7 +1,7 @@
 //! Tracks the work that requests and commands made on this machine are waiting for, which does not yield the CPU.
 //!
-//! A node raises a [`Beacon`] for each thing that it is asked for locally. The other members on the same machine read
-//! it, so they need no message and no flag in a call. See `docs/design/guest.md`.
+//! A node raises a [`Beacon`] for each [`Need`] of a local client. The other members on the same machine read it, so
+//! they need no message and no flag in a call. See `docs/design/guest.md`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// How long a reading of the other members' beacons is reused.
 const READING_TTL: Duration = Duration::from_millis(50);
 
-/// What a request or command waits for.
+/// The work that a request or command waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
     /// A model's load and computation.
@@ -133,7 +133,7 @@ impl Shared {
     }
 }
 
-/// Without a `need`, the beacon that a node raises for as long as it runs.
+/// The name of the beacon for `need`. Without one, it is the beacon that a node raises for as long as it runs.
 fn beacon_name(peer: &Peer, need: Option<Need>) -> String {
     let need = match need {
         None => "node".to_owned(),

@@ -27,7 +27,8 @@ const JUMP_SAMPLES: usize = 3;
 /// It follows a smaller change once the median of this many samples shows it.
 const DRIFT: u8 = 32;
 const DRIFT_SAMPLES: usize = 11;
-/// Light use is reported as idle: the byte leaves 255 below the first value and returns from the second.
+/// Light use is reported as idle, with hysteresis: the byte drops from 255 below the first value, and returns to it at
+/// the second.
 const LOADED_BELOW: u8 = 204;
 const IDLE_FROM: u8 = 230;
 
@@ -95,7 +96,7 @@ impl Estimator {
         let (host, gpu) = (self.usable_on_host(readings, usage), self.usable_on_gpus(gpus, usage.gpu_budget_bytes));
         let budget_bytes = usage.host_budget_bytes as f64 + usage.gpu_budget_bytes as f64;
         let memory = if budget_bytes > 0.0 { (host.bytes as f64 + gpu.bytes as f64) / budget_bytes } else { 1.0 };
-        // A quota below one core is the size of the machine, not load.
+        // A quota below one core counts as a small machine, not as load.
         let threads = readings.cpu.iter().map(|cpu| cpu.cores).fold(usage.threads.max(1) as f64, f64::min);
         let compute = readings.cpu.iter().map(|cpu| (cpu.cores - cpu.used_by_others) / threads).fold(1.0, f64::min);
         let (sample, critical) = (Status::from_shares(memory, compute), host.critical || gpu.critical);

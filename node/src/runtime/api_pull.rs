@@ -38,7 +38,7 @@ impl ApiPuller {
         let report =
             move |what: &str, done, total| progress.send_modify(|progress| advance(progress, what, done, total));
         let mut waits = self.importer.cloud.waits();
-        // With a name, a pull would rename a model that the mesh has under another one.
+        // Pass no name, or the pull would rename a model that the mesh already has.
         let mut pulling = Box::pin(pull_until(&self.importer, &location, None, Until::Servable, report.clone()));
         let model = loop {
             tokio::select! {

@@ -277,7 +277,8 @@ impl ModelTraining<'_> {
         Ok(TrainingPlan { stages: ranges.iter().map(stage).collect(), embedding, head, nice: self.nice() })
     }
 
-    /// The cheapest route through the stages that `takes` accepts, given their node and whether they are usable now.
+    /// The cheapest route through the stages that `takes` accepts. It is called with a stage's node, and whether the
+    /// stage is usable now.
     fn route(&self, deployed: &Topology, takes: impl Fn(NodeId, bool) -> bool) -> Result<Ranges, String> {
         let (mut topology, now) = (deployed.clone(), Instant::now());
         topology.stages.iter_mut().for_each(|stage| stage.is_usable = takes(stage.hop.slot.node, stage.is_usable));

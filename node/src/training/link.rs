@@ -49,7 +49,8 @@ impl Link {
         Self::Command { stream, received: BytesMut::new(), unsent: Bytes::new() }
     }
 
-    /// If this is cancelled, a peer loses the stream. A command gets the rest of the packet before the next one.
+    /// Not cancel-safe for a peer, whose stream is lost. For a command, the next call first sends the rest of the
+    /// cancelled packet.
     pub async fn send(&mut self, packet: &Packet) -> Result<(), Fault> {
         match self {
             Self::Peer { stream, metrics, .. } => {
@@ -107,7 +108,8 @@ impl Link {
                     if let Some(message) = message.push(rest, &bytes)? {
                         return Ok(message);
                     }
-                    // On a slow link, the sender waits for the reply long before all of its request has arrived.
+                    // On a slow link, the sender starts waiting for the reply while its request is still in flight, so
+                    // it needs heartbeats.
                     if told_at.get_or_insert_with(Instant::now).elapsed() >= HEARTBEAT {
                         told_at = None;
                         self.send(&Packet::Alive).await?;

@@ -29,7 +29,7 @@ pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
     [(true, true), (false, true), (true, false)].into_iter().find_map(cheapest).unwrap_or_default().0
 }
 
-/// The mean layer of the bytes that a node lacks. One that lacks late layers is best given early ones.
+/// The mean layer index of the bytes that a node lacks. A node that lacks late layers is best given early ones.
 fn centre_of_missing(disk: &Capacity) -> f64 {
     let bytes = || disk.missing_bytes.iter().map(|bytes| *bytes as f64);
     bytes().enumerate().map(|(layer, bytes)| layer as f64 * bytes).sum::<f64>() / bytes().sum::<f64>()

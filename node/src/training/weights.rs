@@ -30,7 +30,7 @@ impl StoredPart {
     }
 }
 
-/// Maps parts that have been verified. Their pages are released with the result.
+/// Memory-maps verified parts. Dropping the result releases their pages.
 pub(super) fn map(blobs: &Blobs, parts: &[StoredPart]) -> Result<Tensors, String> {
     let mut all = Vec::with_capacity(parts.len());
     for StoredPart { what, blobs: entries } in parts {
@@ -86,7 +86,8 @@ impl ModelTraining<'_> {
         (0..meta.config.num_hidden_layers as u16).map(of_layer).collect()
     }
 
-    /// The model with the hashes of `parts`. A job may ask for ranges of a ladder that no node has read yet.
+    /// Records any missing hashes of `parts`, and returns the updated metadata. A job may ask for ranges of a ladder
+    /// that no node has read yet.
     pub(super) async fn with_hashes(
         &self,
         link: &mut Link,

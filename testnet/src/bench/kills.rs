@@ -181,7 +181,7 @@ impl Arena {
         let started = client.metrics().await?.get("coel_requests_total")?;
         let mut reply = client.start(case.body.clone());
         if in_prefill {
-            // Before that, a node without a route may refuse the request.
+            // Wait until the request is admitted. Until then, a node without a route may refuse it.
             while client.metrics().await?.get("coel_requests_total")? == started && !reply.has_ended() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }

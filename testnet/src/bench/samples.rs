@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 
 use crate::laboratory::report::{quantile, table};
 
-/// In JSON, its median, quartiles and samples.
+/// The measurements of one figure. Serialized as their median, quartiles and samples.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Samples(pub Vec<f64>);
 

@@ -204,7 +204,7 @@ async fn settled(mesh: &mut Mesh, hub: &Hub) -> Result<Snapshot> {
     while start.elapsed() < SETTLE_LIMIT {
         let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
         let is_ready = |status: &Status| status.readiness.ready && status.placement.values().flatten().all(|r| r.ready);
-        // Copies on disk would count as transfers of the shift.
+        // Also wait for disk replication, whose bytes would otherwise count as transfers of the shift.
         let full: serde_json::Value = mesh.nodes()[0].ask(&Request::Status, |_, _, _| ()).await?;
         let is_copying = full["single_copies"][0]["copying_to"][0].is_string();
         let (epoch, is_ready) = (statuses[0].epoch, !is_copying && statuses.iter().all(is_ready));

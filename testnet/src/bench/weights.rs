@@ -202,7 +202,7 @@ impl<'a> Bench<'a> {
         self.ready(index).await
     }
 
-    /// One source, against `curl`, BLAKE3 and `sync` of the same bytes.
+    /// Compares a fetch from one source with `curl`, BLAKE3 and `sync` of the same bytes.
     async fn one_source(&mut self) -> Result<Row> {
         self.progress.step("one source");
         let (mut fetches, mut downloads) = (Vec::new(), Vec::new());
@@ -332,7 +332,7 @@ impl<'a> Bench<'a> {
         ])
     }
 
-    /// Slices from a node that has exact weights only, against one that has the slices.
+    /// Compares fetching slices from a node that must derive them with fetching from one that has them.
     async fn derived(&mut self) -> Result<Row> {
         self.progress.step("slices from exact weights");
         let mut rates = Vec::new();

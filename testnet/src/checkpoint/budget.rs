@@ -75,7 +75,7 @@ impl Budget {
         whole * 9 / 16 + u64::from(copies_checkpoint) * whole + (nodes as u64 - 1) * held
     }
 
-    /// Whole experts that fit into `bytes`.
+    /// The number of whole experts that fit into `bytes`.
     pub fn experts_in(&self, bytes: u64) -> usize {
         (bytes.saturating_sub(self.fixed_bytes) / self.expert_bytes.max(1)) as usize
     }

@@ -447,7 +447,7 @@ async fn prepare(args: &Args, progress: &mut Progress) -> Result<(Job, Option<Re
         return Ok((Job { model: remote::folder(Some(&job.model), progress).await?, ..job }, None));
     };
     let model_name = location.model_name();
-    // These import a private copy of a folder.
+    // These runs import a private copy of the checkpoint folder.
     if args.fault.is_some() || args.agreement.is_some() {
         let model = remote::folder(Some(&job.model), progress).await?;
         return Ok((Job { model, model_name, ..job }, None));

@@ -4,7 +4,7 @@ use coel_model::serve::setup::ExecutorKind;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ExecutorArg {
-    /// What the nodes compute with: `tuned` (coel's own kernels) or `burn` (burn's tensor operations).
+    /// The nodes' executor: `tuned` (coel's own kernels) or `burn` (burn's tensor operations).
     #[arg(long, value_name = "EXECUTOR", default_value_t)]
     pub executor: ExecutorKind,
 }

@@ -106,7 +106,7 @@ impl Writes {
         let disagreement = agree(mesh, nodes).await;
         let mut twice = Vec::new();
         for copy in nodes..mesh.nodes().len() {
-            // It may just have started.
+            // A copy that has only just started needs time to exit.
             if mesh.node(copy).wait_end().await.is_none() {
                 twice.push(mesh.nodes()[copy].name().trim_end_matches("-copy").to_owned());
             }

@@ -11,7 +11,7 @@ use coel_node::control::NodeFile;
 use coel_os::process::{Memory, ProgramPages, memory};
 
 const PERIOD: Duration = Duration::from_millis(20);
-/// Samples between two looks for new nodes and at their mappings, which take longer.
+/// The number of samples between the slower scans for new nodes and of their mappings.
 const SLOW_EVERY: usize = 25;
 
 /// The peak of each node, by process id. Sampling ends when this is dropped.
@@ -20,7 +20,7 @@ pub(crate) struct Peaks(Arc<Mutex<BTreeMap<u32, Peak>>>);
 
 #[derive(Debug, Default)]
 struct Peak {
-    /// Resident pages of mapped data files, at the last look.
+    /// Resident pages of mapped data files, at the last scan.
     mapped_bytes: u64,
     bytes: u64,
 }
@@ -29,7 +29,8 @@ impl Peak {
     fn observe(&mut self, memory: Memory, program: Option<ProgramPages>) {
         if let Some(program) = program {
             self.mapped_bytes = memory.resident_bytes.saturating_sub(memory.anonymous_bytes + program.resident_bytes);
-            // A spike between two samples shows in the kernel's peak, of which the program is at most this much.
+            // A spike between two samples shows in the kernel's peak. Subtract the most that the program's own pages
+            // can add to it.
             self.bytes = self.bytes.max(memory.peak_bytes.saturating_sub(program.mapped_bytes));
         }
         let mapped_bytes = self.mapped_bytes.min(memory.resident_bytes.saturating_sub(memory.anonymous_bytes));

@@ -24,7 +24,8 @@ fn calibrations() -> std::io::Result<OsString> {
 static SET_DEFAULTS: extern "C" fn() = {
     extern "C" fn set_defaults() {
         let defaults = [
-            // libtest starts one thread per core, and a test that awaits its turn occupies one. More keep the turns filled.
+            // libtest starts one thread per core, and a test that awaits its turn occupies one. Extra threads keep the
+            // turns filled.
             ("RUST_TEST_THREADS", "24".into()),
             (CALIBRATIONS, calibrations().unwrap_or_default()),
             (TEST_DISK_VARIABLE, TEST_DISK_READING.into()),

@@ -12,7 +12,7 @@ mod users;
 
 pub use system::{check_writable, create_private_folder, home_of, is_private, owner_id, ownership};
 
-/// The action if the file already exists. It keeps its permissions.
+/// How to open a file that already exists. Its permissions are not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
     Truncate,

@@ -1,7 +1,7 @@
 //! A local named pipe whose ACL admits only its owner. The file at the path holds the random part of its name.
 //!
-//! All users share the names of pipes, and another one could take the name that a killed listener left in the file. So
-//! a client checks who owns the pipe before it sends anything, and does not let the server impersonate it.
+//! Pipe names are shared by all users, so another user could take the name that a killed listener left in the file. A
+//! client therefore checks who owns the pipe before it sends anything, and does not let the server impersonate it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -24,7 +24,7 @@ use windows_sys::Win32::System::Threading::{CreateEventW, INFINITE, WaitForSingl
 use crate::access::{Open, open_private};
 use crate::windows::{OwnerOnly, check, has_code, sid_text, user_sid};
 
-/// The limit of any file's path.
+/// The general path length limit, since the path names an ordinary file.
 pub const PATH_BYTES_MAX: usize = 32_000;
 /// Pipes have no backlog, so a client retries until the one before it has been accepted.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);

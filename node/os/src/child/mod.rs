@@ -24,7 +24,7 @@ pub enum Signal {
     Raw(i32),
 }
 
-/// The children that have not been reaped, whose ids therefore cannot be another process's.
+/// The children that have not been reaped. Their ids cannot have been reused.
 fn groups() -> MutexGuard<'static, BTreeMap<u32, system::Group>> {
     static GROUPS: Mutex<BTreeMap<u32, system::Group>> = Mutex::new(BTreeMap::new());
     GROUPS.lock().unwrap_or_else(PoisonError::into_inner)

@@ -26,7 +26,7 @@ pub fn ending_signal(status: ExitStatus) -> Option<i32> {
     status.signal()
 }
 
-/// Only Windows attaches a console to a child whose streams are redirected.
+/// A no-op on Unix. Only Windows attaches a console to a child whose streams are redirected.
 pub fn without_console(command: &mut Command) -> &mut Command {
     command
 }

@@ -18,7 +18,7 @@ use windows_sys::Win32::System::Threading::{CREATE_BREAKAWAY_FROM_JOB, CREATE_NE
 use super::Signal;
 use crate::windows::check;
 
-// Win32 suspends only single threads.
+// Win32 can only suspend individual threads, so use the native API.
 #[link(name = "ntdll")]
 unsafe extern "system" {
     fn NtSuspendProcess(process: HANDLE) -> NTSTATUS;
@@ -27,12 +27,12 @@ unsafe extern "system" {
 
 /// Starts a child that outlives this process and its console.
 pub fn spawn_detached(command: &mut Command) -> io::Result<Child> {
-    // An SSH session kills its job when it ends. Other jobs forbid leaving them.
+    // An SSH session kills its job object when it ends, so try to break away from it. Some jobs forbid that.
     let outside = without_console(command).creation_flags(CREATE_NO_WINDOW | CREATE_BREAKAWAY_FROM_JOB).spawn();
     outside.or_else(|_| without_console(command).spawn())
 }
 
-/// On Windows, [`spawn_detached`] has done everything.
+/// A no-op on Windows, where [`spawn_detached`] detaches the child fully.
 pub fn finish_detaching() -> io::Result<()> {
     Ok(())
 }
@@ -42,7 +42,7 @@ pub fn terminate_detached(child: &mut Child) -> io::Result<()> {
     child.kill()
 }
 
-/// On Windows, every process ends with an exit code.
+/// Always `None`: on Windows, every process ends with an exit code.
 pub fn ending_signal(_: ExitStatus) -> Option<i32> {
     None
 }

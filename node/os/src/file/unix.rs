@@ -22,7 +22,7 @@ pub fn create(path: &Path) -> io::Result<File> {
     File::create(path)
 }
 
-/// A file whose lock stands for `folder`. Nothing is created in the folder.
+/// Opens a file whose lock serves as the lock of `folder`. Nothing is created in the folder.
 pub fn folder_lock(folder: &Path) -> io::Result<File> {
     File::open(folder)
 }
@@ -39,7 +39,7 @@ pub fn make_sparse(_: &File) {}
 pub fn space(folder: &Path) -> io::Result<Space> {
     #[cfg(not(target_os = "macos"))]
     let (unit, found) = rustix::fs::statvfs(folder).map(|found| (found.f_frsize, found))?;
-    // Its statvfs counts blocks in 32 bits.
+    // macOS's statvfs counts blocks in 32 bits, so use statfs.
     #[cfg(target_os = "macos")]
     let (unit, found) = rustix::fs::statfs(folder).map(|found| (u64::from(found.f_bsize), found))?;
     let [total_bytes, used_bytes, available_bytes] =

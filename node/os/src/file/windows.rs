@@ -20,7 +20,7 @@ use crate::durable::{rename, sync_path};
 use crate::windows::{check, has_code, open_any, wide_path};
 
 pub const NULL: &str = r"\\.\NUL";
-/// 1970 in units of 100 ns since 1601.
+/// The Unix epoch as a Windows file time, in units of 100 ns since 1601.
 const UNIX_EPOCH: i128 = 116_444_736_000_000_000;
 
 /// Like Unix's, except that every call moves the file's cursor.

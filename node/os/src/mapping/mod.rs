@@ -23,7 +23,7 @@ const RELEASE_BYTES: usize = 2 << 20;
 /// On Unix, pages that become unreadable read as zeros. On Windows the file cannot be truncated, and losing its disk
 /// ends the process.
 pub struct MappedFile {
-    // The fields are dropped in this order.
+    // Declared before `map`, so that the watch ends before the file is unmapped.
     #[cfg(unix)]
     watch: Option<lost::Watch>,
     map: Mmap,
@@ -72,7 +72,7 @@ impl MappedFile {
         Ok(())
     }
 
-    /// Takes the pages of `range` and their neighbours out of this process's memory, until they are read again.
+    /// Removes the pages of `range` and their neighbours from this process's resident set, until they are read again.
     pub fn release(&self, range: Range<usize>) -> io::Result<()> {
         let start = range.start / RELEASE_BYTES * RELEASE_BYTES;
         let end = range.end.next_multiple_of(RELEASE_BYTES).min(self.map.len());
@@ -107,7 +107,7 @@ impl MappedFile {
     }
 }
 
-/// Whether any mapping was ever lost. It costs one load.
+/// Whether any mapping was ever lost. It costs one atomic load.
 pub fn is_any_lost() -> bool {
     #[cfg(unix)]
     return lost::is_any_lost();

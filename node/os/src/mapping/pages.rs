@@ -7,7 +7,7 @@ use windows_sys::Win32::System::Memory::{
     MEM_COMMIT, MEM_RELEASE, MEM_RESERVE, PAGE_READWRITE, VirtualAlloc, VirtualFree,
 };
 
-/// Page-aligned zeros, which take no memory until they are written. Dropping them returns them to the system.
+/// Zeroed, page-aligned memory that is not resident until it is written. Dropping it returns the pages to the system.
 #[derive(Debug)]
 pub struct Pages {
     address: usize,
@@ -70,7 +70,7 @@ fn map(bytes: usize) -> io::Result<*mut u8> {
     Ok(start.cast())
 }
 
-/// `memmap2` would make a section, which does not count as this process's private memory.
+/// `memmap2` would create a section object, which does not count as this process's private memory.
 #[cfg(windows)]
 fn map(bytes: usize) -> io::Result<*mut u8> {
     // SAFETY: a new allocation at an address of the system's choice overlaps nothing.

@@ -1,9 +1,9 @@
 //! Resident weights that share huge pages.
 //!
-//! A mapping per expert gets no huge page if the expert is smaller than one. Filling it then takes a page fault per 4
-//! KiB, and each token misses the TLB. So [`Resident`] ranges are cut from large mappings without gaps, and each is
-//! unmapped on its own. The unused rest of the current mapping takes at most one huge page of memory. Other systems
-//! have no transparent huge pages.
+//! A separate mapping for each expert gets no huge page if the expert is smaller than one. Filling it then faults on
+//! every page, and each token misses the TLB. So [`Resident`] ranges are allocated contiguously from large slabs, and
+//! each is unmapped on its own. The unused tail of the current slab wastes at most one huge page. Only Linux has
+//! transparent huge pages, so other systems use separate mappings.
 
 use std::io;
 
@@ -15,7 +15,7 @@ const SLAB_BYTES: usize = 256 << 20;
 #[cfg(target_os = "linux")]
 const SHARED_BYTES_MAX: usize = SLAB_BYTES / 8;
 
-/// Page-aligned zeros that are about to be filled. Dropping them returns them to the system.
+/// A zeroed, page-aligned buffer that is about to be filled. Dropping it returns its pages to the system.
 #[derive(Debug)]
 pub struct Resident {
     pages: Pages,

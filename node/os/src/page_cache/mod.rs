@@ -10,7 +10,7 @@ mod uncached;
 #[cfg(target_os = "linux")]
 pub use uncached::read as read_uncached;
 
-/// Only Linux reports what is cached, so callers always fall back to an ordinary read.
+/// A stub that makes callers fall back to an ordinary read, because only Linux reports what is cached.
 #[cfg(not(target_os = "linux"))]
 pub fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
     Ok(false)

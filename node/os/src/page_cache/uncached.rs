@@ -20,8 +20,8 @@ const SYS_CACHESTAT: libc::c_long = 451;
 
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Buffers for unaligned reads, mapped on first use. A virtual disk fills a huge page five times as fast as scattered
-/// ones.
+/// Buffers for unaligned reads, mapped on first use. A virtual disk reads into a huge page five times as fast as into
+/// scattered small pages.
 static BUFFERS: [Mutex<Option<&mut [u8]>>; 4] = [const { Mutex::new(None) }; 4];
 
 fn huge_page() -> Option<&'static mut [u8]> {

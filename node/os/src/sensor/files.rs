@@ -27,7 +27,7 @@ impl OpenFiles {
         };
         match file.as_ref()?.read_at(&mut buffer, 0) {
             Ok(length) if length < buffer.len() => String::from_utf8(buffer[..length].to_vec()).ok(),
-            // It is long, or its cgroup controller has been replaced.
+            // The file exceeds the buffer, or its cgroup controller has been replaced.
             _ => std::fs::read_to_string(path).ok(),
         }
     }

@@ -6,7 +6,7 @@ pub(super) fn is_critical() -> bool {
     false
 }
 
-/// The lower level, "warning", is common on a Mac that works well.
+/// Ignores the "warning" level, which is common on a healthy Mac.
 #[cfg(target_os = "macos")]
 pub(super) fn is_critical() -> bool {
     const CRITICAL: u32 = 4;

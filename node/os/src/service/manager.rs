@@ -32,10 +32,11 @@ pub trait Manager {
     /// The variable that a line of either file sets.
     fn assigned_name<'a>(&self, line: &'a str) -> Option<&'a str>;
 
-    /// Enables and starts the service once its files are written. Returns a sentence on when it starts again.
+    /// Enables and starts the service once its files are written. Returns a message that says whether it will start at
+    /// boot or at login.
     fn start(&self, unit: &Unit) -> io::Result<&'static str>;
 
-    /// Returns once the node has ended.
+    /// Stops the service, and waits until the node has exited.
     fn stop(&self) -> io::Result<()>;
 
     /// Stops and disables the service, and calls `remove_files`.

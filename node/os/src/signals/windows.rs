@@ -12,7 +12,7 @@ use windows_sys::Win32::System::IO::IO_STATUS_BLOCK;
 
 use super::Stop;
 
-// Win32 tells of a closed pipe only on a write, and a reader may take an empty write for the end.
+// Win32 reports a closed pipe only on a write, and a reader may mistake an empty write for the end of the stream.
 #[link(name = "ntdll")]
 unsafe extern "system" {
     fn NtQueryInformationFile(
@@ -45,7 +45,8 @@ impl Receiver {
 pub fn listen(stop: Stop) -> io::Result<Option<Receiver>> {
     Ok(match stop {
         Stop::Interrupt => {
-            // Without a receiver, Ctrl-C would end the process again, which it does not on Unix.
+            // Leak one receiver. Otherwise Ctrl-C would end the process again after the last one is dropped, unlike on
+            // Unix.
             static KEPT: std::sync::Once = std::sync::Once::new();
             KEPT.call_once(|| std::mem::forget(ctrl_c()));
             Some(Receiver::Interrupt(ctrl_c()?))

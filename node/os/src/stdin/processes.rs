@@ -59,7 +59,7 @@ fn may_read_stdin(arguments: &[&str], load: impl Fn(&str) -> Option<String>) -> 
     };
     let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
     match arguments {
-        // What `system`, `popen`, cron and ssh run.
+        // The form that `system`, `popen`, cron and ssh use.
         [_, "-c" | "-lc" | "-ec", script, ..] if program.ends_with("sh") => reads(script),
         [_, path, ..] if program.ends_with("sh") => load(path).is_none_or(|script| reads(&script)),
         _ => !WRAPPERS.contains(&program),

@@ -71,7 +71,8 @@ pub struct CloudCheckpoint {
     exact_only: ExactOnly,
     /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
     weight_files: Vec<String>,
-    /// A stable version tag for each weight file. If the server gives none, a random tag that differs for each opening.
+    /// A stable version tag for each weight file. If the server gives none, a random tag that changes each time the
+    /// checkpoint is opened.
     states: Vec<String>,
     /// The path of each in the Hugging Face cache, if it was there when the checkpoint was opened.
     cached: Vec<Option<PathBuf>>,
@@ -134,7 +135,7 @@ impl CloudCheckpoint {
             why: without_local_path(&error, folder) + hint,
         };
         let mut wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
-        // An unsupported model is refused after this one file.
+        // Fetch the configuration first, so that an unsupported model is refused before other downloads.
         wanted.sort_by_key(|name| *name != CONFIG);
         for name in wanted {
             let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
@@ -149,7 +150,7 @@ impl CloudCheckpoint {
         let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
         let weight_files = weight_files.map_err(malformed)?;
         for name in &weight_files {
-            // A shard that is not there is found missing below.
+            // A missing shard is reported below.
             if let Some(&bytes) = bytes.get(name.as_str()) {
                 let pieces = match first {
                     Some(_) => read_gguf_header(&repository, name, bytes, how).await?,
@@ -380,7 +381,7 @@ async fn read_gguf_header(
                     why: format!("{name}: {why}"),
                 })?;
             }
-            // Opening the file reports what is wrong with it.
+            // The error is reported when the file is opened.
             Err(_) => break Vec::new(),
         }
     };

@@ -136,7 +136,7 @@ impl CloudModels {
             // A repository folder in the Hugging Face cache resolves to its snapshot.
             let snapshot = location.folder().map(|folder| Location::from(hub_cache::checkpoint(folder)));
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
-            // A fresh folder, because an earlier opening may still have readers.
+            // A fresh folder, because an earlier instance of the checkpoint may still have readers.
             let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
             Ok::<_, CloudError>(Arc::new(
                 CloudCheckpoint::open_temporary(repository, folder, is_model_file, how).await?,

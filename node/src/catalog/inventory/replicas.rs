@@ -236,7 +236,7 @@ impl<'a> Table<'a> {
         let mut ranked: Vec<_> = others.map(|disk| (disk, lacks(disk))).collect();
         ranked.sort_by_key(|&(disk, lacks)| {
             let member = self.disks[disk];
-            // The node's own copy is the surplus one, so that `gc` frees space where it runs.
+            // Rank the node's own complete copy last, so that it is the surplus one and `gc` frees space where it runs.
             let is_surplus = lacks == 0 && own == Some(disk);
             (lacks > 0, is_surplus, !member.is_store_only, lacks > total / 2, Reverse(member.memory_bytes), lacks)
         });

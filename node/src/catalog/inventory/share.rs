@@ -63,8 +63,7 @@ impl DiskShare {
         precisions.any(|precision| part.at(*precision).any(|(one, _)| one == slice))
     }
 
-    /// Whether a node with this share should keep the slice. That includes the lowest rung of its parts, to step down
-    /// to.
+    /// Whether a node with this share should keep the slice. That includes the lowest rung of its parts, as a fallback.
     pub fn keeps(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
         self.has(part, slice) || (part.has_rungs() && slice == Slice::Base && self.0.contains_key(&part.name))
     }

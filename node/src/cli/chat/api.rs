@@ -93,7 +93,7 @@ impl ChatApi {
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
-            // The node closes idle connections, and users pause for longer than that.
+            // Do not pool connections: the node closes idle ones sooner than users send their next message.
             .pool_max_idle_per_host(0);
         Ok(Self { client: client.build()?, api_key })
     }

@@ -39,8 +39,8 @@ impl LineEditor {
             Config::builder().max_history_size(HISTORY_LINES)?.history_ignore_space(true).auto_add_history(true);
         let mut editor = DefaultEditor::with_config(config.behavior(behavior).build())?;
         let history = data.join(HISTORY_FILE);
-        // To create the file, rustyline would change the umask of the process, in which a node may be running.
-        // The chat works without a history, so errors are ignored.
+        // Create the file here, because rustyline would change the umask of the process, in which a node may be
+        // running. The chat works without a history, so errors are ignored.
         let _ = open_private(&history, Open::Append);
         let _ = editor.load_history(&history);
         Ok(Self { editor: Arc::new(Mutex::new(editor)), history })

@@ -229,7 +229,8 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
 /// Context that explains why a live peer may hold no experts.
 #[derive(Debug, Default)]
 pub struct Idle {
-    /// All models, unless the mesh is devoted to one. The other fields then describe only the default.
+    /// All models, unless one has the whole mesh to itself. If this is set, the other fields describe only the default
+    /// model.
     pub models: Option<Vec<ModelSummary>>,
     /// Whether a model is placed.
     pub is_placed: bool,

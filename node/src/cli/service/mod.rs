@@ -55,7 +55,7 @@ pub enum Service {
     },
 }
 
-/// Whose service it is.
+/// Selects a user service or a system service.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Scope {
     /// Use a system service instead of a user service. Requires root; the node runs as the owner of the data folder. Not on Windows.

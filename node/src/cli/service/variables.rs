@@ -19,7 +19,8 @@ const NAMES: [&str; 8] = [
     "RUST_LOG",
     "RUST_BACKTRACE",
 ];
-/// The unit names the data folder, a member needs no invite, and the system sets the home folder of the service's user.
+/// Variables that are not inherited: the unit names the data folder, a member needs no invite, and the system sets the
+/// home folder of the service's user.
 const LEFT_OUT: [&str; 3] = ["COEL_DATA", "COEL_INVITE", coel_os::folders::HOME];
 /// A name with one of these words holds a secret, unless it holds a path.
 const SECRET_WORDS: [&str; 9] =

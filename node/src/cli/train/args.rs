@@ -83,7 +83,7 @@ pub(in crate::cli) struct Train {
     /// The most tokens in an example. Plain text is split to fit.
     #[arg(long, value_name = "N", help_heading = DATA, default_value_t = Settings::default().max_length)]
     max_length: usize,
-    /// What to do with a longer chat or completion: `refuse`, `skip` or `truncate`.
+    /// The action for a longer chat or completion: `refuse`, `skip` or `truncate`.
     #[arg(long, value_name = "ACTION", help_heading = DATA, default_value = "refuse")]
     overlong: Overlong,
     /// With --from: earlier examples in each step, in percent of --batch-size.

@@ -44,7 +44,7 @@ const FOLDER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// Weights are missing, or the folder cannot be written. Repeating the export resumes it.
 pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> Result<Report, String> {
-    // The configuration describes the registered file, so that is the rung of a ladder that is written.
+    // For a ladder, export the rung of the registered file, because the configuration describes that one.
     let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
     // Check the folder before anything is fetched.

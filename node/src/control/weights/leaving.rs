@@ -29,7 +29,7 @@ const ATTEMPTS: usize = 3;
 pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
-    // Weights arrive after the manifest.
+    // Weights arrive after the manifest, so without it there is nothing to hand over.
     if run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_none() {
         return Ok(());
     }
@@ -54,7 +54,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
         peers.sort_by_key(|peer| std::cmp::Reverse(held[peer].len()));
         let elsewhere = held.into_values().flatten().collect();
         let last = last_copies(&parts, &here, &elsewhere);
-        // Only once the peers have taken over, so that these ranges get the space that is left.
+        // Hand over disposable ranges last, once the peers have taken over, so that they use only leftover space.
         if last.is_empty() && is_leaving && !optional.is_empty() {
             let ranges = last_copies(&parts, &std::mem::take(&mut optional), &elsewhere);
             if let Err(why) = spread(&stock, &peers, &ranges).await {

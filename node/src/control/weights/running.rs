@@ -103,7 +103,7 @@ pub struct Running {
     /// Queues a damaged blob for repair.
     pub complain: mpsc::Sender<BlobId>,
     pub(super) registry: ModelRegistry,
-    /// Downloads the ranges of a ladder that have no hash yet. Pushes have none, since they never read the cloud.
+    /// Downloads the ranges of a ladder that have no hash yet. `None` for pushes, which never read the cloud.
     pub(super) hosting: Option<HostingHandles>,
 }
 

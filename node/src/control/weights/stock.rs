@@ -98,7 +98,7 @@ impl Stock {
         }
     }
 
-    /// The ranges that a node which `needs` this share may delete without another copy.
+    /// The ranges that a node may delete even if no other node has them, given the share that it `needs`.
     pub(super) fn disposable(&self, needs: &DiskShare) -> BTreeSet<BlobId> {
         disposable(&self.manifest, self.ladder(), needs)
     }
@@ -145,7 +145,7 @@ impl Stock {
         let (nesting, default) = (Nesting::of(&self.manifest), stored_precision(&self.manifest));
         if self.running.as_ref().is_some_and(|running| running.offer.get().store_only) {
             let has = |blob: &BlobEntry| self.blobs.has(&blob.id);
-            // If the exact weights were no longer available, it has stored the slices.
+            // The node stores slices instead if the exact weights were no longer available.
             let stored = |slices: &Slices| match &slices.base {
                 Some(base) if nesting.derives() && has(base) && !has(&slices.exact) => Precision::Q8,
                 _ => default,

@@ -18,8 +18,8 @@ const SLOWDOWN_MAX: f64 = 1.1;
 /// Seconds that rounding and Rice coding add per value and its sum, at both ends together (`coel-testnet bench calls`).
 const ROUNDING_S: f64 = 2e-9;
 
-/// Above this bandwidth, in bytes per second, the time per byte goes to copying and encryption. Even loopback measures
-/// no faster.
+/// Above this bandwidth, in bytes per second, copying and encryption are the bottleneck. Even loopback measures no
+/// faster.
 const FAST_BYTES_S: f64 = 150e6;
 
 /// Below this bandwidth, in bytes per second, difference coding saves more link time than it takes to compute.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use coel_model::kernels::is_batch_invariant;
 use coel_store::Precision;
 
-/// Longest class in bytes. The name of a Vulkan device takes at most 256 of them.
+/// Longest class in bytes. The name of a Vulkan device takes at most 256.
 pub const CLASS_BYTES_MAX: usize = 384;
 /// Joins the classes of two devices that shared a call.
 pub const AND: &str = " and ";

@@ -129,7 +129,7 @@ impl HostTable {
         let host = self.0.entry(node).or_default();
         let mean = host.row_s.filter(|_| !host.is_stale);
         host.row_s = Some(mean.map_or(row_s, |mean| mean + EWMA_WEIGHT * (row_s - mean)));
-        // One late reply only doubles the bound.
+        // A late reply at most doubles the bound.
         let bound = host.round_trip_max.filter(|_| !host.is_stale).map_or(took, |before| took.min(2 * before));
         host.round_trip_max = Some(bound.max(ROUND_TRIP_PRIOR)).filter(|bound| Some(*bound) < round_trip);
         host.failed_at = None;
@@ -250,8 +250,8 @@ impl HostTable {
         DEADLINE_MIN.saturating_add(allowed).min(DEADLINE_MAX)
     }
 
-    /// Interns a kernel class that the host reported. Once it has 64, new ones are not stored, and the result names
-    /// only their precisions.
+    /// Interns a kernel class that the host reported. Beyond 64 for a host, new ones are not stored, and the result
+    /// names only their precisions.
     pub fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
         let classes = &mut self.0.entry(node).or_default().classes;
         if let Some(known) = classes.iter().find(|known| ***known == *class) {

@@ -112,7 +112,7 @@ fn header<T: DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
     cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| WireError::Header(error.to_string()))
 }
 
-/// The decoder boxes a value as large as [`CallHeader`], so a plain header is read as a tuple.
+/// Reads a plain header as a tuple, because the decoder would box a value as large as [`CallHeader`].
 fn call_header(frame: &Frame) -> Result<CallHeader, WireError> {
     const CBOR_ARRAY_OF_FIVE: u8 = 0x85;
     if frame.header.first() != Some(&CBOR_ARRAY_OF_FIVE) {

@@ -16,9 +16,9 @@ use crate::base::metrics::Metrics;
 use crate::base::{beat, scale};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// After a fit, the node rests this many times as long as the fit took without its pauses.
+/// The delay after a fit, as a multiple of the fit's duration excluding pauses.
 const REST_FACTOR: u32 = 10;
-/// A node that is never idle computes one chunk of a fit this often.
+/// The longest pause between two chunks of a fit, so that it progresses on a node that is never idle.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The gate for new requests, and the traffic that it learns from. The default is off. Cloning is cheap.
@@ -43,7 +43,7 @@ impl Shared {
 }
 
 impl OwnGate {
-    /// A gate with this budget; `None` is off.
+    /// A gate with this KL budget; `None` is off.
     pub fn new(kl_max: Option<f64>) -> Self {
         Self(kl_max.map(|kl_max| Arc::new(Shared { kl_max, state: Mutex::default() })))
     }

@@ -20,7 +20,8 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Keeps the end of a finished sequence, which has the reply. Replies wait for a round trip per layer and token.
+    /// Keeps the end of a finished sequence, which contains the reply. Decode is what the gate speeds up, since it
+    /// waits for a round trip per layer and token.
     pub fn add(&mut self, sequence: &[u32]) {
         let sample = &sequence[sequence.len().saturating_sub(SAMPLE_TOKENS)..];
         if self.recent.iter().any(|known| known == sample) {

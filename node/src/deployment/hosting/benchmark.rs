@@ -12,7 +12,7 @@ const REPEATS_MAX: u8 = 3;
 /// A process of this size holds almost no weights, whatever its budget.
 const SMALL_PROCESS_BYTES: u64 = 128 << 20;
 
-/// Whether a node has memory for a repeat, whose weights are in no ledger.
+/// Whether a node has memory to repeat the benchmark, whose weights no ledger counts.
 pub(super) fn fits(resident_bytes: u64, budget_bytes: u64) -> bool {
     resident_bytes <= budget_bytes.max(SMALL_PROCESS_BYTES)
 }

@@ -25,7 +25,7 @@ pub struct Request {
     pub devices: u64,
 }
 
-/// A model's share of one device. It has the same fraction of every device, and of both GPU and host memory.
+/// A model's share of one device. The model gets the same fraction of every device, and of both GPU and host memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Portion {
     /// The device's limits before any model was loaded.
@@ -85,8 +85,8 @@ impl Budget {
         }
     }
 
-    /// The budget of a GPU without offload that turned out to hold a ledger of only `ledger_bytes`. They include a KV
-    /// cache of `kv_tokens`, which may have grown and cannot shrink, so the planner has to count that too.
+    /// Lowers the budget of a GPU without offload, whose real capacity turned out to be `ledger_bytes`. That includes a
+    /// KV cache of `kv_tokens`, which may have grown and cannot shrink, so the planner has to count it too.
     pub fn lowered_to(self, ledger_bytes: u64, kv_tokens: usize) -> Self {
         let bytes = self.granted.memory_bytes.min(ledger_bytes + self.scratch_bytes);
         Self { granted: on_gpu(Limits { kv_tokens, ..self.granted }, bytes, None), ..self }
@@ -172,8 +172,8 @@ impl Request {
         }
     }
 
-    /// The limits of a share. Other models have taken some of a GPU's free memory, or will, so it only bounds the
-    /// share.
+    /// The limits of a model's share. The GPU's free memory is only an upper bound, because other models have taken
+    /// some of it, or will.
     fn limits_within(&self, gpu: Option<GpuMemory>, portion: Portion) -> Limits {
         let whole = portion.device;
         match (gpu, whole.vram_bytes) {
@@ -247,7 +247,7 @@ impl Request {
         budget
     }
 
-    /// Why `budget` is too small for the model, if it is the free memory of `gpu` that limits it, and not a flag.
+    /// Explains why `budget` is too small for the model, if the cause is the free memory of `gpu` rather than a flag.
     pub fn shortage(&self, sizes: &ModelSizes, budget: &Budget, gpu: GpuMemory) -> Option<String> {
         let Limits { kv_tokens, kv, vram_bytes, .. } = budget.granted;
         let is_measured = |bytes: &u64| *bytes == gpu.budget(None) && vram_bytes != self.limits.vram_bytes;

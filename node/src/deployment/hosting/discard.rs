@@ -55,7 +55,8 @@ enum Reason {
     Foreign,
     /// A peer has it.
     Elsewhere,
-    /// No node holds the expert at a precision that it is part of. It is the last copy; the checkpoint still has it.
+    /// No node holds the expert at a precision that needs this blob. It is the mesh's last copy, but the checkpoint
+    /// still has it.
     Unused,
 }
 

@@ -69,7 +69,8 @@ impl HostingHandles {
             self.evict_own(meta, bytes, |blob| !is_protected(blob)).await;
         }
         disk.evict(move |other| other != model, bytes, |blob| !is_protected(blob)).await;
-        // Plans respect --disk but not a full file system, and a higher rung is not worth a copy of the lowest one.
+        // Do not discard anything for a rung upgrade if only the file system is full. Plans respect --disk but not free
+        // space, and a higher rung is not worth losing a copy of the lowest one.
         if meta.sizes.is_ladder()
             && self.blobs.usage().room_bytes().is_none_or(|room| room > bytes)
             && self.only_raises(model)
@@ -136,7 +137,7 @@ impl HostingHandles {
         let under_pressure = spares_last_copies || !short_members(&self.view.plan_facts()).is_empty();
         let (adapters, shared) = (self.loaded.adapters().clone(), self.disk());
         let freed = run_blocking(move || {
-            // In this order: when an import ends, the log lists its model.
+            // Check for imports before reading the log, which lists an import's model by the time it ends.
             let (_tracker, mut files, importing) = (blobs.track(), blobs.files()?, imports.is_running());
             let (others, running) = (shared.used_by_others(Some(model)), shared.used_by_running(model));
             let state = view.mesh();
@@ -156,7 +157,8 @@ impl HostingHandles {
                 importing: importing || is_slicing || adapters.has_unknown || others.unknown.is_some(),
                 under_pressure: under_pressure || is_unsliced || view.is_forked() || others.unknown.is_some(),
             };
-            // A blob that this model shares with an idle one may go if peers have it. A ladder's are only evicted.
+            // A blob that this model shares with an idle one may be discarded if peers have it. A ladder's blobs are
+            // left to eviction.
             let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).collect();
             let (ladder, mut ranges) = (state.record(model).details.ladder.as_deref(), UsedBlobs::default());
             ranges.add_ladder(ladder);

@@ -80,7 +80,7 @@ impl HostingHandles {
         let (Self { loaded, blobs, fetcher, .. }, scanned) = (self.clone(), seen.clone());
         let (found, room_bytes) =
             run_blocking(move || (loaded.inventory().take(&scanned, &blobs, &fetcher), spare_room_bytes(&blobs))).await;
-        // A client lends its disk only if it was given a quota.
+        // A node without a memory budget offers its disk only if it was given a quota.
         let is_client = self.limits.memory_bytes == 0 && !self.offer.get().store_only;
         self.offer.set_inventory(meta.id, found.is_complete, found.holds.clone());
         self.offer.set_disk_state(
@@ -104,7 +104,7 @@ impl HostingHandles {
         };
         let taken = held + run_blocking(move || partial_bytes(&blobs)).await;
         let mut space = self.loaded.inventory().space();
-        // A blob that was completed since the scan is in neither number.
+        // A stale scan would miss blobs that were completed since: they count as neither held nor free.
         if found.is_current() || space.is_none() {
             let bytes = meta.sizes.space_to_offer(free, taken, space.map(|(bytes, _)| bytes));
             let whole_bytes = meta.sizes.space_to_offer(0, held + missing, None);

@@ -117,7 +117,7 @@ pub struct Loaded(Arc<Inner>);
 #[derive(Clone)]
 pub struct WeakLoaded(Weak<Inner>);
 
-/// The batch of held experts, the log, the model, and the members that are down and unheard.
+/// The cache key of the coverage: the batch number, the state, the model, and the members that are down or unheard.
 type CoverageInputs = (u64, Version<MeshState>, Option<Version<ModelMeta>>, [BTreeSet<NodeId>; 2]);
 
 #[derive(Default)]

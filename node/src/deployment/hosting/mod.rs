@@ -114,7 +114,7 @@ pub struct HostingHandles {
     pub newcomer: bool,
     /// The engine's source for the outputs of experts that are not held here.
     pub remote_experts: Arc<dyn ExpertSource>,
-    /// Most rows of one expert call, from hidden size and experts per token.
+    /// The maximum rows of one expert call, given the hidden size and the experts per token.
     pub rows_max: fn(usize, usize) -> usize,
 }
 

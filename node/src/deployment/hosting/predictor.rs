@@ -1,7 +1,7 @@
 //! Selects each engine's expert predictor, and keeps what the trained one learns in the data folder.
 //!
-//! An engine holds the trained predictor only while it offloads experts. Whenever it has less training than the file,
-//! as after a restart, the file is loaded. The file is a cache: one that is damaged is replaced.
+//! An engine holds the trained predictor only while it offloads experts. The file is loaded whenever it was trained on
+//! more tokens than the engine's predictor, as after a restart. The file is a cache: one that is damaged is replaced.
 //!
 //! Each model has its own files, because two models of one shape route differently. The first default model that a node
 //! hosts keeps the plain file name, as in a mesh of one model. The names of the others end in their ids.
@@ -23,7 +23,7 @@ use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
 
-/// Ends the name of the file that says which model the files without an id belong to.
+/// Suffix of the file that records which model owns the predictor files without an id.
 const OWNER_SUFFIX: &str = "model";
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 /// The file is saved after this many new training tokens, and at most once per period.

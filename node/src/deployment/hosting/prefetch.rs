@@ -121,8 +121,8 @@ impl HostingHandles {
         let all: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
         self.make_disk_room(meta, all + reserved).await;
         let room = self.blobs.usage().room_bytes().map_or(u64::MAX, |room| room.saturating_sub(reserved));
-        // After the change, last copies could occupy that space forever, because experts move only once the trunks are
-        // loaded.
+        // Fail if the trunk does not fit and no peer has the whole model. After the change, last copies could occupy
+        // its space forever, because experts move only once the trunks are loaded.
         let trunk_bytes: u64 = missing.iter().filter(|(part, _)| part.expert.is_none()).map(|(_, bytes)| bytes).sum();
         let (_, is_elsewhere) = self.view.others(meta.id);
         if trunk_bytes > room && !is_elsewhere {

@@ -128,7 +128,7 @@ impl HostingHandles {
         outcome
     }
 
-    /// Adds the entries of as much of `group` to `batch` as the disk has room for, also if some of it fails.
+    /// Downloads as much of `group` as fits the disk. Completed parts are added to `batch` even if others fail.
     async fn download_group(
         &self,
         meta: &ModelMeta,

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub struct Reservations(watch::Sender<u64>, HandedOver);
 
-/// Of the reserved bytes, those that an engine has been given and may be counting already.
+/// The reserved bytes that were passed to an engine, which may already be counting them.
 type HandedOver = AtomicU64;
 
 /// Releases its bytes when it is dropped.

@@ -44,7 +44,7 @@ struct Inner {
 #[derive(Default)]
 pub(super) struct State {
     pub admission: Admission,
-    /// The model was removed. It stays so for this deployment even if it is registered again.
+    /// The model was removed. This stays set even if the model is registered again.
     pub is_retired: bool,
     pub is_removing: bool,
     /// The load that was ready when last checked.
@@ -265,7 +265,7 @@ impl Admitter {
         let problem_of =
             |(&node, it): (&NodeId, &ModelMember)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?));
         let of_peer = members.iter().find_map(problem_of);
-        // The leader plans around a source that is down. Nothing else fixes a load that keeps failing.
+        // A load that keeps failing is blocked, unless a member is down: the leader can still plan around that one.
         let incomplete = members.iter().filter(|(_, it)| it.bytes_held < it.bytes_assigned && !is_member_down);
         let failing = incomplete.map(problem_of).collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
         // Without a quorum, only what this node is loading can still change.

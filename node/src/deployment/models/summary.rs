@@ -15,7 +15,7 @@ use crate::placement::{Counts, Residence};
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ModelState {
-    /// A request loads it.
+    /// It is not in memory. The next request loads it.
     #[default]
     Unloaded,
     /// It is being downloaded or read, or parts of it are missing.

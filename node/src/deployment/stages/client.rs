@@ -81,7 +81,7 @@ impl Stages {
 }
 
 impl StageClient {
-    /// A local session has computed `tokens` in place of the route, from `position` on.
+    /// Records that a local session, instead of the route, has computed `tokens` from `position` on.
     pub fn note_computed(&self, position: usize, tokens: &[u32]) {
         self.stages.switchboard().note_computed(self.id, position, tokens);
     }
@@ -132,7 +132,8 @@ impl StageClient {
         Ok((query, result.map_err(|_| internal("this node is stopping"))??))
     }
 
-    /// The answer to the oldest unanswered advance. It fails over and waits for re-placement by itself. Cancel-safe.
+    /// The answer to the oldest unanswered advance. Handles failover, and waits for a new placement if necessary.
+    /// Cancel-safe.
     pub async fn receive(&mut self) -> Result<StageReply, StageFailure> {
         let (query, reply) = self.oldest_result().await?;
         let Reply { answer, tally, cached_tokens, route, failovers, .. } = reply;

@@ -94,7 +94,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
     Err(error)
 }
 
-/// Reads the streams that members open, each for the stages that `find` gives for its model, until the swarm stops.
+/// Accepts members' streams until the swarm stops. `find` returns the stages of the model that a stream names.
 pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Option<Stages> + Clone + Send + 'static) {
     let mut readers = JoinSet::new();
     while let Some((peer, stream)) = incoming.next().await {
@@ -103,7 +103,7 @@ pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Opt
     }
 }
 
-/// Without the sender or the model in this node's log, the stream is dropped and the sender tries again.
+/// If this node's log lacks the sender or the model, the stream is dropped and the sender retries.
 async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
     let first = timeout(HEADER_TIMEOUT, stream.recv()).await.ok()?.ok()??;
     let stages = find(model_of(&first)?)?;

@@ -19,7 +19,7 @@ const MACS_S_UNKNOWN: f64 = 20e9;
 /// Assumed for disks, and for the links of expert calls.
 const DISK_BYTES_S: f64 = 2e9;
 const LINK_BYTES_S: f64 = 1e8;
-/// The expert loss that lossy calls count as.
+/// The loss assigned to lossy expert calls, in the unit of [`Experts::loss`].
 const LOSSY_CALLS: u16 = 50;
 
 /// The locations of the experts of a stage's layers.

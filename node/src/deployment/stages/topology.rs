@@ -27,7 +27,7 @@ pub(super) fn layers_of(model: &LoadedModel) -> Range<u16> {
     layers.start as u16..layers.end as u16
 }
 
-/// Whether this node's own copy takes every request that fits it.
+/// Whether this node serves every request that fits its own copy, instead of routing to peers.
 pub(crate) fn stays_home(view: &MeshView) -> bool {
     let state = view.mesh();
     state.members.len() == 1 || state.settings.split == Split::Experts
@@ -154,7 +154,7 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
     (stage.calls_peers, stage.expert_loss, stage.kv_bits) = (load.calls_peers, load.expert_loss, load.kv_bits);
 }
 
-/// Leaves out the queueing delay of a background copy, which gives way once a request runs.
+/// This node's round trips, without the queueing delay of a background copy, which yields once a request runs.
 fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
     const DRAINS_WITHIN: Duration = Duration::from_secs(5);
     let (state, peers) = (view.mesh(), view.peers());

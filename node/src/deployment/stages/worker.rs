@@ -1,8 +1,8 @@
 //! Runs the jobs of one stage session on its engine. Each session has a task, so one that waits for pages holds up no
 //! other.
 //!
-//! A stage with all layers knows the token that it has sampled, and computes it while the entry's next message is under
-//! way. That hides a round trip of up to one step.
+//! A stage with all layers knows the token that it has sampled, so it starts the next step while the entry node's
+//! message is in flight. That hides network latency of up to one step.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -33,7 +33,7 @@ use crate::base::system::run_blocking;
 use crate::deployment::hosting::{KvHold, LoadedModel};
 use crate::mesh::planning::routing;
 
-/// Sampling from this few logits takes less than moving to another thread.
+/// Up to this many logits, sampling inline is faster than handing it to another thread.
 const TRIVIAL_LOGITS_MAX: usize = 2048;
 
 /// A session's task. Dropping it cancels the job and frees the session's pages.
@@ -57,9 +57,9 @@ struct Work {
     session: Option<StageSession>,
     /// Keeps the pool large enough for the session.
     kv: Option<KvHold>,
-    /// The step that the next job will probably ask for, until it is computed.
+    /// The step that the next job will probably ask for. Cleared when its computation starts.
     expected: Option<Step>,
-    /// That step with its result, and the time that it took.
+    /// The step that was computed ahead, with its result and duration.
     ahead: Option<(Step, Result<Ran, StageError>, Duration)>,
     /// The rows that the entry declared final before it closed the session.
     confirmed: Arc<AtomicUsize>,
@@ -170,7 +170,8 @@ impl Work {
         Ok(outcome)
     }
 
-    /// Computes the expected step while it waits. The step is dropped if another job arrives first.
+    /// Waits for the next job, and computes the expected step meanwhile. That step is cancelled if a different job
+    /// arrives first.
     async fn next_job(&mut self, queued: &mut mpsc::Receiver<Queued>) -> Option<Queued> {
         let (Some(step), Some(session)) = (self.expected.take(), &mut self.session) else { return queued.recv().await };
         let (began, tokens) = (Instant::now(), [step.token]);
@@ -279,7 +280,7 @@ impl Work {
         count(&mut outcome, model, &mut advanced);
         if job.query.is_some() {
             let answer = answer(session, query, job.tokens, sampled.unwrap_or_else(|| vec![advanced])).await?;
-            // The last token of a request is never computed. A step after drafts would declare them final.
+            // The last token of a request is never computed. Running ahead after drafts would commit them.
             let may_run_ahead = job.upstream.is_none() && !has_drafts && compute.end + 1 < session.capacity();
             if may_run_ahead && let Answer::Token(choice) = &answer {
                 self.expected = Some(Step { position: compute.end, token: choice.token, want });
@@ -300,7 +301,7 @@ async fn answer(
     sampled: Vec<Advanced>,
 ) -> Result<Answer, Fault> {
     let (len, logits) = (tokens.len(), sampled.iter().map(|row| row.logits.len()).sum::<usize>());
-    // The top few of a vocabulary are found in one scan.
+    // Top-k needs only one scan of the vocabulary.
     let is_trivial = matches!(query.want(), Want::Top(_)) || logits <= TRIVIAL_LOGITS_MAX;
     let sample = move || query.answer_rows(&tokens, &sampled).map(|answer| (query, answer));
     let (query, mut answer) = if is_trivial { sample() } else { run_blocking(sample).await }.map_err(internal)?;
@@ -321,7 +322,7 @@ fn count(outcome: &mut Outcome, model: &LoadedModel, advanced: &mut Advanced) {
     outcome.classes.extend(classes(model, std::mem::take(&mut advanced.classes), &advanced.precisions));
 }
 
-/// The classes of other machines, and this engine's at the precisions of its own experts.
+/// The kernel classes of other machines, plus this engine's class at the precisions of its own experts.
 fn classes(model: &LoadedModel, mut others: Vec<String>, own: &BTreeSet<Precision>) -> Vec<String> {
     if !own.is_empty() {
         others.push(model.class(&own.iter().map(|&precision| ids::to_store_precision(precision)).collect()));

@@ -134,7 +134,7 @@ impl Background {
         let Importer { view, registry, .. } = &self.importer;
         let (state, mut log) = (view.mesh(), view.watch_mesh());
         let Some(record) = state.models.get(&model) else { return Ok(()) };
-        // Slices that are attached are made again only if no member has their manifest.
+        // Attached slices are regenerated only if no member has their manifest.
         let sources = view.blob_peers(&state, model, None);
         let meta = registry.obtain(model, &record.registration, &sources).await.map_err(|error| error.to_string())?;
         // A ladder is calibrated on its registered file.
@@ -162,7 +162,8 @@ impl Background {
             tokio::select! {
                 ended = &mut outcome => break ended.map_err(|_| "its thread has panicked")??,
                 Ok(()) = advances.changed(), if has_problem() => {
-                    // Commands that need the slices wait again instead of failing.
+                    // The job is progressing, so clear its problem. Commands that need the slices then wait instead of
+                    // failing.
                     let _ = self.importer.attach(model, Attachment::Problem(None)).await;
                 }
                 Ok(()) = log.changed() => {}
@@ -211,7 +212,8 @@ impl Background {
     }
 }
 
-/// The progress of the mesh's loads, if any, and whether it has requests.
+/// A counter that changes while the mesh imports or loads a model (`None` if it does neither), and whether the mesh has
+/// requests.
 fn activity(importer: &Importer) -> (Option<u64>, bool) {
     let Importer { view, imports, .. } = importer;
     let (mut loads, mut has_requests) = (imports.progress().map(|import| import.done), false);
@@ -263,7 +265,7 @@ impl JobThread {
         let (importer, model, is_urgent) = (&self.importer, self.meta.id, self.kind == Kind::UrgentSlices);
         let task = if is_urgent { importer.imports.foreground(model) } else { importer.imports.background(model) };
         if !is_urgent {
-            // This cannot be undone, so a job that becomes urgent moves to a new thread.
+            // Lowering a thread's priority cannot be undone, so a job that becomes urgent moves to a new thread.
             yield_to_everybody();
         }
         let (mut resumed, mut first) = (Instant::now(), None);

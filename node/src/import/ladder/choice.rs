@@ -40,7 +40,7 @@ impl Offered<'_> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Memory {
     pub total_bytes: u64,
-    /// On the largest node alone, or on all others if they have more.
+    /// The memory of the largest node alone, or of all the others if they have more.
     pub reduced_bytes: u64,
 }
 
@@ -54,7 +54,8 @@ impl Memory {
         Self { total_bytes, reduced_bytes }
     }
 
-    /// N-gram tables stay on disk, so larger files fit. Their share of one file is assumed for all.
+    /// Scales the memory up for n-gram tables, which stay on disk. Every file is assumed to have the same fraction of
+    /// them.
     pub fn with_tables(self, table_bytes: u64, file_bytes: u64) -> Self {
         let ratio = table_bytes as f64 / (file_bytes - table_bytes) as f64;
         let raised = |bytes: u64| bytes.saturating_add((bytes as f64 * ratio) as u64);
@@ -90,15 +91,15 @@ fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<
     })
 }
 
-/// `rungs` with the first and the last file, and a middle one if that makes at most `slots`.
+/// Adds the first and the last file to `rungs`, and a middle one if that makes at most `slots`.
 pub(super) fn of_range(files: &[Offered], mut rungs: BTreeSet<usize>, slots: usize) -> BTreeSet<usize> {
     rungs.extend((0..files.len()).filter(|index| [0, files.len() - 1].contains(index)));
     rungs.extend(middle(files, &rungs, f64::INFINITY).filter(|_| rungs.len() < slots));
     rungs
 }
 
-/// `rungs` with those that suit the memory, up to `slots`. The top does not depend on it: unused ranges cost nothing,
-/// and nodes may join.
+/// Adds the rungs that suit the memory to `rungs`, up to `slots`. The top rung does not depend on the memory: unused
+/// ranges cost nothing, and nodes may join.
 pub(super) fn of_memory(
     files: &[Offered],
     mut rungs: BTreeSet<usize>,

@@ -21,8 +21,8 @@ const SAMPLES_PER_GROUP: usize = 10;
 const SAME_FLOATS: f64 = 1e-10;
 /// The same for different float types, which is the worst rounding of BF16.
 const ROUNDED_FLOATS: f64 = 2e-5;
-/// Multiples of the nominal distance for the median of a group, and for all of its samples but one. Outliers among the
-/// weights and importance matrices both raise the plain error.
+/// Tolerances, as multiples of the nominal distance: for a group's median, and for all of its samples but one. Outlier
+/// weights and importance matrices both raise the unweighted error.
 const MEDIAN_EXCESS_MAX: f64 = 4.0;
 const EXCESS_MAX: f64 = 16.0;
 /// Unrelated weights are at a distance of 2, whatever their types allow.

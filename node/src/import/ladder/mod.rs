@@ -111,7 +111,7 @@ async fn add(
 
     let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());
     let model = match (location.folder(), &anchor) {
-        // Also for a registered file, which may have moved.
+        // Import even a registered file again, since it may have moved.
         (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
         (None, Some(anchor)) if until != Until::Complete => present(importer, &anchor.model)?,
         (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,

@@ -134,7 +134,7 @@ async fn pull_model(
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
-    // A local path is no source for other machines.
+    // A local path is not recorded as a source, because other machines cannot read it.
     let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
     let is_changed = context.note_version(importer, &checkpoint);
     let is_predecessor = |model: &KnownModel| Some(model.meta.id) == context.provenance.replaces;

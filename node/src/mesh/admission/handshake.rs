@@ -8,8 +8,8 @@
 //!                                    ◄─   Welcome { node, members }  or  Refused { reason }
 //! ```
 //!
-//! A node that members reject uses the same protocol to ask why: `Missed { mesh, node }`, answered by `Excluded { why
-//! }`.
+//! A node that members reject uses the same protocol to ask why. It sends `Missed`, and the host replies with
+//! `Excluded`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -213,7 +213,7 @@ impl Handshake {
         known.into_iter().find(|hash| self.proof(hash) == given).copied()
     }
 
-    /// Host: whether the log has the invite that `answer` proves. One just issued by another member may not have
+    /// Host: whether the log has the invite that `answer` proves. An invite just issued by another member may not have
     /// replicated yet.
     pub(crate) fn has_invite(&self, answer: &Message, state: &MeshState) -> bool {
         matches!(answer, Message::Proof { proof, .. } if self.find_invite(state.invites.keys(), *proof).is_some())

@@ -38,8 +38,8 @@ struct Member {
 }
 
 impl Member {
-    /// The newer of the gossiped advert, which is `gossip_age` old, and the direct one. Gossip determines the node's
-    /// current run.
+    /// The newer of the gossiped advert, which is `gossip_age` old, and the direct one. A direct advert counts only if
+    /// it is from the same process as the gossiped one.
     fn advert(&self, model: Option<ModelId>, gossip_age: Duration) -> Option<ModelAdvert> {
         let facts = self.gossiped.as_ref()?;
         let direct = self.direct.as_ref().filter(|(direct, _)| direct.is_newer_than(&facts.models));

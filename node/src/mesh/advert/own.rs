@@ -39,11 +39,11 @@ struct Node {
     limits: Limits,
     devices: OnceLock<(usize, bool)>,
     api: OnceLock<ApiAddress>,
-    /// Notified when any part's offer changes.
+    /// Notified when the node-wide offer or any model's changes.
     offers: watch::Sender<()>,
-    /// Notified when any part's activity changes.
+    /// Notified when any model's activity changes.
     activity: watch::Sender<()>,
-    /// The last published adverts that changed anything about a model.
+    /// This node's model adverts, as of the last publication that changed them.
     said: watch::Sender<Arc<ModelAdverts>>,
     work: Work,
 }
@@ -60,7 +60,7 @@ impl Drop for Kept {
 #[derive(Debug, Default)]
 struct Models {
     parts: BTreeMap<ModelId, Arc<ModelOffer>>,
-    /// An import takes inventory before its model has a part.
+    /// Each model's inventory. Kept apart from `parts`, because an import reports it before the model has an offer.
     holds: BTreeMap<ModelId, Holdings>,
 }
 
@@ -176,7 +176,7 @@ impl OwnOffer {
         self.node.activity.subscribe()
     }
 
-    /// The last published adverts that changed anything about a model.
+    /// This node's model adverts, as of the last publication that changed them.
     pub(in crate::mesh) fn said(&self) -> &watch::Sender<Arc<ModelAdverts>> {
         &self.node.said
     }
@@ -234,7 +234,7 @@ impl OwnOffer {
         self.notify(true);
     }
 
-    /// The load and memory share that the offer was made for.
+    /// The load number and memory share that the offer was made for.
     pub(crate) fn basis(&self) -> Option<Basis> {
         self.details().basis
     }
@@ -402,14 +402,14 @@ impl OwnOffer {
 
     /// Sets which of a model's blobs are stored here, and whether that is all of them.
     pub fn set_inventory(&self, model: ModelId, complete: bool, holds: Option<Holdings>) {
-        // Locked throughout, so that a part that is being created cannot miss it.
+        // Locked throughout, so that a model's offer that is created concurrently cannot miss the update.
         let mut models = lock(&self.node.models);
         let before = match &holds {
             Some(holds) => models.holds.insert(model, holds.clone()),
             None => models.holds.remove(&model),
         };
-        // The node-wide offer holds only one list. Models that took turns overwriting it would trigger an advert each
-        // time.
+        // The node-wide offer holds one model's inventory at a time. Skip unchanged ones, or models would overwrite it
+        // in turn and trigger an advert each time.
         if models.parts.contains_key(&model) && before == holds && self.whole().get().has_all_of(model) == complete {
             return;
         }

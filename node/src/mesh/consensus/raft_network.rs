@@ -35,7 +35,7 @@ impl Transport for RaftNetwork {
         async move {
             let unreachable = |why: String| Unreachable(format!("node {target}: {why}"));
             let peer = ids::peer_id(&to).ok_or_else(|| unreachable("its peer id is malformed".into()))?;
-            // The copy of a data folder must not speak for the node.
+            // A node on a copied data folder must not send RPCs under the original's identity.
             gossip.confirmed().await.map_err(|duplicate| unreachable(duplicate.to_string()))?;
             let deadline = DEADLINE + Duration::from_secs(rpc.len() as u64 >> 10);
             let frame = Frame { header: Bytes::new(), payload: rpc.into() };

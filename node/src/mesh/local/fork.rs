@@ -25,7 +25,7 @@ pub(crate) struct Fork {
     /// Unless the node plans alone, this is the agreed state with the unregistered models.
     pub state: Option<MeshState>,
     pub is_alone: bool,
-    /// Grows whenever the planners have to start over.
+    /// Incremented whenever the planners have to start over.
     pub era: u64,
 }
 
@@ -61,7 +61,7 @@ impl Fork {
         let mut state = self.state.take().filter(|_| was_alone && is_alone).unwrap_or_else(|| agreed.clone());
         for model in &self.unregistered {
             for update in model.updates(&state) {
-                // Status explains a refusal.
+                // A refusal is ignored here, because the status reports it.
                 let _ = apply(&mut state, node, &update);
             }
         }

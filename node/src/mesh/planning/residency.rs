@@ -24,8 +24,8 @@ const RETRY: Duration = Duration::from_millis(250);
 /// Maximum polling interval for the planner's timers.
 const POLL_MAX: Duration = Duration::from_secs(10);
 
-/// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its
-/// clocks.
+/// Steps the planner after every change of the log or of an advert, until the node stops. On followers, this only
+/// advances its timers.
 pub(crate) async fn run(view: MeshView) {
     loop {
         let view = view.for_planner();

@@ -11,7 +11,8 @@ impl MeshView {
     /// The computing members that have made their offer and have no room for the whole trunk. Unless they get a stage,
     /// they are entry-only.
     pub(crate) fn too_small_for_trunk(&self) -> BTreeSet<NodeId> {
-        // A node offers its trunk before its devices, so this order never finds devices with an outdated offer.
+        // A node publishes its trunk offer before its devices. Reading in the reverse order never pairs devices with an
+        // outdated offer.
         let PlanFacts { stage_offers: offered, members, .. } = self.plan_facts();
         let is_too_small = |node: &NodeId| {
             let offer = members.get(node).and_then(|member| member.offer.as_ref());

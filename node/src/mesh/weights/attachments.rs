@@ -12,7 +12,7 @@ use crate::catalog::registry::RegistryError;
 use crate::mesh::MeshView;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// A leader with a full disk refuses every request.
+/// Bounds the retries, because a leader with a full disk refuses every request.
 const REFUSALS_MAX: u32 = 3;
 
 impl MeshView {
@@ -48,7 +48,8 @@ impl MeshView {
             let Some(preparation) = record.details.preparation.as_ref().filter(|_| self.lacks_slices(model)) else {
                 break;
             };
-            // Neither the slices nor their failure can be logged, and the caller may be the command that frees space.
+            // With a full disk, neither the slices nor their failure can be committed. Do not wait, since the caller
+            // may be the command that frees space.
             if let Some(full) = self.log().full_disk() {
                 return Err(format!("cannot register the model's slices: {full}"));
             }

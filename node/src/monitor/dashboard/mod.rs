@@ -64,7 +64,7 @@ impl Dashboard {
         receiver
     }
 
-    /// Like [`Self::watch`], about `model`. The channel closes when the model is removed.
+    /// Like [`Self::watch`], for `model`. The channel closes when the model is removed.
     pub(crate) fn watch_model(&self, model: ModelId) -> watch::Receiver<Arc<Overview>> {
         let receiver = self.picked().entry(model).or_default().subscribe();
         self.0.opened.notify_one();
@@ -191,7 +191,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
         let mut all = deployments.all();
         all.retain(|deployment| deployment.model != default.model);
         all.insert(0, default);
-        // The events from before the first model continue on its page.
+        // Events from before the first model was registered carry over to its page.
         if let Some(before) = pages.remove(&None) {
             pages.entry(all[0].model).or_insert(before);
         }

@@ -65,7 +65,7 @@ pub struct NodeAllowance {
     pub memory_budget_bytes: u64,
     /// The part of that budget that it may use now.
     pub memory_bytes: u64,
-    /// That limit has made it shed experts. A limit above what the node holds is no pressure.
+    /// Whether that limit has made it shed experts. A limit above the node's usage does not count as pressure.
     pub memory_pressure: bool,
     /// Other programs keep its CPUs busy.
     pub busy: bool,

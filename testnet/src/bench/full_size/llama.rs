@@ -48,7 +48,7 @@ impl Llama {
         Ok(Self { begun, bench, _servers: servers, log, tests_read: 0 })
     }
 
-    /// Waits for the next test, and returns its tokens per second. All prompts run before all generations.
+    /// Waits for the next test, and returns its tokens per second. All prefill tests run before the decode tests.
     pub async fn next_test(&mut self) -> Result<f64> {
         self.bench.send(Signal::Resume);
         let begun = Instant::now();
@@ -65,7 +65,8 @@ impl Llama {
         }
     }
 
-    /// Stops it until [`next_test`](Self::next_test). It needs `--delay`, or that test's clock may be running already.
+    /// Suspends `llama-bench` until [`next_test`](Self::next_test). It must run with `--delay`, or that test's timer
+    /// may already have started.
     pub fn suspend(&mut self) {
         self.bench.send(Signal::Suspend);
     }

@@ -34,7 +34,7 @@ const MIB: u64 = 1 << 20;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct FullSize {
-    /// What to measure [default: all; `one-machine` only with --gguf].
+    /// The parts to measure [default: all; `one-machine` only with --gguf].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     parts: Vec<FullSizePart>,
     /// The folder with llama.cpp's `llama-bench` and RPC server. Without it, only coel is measured.
@@ -118,7 +118,7 @@ impl FullSize {
             llama: self.llama.as_deref().map(Programs::find).transpose()?,
         };
         let (mut tables, mut failed) = (Vec::new(), Vec::new());
-        // `mesh` goes on to measure `idle` on the same nodes.
+        // The `mesh` part also measures `idle`, on the same nodes.
         let is_due =
             |part: &FullSizePart| self.has(*part) && !(*part == FullSizePart::Idle && self.has(FullSizePart::Mesh));
         for part in FullSizePart::value_variants().iter().copied().filter(is_due) {
@@ -171,7 +171,7 @@ impl FullSize {
         };
         match part {
             FullSizePart::Mesh | FullSizePart::Idle | FullSizePart::Paper => {
-                // The budgets are too small for one machine fewer.
+                // With these budgets, the model needs all of the machines.
                 let (name, layers, machines, percent) = match part {
                     FullSizePart::Paper => ("qwen1.5-moe-a2.7b", layers(24), 3, 45),
                     _ => ("qwen3.6-35b-a3b", layers(28), 2, 63),

@@ -38,7 +38,8 @@ impl Nodes {
             let (name, cores) = (format!("m{machine}"), setup.cores(machine)?);
             let node = mesh.add(NodeSpec { name, cores, memory_bytes: setup.memory_bytes, ..NodeSpec::default() })?;
             coel_os::file::link_file(setup.new_log(node.name())?, node.log())?;
-            // Otherwise it shares its core with a peer or with llama.cpp, and would take that for outside load.
+            // Only with two machines does a node have a core to itself. Otherwise it would mistake a peer or llama.cpp
+            // for outside load.
             if setup.machines == 2 {
                 node.sense_load();
             }

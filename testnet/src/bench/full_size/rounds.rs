@@ -23,7 +23,8 @@ const WARM_UP_TOKENS: usize = 32;
 /// A round of a mesh takes minutes to load, so it gives several short samples of decode.
 const MESH_SAMPLES: usize = 3;
 const MESH_STEPS: usize = 16;
-/// A machine's speed drifts by more within seconds than sampling costs, so `top_p` is compared within many short pairs.
+/// `top_p` is compared in many short pairs of requests, because sampling costs less than a machine's speed drifts
+/// within seconds.
 const TOP_P_PAIRS: usize = 32;
 const TOP_P_STEPS: usize = 3;
 const ALONE_STEPS: usize = 64;
@@ -137,7 +138,7 @@ impl Rounds {
         Ok(())
     }
 
-    /// The first start of a mesh, against its restart.
+    /// Compares a mesh's first start with its restart.
     pub async fn start(&self, setup: &Setup, report: &mut Report) -> Result<()> {
         report.compare(FIRST_TOKEN, COEL, RESTART);
         for round in 1..=self.count {

@@ -13,7 +13,7 @@ use super::machine;
 
 const SCRIPT: &str = include_str!("../../../../model/scripts/random_gguf.py");
 
-/// A file that may not be written yet.
+/// A random-weight GGUF file, which may not have been written yet.
 pub(super) struct Shape<'a> {
     pub path: PathBuf,
     /// The size of its tensors.
@@ -33,7 +33,7 @@ impl<'a> Shape<'a> {
         Ok(shape)
     }
 
-    /// Writes the file unless it exists, provided that `node_bytes` then remain for the nodes' folders.
+    /// Writes the file unless it exists. Fails if that would not leave `node_bytes` for the nodes' folders.
     pub async fn write(&self, node_bytes: u64) -> Result<()> {
         let (temporary, missing) = (std::env::temp_dir(), if self.path.exists() { 0 } else { self.bytes });
         let is_one_disk = Stamp::of(self.folder)?.device == Stamp::of(&temporary)?.device;

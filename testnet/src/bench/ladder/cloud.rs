@@ -7,9 +7,10 @@ use coel_cloud::testing::Request;
 
 use super::files::Files;
 
-/// The Hub's lowest limit on a client of models: anonymous API calls in five minutes. It allows 3,000 resolves.
+/// The Hub's strictest rate limit for model downloads: anonymous API calls per five minutes. Its limit for `resolve`
+/// URLs is 3,000.
 const HUB_REQUESTS_MAX: usize = 500;
-/// Cloud bytes over the bytes used. Headers, samples and spot checks take about 1 %.
+/// Maximum ratio of downloaded to used bytes. Headers, samples and spot checks add about 1 %.
 const OVERHEAD_MAX: f64 = 1.05;
 
 /// Fails a run that misses a requirement. `hub_requests` are those that do not go to the CDN.
@@ -20,8 +21,8 @@ pub(super) fn judge(failures: &[String], repeated_bytes: u64, hub_requests: usiz
     Ok(())
 }
 
-/// Fails a run whose bits per weight did not follow the machines, or that downloaded what it did not use. `bits` are
-/// those when first served, on two nodes, after the join and after the leave.
+/// Fails a run whose bits per weight did not track the available memory, or that downloaded weights that it did not
+/// use. `bits` is measured at the first reply, on two nodes, after the join and after the leave.
 pub(super) fn judge_rungs(bits: [f64; 4], overhead: f64) -> Result<()> {
     let [first, two, three, last] = bits;
     ensure!(first < two && two < three && last < three, "bits per weight did not follow the memory: {bits:.2?}");

@@ -26,7 +26,8 @@ pub(super) async fn run(
     let singles = files.rungs.len();
     let mut names: Vec<_> = files.rungs.iter().map(|rung| rung.tag.clone()).collect();
     let mut mixes: Vec<_> = (0..singles).map(|rung| files.only(rung)).collect();
-    // Each budget is the mean of two files' budgets. In the smallest and the largest, the ladder is that file.
+    // Each budget is the mean of two files' budgets. The smallest and the largest are skipped, because there the ladder
+    // equals a single file.
     let pairs: Vec<_> = (1..2 * (singles - 1)).map(|step| (step / 2, step.div_ceil(2))).collect();
     for &(lower, upper) in &pairs {
         let name = match lower == upper {

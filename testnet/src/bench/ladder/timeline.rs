@@ -145,7 +145,8 @@ pub(super) async fn run(
     Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
 }
 
-/// Cloud bytes over the lowest rung plus the higher ranges in use, and plus those ever used.
+/// Two ratios of downloaded to used bytes. Both count the lowest rung as used. The first adds the higher ranges in use
+/// now, and the second those ever used.
 fn cloud_ratios(files: &Files, sample: &Sample) -> [f64; 2] {
     [sample.used_bytes, sample.ever_used_bytes]
         .map(|bytes| sample.cloud_bytes as f64 / (files.rungs[0].file_bytes + bytes) as f64)

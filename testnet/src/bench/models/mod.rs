@@ -28,7 +28,7 @@ pub(crate) struct Models {
     /// Checkpoint folders or Hub names. The bundled model fills the list up to three.
     #[arg(value_name = "MODEL", num_args = 0..=8)]
     models: Vec<PathBuf>,
-    /// What to measure.
+    /// The rows to measure.
     #[arg(long, value_name = "ROW", value_delimiter = ',', default_value = "decode,first-token,switches")]
     rows: Vec<Row>,
     /// Rounds of `decode` and `first-token`.

@@ -87,7 +87,7 @@ impl Switches {
                     None => return Ok(()),
                 },
                 _ = samples.tick() => {
-                    // Each load of it follows an eviction.
+                    // Each load of the largest model follows an eviction, and so counts as two switches.
                     let count = 2 * (self.sample(fleet, &clients, &loads).await? - before) as u32;
                     if count > self.switches {
                         (self.switches, switched_at) = (count, Instant::now());

@@ -84,7 +84,7 @@ impl Llama {
     async fn run(&self, machines: &Machines, tests: &[Test], flags: &[String]) -> Result<Vec<(Test, f64)>> {
         let mut command = self.programs.bench_command(&self.gguf, 1, "json");
         command.args(flags).arg("--progress");
-        // It runs all prompts before all generations.
+        // It runs all prefill tests before the decode tests.
         let mut order = Vec::new();
         for (flag, is_prefill, tokens) in [("-p", true, PROMPT_TOKENS), ("-n", false, OUTPUT_TOKENS)] {
             let tests: Vec<_> = tests.iter().filter(|test| test.is_prefill == is_prefill).collect();

@@ -34,8 +34,8 @@ const SETUPS: [Option<Link>; 4] =
 const SHORT_PROMPT_TOKENS: usize = 4;
 const PROMPT_TOKENS: usize = 512;
 const OUTPUT_TOKENS: usize = 64;
-/// Decode is measured in short samples, each next to one of one machine, because a machine's speed drifts within
-/// seconds.
+/// Decode is measured in short samples, each paired with a single-machine sample, because a machine's speed drifts
+/// within seconds.
 const DECODE_PAIRS: usize = 4;
 const DECODE_TOKENS: usize = 32;
 const BATCH_REQUESTS: usize = 16;
@@ -58,7 +58,7 @@ pub(crate) struct Pipeline {
     /// Keep the imported model in this folder, and reuse it if it is there already.
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// What to measure.
+    /// The rows to measure.
     #[arg(long, value_name = "ROW", value_delimiter = ',', default_value = "decode,prefill,long-prefill,batch,pause")]
     rows: Vec<Row>,
     /// Measurements of each figure.
@@ -177,7 +177,7 @@ async fn measure_row(machines: &mut Machines, row: Row, setup: usize, results: &
         let client = machines.prepare(SETUPS[setup]).await?;
         return sample(machines, &client, row, setup, results).await;
     }
-    // One machine is measured beside each link.
+    // The single machine is measured together with each link, and so not on its own.
     let Some(link) = SETUPS[setup] else { return Ok(()) };
     let mut pair = [(0, machines.prepare(None).await?), (setup, machines.prepare(Some(link)).await?)];
     for _ in 0..DECODE_PAIRS {

@@ -58,7 +58,7 @@ pub(super) async fn measure(
 }
 
 struct Kill {
-    /// The tokens of the reply before it.
+    /// The tokens of the reply before the kill.
     after_tokens: usize,
     /// The number of layers that were lost.
     layers: usize,
@@ -77,7 +77,7 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
     let grown = async |name| anyhow::Ok(client.metrics().await?.get(name)? - before.get(name)?);
 
     let (mut reply, mut after_tokens) = (client.start(body), TOKENS_BEFORE);
-    // Either replica may be on the route. That one computes a batch for each token, and a standby far fewer.
+    // Either replica may be on the route. The active one computes a batch for each token, and a standby far fewer.
     reply.receives(1).await;
     let idle = batches(mesh).await?;
     reply.receives(reply.received() + TOKENS_AFTER).await;

@@ -20,7 +20,7 @@ pub(super) struct Setup {
     link: Option<Link>,
     pub route: Route,
     pub decode: Samples,
-    /// A token's time beyond a round trip and that of the adjacent sample on one machine.
+    /// The per-token overhead: a token's time, minus one round trip and the paired single-machine token time.
     extra_ms: Samples,
     pub prefill: Samples,
     pub long_prefill: Samples,

@@ -1,4 +1,4 @@
-//! Two `llama-server` processes on one machine's core: one without speculation, and one in n-gram mode.
+//! Two `llama-server` processes pinned to one core: one without speculation, and one in n-gram mode.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

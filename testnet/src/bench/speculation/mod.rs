@@ -57,7 +57,7 @@ pub(crate) struct Speculation {
     /// The setups to measure [default: all; `llama` only with --llama].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     parts: Vec<SpeculationPart>,
-    /// What they decode.
+    /// The workloads to decode.
     #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', default_value = "copy,edit,code,prose,batch")]
     workloads: Vec<Workload>,
     /// The longest reply.
@@ -102,8 +102,9 @@ impl Speculation {
         setups
     }
 
-    /// The meshes without and with speculation. A cut follows noisy startup measurements, and a few layers change
-    /// throughput by more than speculation may. So the older mesh is replaced until both have the same cut.
+    /// Starts one mesh without speculation and one with it. The layer split depends on noisy startup measurements, and
+    /// moving a few layers can change throughput more than speculation does. So the older mesh is restarted until both
+    /// have the same split.
     async fn start(
         &self,
         launcher: &Launcher,

@@ -21,7 +21,7 @@ use crate::cluster::mesh::Mesh;
 use crate::laboratory::timeline::Happened;
 use crate::system::process::{Process, describe};
 
-/// Statuses that wait for the next step: a few from each node of a large mesh.
+/// Capacity of the status queue between steps: a few statuses from each node of a large mesh.
 const QUEUED_MAX: usize = 128;
 /// Extra run time after the mesh has recovered, so that the plot shows it.
 const TAIL_S: f64 = 3.0;
@@ -102,7 +102,7 @@ impl LoadDriver {
         Ok(())
     }
 
-    /// Records new observations, and starts and ends what is due in a run that started at `begun`.
+    /// Records new observations, and starts or ends the loads that are due. The run started at `begun`.
     pub fn step(&mut self, mesh: &Mesh, begun: Instant) -> Result<Vec<Happened>> {
         self.observe(mesh, begun);
         let (elapsed, mut happened) = (begun.elapsed(), Vec::new());
@@ -169,7 +169,7 @@ impl LoadDriver {
         }
     }
 
-    /// Whether every load has ended and, if the scenario expects that, the mesh has recovered or failed to in time.
+    /// Whether every load has ended. If the scenario expects a recovery, it must also have happened or timed out.
     pub fn is_finished(&self, elapsed: Duration) -> bool {
         if !self.phases.iter().all(|phase| matches!(phase, Phase::Ended)) {
             return false;
@@ -186,7 +186,7 @@ impl LoadDriver {
     }
 }
 
-/// Identifies a move. Its text does not: that changes when a node leaves.
+/// Identifies a move. Its text cannot, because that changes when a node leaves.
 fn key(one: &MoveStatus) -> (u64, u64, String) {
     (one.epoch, one.node.0, one.cause.clone())
 }

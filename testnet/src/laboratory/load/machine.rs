@@ -29,7 +29,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A machine that fits a node with this much resident now, the unused part of its budget, and a quarter more.
+    /// A machine with room for a node's current RSS, the unused part of its budget, and another quarter of the budget.
     pub fn fitting(rss_bytes: u64, used_bytes: u64, budget_bytes: u64) -> Self {
         let spare_bytes = (budget_bytes / 4).max(SPARE_BYTES_MIN);
         Self {

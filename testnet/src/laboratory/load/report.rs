@@ -22,7 +22,7 @@ pub struct LoadReport {
     machine_bytes: Vec<(String, u64)>,
 }
 
-/// The figures of one episode. A time is `None` if that did not happen.
+/// The figures of one episode. A time is `None` if its event did not happen.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct EpisodeReport {
     pub node: String,
@@ -30,19 +30,19 @@ pub struct EpisodeReport {
     pub load: &'static str,
     pub from_s: f64,
     pub until_s: f64,
-    /// From its start until every peer reported less headroom on the node.
+    /// Time from the load's start until every peer reported less headroom on the node.
     pub visible_s: Option<f64>,
-    /// The node's resident memory at its start, and the least while it lasted.
+    /// The node's RSS at the load's start, and its minimum during the load.
     pub rss_before_bytes: Option<u64>,
     pub rss_min_bytes: Option<u64>,
-    /// From its start until the node and the memory load fitted the machine.
+    /// Time from the load's start until the node and the memory load fitted the machine.
     pub memory_returned_s: Option<f64>,
-    /// From its end until the precision and replicas of the run's start were back.
+    /// Time from the load's end until precision and replicas were back at the run's initial levels.
     pub restored_s: Option<f64>,
-    /// Requests sent from its start until the next load.
+    /// Requests sent from this load's start until the next one's.
     pub requests: usize,
     pub failed_requests: usize,
-    /// Median decode speed of the requests sent while it lasted.
+    /// Median decode speed of the requests sent during the load.
     pub tokens_per_s_median: Option<f64>,
 }
 

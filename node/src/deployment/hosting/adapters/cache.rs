@@ -30,7 +30,7 @@ impl<T> Cache<T> {
     /// An entry of the version `id` that has these layers.
     pub fn get(&mut self, id: BlobId, layers: &Range<usize>, now: Instant) -> Option<Arc<T>> {
         let covers = |entry: &&mut Entry<T>| entry.layers.start <= layers.start && layers.end <= entry.layers.end;
-        // The latest one, so that narrower ones from before a change of layers fall idle.
+        // Prefer the latest entry, so that narrower ones from before a change of layers become idle.
         let entry = self.entries.iter_mut().filter(|entry| entry.id == id).rfind(covers)?;
         entry.used = now;
         Some(entry.adapter.clone())

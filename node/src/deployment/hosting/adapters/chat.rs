@@ -13,7 +13,7 @@ use crate::catalog::registry::ModelMeta;
 pub(crate) struct Adapted {
     /// With the adapter's chat templates and end token, if it has any.
     pub meta: Arc<ModelMeta>,
-    /// For the user who publishes it.
+    /// Warnings for the user who publishes the adapter.
     pub warnings: Vec<String>,
 }
 

@@ -31,7 +31,7 @@ const FREEING_POLL: Duration = Duration::from_millis(20);
 /// The memory available to adapters, including what they already hold.
 struct Available {
     now: u64,
-    /// Once hosting has freed all that it can.
+    /// The amount once hosting has freed all that it can.
     most: u64,
 }
 
@@ -153,7 +153,8 @@ impl Registry {
         // A change of layers may have left less room.
         cache.evict(most, |_| Duration::ZERO, Instant::now());
         let bytes = cache.bytes();
-        // Otherwise the surplus of a load stays reserved: returning it would move experts twice for every load.
+        // Lower the reservation only after an eviction or when the cache is empty. Returning a load's surplus at once
+        // would move experts twice for every load.
         if bytes < before || bytes == 0 {
             self.adapters.0.reserved.send_if_modified(|reserved| std::mem::replace(reserved, bytes) != bytes);
         }

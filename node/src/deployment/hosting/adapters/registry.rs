@@ -212,7 +212,8 @@ impl Registry {
         let (now_ms, manifest) = (now_ms(), Arc::new(manifest));
         let was_listed = self.listed().contains_key(&id);
         let current = self.change(name, |versions| Ok(versions::publish(versions, id, bytes, now_ms))).await?;
-        // Only now may its blobs be deleted with it: an update that timed out can still be committed.
+        // Record the manifest only after the commit, since that makes its blobs eligible for deletion. An update that
+        // timed out can still be committed.
         self.adapters.manifests().insert(id, manifest.clone());
         if !was_listed {
             let top_k = self.meta.config.num_experts_per_tok;
@@ -298,8 +299,8 @@ impl Registry {
         let _ = timeout(APPLY_TIMEOUT, peers.wait_for(|peers| !peers.values().any(is_behind))).await;
     }
 
-    /// Commits what `change` makes of the versions of `name`, and waits until this node has applied it. Returns the
-    /// current one.
+    /// Applies `change` to the versions of `name`, commits the result, and waits until this node has applied it.
+    /// Returns the current version.
     async fn change(
         &self,
         name: &str,

@@ -29,7 +29,8 @@ const COPY_POLL: Duration = Duration::from_millis(100);
 impl Adapters {
     /// Follows the log until the node stops.
     pub(in crate::deployment::hosting) async fn follow(&self, node: &HostingHandles) -> Infallible {
-        // The log has probably not caught up yet, so it still lists what was removed while this node was down.
+        // The log has probably not caught up yet, so it still lists versions that were removed while this node was
+        // down. Read their manifests, so that their blobs can be deleted.
         let (state, blobs) = (node.view.mesh(), node.blobs.clone());
         let stored = run_blocking(move || {
             let versions = state.deployments().flat_map(|model| model.adapters.values().flatten());
@@ -112,7 +113,7 @@ impl Registry {
             debug!("--disk has no room for a copy of {}", self.label(id));
             return Ok(());
         }
-        // Deleting it now would leave the rest of its blobs behind.
+        // Pin the manifest: deleting it during the copy would orphan the remaining blobs.
         let _pinned = self.node.blobs.pin(vec![id]);
         for (blob, bytes) in missing {
             self.restore(id, blob, bytes).await?;

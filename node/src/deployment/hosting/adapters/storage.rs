@@ -11,7 +11,7 @@ use tracing::debug;
 use super::{AdapterError, Adapters, Registry};
 use crate::base::system::run_blocking;
 
-/// The blobs that belong to adapters, which cleaning up must not take for leftovers.
+/// The blobs that belong to adapters, which garbage collection must keep.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AdapterBlobs {
     /// A description of each blob, for users.
@@ -72,7 +72,8 @@ impl Registry {
         if let Some(manifest) = known {
             return Ok(manifest);
         }
-        // A version that was removed during a request is not in the log, but its manifest is nearly always one chunk.
+        // A version that was removed during a request has no size in the log. Assume one chunk, which nearly every
+        // manifest fits.
         let listed = self.listed().get(&id).map(|version| version.manifest_bytes);
         let bytes = listed.unwrap_or(CHUNK_BYTES as u64).min(MANIFEST_BYTES_MAX as u64);
         let manifest = Arc::new(Manifest::decode(&self.blob(id, id, bytes).await?)?);
@@ -113,7 +114,7 @@ impl Registry {
         run_blocking(move || read(&blobs, id, bytes_max)).await
     }
 
-    /// Stores a blob, replacing a damaged copy, and gives the content back.
+    /// Stores a blob, replacing a damaged copy, and returns the content.
     async fn put(&self, content: Vec<u8>) -> (Vec<u8>, Result<(), BlobError>) {
         let blobs = self.node.blobs.clone();
         run_blocking(move || {

@@ -115,7 +115,8 @@ impl Driver {
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
         } else if before.is_some() && total() > most && is_spare() {
-            // A sole replica is kept instead, and exceeds the budget during the exchange.
+            // Drop the old copy first, since another replica serves meanwhile. A sole replica is kept instead, and
+            // exceeds the budget during the exchange.
             self.drop_experts(model, &[expert]).await?;
         }
         let mut reserved = match reservations.take(bytes, |others| total() + others <= most).await {

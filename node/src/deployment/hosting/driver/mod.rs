@@ -336,7 +336,7 @@ impl Driver {
         if !self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered) {
             return Ok(());
         }
-        // A joiner does not stay on as a member that never becomes ready, unless the quorum may need its vote.
+        // A new member that can never become ready leaves the mesh, unless the quorum may need its vote.
         if *newcomer && !view.log().voters().borrow().contains(&view.node()) {
             lifecycle.set_leaving(true);
             while let Err(error) = view.propose(Command::Leave { node: view.node() }).await {

@@ -91,7 +91,7 @@ impl Driver {
         let mut unsliced = 0;
         for (expert, precision) in &steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default()
         {
-            // A ladder has loaded once it serves at any rung. Raising it is background work.
+            // A ladder counts as loaded once it serves at any rung. Upgrading it is background work.
             let precision = if meta.sizes.is_ladder() { held.get(expert).unwrap_or(&Precision::Q4) } else { precision };
             let is_held = held.get(expert) == Some(precision);
             match meta

@@ -1,4 +1,4 @@
-//! Loads parts of a ladder whose hashes may not be known yet, and notices when the ladder gets other rungs.
+//! Loads parts of a ladder whose hashes may not be known yet, and detects when its rungs change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ const DOWNLOADING: &str = "downloading further precisions, bytes";
 const OLD_RUNGS_MAX: Duration = Duration::from_secs(60);
 
 impl Driver {
-    /// A batch that has begun outlasts an interruption. Otherwise a peer would download the same ranges again.
+    /// Downloads a batch of ranges and records their hashes. Once started, it continues after an interruption, or a
+    /// peer would download the same ranges again.
     async fn record_batch(&self, parts: Vec<(PartKind, Precision)>) -> Result<(), Stop> {
         if parts.is_empty() {
             return Ok(());
@@ -33,7 +34,8 @@ impl Driver {
         Ok(())
     }
 
-    /// The engine as it would be with this trunk, whose pending ranges are downloaded first.
+    /// Downloads the pending ranges of the trunk at this precision, and returns the engine's description with that
+    /// trunk.
     pub(super) async fn with_trunk(&self, index: u8, trunk: Precision) -> Result<Hosted, Stop> {
         let (task, mut total) = (self.node.imports.background(self.engine(index).meta.id), 0);
         loop {
@@ -65,7 +67,7 @@ impl Driver {
             let model = self.engine(index);
             let bytes = |load: &ExpertLoad| Some(pending(&model.meta, &kind(load), load.precision)?.entry.bytes);
             let known: Vec<_> = loads.extract_if(.., |load| bytes(load).is_none()).collect();
-            // After a failure, only what has arrived is still loaded.
+            // After a failed download, load only what has already arrived.
             loads.retain(|_| recorded.is_ok());
             let left = loads.iter().filter_map(bytes).sum::<u64>();
             total = left.max(total);
@@ -83,8 +85,9 @@ impl Driver {
         recorded.and(loaded)
     }
 
-    /// Waits until the rungs are other files than those of `ladder`, and the running requests have ended. The new load
-    /// number does not suffice: a node that leaves local mode keeps its engines. Returns `false` if the log stops.
+    /// Waits until the model's rung files differ from those of `ladder`, and then for the running requests to end.
+    /// Watching the load number is not enough, because a node that leaves local mode keeps its engines. Returns `false`
+    /// if the log stops.
     pub(super) async fn until_other_rungs(&self, ladder: Option<&Ladder>) -> bool {
         let differs = |state: &Arc<MeshState>| match (&state.default_record().details.ladder, ladder) {
             (Some(now), Some(then)) => !now.has_same_files(then),

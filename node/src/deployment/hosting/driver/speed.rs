@@ -57,7 +57,8 @@ impl Driver {
         })
     }
 
-    /// Waits until the node is idle, and returns an engine whose benchmark is due. `None` at once if none is.
+    /// Waits until the node is idle, and returns an engine whose benchmark is due. Returns `None` immediately if none
+    /// is due.
     pub(super) async fn until_benchmark(&self) -> Option<Hosted> {
         loop {
             let (model, since, used) = (self.next_benchmark()?, Instant::now(), cpu_time());

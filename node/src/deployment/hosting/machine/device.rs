@@ -115,7 +115,7 @@ impl<'a> DeviceView<'a> {
         let (is_gpu, mut limits) =
             (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
         if is_gpu {
-            // Its pool could not grow back, so experts never get the reserved memory.
+            // This pool cannot grow back once shrunk, so experts must not use the memory reserved for it.
             limits.kv_tokens = machine.planned_kv_tokens(model, index, &engine.role);
         }
         Some(Self {

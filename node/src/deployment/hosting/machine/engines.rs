@@ -77,7 +77,7 @@ impl Machine {
     pub(super) fn start_engines(&mut self, model: &ModelFacts, engines: &[EngineState]) {
         self.goal.is_restart_due = false;
         let Some(survey) = self.survey.as_ref() else { return };
-        // A running node stays, since its vote may be needed to change the split back.
+        // A running node keeps running, since its vote may be needed to change the split back.
         if let (Err(why), false) = (&survey.whole, survey.is_offered)
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
@@ -112,8 +112,8 @@ impl Machine {
         let (layers, limits) = (role.layers(model.sizes.spec()), self.budget(index).net());
         let (device, own) = (survey.devices[usize::from(index)], model.sizes.of_range(layers.clone()));
         let trunk = self.planned_trunk(model, index, role).unwrap_or(Precision::Exact);
-        // The pool starts with what the layers' experts cannot need. A GPU grows it only now, and only within a budget
-        // of its own.
+        // The pool starts with the memory that the layers' experts can never need. A GPU's pool can be enlarged only
+        // now, and only if the GPU has a budget of its own.
         let is_bounded = !is_gpu(device) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
         let reserved = self.planned_kv_tokens(model, index, role);
         let kv_tokens = match role {
@@ -128,7 +128,8 @@ impl Machine {
         if *role == Role::NoLayers && !self.fits(index, &sizes, trunk) {
             return None;
         }
-        // This is allocated at once. With the unused ends of slabs, experts take less than twice their size.
+        // The GPU's expert memory is allocated up front. Even with slab fragmentation, experts take less than twice
+        // their size.
         let gpu_expert_bytes = limits.offload_bytes.filter(|_| !sizes.experts().is_empty()).map(|_| {
             let fixed_bytes = sizes.fixed_bytes_with(reserved, limits.kv, trunk);
             limits.fixed_budget().1.saturating_sub(fixed_bytes).min(2 * sizes.experts_bytes(Precision::Exact))
@@ -221,7 +222,8 @@ impl Machine {
         }
     }
 
-    /// The next pass comes after a pause, in which the thread of an engine that did not start frees its memory.
+    /// Lowers the GPU's assumed capacity for the next pass. That follows a pause, in which the failed engine's thread
+    /// frees its memory.
     fn retry_with_less(&mut self, index: u8, bytes: u64, why: String) {
         let Some(device) = self.survey.take().map(|survey| survey.devices[usize::from(index)]) else { return };
         warn!(error = why, "{device} ran out of memory while loading {}; trying again with less", Size(bytes));

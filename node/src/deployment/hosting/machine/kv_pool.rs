@@ -70,7 +70,7 @@ impl DeviceView<'_> {
             true => sizes.grown_kv_tokens(&limits, trunk, expert_bytes),
             false => sizes.kv_tokens(self.limits.kv_tokens),
         };
-        // An allowance bounds growth, and never shrinks the pool. Adapters do.
+        // Memory pressure only limits the pool's growth, whereas adapters can shrink it.
         let (most, allowed) = (fitting(self.beside_adapters(self.limits)), fitting(self.allowed()));
         // Under offload a larger trunk needs the GPU's own memory.
         let most = if self.limits.offload_bytes.is_some() { most.min(reserved) } else { most };
@@ -92,8 +92,8 @@ impl DeviceView<'_> {
         missing.any(|expert| hosts(*expert).all(|(node, _)| down.contains(&node)))
     }
 
-    /// Whether to replace the pool with an empty one, which takes no memory until it is written. A GPU would allocate
-    /// it again.
+    /// Whether to replace the pool with an empty one, which takes no memory until it is written. On a GPU this frees
+    /// nothing, because the new pool is allocated in full.
     pub fn flushes_prefix_cache(&self) -> bool {
         let (engine, limit) = (self.engine, self.machine.limit());
         let allowed = || engine.sizes.grown_kv_tokens(&self.allowed(), engine.trunk, engine.bytes_of(&engine.held));

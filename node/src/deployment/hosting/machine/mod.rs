@@ -74,7 +74,7 @@ enum Step {
     Recheck,
 }
 
-/// The target of a pass. A change of each field interrupts fewer actions than a change of the one before it.
+/// The target of a pass. The fields are ordered by how many kinds of action a change interrupts, most first.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Goal {
     allotment: Option<Allotment>,
@@ -213,7 +213,7 @@ impl Machine {
         match self.running {
             Some(Action::Wait(_)) => latest != goal,
             Some(Action::Obtain | Action::AwaitRequests(_)) => latest.allotment != goal.allotment,
-            // Requests wait during a swap, whose files are on the disk.
+            // Do not interrupt a swap: requests are waiting for it, and its files are already on disk.
             Some(Action::LoadTrunk(..)) if !self.is_device_serving => {
                 self.needs_other_engines() || latest.trunks != goal.trunks
             }
@@ -431,13 +431,14 @@ impl Machine {
         &self.latest.mesh.1
     }
 
-    /// Whether the node is shedding load or did so lately. Its free memory is then not for a larger trunk or KV pool.
+    /// Whether the node is shedding load or did so lately. Its free memory is then kept for the shed experts, instead
+    /// of going to a larger trunk or KV pool.
     fn is_shedding(&self) -> bool {
         self.shed_at.is_some_and(|at| self.now < at + RETURN_WITHIN)
     }
 }
 
-/// `steps` on one engine after the other.
+/// Applies `steps` to each engine in turn.
 fn on_each(engines: &[EngineState], steps: &[DeviceStep]) -> impl Iterator<Item = Step> {
     engines.iter().flat_map(move |engine| steps.iter().map(|step| Step::Device(engine.index, *step)))
 }

@@ -24,7 +24,7 @@ impl DeviceView<'_> {
 
     pub fn load_mtp(&self, downloads: bool) -> Option<Action> {
         let (machine, Mtp::Needs(bytes)) = (self.machine, self.engine.mtp) else { return None };
-        // Under --memory, the calibration needs what is free.
+        // Under --memory, leave the free memory to a pending calibration.
         let is_reserved = !machine.setup.request.memory_is_default
             && machine.around.facts.state.record(self.model.id).details.awaits_calibration();
         let is_due = self.is_placed && machine.fault.is_none() && !machine.is_shedding() && !is_reserved;

@@ -114,7 +114,8 @@ impl DeviceView<'_> {
         let free = machine.around.leased_bytes.saturating_sub(machine.used_bytes(self.engines));
         let mut cache_bytes = free + ledger.disk_cache_bytes_reserved;
         let mut actions = if cache_bytes < two_experts {
-            // That serves no request, so the first experts give up their memory before they are paged.
+            // A cache this small cannot serve a request, so the first experts give up their memory before they are
+            // paged.
             experts.retain(|(expert, at)| {
                 let is_needed = cache_bytes < two_experts;
                 cache_bytes += if is_needed { sizes.expert_bytes(*expert, *at) } else { 0 };
@@ -192,7 +193,8 @@ impl DeviceView<'_> {
     /// Frees the cache once no experts are to be paged, and brings the disk and its inventory up to date.
     pub fn end_paging(&self) -> Vec<Action> {
         let mut actions = Vec::new();
-        // Their download may have failed, and the next pass tries again.
+        // Keep an empty cache if experts are still to be paged: their download may have failed, and the next pass tries
+        // again.
         let awaits_experts = || self.pages_all() || self.excess().is_some_and(|excess| !excess.is_empty());
         if self.engine.cache_bytes > 0 && self.engine.paged.is_empty() && !awaits_experts() {
             info!("every expert is in memory again");

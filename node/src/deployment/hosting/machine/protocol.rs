@@ -49,7 +49,7 @@ pub struct Surroundings {
     pub adapter_bytes_loaded: u64,
     /// Whether an engine's n-gram table has changed on disk or failed a read.
     pub has_unreadable_trunk: bool,
-    /// The fault by which a compute thread has ended.
+    /// The fault that ended a compute thread.
     pub lost_engine: Option<String>,
 }
 
@@ -132,7 +132,8 @@ impl ExpertBudget {
     pub fn cache_bytes(&self, ledger: &Ledger, more: u64) -> u64 {
         // The KV pool may be larger than the limits say.
         let free = self.ledger_bytes_max.saturating_sub(uncached_bytes(ledger) + more);
-        // The minimum gives way to an expert that becomes resident, because both may not fit the budget.
+        // The cache may drop below its minimum for an expert that becomes resident, because the budget may not hold
+        // both.
         let least = if more > 0 { self.cache_bytes_min.min(free) } else { self.cache_bytes_min };
         self.sizes.paging_room(&self.allowed, self.trunk, ledger, more).min(free).max(least)
     }
@@ -199,7 +200,7 @@ pub enum Action {
     DropMissing(u8),
     /// Move resident experts to disk. Each is served throughout.
     PageOut(u8, Vec<(ExpertId, Precision)>),
-    /// Count those of these experts that are paged now as freed for memory pressure.
+    /// Record the paged ones among these experts as freed under memory pressure.
     CountReleased(Vec<(ExpertId, Precision)>),
     /// Give the memory of these resident experts to the cache, and then page them.
     BeginPaging(u8, Vec<(ExpertId, Precision)>, ExpertBudget),
@@ -243,7 +244,7 @@ pub struct EngineStart {
     pub limits: Limits,
     pub kv_tokens: usize,
     pub gpu_expert_bytes: Option<u64>,
-    /// Whether a speed from an earlier load will do. Measuring takes longer than loading a small model.
+    /// Whether a speed from an earlier load may be reused. Measuring takes longer than loading a small model.
     pub reuses_speed: bool,
 }
 

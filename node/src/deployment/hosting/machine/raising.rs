@@ -55,7 +55,7 @@ impl Machine {
 }
 
 impl DeviceView<'_> {
-    /// Whether the device serves all that it is assigned, and the leader has planned beside the trunk that it aims at.
+    /// Whether the device serves all that it is assigned, and its placement leaves room for the target trunk.
     fn may_raise(&self) -> bool {
         let room = || self.engine.sizes.expert_room(&self.limits, self.wanted_trunk());
         self.machine.is_ladder()

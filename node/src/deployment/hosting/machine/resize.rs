@@ -1,4 +1,4 @@
-//! Follows the model's share of the node while it serves, and returns the memory that it no longer has.
+//! Adapts to changes in the model's share of the node while it serves, and returns memory beyond the new share.
 //!
 //! The engines stay if they can. On the CPU the KV pool shrinks, the trunk is swapped and the excess experts are paged
 //! from disk until the leader has planned with the new offer. A GPU and burn allocate once, so they stay only if what
@@ -22,9 +22,9 @@ pub(super) struct Allotment {
     pub load: u64,
     /// The shares of all nodes. `None` if the model has their whole budgets.
     pub shares: Option<Shares>,
-    /// This node's, as in the log.
+    /// This node's share, as in the log.
     pub share: Option<u64>,
-    /// The same within the node's budget, which may be smaller since a restart.
+    /// That share, capped by the node's budget, which may have shrunk at a restart.
     pub bytes: u64,
 }
 
@@ -70,7 +70,7 @@ impl Machine {
 
     pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
-        // A new survey would then stop engines that serve, which a change of free space does not justify.
+        // If only some engines serve, a new survey would stop them, which a change of free space does not justify.
         let some_serve = !all_serve && engines.iter().any(|engine| engine.is_serving);
         match &self.survey {
             Some(survey)
@@ -139,7 +139,7 @@ impl Machine {
             let (mut host_bytes, experts) = (None, sizes.experts_bytes(Precision::Exact));
             if now.granted.offload_bytes.is_some() {
                 bytes = fixed + engine.gpu_expert_bytes;
-                // The GPU has room for every expert, so another division of it would gain nothing.
+                // If the GPU holds every expert, repartitioning its memory would gain nothing.
                 host_bytes = (engine.gpu_expert_bytes >= experts).then(|| sizes.offload_fixed_bytes(*trunk) + experts);
             }
             return Some((now.moved_into(next, bytes, host_bytes)?, *trunk));
@@ -149,7 +149,7 @@ impl Machine {
         let least = paged.min(engine.bytes_of(&engine.held));
         // A trunk that still fits stays for now. A smaller one is made from the files of the present one.
         let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + least <= memory_bytes;
-        // The reserved context was chosen beside the best one.
+        // A longer reserved context assumes the `best` trunk, so do not keep a larger one.
         let kept = if survey.kv_tokens > kv_tokens && survey.allotment == self.survey.as_ref()?.allotment {
             best.min(*trunk)
         } else {

@@ -111,7 +111,7 @@ impl Machine {
         });
         gpu.free = gpu.free.saturating_add(taken);
         if let Some(&most) = self.gpu_bytes_max.get(&index).filter(|most| **most < gpu.free) {
-            // This is a budget already, and a total of 0 takes no more headroom off it.
+            // `most` is already a budget. A total of 0 keeps headroom from being subtracted again.
             (gpu.free, gpu.total) = (most, 0);
         }
         gpu
@@ -185,8 +185,8 @@ impl Machine {
         })
     }
 
-    /// For burn: the budget `with` the longest context that is still reserved once its scratch memory is counted, or
-    /// else `budget`.
+    /// For burn: the budget for the longest context that stays reserved once its scratch memory is counted, or else
+    /// `budget`. `with` builds the budget for a context length.
     fn with_reserved_scratch(&self, budget: Budget, with: impl Fn(usize) -> Budget) -> Budget {
         let reserved = |beside: &Budget| {
             let limits = Limits { kv_tokens: budget.granted.kv_tokens, ..beside.net() };

@@ -3,8 +3,8 @@
 //! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap
 //! once the assigned experts fit beside it. A stage takes its precision from the log instead of offering one.
 //!
-//! With a ladder, the offer is a target whatever can be obtained, and the loaded trunk is [raised](super::raising)
-//! towards it.
+//! With a ladder, the offered precision is a target even if it cannot be obtained yet, and the loaded trunk is
+//! [raised](super::raising) towards it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ impl DeviceView<'_> {
         offer.into_iter().chain([Action::LoadTrunk(self.index, trunk)]).collect()
     }
 
-    /// In other roles than the whole one the trunk is only offered, so that the leader can compare both ways to split
+    /// Unless the device runs all layers, the trunk is only offered, so that the leader can compare both ways to split
     /// the model.
     pub fn reconsider_trunk(&self, direction: Ordering) -> Option<Vec<Action>> {
         let (machine, Surroundings { facts, .. }) = (self.machine, &self.machine.around);
