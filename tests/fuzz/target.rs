@@ -1,7 +1,7 @@
 //! The fuzz target. `DECODER` selects the decoder, so that one binary, which takes minutes to build, serves for all.
 #![no_main]
 
-// The tests use the rest.
+// Some of its items are used only by the tests.
 #[allow(dead_code)]
 mod decoders;
 

@@ -75,7 +75,7 @@ async fn a_fitted_gate_avoids_the_slow_host_and_leaves_other_sessions_alone() {
 #[tokio::test]
 async fn a_node_fits_its_gate_to_its_own_requests() {
     let _turn = turn().await;
-    // The gate bias avoids remote expert calls.
+    // Force the expert split, because the gate applies only to remote expert calls.
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let flags = vec!["--precision=exact".into(), format!("--gate-kl={KL_MAX}").into()];
     mesh.add(NodeSpec { flags, ..sized("gated", 60) }).unwrap();

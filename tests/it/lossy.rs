@@ -158,7 +158,7 @@ async fn eval_compares_each_setting_with_rounding_alone() {
 #[tokio::test]
 async fn a_node_counts_the_rows_that_it_fuses_and_prunes() {
     let _turn = turn().await;
-    // Only the rows of expert calls are fused and pruned.
+    // Force the expert split, because only the rows of expert calls are fused and pruned.
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let flags = ["--precision=exact", "--wire=int8", "--fuse=0.8"].map(Into::into).into();
     let env = vec![("COEL_PRUNE".into(), "0.05".into())];

@@ -88,7 +88,7 @@ async fn a_removal_frees_every_disk_and_spares_shared_blobs_and_checkpoints() {
     assert_eq!(files(&a), &before - &own);
     assert!(std::fs::read(copy.weights()).unwrap() == checkpoint);
 
-    // The shared weights were last imported from this checkpoint.
+    // The shared blobs were last imported from the removed model's checkpoint, and must not depend on it any more.
     let away = copy.weights().with_extension("away");
     std::fs::rename(copy.weights(), &away).unwrap();
     coel_at(&a, ["weights", "verify"]).await.printed();

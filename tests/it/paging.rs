@@ -95,7 +95,7 @@ async fn metric(api: &str, name: &str) -> f64 {
 async fn experts_are_paged_from_disk_until_memory_suffices() {
     let _turn = turn().await;
     let (all, largest) = expert_bytes();
-    // `stages` tests paging in a split by layers.
+    // Force the expert split. The `stages` tests cover paging in a split by layers.
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("a", 30, Some(64 << 20))).await.unwrap();
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };

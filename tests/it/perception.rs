@@ -27,7 +27,7 @@ async fn chat(mesh: &Mesh) -> (String, [u64; 2]) {
 #[tokio::test]
 async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
     let _turn = exclusive_turn().await;
-    // Expert calls choose among replicas.
+    // Force the expert split, whose calls choose among replicas.
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("a")).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();

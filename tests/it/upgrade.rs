@@ -183,7 +183,8 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
     let trained = coel_at(&data, ["train", &notes].into_iter().chain(flags)).await;
     assert!(serde_json::from_str::<Value>(trained.printed()).unwrap()["resumed_at"].is_u64(), "{trained:#?}");
 
-    // A node would replace a predictor that it cannot read, whereas this command fails.
+    // Check the predictor file with `predictor eval`, which fails on an unreadable one. A node would silently replace
+    // it.
     coel_at(&data, ["weights", "export", &exported]).await.printed();
     let predictor = data.join("coel.predictor").display().to_string();
     coel(["predictor", "eval", "--model", &exported, "--text", &notes, "--predictor", &predictor]).await.printed();

@@ -75,7 +75,7 @@ pub fn set_timer_slack(_slack: Duration) {
     }
 }
 
-/// A timerfd. tokio's timer wheel wakes twice for a sleep of more than 64 ms.
+/// A timer backed by a timerfd, because tokio's timer wheel wakes twice for a sleep of more than 64 ms.
 #[cfg(target_os = "linux")]
 pub struct Alarm(tokio::io::unix::AsyncFd<std::os::fd::OwnedFd>);
 

@@ -55,7 +55,8 @@ fn set(nice: i32) -> io::Result<()> {
     Ok(rustix::process::setpriority_process(None, nice)?)
 }
 
-/// A low quality-of-service class would also throttle the thread's I/O and move it to the efficiency cores.
+/// Sets the scheduling priority instead of a quality-of-service class, which would also throttle the thread's I/O and
+/// move it to the efficiency cores.
 #[cfg(target_os = "macos")]
 fn set(nice: i32) -> io::Result<()> {
     const NORMAL: i32 = 31;

@@ -209,7 +209,7 @@ pub(crate) struct Flags {
     /// Token fusion in expert calls: `off`, `auto`, or a similarity from 0.5 to 1 [default: off; auto with `--wire auto`].
     ///
     /// A prompt row takes the expert outputs of an earlier row that is at least this similar, which changes the output. With
-    /// `--wire int4` to `int8`, the other rows are sent as differences from earlier ones, which does not. `1` only sends
+    /// `--wire int4` to `int8`, the other rows are sent as differences from earlier ones, which adds no loss. `1` only sends
     /// differences. `auto` uses what the model's calibration shows to be a gain, on slow links. `coel eval --fuse` reports the cost.
     #[arg(long, env = "COEL_FUSE", value_name = "SIMILARITY", help_heading = PRECISION)]
     #[serde(deserialize_with = "keys::keyword")]

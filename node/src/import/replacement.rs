@@ -78,7 +78,8 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
 impl ImportContext {
     /// Records that the checkpoint is at `path`, and looks for the model that was imported from there.
     pub fn locate_path(&mut self, importer: &Importer, path: &Path) {
-        // Ollama's store and the Hugging Face cache give the weights of each version another path.
+        // In Ollama's store and the Hugging Face cache, each version's weights have a different path, so use a stable
+        // one.
         let ollama = self.ollama.clone();
         let path = ollama.as_ref().map_or_else(|| hub_cache::checkpoint(path), |model| model.manifest.clone());
         let path = canonical(&path).unwrap_or(path);
@@ -160,8 +161,8 @@ impl ImportContext {
         self.known.iter().find(|model| Some(model.meta.id) == self.provenance.replaces)
     }
 
-    /// Records the version of the weight files, and returns whether the predecessor's differs. Sampling misses small
-    /// changes.
+    /// Records the version of the weight files, and returns whether the predecessor's differs. This catches small
+    /// changes that sampling would miss.
     pub fn note_version(&mut self, importer: &Importer, checkpoint: &CloudCheckpoint) -> bool {
         let version = version_of(checkpoint);
         self.provenance.version = version;

@@ -1,7 +1,7 @@
 //! The two experiments of the CoEL paper's evaluation, with plots: `coel-testnet bench paper`.
 //!
-//! Each of `n` servers has memory for one of `n` stages. Three servers are always emulated, so that two cores are
-//! enough, and so are the two that they are compared with.
+//! A mesh of `n` servers splits the model into `n` stages, and each has memory for one. The comparison of three servers
+//! with two always uses emulated compute, so that two cores are enough.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -218,7 +218,7 @@ impl Experiment {
         )
     }
 
-    /// The ratio that the paper reports: the latency of two servers over that of one, or of three.
+    /// The results as a table, with the paper's ratio: the latency of two servers over that of one, or of three.
     fn text(&self) -> String {
         let [fewer, more] = &self.curves;
         let (two, other) = if fewer.servers == 2 { (fewer, more) } else { (more, fewer) };

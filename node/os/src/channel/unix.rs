@@ -9,7 +9,7 @@ use std::{fs, io};
 use tokio::net::UnixListener;
 pub use tokio::net::UnixStream as Stream;
 
-/// A socket address holds 104 bytes on macOS and 108 on Linux.
+/// The longest socket path. A socket address holds 104 bytes on macOS and 108 on Linux.
 pub const PATH_BYTES_MAX: usize = 100;
 
 /// A temporary folder whose path is well below [`PATH_BYTES_MAX`].

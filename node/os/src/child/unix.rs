@@ -64,7 +64,8 @@ pub fn spawn_leader(mut command: Command) -> io::Result<Child> {
     command.process_group(0).spawn()
 }
 
-/// The parent-death signal comes when the *thread* that forked ends, so all children are forked by one that never does.
+/// Spawns a process group leader. The parent-death signal comes when the forking *thread* exits, so all children are
+/// forked by a thread that never exits.
 #[cfg(target_os = "linux")]
 pub fn spawn_leader(mut command: Command) -> io::Result<Child> {
     use std::sync::{LazyLock, mpsc};

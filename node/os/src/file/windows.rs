@@ -106,13 +106,13 @@ fn link_or<'a>(
     linked.map(drop).or_else(|_| otherwise(&link.with_file_name(target)))
 }
 
-/// Folders cannot be locked, so this is a file in the user's temporary folder.
+/// Folders cannot be locked, so this opens a lock file in the user's temporary folder.
 pub fn folder_lock(folder: &Path) -> io::Result<File> {
     let Stamp { device, inode, .. } = stamp(folder)?;
     open_private(&std::env::temp_dir().join(format!("coel-{device:x}-{inode:x}.lock")), Open::Append)
 }
 
-/// Files are not sparse by default.
+/// Setting the length is enough, because files are not sparse by default.
 pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     file.set_len(bytes)
 }

@@ -1,6 +1,6 @@
 //! The memory warnings of macOS and Windows, which stand in for Linux's stall times.
 
-/// Linux has no such warning.
+/// Always false, since Linux has no such warning.
 #[cfg(target_os = "linux")]
 pub(super) fn is_critical() -> bool {
     false

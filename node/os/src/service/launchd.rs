@@ -12,7 +12,8 @@ use crate::access::{Open, open_private};
 const LABEL: &str = "coel.node";
 /// The grace period before launchd kills a stopping node.
 const EXIT_TIMEOUT_S: u64 = 90;
-/// launchd has no environment files, and `launchctl print` shows a job's variables to other users.
+/// A shell wrapper that loads the secrets file. launchd has no environment files, and `launchctl print` shows a job's
+/// variables to other users.
 const WITH_SECRETS: [&str; 3] = ["/bin/sh", "-c", r#"set -a && . "$0" && exec "$@""#];
 
 pub struct Launchd {

@@ -16,7 +16,7 @@ pub enum Kind {
     Other,
 }
 
-/// Stdin without its buffer.
+/// Opens an unbuffered handle to stdin.
 #[cfg(unix)]
 pub fn open() -> io::Result<(File, Kind)> {
     use std::os::fd::AsFd;
@@ -30,7 +30,7 @@ pub fn open() -> io::Result<(File, Kind)> {
     Ok((stdin, kind))
 }
 
-/// Stdin without its buffer.
+/// Opens an unbuffered handle to stdin.
 #[cfg(windows)]
 pub fn open() -> io::Result<(File, Kind)> {
     use std::io::IsTerminal;

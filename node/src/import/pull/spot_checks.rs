@@ -1,4 +1,4 @@
-//! Chooses the helpers' parts of which one chunk is compared with the cloud. Does no I/O.
+//! Chooses which of the helpers' parts are spot-checked, by comparing one chunk with the cloud. Does no I/O.
 //!
 //! Invariant: for any random outcome, a pull's checks read at most a fixed fraction of the checkpoint, or one chunk if
 //! that is more.
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use coel_store::CHUNK_BYTES;
 use rand::Rng;
 
-/// One in this many parts is checked, and at most one in this many bytes.
+/// One in this many parts is checked. It also bounds the checked fraction of the bytes.
 const SAMPLED: u32 = 32;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 

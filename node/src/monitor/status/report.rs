@@ -217,7 +217,8 @@ impl StatusView {
             let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
             let (offer, devices) = (self.view.offer_of(node_id, view), facts.stage_offers.get(&node_id));
             status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
-            // An offer names the rung that a ladder's trunk is still being raised to.
+            // For a ladder, report this node's loaded rung. Its offer names the target rung, which may not be loaded
+            // yet.
             let own =
                 self.loaded.whole().filter(|own| node_id == self.view.node() && !own.meta.sizes.rungs().is_empty());
             status.trunk = own.map(|own| own.trunk).or(status.trunk);

@@ -38,7 +38,8 @@ impl Report {
         }
     }
 
-    /// Divides coel's `figure` by `other` of `engine`. By default it is divided by the same figure of another engine.
+    /// Makes the figure `other` of `engine` the baseline for coel's `figure`. The default baseline is the same figure
+    /// of another engine.
     pub fn compare(&mut self, figure: &str, engine: &'static str, other: &str) {
         self.ratios.push((figure.into(), engine, other.into()));
     }

@@ -31,7 +31,7 @@ impl Setup {
         Self { logs: self.logs.join(name), ..self.clone() }
     }
 
-    /// A lone machine has both cores. Several take one each, in turn.
+    /// The cores of a machine. A single machine gets both, and several get one each, round-robin.
     pub fn cores(&self, machine: usize) -> Result<Vec<usize>> {
         let cores = two_cores()?;
         Ok(if self.machines == 1 { cores.to_vec() } else { vec![cores[machine % cores.len()]] })

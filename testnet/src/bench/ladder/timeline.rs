@@ -20,7 +20,7 @@ use crate::cluster::mesh::Mesh;
 use crate::laboratory::plot::{self, Plot, Series};
 use crate::progress::Progress;
 
-/// The context that a node reserves if a quarter of its memory holds it.
+/// The default context, which a node reserves if its KV cache takes at most a quarter of the memory.
 const CONTEXT_TOKENS: usize = 32_768;
 const HELD_OUT_TOKENS: usize = 1024;
 /// Long requests that shift the routing counts.
@@ -140,7 +140,7 @@ pub(super) async fn run(
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
     let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
     let bits = [0, 1, 2, 4].map(|state| files.bits_per_weight(&mixes[state]));
-    // Once rungs have changed, earlier downloads are no longer in use.
+    // After the rungs have changed, compare with the ranges ever used, since earlier downloads are no longer in use.
     let overhead = cloud_ratios(files, &states[1].1)[0].max(cloud_ratios(files, &states[4].1)[1]);
     Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
 }

@@ -149,7 +149,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Stops the nodes if they run, with only the first model loaded.
+    /// Unloads all models but the first, and stops the nodes.
     pub async fn stop(&mut self) -> Result<()> {
         if self.mesh.node(0).is_running() {
             self.each("load", [0]).await?;

@@ -57,7 +57,8 @@ impl Tracker {
     }
 }
 
-/// The members whose experts fill or exceed their allowance. Many machines have an allowance that constrains nothing.
+/// The members whose experts fill or exceed their allowance. Having an allowance is not enough, since it is often above
+/// the node's usage.
 pub fn short_members(facts: &PlanFacts) -> BTreeSet<NodeId> {
     let Some(ModelFacts { id, sizes, .. }) = &facts.model else { return BTreeSet::new() };
     let deployment = facts.state.deployment(*id);
