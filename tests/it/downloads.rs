@@ -27,11 +27,12 @@ async fn download_resumes_after_a_kill() {
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
-    let before = until(&mut mesh, 1, "a part has come", |status| status.own.bytes_fetched > 5 << 20).await;
+    let before =
+        until(&mut mesh, 1, "part of the model has arrived", |status| status.own.bytes_fetched > 5 << 20).await;
     mesh.node(1).kill();
     mesh.node(1).start(&Start::Again).await.unwrap();
 
-    let more = until(&mut mesh, 1, "more comes", |status| status.own.bytes_fetched > 2 << 20).await;
+    let more = until(&mut mesh, 1, "the download has resumed", |status| status.own.bytes_fetched > 2 << 20).await;
     assert!(more.readiness.bytes_held < more.readiness.bytes_assigned, "{:?}", more.readiness);
     mesh.node(0).suspend();
     until(&mut mesh, 1, "the only source is down", |status| is_down(status, "a")).await;
@@ -62,7 +63,7 @@ async fn download_survives_losing_one_of_two_sources() {
 
     let (data, before) = (mesh.nodes()[2].data(), mesh.nodes()[2].status().await.unwrap().own.bytes_fetched);
     let killing = async {
-        until(&mut mesh, 2, "something has come", |status| status.own.bytes_fetched > before + (8 << 20)).await;
+        until(&mut mesh, 2, "the download has begun", |status| status.own.bytes_fetched > before + (8 << 20)).await;
         mesh.node(1).kill();
     };
     let (fetched, ()) = tokio::join!(coel_at(&data, FETCH), killing);
@@ -87,10 +88,10 @@ async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
 
     let (data, before) = (mesh.nodes()[1].data(), mesh.nodes()[1].status().await.unwrap().own.bytes_fetched);
     let stopping = async {
-        until(&mut mesh, 1, "something has come", |status| status.own.bytes_fetched > before + (8 << 20)).await;
+        until(&mut mesh, 1, "the download has begun", |status| status.own.bytes_fetched > before + (8 << 20)).await;
         mesh.node(0).suspend();
         let is_dead = |status: &Status| status.nodes.iter().any(|node| node.liveness == "down");
-        until(&mut mesh, 1, "its source is taken for dead", is_dead).await;
+        until(&mut mesh, 1, "its source is marked down", is_dead).await;
         mesh.node(0).resume();
     };
     let (fetched, ()) = tokio::join!(coel_at(&data, FETCH), stopping);

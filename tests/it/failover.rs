@@ -137,13 +137,13 @@ async fn request_waits_for_the_suspended_sole_host_of_an_expert() {
             let lacks_experts = !status.readiness.ready && status.readiness.coverage < 1.0;
             status.own.answers_waiting == 1 && crate::support::is_down(status, name) && lacks_experts
         };
-        until(&mut mesh, 0, "an answer that waits for a node that is down", waits).await;
+        until(&mut mesh, 0, "a request waits for a node that is down", waits).await;
         mesh.node(holder).resume();
     };
     let (answer, ()) = tokio::join!(answer, silence);
     let answer = answer.unwrap();
     assert_eq!((&answer.tokens, &answer.text), (&whole.tokens, &whole.text));
-    until(&mut mesh, 0, "no answer that waits", |status| status.own.answers_waiting == 0).await;
+    until(&mut mesh, 0, "no request is waiting", |status| status.own.answers_waiting == 0).await;
 }
 
 async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::settle::Wanted) {

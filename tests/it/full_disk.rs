@@ -210,7 +210,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     // The disk fills during the fetch.
     let before = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched;
     let filling = async {
-        until(&mut mesh, 1, "something has come", |status| status.own.bytes_fetched > before + (4 << 20)).await;
+        until(&mut mesh, 1, "the download has begun", |status| status.own.bytes_fetched > before + (4 << 20)).await;
         disk::fill(&data).unwrap();
     };
     let (refused, ()) = tokio::join!(fetch(), filling);
@@ -233,7 +233,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     coel_at(&data, ["weights", "verify"]).await.printed();
     let came = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched - before;
     let whole = fs::metadata(fixture().join("model.safetensors")).unwrap().len();
-    assert!(came <= whole, "{came} bytes came for {whole}");
+    assert!(came <= whole, "fetched {came} bytes of {whole}");
     mesh.shut_down().await;
 }
 

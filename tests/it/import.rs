@@ -99,7 +99,7 @@ async fn concurrent_identical_imports_merge_and_show_in_status() {
     let seen = async {
         loop {
             let status = node.status().await.unwrap();
-            assert!(status.models.is_empty(), "it was not seen before it was done");
+            assert!(status.models.is_empty(), "the import ended before it was observed");
             if let Some(importing) = status.importing {
                 return importing;
             }
@@ -159,7 +159,7 @@ async fn node_recovers_when_a_missing_checkpoint_returns() {
         let problem = status.readiness.problem.as_deref().unwrap_or_default();
         problem.contains("model.safetensors is not there") && problem.contains("coel model import DIR")
     };
-    until(&mut mesh, 0, "the file is missed by name", is_missed).await;
+    until(&mut mesh, 0, "the missing file is named", is_missed).await;
     std::fs::rename(&away, copy.weights()).unwrap();
     let served = |status: &Status| status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 0, "serving again", served).await;

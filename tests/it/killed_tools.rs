@@ -202,7 +202,8 @@ impl Rig {
         }
         if matches!(victim, Victim::Node | Victim::Both) {
             self.mesh.node(node).kill();
-            let ended = command.wait(Duration::from_secs(60)).await.expect("the command hears that its node has gone");
+            let ended =
+                command.wait(Duration::from_secs(60)).await.expect("the command detects that its node has exited");
             assert!(!was_at_work || !ended.success(), "{}", fs::read_to_string(&log).unwrap());
             self.mesh.node(node).start(&Start::Again).await.unwrap();
         }
@@ -275,5 +276,5 @@ async fn killed_weight_tools_resume_without_data_loss() {
             break;
         }
     }
-    eprintln!("killed at work: {kills:?}; {late} kills came too late and do not count");
+    eprintln!("killed while running: {kills:?}; {late} kills came too late and do not count");
 }

@@ -82,7 +82,7 @@ async fn gated_ladder_upgrades_with_the_pull_token_and_warns_of_nodes_without_on
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![NodeSpec { name: "b".into(), memory_bytes: 4 * spec.memory_bytes, ..spec }], &invite).await.unwrap();
     let is_advice = |it: &String| it.starts_with("b serves") && it.contains("repeat the pull with HF_TOKEN");
-    until(&mut mesh, 0, "a says why b does not rise", |status| status.warnings.iter().any(is_advice)).await;
+    until(&mut mesh, 0, "a reports why b is not upgraded", |status| status.warnings.iter().any(is_advice)).await;
     ask(&mesh).await;
     let found = Command::new("grep").args(["-rl", "hf_command"]).arg(mesh.folder()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&found.stdout), "", "logs and data folders");

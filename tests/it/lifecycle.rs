@@ -61,7 +61,7 @@ async fn a_joiner_serves_through_its_peer_and_keeps_the_model_when_that_leaves()
 
     assert_eq!(context(&mesh, 1).await, 32768);
     coel_at(&mesh.nodes()[1].data(), ["model", "unload", MODEL]).await.printed();
-    assert_eq!(context(&mesh, 1).await, 32768, "clients read it once");
+    assert_eq!(context(&mesh, 1).await, 32768, "clients cache the context length");
 }
 
 #[tokio::test]

@@ -137,7 +137,7 @@ async fn kicked_node_exits_with_the_reason_even_if_suspended_or_offline() {
             let said = last_words(&mut mesh, 3).await;
             assert!(
                 said.contains("the mesh refused") && !said.contains("belongs to no mesh"),
-                "its old invite is at fault: {said}"
+                "the error blames the old invite: {said}"
             );
         }
         let line = coel_at(&data, ["invite"]).await.printed().to_owned();

@@ -100,7 +100,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     mesh.create(spec("a", 30, Some(64 << 20))).await.unwrap();
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
-    until(&mut mesh, 0, "everything on the importer, by turns", |status| {
+    until(&mut mesh, 0, "the importer pages all experts", |status| {
         is_settled(status, 1) && status.own.paged == EXPERTS && status.nodes[0].precisions == ALL
     })
     .await;
@@ -116,7 +116,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     // All files of the checkpoint without the experts' bytes: a little more than trunk, files and manifest.
     let disk = files - exact + all * 2 / 3 + largest;
     mesh.join(vec![spec("b", 30, Some(disk))], &invite).await.unwrap();
-    let shared = until(&mut mesh, 1, "half of the experts on each, by turns", |status| {
+    let shared = until(&mut mesh, 1, "each node pages half of the experts", |status| {
         let all_page = status.nodes.iter().all(|node| node.paged_bytes.is_some_and(|bytes| bytes > 0));
         is_settled(status, 2)
             && all_page

@@ -72,7 +72,7 @@ async fn partitioned_node_serves_refuses_writes_and_rejoins_without_an_election(
     assert_eq!((agreed.leader, agreed.term), (majority.leader, majority.term));
     let ahead = mesh.nodes()[OTHER].status().await.unwrap();
     let whole = |status: &Status| status.applied >= ahead.applied && status.warnings.is_empty();
-    until(&mut mesh, CUT, "what the others have", whole).await;
+    until(&mut mesh, CUT, "it has caught up with the others", whole).await;
     for _ in 0..INVITES {
         coel_at(&mesh.nodes()[CUT].data(), ["invite"]).await.printed();
     }

@@ -98,7 +98,7 @@ async fn a_mesh_too_small_for_exact_weights_serves_at_mixed_precision() {
     assert!(fetched.printed().contains("frees memory to serve 1"), "{fetched:#?}");
     let is_raised =
         |status: &Status| lowest(&status.placement[&expert]) == Some(Precision::Exact) && is_settled(status);
-    until(&mut mesh, 1, "the expert is served exactly", is_raised).await;
+    until(&mut mesh, 1, "the expert is served at exact precision", is_raised).await;
     job.ask(&mut mesh, |_| ()).await.unwrap();
 }
 
@@ -211,7 +211,8 @@ async fn slices_are_derived_from_local_exact_weights() {
         }
     };
     let exact =
-        until(&mut mesh, 1, "everything exactly on both", all(Counts { exact: 144, ..Counts::default() })).await;
+        until(&mut mesh, 1, "everything at exact precision on both", all(Counts { exact: 144, ..Counts::default() }))
+            .await;
     let manifest = manifest(&mesh, &exact);
     // Only the importer has slices, and it leaves. The other node has the exact weights.
     coel_at(&mesh.nodes()[0].data(), ["leave"]).await.printed();

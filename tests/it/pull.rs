@@ -63,14 +63,14 @@ async fn a_mesh_pulls_one_copy_together_from_a_hub_that_is_busy_at_times() {
     let data = mesh.nodes()[1].data();
     let printed = coel_at(&data, ["model", "pull", REPOSITORY]).await;
     let words: Vec<_> = printed.printed().split_whitespace().collect();
-    assert_eq!(words, [REPOSITORY, &imported.id], "the model is what it consists of, wherever it is from");
+    assert_eq!(words, [REPOSITORY, &imported.id], "the model id does not depend on the source");
     let (weights, described) = bytes();
     let sent = hub.bytes_sent();
     assert!(sent >= weights && sent <= weights + weights / 20 + 3 * described, "{sent} bytes for {weights}");
     for index in 0..3 {
         until(&mut mesh, index, "serving", is_settled).await;
     }
-    assert_eq!(hub.bytes_sent(), sent, "what the nodes lack they get from one another");
+    assert_eq!(hub.bytes_sent(), sent, "nodes fetch missing parts from each other");
     let answer = coel_at(&mesh.nodes()[2].data(), ["chat", QUESTION]).await;
     assert!(answer.printed().contains("Paris"), "{answer:?}");
 }
@@ -131,7 +131,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     }
     interrupt(pulling).await;
     for node in [0, 1] {
-        until(&mut mesh, node, "it pulls no more", |status| status.importing.is_none()).await;
+        until(&mut mesh, node, "the pull has stopped", |status| status.importing.is_none()).await;
     }
     // The same pull runs on two nodes at once.
     let again = coel_at(&data, ["model", "pull", REPOSITORY]);

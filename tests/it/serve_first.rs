@@ -30,7 +30,7 @@ async fn slices_follow_after_a_crash_and_their_manifest_selects_the_model() {
     let fetch = coel_at(&data, ["weights", "fetch", "--all", "--precision", "q4"]).await;
     fetch.refused(1, &["cannot slice 'tiny'", "model.safetensors"]);
     let status: serde_json::Value = serde_json::from_str(coel_at(&data, ["status", "--json"]).await.printed()).unwrap();
-    assert_eq!(status["own"]["wire"]["kl_nats"], 0.0, "scripts read it before the calibration");
+    assert_eq!(status["own"]["wire"]["kl_nats"], 0.0, "the field is set even before the calibration");
     std::fs::rename(&away, copy.weights()).unwrap();
 
     let (invite, flags) =

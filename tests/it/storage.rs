@@ -75,5 +75,5 @@ async fn store_only_node_derives_slices_from_exact_weights() {
     assert!(experts().count() > 200 && experts().all(|row| row.slice != "exact"), "{here:#?}");
     let bytes: u64 = here.iter().map(|row| row.bytes).sum();
     let came = status.own.bytes_fetched;
-    assert!(came >= bytes && came < bytes + (1 << 20), "{came} bytes came for {bytes}, and the manifest");
+    assert!(came >= bytes && came < bytes + (1 << 20), "fetched {came} bytes of {bytes} plus the manifest");
 }

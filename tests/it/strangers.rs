@@ -56,7 +56,7 @@ async fn said(stranger: &Handle, peer: PeerId, frame: &Frame) -> Vec<Message> {
             }
         }
     };
-    tokio::time::timeout(LIMIT, heard).await.expect("neither an answer nor an end");
+    tokio::time::timeout(LIMIT, heard).await.expect("the stream was neither answered nor closed");
     said
 }
 
@@ -70,7 +70,7 @@ pub async fn check_refused(mesh: &mut Mesh) {
             match stranger.open(peer, protocol).await {
                 Err(OpenError::Refused { .. }) => {}
                 Err(other) => panic!("{} on {}: {other}", protocol.name, node.name()),
-                Ok(_) => panic!("{} of {} is open to strangers", protocol.name, node.name()),
+                Ok(_) => panic!("{} of {} is open to unauthenticated peers", protocol.name, node.name()),
             }
         }
         let wrong = Message::hello(MeshId([0; 16]));

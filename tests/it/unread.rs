@@ -64,7 +64,7 @@ async fn unread_stream_pauses_decoding() {
     };
     let others = guarded(others).await;
     let computed = metric(&api, "coel_tokens_total").await - before - others * FEW;
-    assert!(computed < TOKENS / 2, "{computed} tokens were computed for nobody");
+    assert!(computed < TOKENS / 2, "{computed} tokens were computed for an unread stream");
     // Its KV pages are freed.
     guarded(async {
         while metric(&api, "coel_kv_pages_used").await > 0 {

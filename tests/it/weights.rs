@@ -253,7 +253,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     // Interrupt the fetch with Ctrl-C after some data has arrived, and then resume it.
     let all = ["weights", "fetch", "--all", "--precision", "exact"];
     let fetching = start(&second, all);
-    until(&mut mesh, 1, "something has come", |status| status.own.bytes_fetched > before + (4 << 20)).await;
+    until(&mut mesh, 1, "the download has begun", |status| status.own.bytes_fetched > before + (4 << 20)).await;
     interrupt(fetching).await;
     coel_at(&second, all).await.printed();
     let exact = |row: &&SliceRow| row.slice == "exact";
@@ -261,7 +261,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     assert!(listing.slices.iter().filter(exact).all(|row| row.here), "{listing:#?}");
     let bytes: u64 = listing.slices.iter().filter(exact).map(|row| row.bytes).sum();
     let came = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched - before;
-    assert!(came <= bytes + (8 << 20), "{came} bytes came for {bytes}");
+    assert!(came <= bytes + (8 << 20), "fetched {came} bytes of {bytes}");
 
     // Fetched weights stay until `gc`, which keeps the last copy of each.
     let only = ["weights", "gc", "--json"];
@@ -281,7 +281,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     assert_eq!(one.intersection(&other).collect::<Vec<_>>(), Vec::<&String>::new(), "one of them keeps each copy");
     assert!(one.len() + other.len() > 100, "{one:?} {other:?}");
     let left = ls(&first, &[]).await;
-    assert!(left.slices.iter().all(|row| row.fetch_bytes.is_some()), "everything is somewhere: {left:#?}");
+    assert!(left.slices.iter().all(|row| row.fetch_bytes.is_some()), "every blob has a copy: {left:#?}");
     until(&mut mesh, 1, "it still serves", is_settled).await;
     for data in [&first, &second] {
         coel_at(data, all).await.printed();

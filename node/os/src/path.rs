@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_leave_a_windows_folder_are_reserved() {
+    fn windows_device_drive_and_stream_names_are_reserved() {
         assert_eq!(["C:", "C:x", "a:stream", ".. ", "nul", "Con.json", "COM1"].map(is_reserved_on_windows), [true; 7]);
         assert_eq!(["config.json", ".gitattributes", "com", "com10", "a b"].map(is_reserved_on_windows), [false; 5]);
     }

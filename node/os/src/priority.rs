@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_priority_only_falls_and_reaches_only_new_threads() {
+    fn priority_is_only_lowered_and_is_inherited_by_new_threads() {
         let before = current();
         let lowered = spawn(|| {
             lower_to(10);

@@ -86,7 +86,7 @@ mod tests {
     fn stages_are_evicted_once_and_counted_until_they_are_dropped() {
         let load = TrainingLoad::default();
         let _command = load.count(TrainingShare { process: Some(7), ..TrainingShare::default() });
-        assert!(!load.evict(), "a command alone has nothing to free, so serving has to respond");
+        assert!(!load.evict(), "a command without stages has nothing to evict");
         let stage = load.count(TrainingShare { host_bytes: 5, gpu_bytes: 3, ..TrainingShare::default() });
         assert_eq!([load.evict(), load.evict(), stage.share.evicted.is_cancelled()], [true, false, true]);
         assert_eq!(load.reserved_bytes(), (5, 3));

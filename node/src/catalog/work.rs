@@ -169,7 +169,7 @@ mod tests {
         let mut left = |what, second, done| {
             pace.left(what, done, 10_000, start + Duration::from_secs(second)).map(|left| left.as_secs())
         };
-        assert_eq!(left("a", 0, 4000), None, "what an earlier run did has no rate");
+        assert_eq!(left("a", 0, 4000), None, "resumed progress does not count towards the rate");
         assert_eq!(left("a", 15, 5500), Some(45));
         assert_eq!(left("a", 30, 5650), Some(435), "ten times as slow");
         assert_eq!(left("a", 45, 5650), None, "stalled");

@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(check(&[], &[(1, 0, 4, true), (2, 4, 8, true)]), (true, false));
         assert_eq!(check(&[], &[(3, 0, 4, false), (2, 4, 8, true)]), (false, false), "still loading");
         assert_eq!(check(&[], &[(9, 0, 4, true), (2, 4, 8, true)]), (false, false), "down");
-        assert_eq!(check(&[], &[(3, 0, 5, true), (2, 4, 8, true)]), (false, false), "overlapping is no route");
+        assert_eq!(check(&[], &[(3, 0, 5, true), (2, 4, 8, true)]), (false, false), "overlapping stages form no route");
         assert_eq!(check(&[], &[(3, 0, 4, true), (2, 4, 8, true)]), (false, true));
         assert_eq!(check(&[1, 9], &[]), (false, false));
         assert_eq!(check(&[2], &[]), (false, true));

@@ -301,7 +301,7 @@ mod tests {
         let settled =
             |threads, cpu: &[Cpu]| compute_changes(threads, vec![cpu.to_vec(); 20]).pop().map(|(_, byte)| byte);
         assert_eq!(settled(8, &[Cpu::new(8.0, 6.0)]), Some(64));
-        assert_eq!(settled(2, &[Cpu::new(8.0, 6.0), Cpu::new(2.0, 0.0)]), None, "two cores are all it can use");
+        assert_eq!(settled(2, &[Cpu::new(8.0, 6.0), Cpu::new(2.0, 0.0)]), None, "the node can use only two cores");
         assert_eq!(settled(2, &[Cpu::new(8.0, 1.5), Cpu::new(2.0, 1.5)]), Some(64));
         assert_eq!(settled(1, &[Cpu::new(8.0, 0.0), Cpu::new(0.25, 0.0)]), None, "a small quota is not load");
     }

@@ -146,7 +146,7 @@ mod tests {
         let mut link = Link::new(Shape { delay: 20 * MS, ..Shape::default() }, begin);
         assert_eq!(link.send(1, begin, &mut rng), Fate::Arrives(begin + 20 * MS));
         link.reshape(Shape { delay: 5 * MS, ..Shape::default() });
-        assert_eq!(link.send(1, begin + MS, &mut rng), Fate::Arrives(begin + 20 * MS), "it does not overtake");
+        assert_eq!(link.send(1, begin + MS, &mut rng), Fate::Arrives(begin + 20 * MS), "packets stay in order");
         assert_eq!(link.send(1, begin + 30 * MS, &mut rng), Fate::Arrives(begin + 35 * MS));
     }
 }

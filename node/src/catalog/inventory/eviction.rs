@@ -110,7 +110,11 @@ mod tests {
         let loaded = [tenant(&manifest, &["0.0"], 0)];
         assert_eq!(going(&loaded, &[]), [""; 0]);
         assert_eq!(going(&loaded, &NAMES), ["0.1 base", "1.0 exact"]);
-        assert_eq!(going(&loaded, &["0.1 exact", "1.0 base"]), ["0.1 base"], "a slice is no copy of exact weights");
+        assert_eq!(
+            going(&loaded, &["0.1 exact", "1.0 base"]),
+            ["0.1 base"],
+            "a slice does not count as a copy of exact weights"
+        );
     }
 
     #[test]

@@ -141,7 +141,7 @@ mod tests {
             last_copies(&parts, &here, &elsewhere).first().map(|(_, precision)| *precision)
         };
         assert_eq!(last(&[exact], &[base, refine]), Some(Exact));
-        assert_eq!(last(&[base], &[refine]), Some(Q4), "a refine slice alone is no copy");
+        assert_eq!(last(&[base], &[refine]), Some(Q4), "a refine slice alone does not count as a copy");
         assert_eq!(last(&[refine], &[base]), Some(Q8));
         assert_eq!(last(&[base, refine], &[base]), Some(Q8));
         assert_eq!([last(&[base], &[base]), last(&[base, refine], &[exact]), last(&[], &[])], [None; 3]);

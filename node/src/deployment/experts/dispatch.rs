@@ -479,7 +479,7 @@ mod tests {
         world.contacted = nodes([2]);
         world.pace(2, Duration::from_millis(5));
         world.pace(3, Duration::from_millis(4));
-        assert_eq!(world.chosen(), [(2, 400)].into(), "another frame is not worth it");
+        assert_eq!(world.chosen(), [(2, 400)].into(), "the speedup does not justify another frame");
         world.pace(2, Duration::from_millis(40));
         assert_eq!(world.chosen(), [(3, 400)].into());
     }
@@ -491,7 +491,11 @@ mod tests {
         assert_eq!(world.hosts(&[&[0, 1]]), [(2, vec![(0, 0), (1, 0)])]);
         world.pace(2, Duration::from_millis(20));
         world.pace(3, Duration::from_millis(1));
-        assert_eq!(world.hosts(&[&[0, 1]]), [(2, vec![(0, 0)]), (3, vec![(1, 0)])], "it would end later for it");
+        assert_eq!(
+            world.hosts(&[&[0, 1]]),
+            [(2, vec![(0, 0)]), (3, vec![(1, 0)])],
+            "another host would delay the layer"
+        );
     }
 
     #[test]
@@ -605,7 +609,7 @@ mod tests {
         world.hold(0, 3, Precision::Exact);
         let slow = Answered { rows: 1, rows_ahead: 0, took: Duration::from_secs(4), round_trip: None };
         world.hosts.answered(NodeId(3), slow);
-        assert_eq!(world.chosen(), [(3, 400)].into(), "nothing is queued there, and asking again measures anew");
+        assert_eq!(world.chosen(), [(3, 400)].into(), "an idle host is tried again");
     }
 
     #[test]
@@ -616,9 +620,9 @@ mod tests {
         world.hosts.sent(NodeId(3), 10_000);
         assert_eq!(world.chosen(), [(2, 400)].into(), "node 3 is overloaded");
         world.hosts.failed(NodeId(2), world.now);
-        assert_eq!(world.chosen(), [(3, 400)].into(), "late is better than failed");
+        assert_eq!(world.chosen(), [(3, 400)].into(), "an overloaded host outranks a failed one");
         world.hosts.failed(NodeId(3), world.now);
-        assert_eq!(world.chosen(), [(3, 400)].into(), "of two that failed, the exact one");
+        assert_eq!(world.chosen(), [(3, 400)].into(), "the exact replica is preferred among failed hosts");
         world.hosts = HostTable::default();
         world.hosts.failed(NodeId(3), world.now);
         assert_eq!(world.chosen(), [(2, 400)].into(), "node 3 cools down");
@@ -696,7 +700,7 @@ mod tests {
                         for pair in &call.pairs {
                             let nodes = &holders[usize::from(pair.expert)];
                             prop_assert!(nodes.contains_key(&host));
-                            prop_assert!(host == 1 || !nodes.contains_key(&1), "what is held here stays here");
+                            prop_assert!(host == 1 || !nodes.contains_key(&1), "a local expert is computed locally");
                             let better = nodes.iter().any(|(node, precision)| {
                                 !down.contains(node) && !cooling.contains(node) && *precision > nodes[&host]
                             });

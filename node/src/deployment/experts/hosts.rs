@@ -298,7 +298,7 @@ mod tests {
         answer(&mut hosts, HOST, 4, 4);
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(80));
         assert_eq!(deadline(&hosts, 1000, true), DEADLINE_MAX);
-        assert_eq!(deadline(&hosts, 4, false), DEADLINE_LAST_REPLICA, "no other host could do it");
+        assert_eq!(deadline(&hosts, 4, false), DEADLINE_LAST_REPLICA, "no other replica is left");
         assert_eq!(hosts.deadline(HOST, Some(ms(10)), 4, true), DEADLINE_MIN + ms(280), "the round trip counts");
         answer(&mut hosts, HOST, 4, 44);
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(160));
@@ -375,7 +375,11 @@ mod tests {
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(50));
         hosts.age(start + STALE_AFTER + ms(1));
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(2), "as fast as the others");
-        assert_eq!(hosts.deadline(HOST, NO_DISTANCE, 1, true), DEADLINE_MIN + 20 * ms(50), "it is given its time");
+        assert_eq!(
+            hosts.deadline(HOST, NO_DISTANCE, 1, true),
+            DEADLINE_MIN + 20 * ms(50),
+            "a slow host gets a longer deadline"
+        );
         hosts.sent(HOST, 1);
         hosts.age(start + 2 * STALE_AFTER);
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(100), "it computes");
@@ -419,7 +423,7 @@ mod tests {
         }
         assert_eq!(hosts.0[&HOST].classes.len(), CLASSES_MAX);
         assert_eq!(&*hosts.intern_class(HOST, "class 999/q4"), "unlisted/q4");
-        assert_eq!(hosts.intern_class(HOST, "cpu-avx2/exact"), first, "what was known before stays");
-        assert_eq!(&*hosts.intern_class(OTHER, "class 999/q4"), "class 999/q4", "another host has its own");
+        assert_eq!(hosts.intern_class(HOST, "cpu-avx2/exact"), first, "classes that were already interned are kept");
+        assert_eq!(&*hosts.intern_class(OTHER, "class 999/q4"), "class 999/q4", "the limit is per host");
     }
 }

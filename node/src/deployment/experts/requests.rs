@@ -107,7 +107,11 @@ mod tests {
         let part = whole.part(&[1, 2, 4, 5, 6], false);
         assert_eq!(part, CallRequests::new([(2, None), (3, ADAPTER)], false));
         assert_eq!(part.versions().collect::<Vec<_>>(), [None, None, ADAPTER, ADAPTER, ADAPTER]);
-        assert_eq!(part.adapters(&[]).map(|adapters| adapters.len()), None, "never the base model instead");
+        assert_eq!(
+            part.adapters(&[]).map(|adapters| adapters.len()),
+            None,
+            "a missing adapter must not fall back to the base model"
+        );
         assert!(whole.part(&[0, 1, 7], false).is_plain());
     }
 

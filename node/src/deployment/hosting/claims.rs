@@ -201,6 +201,6 @@ mod tests {
         assert_eq!(correction(&State::default(), NODE, &now, Some(MODEL)), None, "nothing is placed");
         let mut left = placed(&[], false);
         left.members.clear();
-        assert_eq!(correction(&left, NODE, &now, Some(MODEL)), None, "it is no member any more");
+        assert_eq!(correction(&left, NODE, &now, Some(MODEL)), None, "the node is no longer a member");
     }
 }

@@ -538,7 +538,7 @@ mod tests {
         assert_eq!(*loaded.held(), HeldExperts::from([(one, Precision::Q4), (two, Precision::Q8)]));
         assert_eq!(*loaded.paged(), BTreeSet::from([one]));
         loaded.add(one, Precision::Q8);
-        assert!(loaded.paged().is_empty(), "it came to memory");
+        assert!(loaded.paged().is_empty(), "the expert became resident");
         loaded.remove(two);
         assert_eq!(*loaded.held(), HeldExperts::from([(one, Precision::Q8)]));
         let weak = loaded.downgrade();

@@ -108,7 +108,7 @@ mod tests {
         // Four at a time, as in hosting. The last load exceeds the budget.
         let each = [10, 10, 10, 10, 10, 10, 10, 10, 10, 10, 10].map(load);
         let done: Vec<_> = stream::iter(each).buffer_unordered(4).collect().await;
-        assert_eq!(done.iter().flatten().sum::<u64>(), BUDGET, "what fits is loaded, the last is not: {done:?}");
+        assert_eq!(done.iter().flatten().sum::<u64>(), BUDGET, "only the loads that fit succeed: {done:?}");
         assert_eq!((highest.load(Ordering::Relaxed), loading.bytes()), (BUDGET, 0));
     }
 

@@ -72,7 +72,7 @@ mod tests {
             each.collect::<Vec<_>>()
         };
         assert_eq!(to_load(&assigned, &held, |_| true), [load(&[0]), load(&[2, 3])]);
-        assert_eq!(to_load(&assigned, &held, |_| false), [load(&[0]), load(&[1, 2, 3])], "all lie in the wrong place");
+        assert_eq!(to_load(&assigned, &held, |_| false), [load(&[0]), load(&[1, 2, 3])], "all are in the wrong tier");
         assert_eq!(to_load(&assigned, &assigned, |_| true), [vec![], vec![]]);
     }
 

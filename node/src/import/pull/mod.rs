@@ -696,7 +696,11 @@ mod tests {
         let (open, own, other) = (set(&[0, 1, 2, 3]), set(&[2, 7]), set(&[0, 2]));
         assert_eq!(next_part(&open, &own, |index| other.contains(&index)), Some(2));
         assert_eq!(next_part(&open, &set(&[]), |index| other.contains(&index)), Some(1));
-        assert_eq!(next_part(&set(&[0]), &own, |index| other.contains(&index)), None, "its node has it in a moment");
+        assert_eq!(
+            next_part(&set(&[0]), &own, |index| other.contains(&index)),
+            None,
+            "the part is left to the node that has it"
+        );
         assert_eq!(next_part(&set(&[0]), &own, |_| false), Some(0), "its node is gone");
     }
 }

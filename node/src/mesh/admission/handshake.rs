@@ -357,10 +357,10 @@ mod tests {
         assert_eq!(find(1, 2, &other), Some(Exclusion::Removed));
         assert_eq!(find(2, 2, &other), Some(Exclusion::Succeeded));
         assert_eq!(find(3, 2, &other), None, "another mesh");
-        assert_eq!(find(1, 3, &other), None, "the log has not got as far as its admission");
+        assert_eq!(find(1, 3, &other), None, "the log has not reached its admission");
         assert_eq!(find(1, 1, &stays), None, "a member");
         assert_eq!(find(1, 2, &stays), None, "a member under another id");
         let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
-        assert_eq!(Exclusion::find(&state, &voters, state.mesh, NodeId(2), &other), None, "its vote counts still");
+        assert_eq!(Exclusion::find(&state, &voters, state.mesh, NodeId(2), &other), None, "it is still a voter");
     }
 }

@@ -53,11 +53,11 @@ mod tests {
         assert_eq!(lost(&taken), 1);
 
         let again = slots.take(peers[5]);
-        assert!(taken[5].is_cancelled(), "a stranger has one place");
+        assert!(taken[5].is_cancelled(), "a peer has at most one slot");
         slots.release(peers[5], &taken[5]);
         slots.release(peers[9], &taken[9]);
         slots.take(PeerId::random());
-        assert_eq!(lost(&taken), 2, "one place was free");
-        assert!(!again.is_cancelled(), "what was lost is not given back twice");
+        assert_eq!(lost(&taken), 2, "one slot was free");
+        assert!(!again.is_cancelled(), "an evicted peer's slot is not freed twice");
     }
 }

@@ -343,7 +343,7 @@ mod tests {
         assert_eq!(
             admitted(&mut cache, &state, &rest, later),
             BTreeSet::from([one, two, stranger]),
-            "it is to hear so"
+            "it must still receive its removal"
         );
         assert_eq!(admitted(&mut cache, &state, &rest, later + FAREWELL), BTreeSet::from([one, stranger]));
         assert!(cache.grace_deadlines.is_empty());

@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(events(&history), [loaded(B, 1), Event::Placed { epoch: 2, added: 3, removed: 1 }, loaded(A, 2)]);
         let later = 4 + MERGE_WINDOW_MS;
         history.note(at(placement(2, &[&[(A, true)], &[(A, true), (B, true)]])), later);
-        assert_eq!(events(&history)[3..], [loaded(B, 1)], "another time it is another event");
+        assert_eq!(events(&history)[3..], [loaded(B, 1)], "a later occurrence is a separate event");
     }
 
     #[test]

@@ -48,7 +48,7 @@ mod tests {
         let (mut speeds, start, node) = (Speeds::default(), Instant::now(), NodeId(1));
         let at = |seconds| start + Duration::from_secs(seconds);
         speeds.note(node, 1000, at(0));
-        assert_eq!(speeds.of(node, at(0)), None, "one count is no speed");
+        assert_eq!(speeds.of(node, at(0)), None, "one sample gives no speed");
         for second in 1..=10 {
             speeds.note(node, 1000 + 5 * second, at(second));
             assert_eq!(speeds.of(node, at(second)), Some(5.0));
@@ -56,11 +56,11 @@ mod tests {
         (11..=14).for_each(|second| speeds.note(node, 1050, at(second)));
         assert_eq!(speeds.of(node, at(14)), Some(0.0), "it has stopped");
         speeds.note(node, 3, at(15));
-        assert_eq!(speeds.of(node, at(15)), None, "another process counts from 0");
+        assert_eq!(speeds.of(node, at(15)), None, "a restarted node counts from 0");
         speeds.note(node, 7, at(17));
         assert_eq!((speeds.of(node, at(17)), speeds.of(node, at(60))), (Some(2.0), None));
         speeds.note(node, 900, at(60));
-        assert_eq!(speeds.of(node, at(60)), None, "what lies long ago is not now");
+        assert_eq!(speeds.of(node, at(60)), None, "old samples are stale");
         assert_eq!(speeds.of(NodeId(2), at(17)), None);
     }
 }

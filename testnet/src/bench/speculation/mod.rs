@@ -127,7 +127,7 @@ impl Speculation {
             }
             previous_cut = cut;
         }
-        bail!("no two consecutive meshes of {STARTS_MAX} cut the model alike; is the machine busy?")
+        bail!("in {STARTS_MAX} starts, no two consecutive meshes had the same layer split; is the machine busy?")
     }
 
     async fn measure(&self, launcher: &Launcher, scratch: &Path, progress: &mut Progress) -> Result<Results> {

@@ -60,7 +60,7 @@ fn settle(facts: &mut DiskFacts) -> Vec<u64> {
             let holds =
                 holdings(|part, it| disk.models[&MODEL].has(part, it) || (*part == parts[index] && it == slice));
             disk.models.insert(MODEL, Contents::Listed { holds, lost: None });
-            disk.room_bytes = disk.room_bytes.checked_sub(bytes).expect("it stays within its room");
+            disk.room_bytes = disk.room_bytes.checked_sub(bytes).expect("the disk stays within its free space");
             *total += bytes;
         }
         if before == fetched {
