@@ -36,7 +36,7 @@ async fn until(data: &Path, wanted: impl Fn(&FullStatus) -> bool) -> FullStatus 
     .await
 }
 
-/// Waits until the node serves with a trunk of this precision loaded, and checks its budget.
+/// Waits until the node serves with about `trunk_bytes` of trunk loaded, and checks its memory budget.
 async fn serving(data: &Path, trunk_bytes: u64, wanted: impl Fn(&FullStatus) -> bool) -> FullStatus {
     let has_trunk = |status: &FullStatus| {
         status.own.ledger.as_ref().is_some_and(|ledger| ledger.trunk_bytes.abs_diff(trunk_bytes) < MIB / 4)

@@ -221,8 +221,8 @@ async fn a_budget_below_the_trunk_is_refused_with_both_numbers() {
     let (mut mesh, _, _) = expert_mesh(1, 100).await;
     let invite = mesh.invite(1).await.unwrap();
     let tiny = NodeSpec { memory_bytes: 1 << 20, ..spec("tiny") };
-    // The node may answer before it finds out, or it may exit first; that depends on timing. It exits the same way in
-    // both cases.
+    // Depending on timing, the node may answer the join before it finds that the trunk does not fit. Either way it
+    // exits with the same error.
     let joined = mesh.join(vec![tiny], &invite).await;
     let ended = mesh.node(1).wait_end().await;
     let tail = mesh.nodes()[1].tail();

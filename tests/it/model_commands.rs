@@ -124,7 +124,7 @@ async fn models_are_loaded_named_selected_and_removed() {
 async fn a_node_that_leaves_hands_over_loaded_and_unloaded_models() {
     let _turn = turn().await;
     let (_mesh, a, b) = two_nodes().await;
-    // Weights that no other model has. The changes are in the lowest bit of a weight.
+    // Flip the lowest bit of some weights, so that the copies share no blobs with any other model.
     let copies = [0, 2].map(|offset| {
         let copy = Copy::new();
         copy.edit_weights(|_, bytes| bytes.iter_mut().skip(2 * offset).step_by(256).for_each(|byte| *byte ^= 1));

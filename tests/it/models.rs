@@ -37,7 +37,7 @@ fn write_model(folder: &Path, name: &str, seed: u64) -> PathBuf {
     dir
 }
 
-/// A node that holds every model exactly, so that a model's size and replies do not depend on the others.
+/// A node that holds every model at exact precision, so that a model's size and replies do not depend on the others.
 fn exact_node(name: &str, memory_bytes: u64, kv_tokens: usize) -> NodeSpec {
     let flags = ["--precision", "exact", "--trunk", "exact"].map(Into::into).into();
     NodeSpec { name: name.into(), memory_bytes, kv_tokens, flags, ..NodeSpec::default() }

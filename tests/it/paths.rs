@@ -143,7 +143,7 @@ async fn a_node_imports_pulls_and_exports_through_any_spelling() {
     assert!(dir.join("usb").is_symlink() && clutter.iter().all(|name| dir.join("disk").join(name).exists()));
     assert_eq!(fs::read(dir.join("disk/config.json")).unwrap(), fs::read(model.join("config.json")).unwrap());
 
-    // A trace that only the command can open.
+    // Pipe the trace to stdin, which the command can read but the node cannot.
     write(&dir, "text", QUESTION);
     coel_in(&dir, "model|trace|--model=usb|--device=cpu|--text=text|--out=~/new/trace").await.printed();
     let plan = command(&dir, &format!("plan|--trace=-|--data={}", data.display()));

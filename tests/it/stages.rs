@@ -200,7 +200,7 @@ async fn stages_page_the_experts_that_their_memory_does_not_hold() {
 async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
     let _turn = turn().await;
     let (model, shares) = (fixture(), shares(&fixture()));
-    // Two stages lack memory for a few experts. One stage and a host of experts fit.
+    // Each budget is a few experts too small for a two-stage split. One stage plus a node that only hosts experts fits.
     let bytes = shares.stage(2) - 7 * shares.sizes.largest_expert_bytes(Precision::Exact);
     let nodes = ["a", "b"].map(|name| spec(name, bytes, &shares)).into();
     let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Layers, nodes, Goal::SERVING.at_once()), alone(&model));

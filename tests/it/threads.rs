@@ -8,7 +8,7 @@ use coel_node::status::Status;
 
 use crate::support::{coel_at, fixture, guarded, turn, unloaded};
 
-/// At low priority the pool would shrink beside other tests.
+/// Sets `--priority normal`, because at low priority the pool would shrink while other tests run.
 const UP: &str = "up --new --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
 
 #[tokio::test]

@@ -99,7 +99,7 @@ impl ImportContext {
     pub fn extensible(&self, importer: &Importer) -> Vec<KnownModel> {
         let state = importer.view.mesh();
         let mut models: Vec<_> = self.known.iter().filter(|model| self.may_mean(model)).cloned().collect();
-        // A float checkpoint keeps its slices.
+        // Only quantized models and ladders can take a rung. A float checkpoint uses its own slices instead.
         models.retain(|it| {
             it.meta.sizes.spec().quantization().is_some() || state.record(it.meta.id).details.ladder.is_some()
         });
@@ -152,7 +152,7 @@ impl ImportContext {
         // Only the first model inherits the setting of `coel model precision`.
         let wanted = if state.models.is_empty() { state.precision().bounds } else { Bounds::AUTO };
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
-            // Its higher rungs have the precisions that this file lacks.
+            // A ladder's higher rungs have the precisions that this file lacks.
             _ if self.ladder.is_some() => {}
             (Err(Unmet::TooPrecise(why)), _) => return Err(why),
             (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),

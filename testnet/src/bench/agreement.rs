@@ -19,7 +19,7 @@ use crate::progress::Progress;
 const COMMITS: usize = 200;
 /// Duration of a node's suspension, well beyond an election.
 const SUSPENSION: Duration = Duration::from_secs(60);
-/// Duration of the commands sent after it resumes.
+/// How long commands are sent after the suspended node resumes.
 const AFTER_RESUME: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 

@@ -1,4 +1,4 @@
-//! Computes the bytes that a node must fetch from the manifest and the placement, independently of its own counters.
+//! Uses the manifest and the placement to compute how many bytes a node must fetch, independently of its own counters.
 //!
 //! The manifest is read from the importer's data folder by model id. Every member gets the manifest, the files and the
 //! trunk, plus the experts that are placed on it.

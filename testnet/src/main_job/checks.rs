@@ -152,7 +152,7 @@ fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -
     let spared = report.prompt_tokens.saturating_sub(1) * expected.budget.pairs_last_layer;
     let pairs = tokens * expected.budget.pairs_per_token - spared;
     let mut failures = Vec::new();
-    // A loaded MTP layer reads the final row of every position.
+    // A loaded MTP layer needs the last layer's output at every position, so no pairs are spared.
     if local + remote != pairs && (sizes.mtp_bytes == 0 || local + remote != pairs + spared) {
         failures
             .push(format!("{tokens} tokens make {pairs} (row, expert) pairs, but {local} + {remote} were computed"));

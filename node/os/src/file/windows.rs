@@ -87,7 +87,7 @@ pub fn link_file(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result
     })
 }
 
-/// Without the privilege this makes a junction.
+/// Creates a symlink to a folder, or a junction if the process lacks the symlink privilege.
 pub fn link_folder(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
     link_or(target.as_ref(), link.as_ref(), symlink_dir, |target| junction::create(target, &link))
 }
@@ -145,7 +145,7 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
         query(FileBasicInfo, size_of_val(&times) as u32, (&raw mut times).cast())?;
         query(FileStandardInfo, size_of_val(&sizes) as u32, (&raw mut sizes).cast())?;
     }
-    // FAT has no change time.
+    // FAT has no change time, so take the latest of the three times.
     let changed = times.ChangeTime.max(times.LastWriteTime).max(times.CreationTime);
     Ok(Stamp {
         device: ids.dwVolumeSerialNumber.into(),

@@ -12,7 +12,8 @@ use windows_sys::Win32::System::IO::IO_STATUS_BLOCK;
 
 use super::Stop;
 
-// Win32 reports a closed pipe only on a write, and a reader may mistake an empty write for the end of the stream.
+// This native call detects a closed pipe without writing to it. Win32 reports that only on a write, and a reader may
+// mistake an empty write for the end of the stream.
 #[link(name = "ntdll")]
 unsafe extern "system" {
     fn NtQueryInformationFile(

@@ -29,7 +29,8 @@ pub fn caller_reads_stdin() -> bool {
 /// Whether stdin is the stdout of a running process, as in `slow-command | coel ...`.
 pub fn pipeline_is_running() -> bool {
     let Some(pipe) = descriptor(Path::new("/proc/self"), 0) else { return false };
-    // Both ends of a pipe have one name. A socket's ends do not, so a match there would be our own end.
+    // Both ends of a pipe have the same name in `/proc`. The ends of a socket have different names, so sockets are
+    // excluded: a match could only be our own end.
     let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     !pipe.to_string_lossy().starts_with("socket:")
         && processes.any(|process| descriptor(&process.path(), 1).as_ref() == Some(&pipe))

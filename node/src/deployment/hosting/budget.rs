@@ -274,7 +274,8 @@ fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
         <= limits.fixed_budget().1
 }
 
-/// Offload reserves the GPU's whole budget at once, so it is not turned on without need.
+/// Whether offload is both possible and needed. It reserves the GPU's whole budget at once, so it stays off for a model
+/// that fits the GPUs.
 fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool {
     let together = on_gpu(*limits, limits.fixed_budget().1.saturating_mul(devices), None);
     let least = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());
@@ -302,7 +303,7 @@ mod tests {
         ModelSizes::of_folder(&ModelFolder::open(&fixture).unwrap())
     }
 
-    /// As the configuration combines `--vram` and `--memory`, whose default is [`HOST`].
+    /// Combines `--vram` and `--memory` as the configuration does. `--memory` defaults to [`HOST`].
     fn request(vram: Option<u64>, memory: Option<u64>) -> Request {
         let limits = Limits {
             memory_bytes: memory.map_or(HOST.min(vram.unwrap_or(HOST)), |memory| memory + vram.unwrap_or(0)),
@@ -325,7 +326,7 @@ mod tests {
         }
     }
 
-    /// A total of 0 leaves no headroom.
+    /// A GPU with `free` bytes available. Its total is 0, so that no headroom is subtracted.
     fn card(free: u64) -> GpuMemory {
         let mut gpu = GpuMemory::discrete(free, 0);
         gpu.overhead = OVERHEAD;

@@ -38,7 +38,8 @@ impl HostingHandles {
         }
     }
 
-    /// Waits until `is_met` for the pending layout that this node has yet to report, and returns that layout.
+    /// Waits until `is_met` accepts the pending layout, and returns that layout. A layout that this node has already
+    /// reported as fetched counts as `None`.
     async fn until(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
         let mut states = self.view.watch_mesh();
         loop {
@@ -140,7 +141,7 @@ impl HostingHandles {
     }
 }
 
-/// The first of `parts` that fit into `room` together, and their bytes.
+/// Takes `parts` in order, skipping each one that does not fit the remaining `room`. Also returns the bytes taken.
 fn within<T>(parts: Vec<(T, u64)>, room: u64) -> (Vec<T>, u64) {
     let (mut fitting, mut taken) = (Vec::new(), 0);
     for (part, bytes) in parts {

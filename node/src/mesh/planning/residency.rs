@@ -64,8 +64,8 @@ async fn plan(view: &MeshView) {
             }
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
-        // The same wait twice in a row is a poll, not a deadline. Its timers start at a change, and may fire up to an
-        // eighth late.
+        // The same wait twice in a row is a poll, not a deadline. Polls slow down to an eighth of the time since the
+        // last change, so a timer that started at that change may fire up to an eighth late.
         let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
         let (wait, stretched) = (again_in.unwrap_or_default(), POLL_MAX.min(changed_at.elapsed() / 8));
         let due = async {
@@ -111,7 +111,7 @@ impl Inputs {
     /// Returns `false` once the log or the network has stopped.
     pub async fn changed(&mut self, view: &MeshView) -> bool {
         let (seen, mut peers) = (&self.gossiped, view.gossip().peers());
-        // Gossip also publishes round trips, several times a second.
+        // Ignore updates that only change round-trip times, which gossip publishes several times a second.
         let gossip_changed = async {
             while gossiped(view) == *seen {
                 peers.changed().await?;

@@ -138,7 +138,7 @@ impl<'a> Observer<'a> {
         Ok((sample, status))
     }
 
-    /// The layer that a part is computed with, and the nodes that have it loaded.
+    /// Returns the layer that a part belongs to, and the nodes that have the part loaded.
     fn holders(&self, status: &FullStatus, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
         let config = self.files.rungs[0].sizes.spec().config();
         let last = config.num_hidden_layers as u16 - 1;
@@ -147,7 +147,8 @@ impl<'a> Observer<'a> {
                 let replicas = status.placement.get(&expert_key(ids::to_store(*id))).into_iter().flatten();
                 return (id.layer, replicas.filter_map(|replica| Some((replica.node, replica.serves?))).collect());
             }
-            // A tied table is on both ends, and matters most as the head.
+            // Tied embeddings are loaded by both the first and the last stage. They count as the output head, where
+            // precision matters most.
             PartKind::Trunk { name } if name == "embeddings" => [if config.tie_word_embeddings { last } else { 0 }, 0],
             PartKind::Trunk { name } => [name.strip_prefix("layer.").and_then(|it| it.parse().ok()).unwrap_or(last); 2],
         };

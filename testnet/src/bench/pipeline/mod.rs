@@ -67,7 +67,7 @@ pub(crate) struct Pipeline {
     /// How two machines divide the model: `layers`, `experts` or `auto`. The row `pause` is measured only with `layers`.
     #[arg(long, value_name = "SPLIT", default_value_t = Split::Layers)]
     split: Split,
-    /// The nodes' `--priority`. At `normal` a stage polls for its next step; at `low`, coel's default, it sleeps.
+    /// The nodes' `--priority`. At `normal` a stage polls for its next step; at `low` it sleeps.
     #[arg(long, value_name = "PRIORITY", default_value = "normal", value_parser = ["normal", "low"])]
     priority: String,
     /// Print one JSON document on stdout.
@@ -77,7 +77,7 @@ pub(crate) struct Pipeline {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Row {
-    /// Short replies on each link, each paired with one on one machine.
+    /// Short replies on each link, each compared with the same reply on a single machine.
     Decode,
     /// A prompt of 512 tokens, on each link.
     Prefill,
