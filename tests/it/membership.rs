@@ -65,7 +65,8 @@ async fn invalid_invites_are_refused() {
     join(&line).await.refused(1, &["expired at 20", "it is 20", "coel invite"]);
     assert!(mesh.node(1).stop().await);
     mesh.node(1).start(&Start::Again).await.unwrap();
-    until(&mut mesh, 1, "its mesh again", |status| status.nodes.len() == 2 && status.leader.is_some()).await;
+    until(&mut mesh, 1, "the node is back in its mesh", |status| status.nodes.len() == 2 && status.leader.is_some())
+        .await;
 
     // No member is running.
     let line = coel_at(&data, ["invite"]).await.printed().to_owned();
@@ -193,7 +194,7 @@ async fn leave_hands_over_weights_before_exiting() {
         let status = status.await;
         assert!(
             status.placement.values().flatten().all(|replica| replica.node != leaver),
-            "{leaver} is still placed on"
+            "experts are still placed on node {leaver}"
         );
         assert!(status.nodes.iter().all(|node| node.name != "node-3"));
     }
@@ -214,7 +215,7 @@ async fn a_budget_below_the_trunk_is_refused_with_both_numbers() {
     let data = mesh.nodes()[0].data();
     let import = coel_at(&data, ["model", "import", model.to_str().unwrap(), "--name", MODEL]).await;
     import.refused(1, &["1.0 MiB", "trunk", "--memory"]);
-    assert!(coel_at(&data, ["model", "ls"]).await.code == Some(0), "the node lives on");
+    assert!(coel_at(&data, ["model", "ls"]).await.code == Some(0), "the node must keep running");
     mesh.node(0).stop().await;
 
     // Under the expert split, a newcomer that cannot hold the trunk does not stay.

@@ -72,7 +72,7 @@ impl ImportContext {
                 // This release cannot read that model, but it can read the checkpoint, so they differ.
                 Err(RegistryError::Unusable(_)) => {}
                 Err(error) => {
-                    warn!(model = model.name, %error, "whether the checkpoint is this model is only known once it is sliced");
+                    warn!(model = model.name, %error, "cannot compare the checkpoint with this model until it is sliced");
                     lost.push(id);
                 }
             }

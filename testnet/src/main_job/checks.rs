@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn without_stages_any_split_needs_replicas_and_remote_rows() {
+    fn replicas_and_remote_rows_are_required_only_without_stages() {
         let mut report = run();
         assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, false, 0), [""; 0]);
         (report.replicas_min, report.nodes[2].rows_remote, report.nodes[2].rows_local) = (1, 0, 24);

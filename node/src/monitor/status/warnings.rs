@@ -89,7 +89,7 @@ pub(super) fn diverged_log(log: &Path) -> String {
     format!(
         "the others have lost entries that this node had committed with members that were away then, because a \
          backup was restored on one of them. Invites, models or members from that time may be missing: add them \
-         again. This node's log of it is kept in {}; delete it to clear this warning",
+         again. This node's old log is kept in {}; delete it to clear this warning",
         log.display()
     )
 }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mesh_that_may_lose_a_voter_gives_no_warning() {
+    fn no_warning_for_a_single_node_or_a_mesh_with_a_spare_voter() {
         check(&mesh(1), &quorum(1, &[1]), &[]);
         check(&mesh(3), &quorum(3, &[1, 2, 3]), &[]);
         check(&mesh(5), &quorum(5, &[1, 2, 3, 5]), &[]);
