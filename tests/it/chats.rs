@@ -1,5 +1,5 @@
-//! Chats that templates would refuse, overflows and the prefix cache, through stages. `anthropic_client.py` covers
-//! a node that runs all layers.
+//! Tests a model split into stages with chats that a strict template refuses, overlong prompts and the prefix cache.
+//! `anthropic_client.py` covers a node that runs all layers.
 
 use coel_store::{Precision, Split};
 use coel_testnet::mesh::Mesh;

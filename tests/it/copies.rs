@@ -31,7 +31,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     copy_folder(&original, &node.data()).unwrap();
     // The copy does not know the original's current address, so only the other member can detect the duplicate.
     std::fs::remove_file(node.data().join("listening.json")).unwrap();
-    // It may exit before its first status request.
+    // The start may fail, because the copy can exit before it answers a status request.
     let _ = node.start(&Start::Again).await;
     let ended = node.wait_end().await.expect("it ends by itself");
     assert_eq!(ended.code(), Some(1), "{}", node.tail());

@@ -44,7 +44,7 @@ async fn a_predictor_is_trained_found_measured_and_checked() {
     let trained = json(model, "predictor train --text @speeches --tokens 640").await;
     assert_eq!((&trained["trained_tokens"], trained["file"].as_str()), (&640.into(), file.to_str()));
 
-    // Frozen, so whatever it gains over the prior comes from the file.
+    // `--frozen` turns training off, so any gain over the prior comes from the file.
     let report = json(model, "predictor eval --text @speeches --tokens 128 --frozen").await;
     assert_eq!([&report["top_k"], &report["top_k_wide"], &report["tokens"]], [4, 6, 128]);
     let horizons = report["horizons"].as_array().unwrap();

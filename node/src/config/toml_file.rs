@@ -53,7 +53,7 @@ impl Document {
 
     /// Formats a deserialization error as one line: the line's number and text, and the cause without Rust type names.
     pub fn explain(&self, error: &Error) -> String {
-        // A key that the document itself lacks has no line.
+        // A missing top-level key has no line to point to.
         let span = error.span().filter(|span| span.end > 0);
         self.locate(span, |line| value_cause(line, error.message()))
     }
@@ -85,7 +85,7 @@ impl Document {
     }
 }
 
-/// The line with its value left out, if that may be a secret: by its key, or because it looks like part of an invite.
+/// Returns the line without its value if the value may be a secret, judging by the key or by its likeness to an invite.
 fn without_secret(line: &str) -> Option<String> {
     let key = line.trim_start().trim_start_matches("export ").split(['=', ':', ' ']).next().unwrap_or_default();
     let is_random = |word: &str| word.len() >= 32 && word.contains(|c: char| c.is_ascii_uppercase());
@@ -195,7 +195,7 @@ fn repair(text: &str) -> String {
     repaired
 }
 
-/// The string that starts `line` as valid TOML, and its length in `line`.
+/// Rewrites the string at the start of `line` as valid TOML. Also returns its original length.
 fn string(line: &str, open: char, closers: &[char]) -> (String, usize) {
     let ends = || line.char_indices().skip(1).filter(|(_, c)| closers.contains(c));
     let is_valid = |&(end, close): &(usize, char)| close == open && toml::de::DeValue::parse(&line[..=end]).is_ok();

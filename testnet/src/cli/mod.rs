@@ -167,7 +167,7 @@ enum Bench {
         /// How many meshes, each of two to five emulated machines.
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
         meshes: u64,
-        /// The number of the first. A mesh follows from its number.
+        /// The seed of the first mesh.
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         first: u64,
         /// Send requests to all nodes concurrently.
@@ -179,7 +179,7 @@ enum Bench {
         /// How many meshes, each of two or three emulated machines.
         #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u64).range(1..))]
         meshes: u64,
-        /// The number of the first. A mesh follows from its number.
+        /// The seed of the first mesh.
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         first: u64,
     },
@@ -435,7 +435,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         note(next_steps::after_exit(args.model.as_deref()));
         return Ok(());
     }
-    // A mesh that stays up does not depend on a reader of its output.
+    // Ignore a failed write here: a mesh that stays up keeps running even if nothing reads its output.
     note(next_steps::while_running(&job, &report));
     Ok(())
 }

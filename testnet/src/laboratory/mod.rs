@@ -1,8 +1,8 @@
 //! Runs scenarios: a workload on real nodes, over shaped links and with injected faults.
 //!
 //! The same requests run twice: undisturbed over unlimited links, then over the scenario's links with its events. A
-//! report therefore always shows the cost of the difference. The machines are those of [`crate::network`], so programs
-//! other than coel can run over the same links.
+//! report therefore always shows what the links and events cost. The machines are those of [`crate::network`], so
+//! programs other than coel can run over the same links.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -82,7 +82,7 @@ fn sync_folder_with(path: &Path, sync: fn(&File) -> io::Result<()>) -> io::Resul
 fn is_unsupported(error: &io::Error) -> bool {
     #[cfg(unix)]
     let by_code = matches!(error.raw_os_error(), Some(libc::ENOTSUP | libc::ENOTTY));
-    // The parent of a data folder need not be writable.
+    // Access denied is tolerated: syncing a folder needs write access, which the parent of a data folder may not grant.
     #[cfg(windows)]
     let by_code =
         has_code(error, &[ERROR_ACCESS_DENIED, ERROR_INVALID_FUNCTION, ERROR_INVALID_HANDLE, ERROR_NOT_SUPPORTED]);

@@ -12,7 +12,7 @@ use windows_sys::Win32::System::Memory::{
 pub struct Pages {
     address: usize,
     bytes: usize,
-    /// Whether its ends may share huge pages with others.
+    /// Whether its ends may share huge pages with neighboring `Pages`.
     #[cfg(target_os = "linux")]
     is_split: bool,
 }
@@ -70,7 +70,8 @@ fn map(bytes: usize) -> io::Result<*mut u8> {
     Ok(start.cast())
 }
 
-/// `memmap2` would create a section object, which does not count as this process's private memory.
+/// Calls `VirtualAlloc` directly. `memmap2` would create a section object, which does not count as this process's
+/// private memory.
 #[cfg(windows)]
 fn map(bytes: usize) -> io::Result<*mut u8> {
     // SAFETY: a new allocation at an address of the system's choice overlaps nothing.

@@ -51,7 +51,7 @@ pub fn open_random(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Drops a range from the cache, on Linux. 0 bytes mean the rest of the file.
+/// Drops a range from the cache, on Linux. A length of 0 means the rest of the file.
 pub fn evict(_file: &File, _offset: u64, _bytes: u64) {
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(_file, _offset, std::num::NonZeroU64::new(_bytes), rustix::fs::Advice::DontNeed);

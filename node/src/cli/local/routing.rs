@@ -53,8 +53,8 @@ pub struct FitGateBias {
     /// Maximum mean KL divergence from the unbiased model on the second half, in nats.
     #[arg(long, value_name = "NUMBER", value_parser = divergence)]
     kl: f64,
-    /// Percent of each layer's experts that a node holds. It is assumed that these are the ones that the text uses most; the planner may
-    /// place others.
+    /// Percent of each layer's experts that a node holds. The fit assumes that it holds the experts that the text uses
+    /// most; the planner may place others.
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u8).range(1..100))]
     held: u8,
     #[command(flatten)]

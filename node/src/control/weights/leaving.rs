@@ -1,4 +1,4 @@
-//! Copies a model's last copies, at every precision, to other nodes before this one leaves.
+//! Before this node leaves, sends other nodes the weights that only it has, at every precision.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,8 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let (mut attempts, mut fault) = (0..ATTEMPTS, None);
     let last = loop {
         let mut held = disk.held_by_peers(&ids).await;
-        // A peer that begins to leave after this entry finds these copies on its disk, and hands them on.
+        // Sync first. A peer that starts to leave after this log entry will find these copies on its disk and hand them
+        // on.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
         held.retain(|peer, _| node.view.mesh().members.get(peer).is_some_and(|member| !member.leaving));
         // Prefer peers that already have most of the model.

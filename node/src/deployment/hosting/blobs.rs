@@ -114,7 +114,8 @@ impl HostingHandles {
             let tensors = run_blocking(move || mapped_tensors(&blobs, &entry, &what)).await;
             return Ok(wanted.label(tensors.map_err(|why| HostingError::load(&wanted.what, why))?));
         }
-        // Not on the heap: --memory is a hard limit only if memory that another thread frees later returns to the OS.
+        // Avoid the heap. `--memory` is a hard limit only if this memory returns to the OS, even when another thread
+        // frees it.
         let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Resident::new);
         let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
@@ -244,7 +245,7 @@ pub struct PartStore {
 /// The peers to ask for a slice of a part.
 type SourcesOf<'a> = &'a (dyn Fn(Slice) -> Vec<BlobSource> + Sync);
 
-/// Whether a fetch failed on a peer that has the blob and is worth waiting for, so that the cloud is not to be read.
+/// Whether the fetch failed on an unreachable peer that is worth waiting for. If so, the cloud is not read.
 fn awaits_peer(fault: &FetchError, sources: &[BlobSource], priority: Priority) -> bool {
     let (FetchError::NoSource { tried, .. } | FetchError::Lost { tried, .. }) = fault else { return false };
     let mut silent = tried.iter().filter(|(_, fault)| matches!(fault, SourceFault::Unreachable(_)));

@@ -51,7 +51,7 @@ impl HostingHandles {
             let _turn = self.parts.storing_turn().await;
             let copied = self.copy_share(&meta, loads).await;
             self.take_inventory(&meta).await;
-            // Nothing is left to fetch once the sources are switched off.
+            // A failure does not count if the share is now empty, as it is once its sources are switched off.
             let copied = if share(&*self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
             match &copied {
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
@@ -69,7 +69,8 @@ impl HostingHandles {
         members.flat_map(|member| [member.bytes_assigned, member.bytes_held]).fold(state.loads, u64::wrapping_add)
     }
 
-    /// Whether a model that serves nowhere yet is being loaded. One large part may take longer than [`SETTLE`].
+    /// Whether a model that no node serves yet is being loaded. [`Self::loads`] can miss this, because one large part
+    /// may take longer than [`SETTLE`].
     fn is_loading(&self) -> bool {
         let state = self.view.unscoped().mesh();
         state.models.keys().map(|model| self.view.members_of(*model)).any(|members| {

@@ -33,7 +33,7 @@ pub(crate) fn stays_home(view: &MeshView) -> bool {
     state.members.len() == 1 || state.settings.split == Split::Experts
 }
 
-/// The route of a short request for `model`, if this node had no others.
+/// The route that an idle node would give a short request for `model`.
 pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<Route, NoRoute> {
     let (mut entry, now) = (Entry::new(view.node(), Settings::default()), Instant::now());
     let mut topology = of_model(view, loaded, model);
@@ -127,12 +127,12 @@ fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>
         return;
     };
     let advert = view.advert_of(stage.hop.slot.node, Some(peer)).unwrap_or_default();
-    // Either the advert is late, or the log still describes the time before a restart.
+    // A missing load means that the advert is late, or that the log still lists a stage from before the peer restarted.
     let Some(load) = advert.stage_loads.into_iter().find(|load| load.device == stage.hop.slot.device) else {
         stage.is_ready = false;
         return;
     };
-    // The log has the pools of stages, but not those of nodes that run all layers.
+    // The log records the KV capacity of stages, but not of nodes that run all layers.
     if !is_staged {
         stage.kv_tokens = load.kv_tokens as usize;
     }

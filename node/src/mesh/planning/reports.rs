@@ -205,8 +205,8 @@ pub async fn follow(own: OwnMeasurements) {
     }
 }
 
-/// Resolves once a member answers pings that is not among `pinged`. Whether it should run a stage depends on its round
-/// trips to the others, so the leader asks for those at once.
+/// Resolves once a member outside `pinged` answers pings. The leader then collects reports at once, because the new
+/// member's round-trip times decide whether it should run a stage.
 async fn until_new_member(view: &MeshView, pinged: &BTreeMap<NodeId, u32>) {
     loop {
         sleep(NEW_MEMBER_PERIOD).await;

@@ -10,7 +10,8 @@ use crate::base::ids;
 use crate::mesh::advert::{has_lost_log, log_of};
 use crate::mesh::{MeshView, now_ms};
 
-/// A large placement reaches four members over a shared 1 Mbit/s link in about half this time.
+/// The lag that triggers a warning. It is about twice the time that a large placement takes to reach four members over
+/// a shared 1 Mbit/s link.
 const PERSISTENT: Duration = Duration::from_secs(30);
 
 /// A member's position in the log.

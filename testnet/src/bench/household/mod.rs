@@ -1,5 +1,5 @@
-//! The `household` scenario: a desktop and two laptops on default settings over a compressed day, beside the desktop
-//! alone.
+//! The `household` scenario: a desktop and two laptops on default settings over a compressed day, compared with the
+//! desktop alone.
 //!
 //! It is code and not a scenario file because it has two models and a second mesh. Nothing waits for the mesh to settle
 //! after an event: a machine gets requests as soon as it is on.

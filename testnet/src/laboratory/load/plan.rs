@@ -234,7 +234,7 @@ impl LoadPlan {
         Ok(())
     }
 
-    /// Whether the node needs an emulated machine.
+    /// Whether the node has a memory load, and therefore needs an emulated machine.
     pub fn has_memory_load(&self, node: usize) -> bool {
         self.episodes.iter().any(|episode| episode.node == node && matches!(episode.load, Load::Memory(_)))
     }

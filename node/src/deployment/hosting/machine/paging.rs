@@ -1,8 +1,8 @@
 //! Decides which of the assigned experts are in memory, and which are paged from disk.
 //!
-//! A node with `--disk` that was given more than its memory holds pages all of them, through a cache that has all the
-//! memory for experts. Any node pages what exceeds its [limit](super::limit), or a budget that has shrunk, until the
-//! leader has planned for it.
+//! If a node with `--disk` is assigned more experts than fit in memory, it pages all of them through a cache that takes
+//! all of its expert memory. Any node also pages the experts that exceed its [limit](super::limit) or a shrunken
+//! budget, until the leader replans.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ impl DeviceView<'_> {
         Popularity::new(registered.map(|model| model.popularity.clone()).unwrap_or_default())
     }
 
-    /// Whether the placement counts on the device paging.
+    /// Whether the device pages all its experts: it has `--disk`, and is assigned more than fit in memory.
     pub fn pages_all(&self) -> bool {
         self.limits.disk_bytes.is_some() && self.engine.bytes_of(self.assigned) > self.expert_room()
     }
@@ -63,8 +63,8 @@ impl DeviceView<'_> {
         (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
     }
 
-    /// The experts that exceed the budget or the limit. `None` while the leader still has time to move them, and the
-    /// device loads nothing that takes more memory.
+    /// The experts that exceed the budget or the limit. Returns `None` during the grace period in which the leader may
+    /// move them. Until that ends, the device loads nothing that needs more memory.
     pub fn excess(&self) -> Option<BTreeSet<ExpertId>> {
         let (EngineState { sizes, trunk, held, paged, .. }, facts) = (self.engine, &self.machine.around.facts);
         let (limit, in_budget) = (self.machine.limit(), self.room_if_over_budget());
@@ -90,8 +90,8 @@ impl DeviceView<'_> {
         Some(to_page(each.collect(), room, self.least_cache()))
     }
 
-    /// Moves the excess to disk at its present precision. It stops when a batch has freed nothing, because its files
-    /// are damaged.
+    /// Moves the excess experts to disk at their current precision. Stops if the previous batch freed nothing, which
+    /// happens when their files are damaged.
     pub fn page_excess(&self, left_before: usize) -> (Vec<Action>, Option<DeviceStep>) {
         let (EngineState { sizes, held, paged, ledger, .. }, machine) = (self.engine, self.machine);
         let Some(excess) = self.excess().filter(|excess| !excess.is_empty()) else { return (Vec::new(), None) };
@@ -109,7 +109,7 @@ impl DeviceView<'_> {
                 false => info!(experts = left, %size, "moved experts to disk until the placement fits the new share"),
             }
         }
-        // The cache starts with what the lease has free, and grows with each batch.
+        // The cache starts with the lease's free memory, and grows with each batch.
         let two_experts = self.paging_bytes_min() / (sizes.experts_per_token() as u64).max(1);
         let free = machine.around.leased_bytes.saturating_sub(machine.used_bytes(self.engines));
         let mut cache_bytes = free + ledger.disk_cache_bytes_reserved;
@@ -171,7 +171,7 @@ impl DeviceView<'_> {
         each.collect()
     }
 
-    /// Loads the experts whose precision drops first, and then the rest.
+    /// Loads experts whose precision drops before the rest.
     pub fn load_experts(&self) -> Vec<Action> {
         let (EngineState { held, paged, .. }, excess, pages_all) = (self.engine, self.excess(), self.pages_all());
         let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));
