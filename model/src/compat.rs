@@ -212,7 +212,7 @@ pub mod pages {
 
     pub type Pages = crate::serve::pages::Pages<()>;
 
-    /// Why pages cannot be taken.
+    /// The reason that a page allocation failed.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Short {
         /// The whole pool has only `tokens`.

@@ -5,8 +5,8 @@ mod throttle;
 
 use coel_os::{cgroup, clock::thread_wait_time, machine, process};
 
-/// Runs `work`, and returns the share of its time for which this thread waited for a CPU. 0 if the system does not
-/// report that.
+/// Runs `work`, and also returns the fraction of its duration that this thread spent waiting for a CPU, or 0 if the OS
+/// does not report it.
 pub(crate) fn with_wait_share<T>(work: impl FnOnce() -> T) -> (T, f64) {
     let (began, before) = (std::time::Instant::now(), thread_wait_time());
     let result = work();

@@ -29,8 +29,8 @@ impl BaseModel {
         let mut hasher = blake3::Hasher::new();
         for layer in 0..spec.layers().len() {
             let mut trunk = BTreeMap::from_iter(trunk_targets(spec, layer));
-            // These nine count as zeros where a layer lacks them. Later targets must not change the hash of a model
-            // without them.
+            // These seven targets and the two of an expert are hashed as zeros if the layer lacks them. The others are
+            // hashed only if present, so that adding a kind of target does not change the hash of existing models.
             let first = Target::ATTENTION.into_iter().chain(Target::BLOCK);
             let mut sizes: Vec<_> =
                 first.flat_map(|target| trunk.remove(&target).map_or(vec![0; 2], |it| it.shape)).collect();
@@ -48,7 +48,7 @@ impl BaseModel {
         }
     }
 
-    /// Like `==`, except for families that GGUF files do not tell apart.
+    /// Like `==`, but treats families that share a GGUF architecture as equal.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         let alike = [Family::DeepseekV3, Family::Glm4MoeLite, Family::KimiK2].map(Family::name);
         let are_alike = [self, other].iter().all(|base| alike.contains(&base.architecture.as_str()));
@@ -107,7 +107,7 @@ pub struct Metadata {
 pub struct ChatFormat {
     /// Jinja sources by name. One is called `default`.
     pub templates: BTreeMap<String, String>,
-    /// The values of `bos_token` and the like, as far as the trainer saved them.
+    /// The special tokens that the trainer saved, such as `bos_token`.
     pub special_tokens: BTreeMap<String, String>,
 }
 

@@ -29,7 +29,7 @@ pub struct LayerAdapter {
     pub gate: Option<Lora>,
     pub up: Option<Lora>,
     pub down: Option<Lora>,
-    /// Updates of the targets that have no field. No entry stays `None`.
+    /// Updates of the targets that have no field. An entry is `None` only transiently.
     others: BTreeMap<Target, Option<Lora>>,
     /// By the index of the routed expert.
     pub experts: BTreeMap<u16, ExpertAdapter>,

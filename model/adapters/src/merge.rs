@@ -116,7 +116,7 @@ fn coefficients(inputs: &[(&Adapter, f32)], options: &MergeOptions, layer: usize
     if options.sum {
         return weights;
     }
-    // A share and not a count, so that the size of a data set does not override the weight that the user gave it.
+    // A fraction instead of a count, so that the size of a data set does not override the user's weight.
     let share = |input: &Adapter| {
         let counts = input.metadata.expert_tokens.get(&layer)?;
         let all: f64 = counts.iter().map(|count| *count as f64).sum();
@@ -129,7 +129,7 @@ fn coefficients(inputs: &[(&Adapter, f32)], options: &MergeOptions, layer: usize
     weights.iter().map(|weight| weight / total).collect()
 }
 
-/// The factors of the sum of `coefficient * lora`, for an update with the given scale.
+/// Stacks the factors so that `scale * B A` is the sum of `coefficient * lora`.
 fn stack(terms: &[(&Lora, f64)], scale: f32) -> svd::Factors {
     let mut stack = svd::Factors::default();
     for (lora, coefficient) in terms {

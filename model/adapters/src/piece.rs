@@ -10,7 +10,8 @@ use crate::{LayerAdapter, Lora, Target};
 #[derive(Clone, Debug)]
 pub struct Piece {
     target: Target,
-    /// The target's inputs and outputs that the matrix has, in its order; `None` for all.
+    /// The indices of the target's inputs and of its outputs that the matrix holds, in the matrix's order. `None` means
+    /// all.
     sides: [Option<Vec<usize>>; 2],
 }
 
@@ -44,8 +45,8 @@ impl Piece {
         Some(Cow::Owned(Lora::new(lora.rank(), lora.scale(), a, bt).expect("the rank is unchanged")))
     }
 
-    /// Adds the gradients of the piece's A and transposed B to those of its target, with `add` for whole rows. `None`
-    /// if `sums` lacks the target or has another rank.
+    /// Adds the gradients of the piece's A and transposed B to its target's entry in `sums`. `add` is used for rows
+    /// that need no scatter. `None` if `sums` lacks the target or has another rank.
     pub fn add_to(&self, sums: &mut LayerAdapter, gradients: [&[f32]; 2], add: fn(&mut [f32], &[f32])) -> Option<()> {
         let lora = sums.get_mut(self.target)?;
         let rank = lora.rank();

@@ -67,7 +67,7 @@ impl Adapter {
 }
 
 impl Metadata {
-    /// Without the numbers that JSON cannot hold.
+    /// A copy without non-finite numbers, which JSON cannot hold.
     pub(crate) fn storable(&self) -> Self {
         let mut metadata = self.clone();
         metadata.figures.retain(|_, value| value.is_finite());

@@ -10,7 +10,7 @@ use coel_weights::{folder::ModelFolder, layout, slices::Precision, tensors::Tens
 
 const RANK: usize = 8;
 const SEQUENCE: usize = 128;
-/// Text gives the router its usual imbalance. Its bytes serve as tokens.
+/// Bytes of real text serve as tokens, so that routing is as skewed as usual.
 const TEXT: &[u8] = include_bytes!("speed.rs");
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -1,4 +1,4 @@
-//! Batches of sequences without padding, in which a prefix that several sequences share has one set of rows.
+//! Packed batches: sequences are not padded, and a shared prefix is stored once.
 
 use std::{collections::HashMap, ops::Range};
 

@@ -26,7 +26,8 @@ impl Site {
         [Self::GateUp(index), Self::Down(index)]
     }
 
-    /// The update that applies here, given those of the layer's own matrices. Routers and the head have none.
+    /// The piece of the adapter that applies to this site. `trunk` has the pieces of the layer's own matrices. Routers
+    /// and the head have none.
     pub(crate) fn piece(self, trunk: &BTreeMap<Role, Piece>) -> Option<Piece> {
         match self {
             Self::Trunk(role) => trunk.get(&role).cloned(),

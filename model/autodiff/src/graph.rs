@@ -79,8 +79,8 @@ pub(crate) fn unary<B: Backend>(
     operation([input], output, |gradient, _| [Some(derivative(gradient))])
 }
 
-/// `output`, with a gradient of zero for `unused`. This keeps every leaf in one graph, which a backward pass then
-/// frees.
+/// Returns `output` with a zero-gradient dependency on `unused`. This keeps every leaf in one graph, which a backward
+/// pass then frees.
 pub(crate) fn tie<B: Backend>(output: Var<B>, unused: Var<B>) -> Var<B> {
     let [rows, width] = unused.dims();
     operation([&output, &unused], value(&output), move |d, _| {
@@ -124,11 +124,11 @@ pub(crate) struct Graph<B: Backend> {
     device: B::Device,
     /// Whether updates get gradients.
     trains: bool,
-    /// Set if it gets a gradient.
+    /// The input leaf, if it needs a gradient.
     input: Option<Var<B>>,
     leaves: Vec<Updates<B>>,
-    /// A scalar that depends on the output. Its derivative passes `seed` on, since burn starts a backward pass from
-    /// ones.
+    /// A scalar that depends on the output. burn starts a backward pass from a gradient of ones, so this node's
+    /// derivative substitutes `seed`.
     root: Option<Var<B>>,
     seed: Arc<Mutex<Option<Array<B>>>>,
     /// A scalar that depends on the first leaf alone, for freeing a graph that gets no backward pass.
@@ -220,9 +220,9 @@ impl<B: Backend> Graph<B> {
     }
 }
 
-/// burn keeps graphs in a global table, and frees unreachable nodes only at the end of a backward pass: all those of
-/// the graph that the pass ran on, and the constants of any. A pass from the anchor has that effect and computes
-/// nothing. A leaf would not do, because the table loses track of which graph a leaf is in when graphs merge twice.
+/// burn keeps graphs in a global table, and frees unreachable nodes only at the end of a backward pass: all nodes of
+/// the graph that the pass ran on, and the constants of every graph. A trivial pass from the anchor triggers this. It
+/// cannot start at a leaf, because the table loses track of a leaf's graph after two merges.
 impl<B: Backend> Drop for Graph<B> {
     fn drop(&mut self) {
         if thread::panicking() {

@@ -1,8 +1,7 @@
 //! Gradients of a LoRA adapter over a range of layers, with burn's autodiff.
 //!
 //! [`Model`] takes and returns plain values, so its callers are not generic over a backend. It builds one autodiff
-//! graph for each layer and holds one layer's weights at a time, packed. What a layer computes is defined by
-//! `coel-burn`'s blocks.
+//! graph for each layer and holds one layer's weights at a time, packed. `coel-burn`'s blocks define the layers.
 //!
 //! | module | contents |
 //! |---|---|

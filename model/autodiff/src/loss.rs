@@ -46,7 +46,7 @@ pub struct Target<'a> {
 pub struct Loss {
     /// One for each target, in nats, without its weight.
     pub losses: Vec<f32>,
-    /// The gradient of the weighted sum of the losses for the hidden rows. Empty if it was not asked for.
+    /// The gradient of the weighted sum of the losses with respect to the hidden rows. Empty unless requested.
     pub gradient: Vec<f32>,
 }
 

@@ -15,7 +15,7 @@ const EXPERT_OVERHEAD: f64 = (4 << 10) as f64;
 
 const POOLED_SEGMENTS_MAX: usize = 16;
 
-/// The most segments that a batch may have for [`Memory`] to hold.
+/// The most segments per batch for which the [`Memory`] bounds are valid.
 pub fn segments_max(spec: &ModelSpec) -> usize {
     if spec.layers().iter().any(|layer| layer.pools().next().is_some()) { POOLED_SEGMENTS_MAX } else { usize::MAX }
 }
@@ -45,8 +45,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// The bounds for a batch of `rows` rows whose longest sequence has `longest`, with updates of up to `rank` on
-    /// every matrix. If the model pools groups of tokens, they hold for up to 16 segments.
+    /// The bounds for a batch of `rows` rows whose longest sequence has `longest` tokens, with updates of up to `rank`
+    /// on every matrix. If the model pools groups of tokens, they are valid for up to 16 segments.
     pub fn estimate(spec: &ModelSpec, device: Device, rows: usize, longest: usize, rank: usize) -> Self {
         // Sums are in f64, which cannot overflow and saturates when it is converted.
         let work =
@@ -94,7 +94,7 @@ impl Memory {
         self.layer.saturating_add(inputs).saturating_add(kept)
     }
 
-    /// The fastest choice whose [`total`](Self::total) is within `budget`, or `None` if there is none.
+    /// The fastest checkpointing policy whose [`total`](Self::total) is within `budget`, or `None` if there is none.
     pub fn keep(&self, layers: usize, budget: u64) -> Option<Keep> {
         let spare = budget.checked_sub(self.total(layers, 0))?;
         Some(Keep::Tape { activations: (spare / self.activations.max(1)).min(layers as u64) as usize })
@@ -115,12 +115,12 @@ impl Work {
             (self, sizes);
         // The inputs and results of both norms; queries, keys, values and their result; angles.
         let mixer = 4.0 * hidden + q + (1.0 + sizes.steps) * (q + 2.0 * kv) + 2.0 * head_dim;
-        // Gate and up of each chosen expert, with its row's index; the router's weights; the block's three and its
-        // output.
+        // Gate and up of each chosen expert, with its row index; the router's weights; the dense block's gate, up,
+        // activation and output.
         let feed_forward = top_k * (2.0 * expert + 4.0) + 4.0 * sizes.experts + 3.0 * block + block.min(1.0) * hidden;
         let kept = rows * (mixer + feed_forward + rank * (7.0 + 2.0 * top_k)) + rank * sizes.updates;
 
-        // Results wait for their turn to be summed, in the worst case all of them.
+        // Results are summed in a fixed order, so in the worst case all of them are buffered.
         let longest = sizes.keys * longest;
         let per_thread = 2.0 * attention::QUERIES as f64 * longest + longest * (4.0 * head_dim + 4.0);
         let mixer = rows * (3.0 * q + 2.0 * sizes.keys * (q + kv)) + threads.min(sizes.heads) * per_thread;

@@ -49,8 +49,8 @@ impl Device {
     }
 }
 
-/// A frozen model on one device. Any of its layers, its embedding and its head can be used, as far as its [`Source`]
-/// has them.
+/// A frozen model on one device. It can run any layer, the embedding and the head, provided that its [`Source`] has
+/// them.
 ///
 /// Activations are `[rows, residual_width]`, row-major. An adapter is a map from layers to their updates. It may lack
 /// any layer or update, so an empty map is the base model. On the CPU, results do not depend on the number of threads,
@@ -126,8 +126,8 @@ impl Model {
         guarded(|| self.passes.forward(&mut self.source, layers, layout, input, adapter, keep))
     }
 
-    /// From the gradient of a forward pass's output, adds the gradients of `adapter` to `gradients`, and returns that
-    /// of the input.
+    /// Backpropagates `output_gradient` through `tape`. Adds the adapter's gradients to `gradients`, and returns the
+    /// input gradient.
     ///
     /// `adapter` must be that of the forward pass. Updates that `gradients` lacks are created. The input's gradient is
     /// empty if the range starts the model, since the embedding is frozen. After an error, `gradients` may hold the
@@ -179,7 +179,7 @@ impl Model {
         check_size(what, values, rows, self.width())
     }
 
-    /// Checks that the model has `layers`, and that the updates of `adapter` in them have its shapes.
+    /// Checks that the model has `layers`, and that the adapter's updates for them have the right shapes.
     fn check_layers(&self, layers: &Range<usize>, adapter: &BTreeMap<usize, LayerAdapter>) -> Result<(), Error> {
         let count = self.spec.layers().len();
         require(layers.start <= layers.end && layers.end <= count, || {

@@ -53,7 +53,7 @@ pub struct Forward {
 pub struct Tape {
     pub(crate) layers: Range<usize>,
     pub(crate) layout: Arc<Layout>,
-    /// The last layers of the range, down to the first that needs a backward pass.
+    /// One entry for each layer, from the first that needs a backward pass to the end of the range.
     entries: Vec<Entry>,
 }
 
@@ -76,7 +76,7 @@ struct Input {
     lookups: Lookups,
 }
 
-/// A layer's tensors, for as long as its graph may use them.
+/// Keeps a layer's tensors alive while its graph runs.
 struct Lent<M> {
     _matrices: Arc<Matrices<M>>,
     vectors: BTreeMap<Role, Vec<f32>>,
@@ -87,7 +87,7 @@ struct Recorded<B: Backend, M> {
     frozen: Frozen<M>,
 }
 
-/// A model's passes on one backend, for arguments that were checked.
+/// A model's passes on one backend. The caller has validated the arguments.
 pub(crate) trait Passes: Send {
     fn forward(
         &self,
@@ -99,7 +99,7 @@ pub(crate) trait Passes: Send {
         keep: Keep,
     ) -> Result<Forward, Error>;
 
-    /// `gradients` has an update for each that `adapter` has in the tape's layers.
+    /// `gradients` must have an entry for every update of `adapter` in the tape's layers.
     fn backward(
         &self,
         source: &mut Source,
@@ -174,7 +174,8 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         (graph.finish(sequences.unused.into_iter().fold(output, tie)), routing)
     }
 
-    /// The gradient of a layer's input, if it passes one on. Those of its updates are added to `gradients`.
+    /// Runs one layer's backward pass, and adds its updates' gradients to `gradients`. Returns the input gradient,
+    /// which is empty if no earlier layer needs it.
     fn differentiate(
         &self,
         visit: &Visit<'_>,

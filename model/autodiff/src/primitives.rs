@@ -46,10 +46,10 @@ pub(crate) trait Primitives<B: Backend>: Send + 'static {
 
     fn matrix(&self, weight: Weight) -> Self::Matrix;
 
-    /// The RMS norm of each run of as many values as `weight` has.
+    /// RMS norm over chunks of `weight`'s width.
     fn norm(&self, x: Var<B>, weight: &Var<B>, eps: f32) -> Var<B>;
 
-    /// The rotary embedding of the start of each head.
+    /// Applies RoPE to the first `2 * angles.half()` values of each head.
     fn rotate(&self, x: Var<B>, head_dim: usize, angles: &Angles) -> Var<B>;
 
     fn product(&self) -> Product<B, Self::Matrix>;

@@ -16,12 +16,12 @@ pub struct Routing {
 pub(crate) struct Routes(Vec<Vec<usize>>);
 
 impl Routes {
-    /// Sorts the choice of each row by expert, in a layer with `count` experts.
+    /// Groups rows by the experts that they chose, in a layer with `count` experts.
     pub(crate) fn new(count: usize, chosen: &Chosen) -> (Self, Routing) {
         let (mut rows, mut mass) = (vec![Vec::new(); count], vec![0.0; count]);
         for (row, chosen) in chosen.iter().enumerate() {
             for &(expert, weight) in chosen {
-                // A hashed router may name an expert twice. Its weights then add up.
+                // Hash routing may choose an expert twice for one row. Its weights then add up.
                 let rows = &mut rows[usize::from(expert)];
                 if rows.last() != Some(&row) {
                     rows.push(row);

@@ -33,8 +33,7 @@ pub(crate) struct Whole<'a, B: Backend, K> {
 }
 
 impl<B: Backend, K: Primitives<B>> Whole<'_, B, K> {
-    /// Row `i` is row `rows[i]` of `x`, or zeros for `None`. The host sums the gradients of a row that is taken more
-    /// than once.
+    /// Output row `i` is row `rows[i]` of `x`, or zeros for `None`. The backward pass is a scatter-add on the host.
     fn gather(&self, x: &Var<B>, rows: Vec<Option<usize>>) -> Var<B> {
         let (platform, [count, width]) = (self.primitives.platform().clone(), x.dims());
         unary(x, gather(value(x), &rows), move |d| {
@@ -82,7 +81,8 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         (1..kernel).fold(x.clone() * tap(0), |sum, age| sum + self.gather(&x, earlier(age)) * tap(age))
     }
 
-    /// The host computes it for every backend. A graph of single tokens would keep the state after each of them.
+    /// A custom operation on the host, for every backend. Differentiating token by token would keep the state after
+    /// each one.
     fn delta_rule(&mut self, spec: &DeltaNet, inputs: [Var<B>; 5]) -> Var<B> {
         let (platform, threads) = (self.primitives.platform().clone(), self.threads.clone());
         let (spec, layout, [rows, _]) = (spec.clone(), self.layout.clone(), inputs[0].dims());
@@ -135,7 +135,7 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
             }
             let scores = self.primitives.download(scores.rows_of(width / rows.len()).row_sums());
             for row in rows.clone() {
-                // Adding zero removes the sign of a zero, and the stable sort gives ties to the earlier group.
+                // Adding zero turns -0 into 0, and the stable sort gives ties to the earlier group.
                 let score = |group: &usize| scores[group * rows.len() + row - rows.start] + 0.0;
                 let mut order: Vec<_> = (0..seen(row)).collect();
                 order.sort_by(|a, b| score(b).total_cmp(&score(a)));

@@ -6,7 +6,7 @@ use coel_autodiff_cpu::{attention::Attention, internal::Mask};
 
 use crate::batch::Layout;
 
-/// One layer's attention over a batch, without its inputs.
+/// The shape and masking of one layer's attention over a batch.
 pub(crate) struct Sight {
     pub(crate) shape: Attention,
     pub(crate) layout: Arc<Layout>,
@@ -18,11 +18,11 @@ pub(crate) struct Sight {
 /// Attention to groups of `ratio` positions.
 pub(crate) struct Grouped {
     pub(crate) ratio: usize,
-    /// The groups of each row, ascending; `None` for all that it sees.
+    /// The chosen groups of each row, ascending. `None` means all complete groups.
     pub(crate) chosen: Option<Vec<Vec<usize>>>,
-    /// If groups have keys of their own, the [row that ends each](Layout::group_ends). Those keys follow the batch's,
-    /// and a query sees them beside its window. Otherwise it sees the positions of its groups, and those after the last
-    /// whole group.
+    /// If groups have pooled keys, the [last row of each group](Layout::group_ends). Pooled keys are stored after the
+    /// batch's keys, and a query sees them in addition to its window. If `None`, a query sees the positions in its
+    /// chosen groups and those after the last complete group.
     pub(crate) pooled: Option<Vec<usize>>,
 }
 

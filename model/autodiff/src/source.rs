@@ -55,7 +55,8 @@ pub fn source(spec: &ModelSpec, tensors: Tensors) -> Source {
     Box::new(move |part| Ok(tensors.select(part.tensors(&spec).iter().map(String::as_str))))
 }
 
-/// Calls `work` with the tensors of `part`. Fails if their files were lost meanwhile, since those read as zeros.
+/// Calls `work` with the tensors of `part`. Fails if a mapped file became unreadable meanwhile, since its pages then
+/// read as zeros.
 pub(crate) fn borrow<T>(
     source: &mut Source,
     part: Part,

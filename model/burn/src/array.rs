@@ -1,7 +1,8 @@
 //! A float tensor with the few burn operations that the decoder needs.
 //!
-//! Each method calls the backend's float operation, which `Autodiff` differentiates. `burn::tensor::Tensor` would call the same
-//! one after checking at run time for quantized operands, and that check compiles burn's quantization kernels for every backend.
+//! Each method calls the backend's float operation, which `Autodiff` differentiates. `burn::tensor::Tensor` would call
+//! the same one after checking at run time for quantized operands, and that check compiles burn's quantization kernels
+//! for every backend.
 
 use std::ops::{Add, Div, Mul, Range, Sub};
 
@@ -17,8 +18,9 @@ pub struct Array<B: Backend>(pub FloatTensor<B>);
 
 /// Indices for selecting rows of `width` values.
 ///
-/// burn's GPU kernel also reads the indices at every column number, and discards what it finds. So they are the start of a buffer
-/// with at least `width` entries. CubeCL slices without copying when the part left out is a multiple of 512 bytes.
+/// burn's GPU kernel also reads the index buffer at every column number, and discards the result. The indices are
+/// therefore a prefix of a buffer with at least `width` entries. CubeCL slices without copying when the padding is a
+/// multiple of 512 bytes.
 pub(crate) fn indices<B: Backend>(
     rows: impl IntoIterator<Item = usize>,
     width: usize,
@@ -98,7 +100,8 @@ impl<B: Backend> Array<B> {
         self.reshape([count / (rows * cols), rows, cols]).swap(1, 2).reshape([count]).rows_of(rows)
     }
 
-    /// Reorders a matrix whose rows are `[outer, inner]` to `[inner, outer]`. Flex does this faster than a swap in three dimensions.
+    /// Reorders a matrix whose rows are `[outer, inner]` to `[inner, outer]`. Flex does this faster than a swap in
+    /// three dimensions.
     pub fn regroup(self, outer: usize, inner: usize) -> Self {
         if outer == 1 || inner == 1 {
             return self;
@@ -114,13 +117,13 @@ impl<B: Backend> Array<B> {
         }
     }
 
-    /// These rows of a matrix.
+    /// Gathers rows of a matrix.
     pub fn rows(self, rows: impl IntoIterator<Item = usize>) -> Self {
         let indices = indices::<B>(rows, self.dims::<2>()[1], &self.device());
         self.select(indices)
     }
 
-    /// Like [`rows`](Self::rows). Unless the matrix has one column, `indices` must come from `indices`.
+    /// Like [`rows`](Self::rows). Unless the matrix has one column, `indices` must be padded by the function `indices`.
     pub fn select(self, indices: IntTensor<B>) -> Self {
         Self(B::float_select(self.0, 0, indices))
     }

@@ -16,7 +16,7 @@ pub(crate) const KEYS: usize = 512;
 
 /// Up to [`QUERIES`] consecutive rows of one sequence.
 pub(crate) struct QueryBlock<'a> {
-    /// The index of the batch's span that has them.
+    /// The index of their span in the batch.
     sequence: usize,
     first_row: usize,
     pub(crate) span: Span<'a>,
@@ -51,8 +51,8 @@ pub(crate) struct Selection<'a, B: Backend> {
     pub(crate) ratio: usize,
     /// Ascending, for each row of the batch. `None` for all complete groups.
     pub(crate) chosen: Option<&'a [Vec<usize>]>,
-    /// A cache with a row for each group, a layer in it and its spans. The chosen rows are then further keys. Without it, the
-    /// positions of the complete groups that were not chosen are hidden.
+    /// The cache of pooled rows, the layer's index in it, and its spans. If set, the chosen pooled rows are extra keys.
+    /// Otherwise, the positions of complete groups that were not chosen are masked.
     pub(crate) pooled: Option<(&'a Pages<B>, usize, &'a [Span<'a>])>,
 }
 
@@ -74,9 +74,9 @@ pub(crate) struct Attention<'a, B: Backend> {
     pub(crate) slot: usize,
     pub(crate) window: Option<usize>,
     pub(crate) scale: f32,
-    /// A further logit for each head, `[1, heads]`, whose value is zero.
+    /// Attention sinks, `[1, heads]`: one extra softmax logit per head, which adds nothing to the output.
     pub(crate) sinks: Option<&'a Array<B>>,
-    /// How much of a stored value is used, from its start.
+    /// Only the first `value_dim` elements of each stored value are used.
     pub(crate) value_dim: usize,
     pub(crate) selection: Option<Selection<'a, B>>,
 }

@@ -1,4 +1,4 @@
-//! What layers keep of their sequences between steps.
+//! Per-sequence state that layers keep between steps.
 
 use burn::tensor::backend::Backend;
 

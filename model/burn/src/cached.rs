@@ -32,7 +32,8 @@ impl<'a, B: Backend> Cached<'a, B> {
         self.sides.swap_remove(index.expect("a layer gets its side caches")).1
     }
 
-    /// The `history` rows in the recurrent state of `span`, followed by its rows `x`. The new state keeps the last of these.
+    /// Prepends the `history` rows in the recurrent state of `span` to `x`, and stores the last `history` rows of the
+    /// result as the new state.
     fn slide(&mut self, span: &StateSpan, x: Array<B>, history: usize) -> Array<B> {
         if history == 0 {
             return x;

@@ -1,6 +1,6 @@
 //! The CPU platform: burn's Flex backend on a thread pool.
 //!
-//! Flex's own `rayon` feature leaves a product with one row on one thread. Here tiles, experts and attention blocks are the
+//! Flex's own `rayon` feature runs a single-row matmul on one thread. Here tiles, experts and attention blocks are the
 //! parallel tasks, and each burn operation is single-threaded.
 
 use std::thread;

@@ -1,4 +1,4 @@
-//! The CUDA platform: burn-cuda with an exact matrix product, exact allocations and reported faults.
+//! The CUDA platform: burn-cuda with a full-f32 matmul, unpooled allocations and fault reporting.
 
 use std::sync::{
     Arc,
@@ -20,7 +20,7 @@ pub struct Gpu {
     device: CudaDevice,
     tag: DeviceTag,
     client: ComputeClient<CudaRuntime>,
-    /// Bytes of lasting allocations that were dropped. CubeCL reuses them only for tensors of the same size.
+    /// Bytes of persistent allocations that were dropped. CubeCL reuses them only for tensors of the same size.
     dropped: Arc<AtomicU64>,
 }
 
@@ -58,14 +58,14 @@ impl Platform<Cuda> for Gpu {
         });
         let lease = Counted { bytes, dropped: self.dropped.clone() };
         if allocated.is_err() {
-            // A lost device refuses memory too.
+            // Allocation also fails on a lost device, which `wait` reports as such.
             self.wait();
             DeviceFault::Full { bytes }.raise();
         }
         Some(Box::new(lease))
     }
 
-    /// burn's default product rounds f32 to TF32 on cards since Ampere, and compiles dozens of strategies.
+    /// burn's default matmul rounds f32 to TF32 on cards since Ampere, and compiles dozens of strategies.
     fn matmul(&self, left: Array<Cuda>, right: Array<Cuda>) -> Array<Cuda> {
         Array(matmul(left.0, right.0))
     }

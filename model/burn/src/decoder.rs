@@ -1,8 +1,8 @@
 //! The decoder of every model family, interpreted from its layer specs.
 //!
-//! A forward pass is [`embed`](Decoder::embed), then [`mix`](Decoder::mix) and [`feed_forward`](Decoder::feed_forward) for each
-//! layer, then [`logits`](Decoder::logits). Routed experts may be on other machines, so the caller runs those that
-//! [`choose`](Decoder::choose) selects. Each step follows the family's implementation in transformers.
+//! A forward pass is [`embed`](Decoder::embed), then [`mix`](Decoder::mix) and [`feed_forward`](Decoder::feed_forward)
+//! for each layer, then [`logits`](Decoder::logits). Routed experts may be on other machines, so the caller runs those
+//! that [`choose`](Decoder::choose) selects. Each step follows the family's implementation in transformers.
 
 use std::{ops::Range, sync::Arc};
 
@@ -31,8 +31,8 @@ use crate::{
 
 /// A range of a model's layers on a burn backend, without their routed experts.
 ///
-/// Layers have their index in the whole model, and methods panic for one outside the range. Activations are `[n, hidden_size]`,
-/// and the residual is `[n, residual_width]`.
+/// Layers have their index in the whole model, and methods panic for one outside the range. Activations are `[n,
+/// hidden_size]`, and the residual is `[n, residual_width]`.
 pub struct Decoder<B: Backend> {
     platform: Arc<dyn Platform<B>>,
     spec: ModelSpec,
@@ -45,7 +45,8 @@ pub struct Decoder<B: Backend> {
 impl<B: Backend> Decoder<B> {
     /// Copies `layers` from `tensors` to `device`. Matrices stay packed. Panics if the model lacks one of the layers.
     ///
-    /// Layers that need token ids or several caches are refused. They run in an engine on the kernels of [`on_backend`](crate::on_backend).
+    /// Layers that need token ids or several caches are refused. They run in an engine on the kernels of
+    /// [`on_backend`](crate::on_backend).
     pub fn load(
         device: B::Device,
         spec: &ModelSpec,
@@ -81,8 +82,8 @@ impl<B: Backend> Decoder<B> {
         layer::embed(&self.spec, rows.into()).into()
     }
 
-    /// `residual + attention(norm(residual))` for the rows of `spans`, and its norm, which is the feed-forward block's input.
-    /// The layer's keys and values are layer `slot` of `cache`. Panics for a recurrent layer.
+    /// `residual + attention(norm(residual))` for the rows of `spans`, and its norm, which is the feed-forward block's
+    /// input. The layer's keys and values are layer `slot` of `cache`. Panics for a recurrent layer.
     pub fn mix(
         &self,
         layer: usize,
@@ -112,7 +113,7 @@ impl<B: Backend> Decoder<B> {
         Cached { platform: &*self.platform, cache, slot, spans, states: &[], sides: Vec::new() }
     }
 
-    /// [`mix`](Self::mix) for a layer of any kind, with the terms of the `adapted` rows.
+    /// [`mix`](Self::mix) for a layer of any kind, with LoRA applied to the `adapted` rows.
     pub(crate) fn mix_cached(
         &self,
         layer: usize,
@@ -138,7 +139,8 @@ impl<B: Backend> Decoder<B> {
         self.with_layer(layer, &[], |layer| layer.choose(scores.into()))
     }
 
-    /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer has any.
+    /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer
+    /// has any.
     pub fn feed_forward(
         &self,
         layer: usize,
@@ -149,7 +151,7 @@ impl<B: Backend> Decoder<B> {
         self.adapted_feed_forward(layer, residual, normed, routed, &[])
     }
 
-    /// [`feed_forward`](Self::feed_forward) with the terms of the `adapted` rows.
+    /// [`feed_forward`](Self::feed_forward) with LoRA applied to the `adapted` rows.
     pub(crate) fn adapted_feed_forward(
         &self,
         layer: usize,
@@ -162,7 +164,8 @@ impl<B: Backend> Decoder<B> {
         self.with_layer(layer, adapted, |layer| layer.feed_forward(residual.into(), normed.into(), routed)).into()
     }
 
-    /// Logits, `[n, vocab_size]`, from the residual stream after the last layer. Panics unless the range ends the model.
+    /// Logits, `[n, vocab_size]`, from the residual stream after the last layer. Panics unless the range ends the
+    /// model.
     pub fn logits(&self, residual: Tensor<B, 2>) -> Tensor<B, 2> {
         let weights = self.head.as_ref().expect("the range ends the model");
         layer::logits(&self.spec, &Adapted { platform: &*self.platform, weights, adapted: &[] }, residual.into()).into()

@@ -1,4 +1,5 @@
-//! The engine's interface to the executor: [`Kernels`] for experts, the cache and transfers, and an [`Interpreter`] for layers.
+//! The engine's interface to the executor: [`Kernels`] for experts, the cache and transfers, and an [`Interpreter`] for
+//! layers.
 
 use std::{ops::Range, sync::Arc};
 

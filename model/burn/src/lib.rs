@@ -1,20 +1,20 @@
-//! The decoder in burn's tensor operations: the readable definition of every model family, and the oracle for the tuned kernels,
-//! with which it shares no arithmetic but that of adapters.
+//! The decoder in burn's tensor operations: the readable definition of every model family, and the oracle for the tuned
+//! kernels. The two share only the arithmetic of adapters.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `decoder` | [`Decoder`], which interprets layer specs on any burn backend |
 //! | `layer` | the blocks of a layer and the head, which training runs too |
-//! | `weights`, `cached` | what the blocks read when they serve: weights with adapters, and earlier tokens |
+//! | `weights`, `cached` | the blocks' inputs when serving: weights with adapters, and cached tokens |
 //! | `ops`, `attention` | the mathematics of these blocks |
 //! | `matrix` | packed weights |
-//! | `cache`, `pages`, `side_cache`, `states` | the paged KV cache, the rows kept beside it, and the pool of recurrent state |
+//! | `cache`, `pages`, `side_cache`, `states` | the paged KV cache, auxiliary caches, and the pool of recurrent state |
 //! | `array` | the burn operations that all of these use |
-//! | `platform`, `cpu`, `cuda` | what differs between backends: threads, allocation, faults |
+//! | `platform`, `cpu`, `cuda` | backend differences: threads, allocation, faults |
 //! | `kernels` | the engine's interface to the above |
 //! | `scratch` | a bound on working memory |
 //!
-//! A row's bits may depend on the batch that it is in. See `docs/design/burn.md`.
+//! Results are not batch-invariant. See `docs/design/burn.md`.
 
 use std::sync::Arc;
 
@@ -72,7 +72,8 @@ pub mod internal {
     };
 }
 
-/// Kernels of the class `burn-cpu`, on burn's Flex backend with `threads` threads, but at most one per core. 0 is one per core.
+/// Kernels of the class `burn-cpu`, on burn's Flex backend with `threads` threads, but at most one per core. 0 is one
+/// per core.
 pub fn on_cpu(threads: usize) -> Box<dyn DynKernels> {
     Box::new(BurnKernels::new("burn-cpu", Arc::new(Cpu::new(threads))))
 }

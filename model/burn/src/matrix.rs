@@ -1,6 +1,7 @@
 //! Weight matrices, which stay packed and are widened to f32 one tile of rows at a time.
 //!
-//! Matrices in a quantized source's own encoding stay in host memory on every backend, and the host decodes their tiles.
+//! Matrices in a quantized source's own encoding stay in host memory on every backend, and the host decodes their
+//! tiles.
 
 use std::ops::Range;
 
@@ -40,7 +41,7 @@ pub struct Matrix<B: Backend> {
     rows: usize,
     cols: usize,
     storage: Storage<B>,
-    /// What an expert's matrix carries.
+    /// The bias and the activation are set only on matrices of experts.
     bias: Option<Vec<f32>>,
     activation: Activation,
 }
@@ -96,7 +97,7 @@ impl<B: Backend> Matrix<B> {
         tiles(weight.rows(), weight.cols(), DEVICE_TILE).map(tile).sum()
     }
 
-    /// What [`new`](Self::new) was given, bit for bit.
+    /// Reconstructs the weight passed to [`new`](Self::new), bit for bit.
     pub(crate) fn weight(&self, platform: &dyn Platform<B>) -> Weight {
         let tiles = match &self.storage {
             Storage::Host(weight) => return weight.clone(),
@@ -135,7 +136,7 @@ impl<B: Backend> Matrix<B> {
 
     /// `W x` for the columns of `x [cols, n]`, as `[rows, n]`.
     ///
-    /// With activations in columns, the CPU's product reads the weights where they are instead of repacking them.
+    /// With activations in columns, the CPU matmul reads the weights in place instead of repacking them.
     pub(crate) fn times(&self, platform: &dyn Platform<B>, x: &Array<B>) -> Array<B> {
         let ranges = self.ranges();
         let product = |index: usize| platform.matmul(self.tile(platform, index, ranges[index].clone()), x.clone());
@@ -164,7 +165,7 @@ impl<B: Backend> Matrix<B> {
     }
 }
 
-/// The cells of a slice that hold `rows`, which start at a block.
+/// The cells of a slice that hold `rows`, which must start at a block boundary.
 fn cells(sliced: &Sliced, rows: Range<usize>) -> Range<usize> {
     rows.start / BLOCK_ROWS * sliced.groups()..rows.end.div_ceil(BLOCK_ROWS) * sliced.groups()
 }

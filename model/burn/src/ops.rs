@@ -1,4 +1,5 @@
-//! The mathematics of a layer, apart from attention over the cache. Activations are `[n, width]`, one row for each token.
+//! The mathematics of a layer, apart from attention over the cache. Activations are `[n, width]`, one row for each
+//! token.
 
 use std::f32::consts::FRAC_2_PI;
 
@@ -12,7 +13,7 @@ use coel_weights::{config, matrix::Activation};
 
 use crate::{array::Array, matrix::Matrix, platform::Platform};
 
-/// Added to a logit to hide it from a softmax. It is finite so that a block of keys may be hidden entirely.
+/// Added to a logit to mask it in a softmax. It is finite so that a whole block of keys can be masked without NaNs.
 pub(crate) const HIDDEN: f32 = -1e38;
 
 /// `W x + b` for each row `x`.
@@ -57,7 +58,8 @@ pub fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>
     }
 }
 
-/// `y`, the output of matrix number `matrix` for `x`, plus its low-rank `terms`. Adapters stay in host memory, so the host adds them.
+/// Adds the low-rank `terms` of matrix number `matrix` to its output `y` for the input `x`. This runs on the host,
+/// where adapters are stored.
 pub(crate) fn add_terms<B: Backend>(
     platform: &dyn Platform<B>,
     y: Array<B>,
@@ -101,7 +103,7 @@ pub fn silu<B: Backend>(x: Array<B>) -> Array<B> {
     x.clone().sigmoid() * x
 }
 
-/// `x / sqrt(mean(x^2) + eps) * weight`, over each run of as many values as `weight [1, width]` has: a row, or a head.
+/// `x / sqrt(mean(x^2) + eps) * weight`, over chunks of `width` values (a row or a head). `weight` is `[1, width]`.
 pub fn rms_norm<B: Backend>(x: Array<B>, weight: &Array<B>, eps: f32) -> Array<B> {
     let (shape, [_, width]) = (x.dims::<2>(), weight.dims());
     (rms(x.rows_of(width), width, eps) * weight.clone()).reshape(shape)
@@ -120,7 +122,7 @@ pub fn softmax<B: Backend>(x: Array<B>) -> Array<B> {
     weights.clone() / weights.row_sums()
 }
 
-/// What comes between the projections and attention: norms of queries and keys, clipping, and the rotary embedding.
+/// Applies QK norm, clipping and RoPE, between the projections and attention.
 pub(crate) fn position<B: Backend>(
     [mut q, mut k, mut v]: [Array<B>; 3],
     head_dim: usize,
@@ -143,7 +145,7 @@ pub fn angles(frequencies: &[f32], rotary: &config::Rotary, positions: impl Iter
     Angles::new(frequencies.len(), cos, sin)
 }
 
-/// [`rotate`] for the start of each head, as far as `angles` reach.
+/// [`rotate`] for the first `2 * angles.half()` values of each head.
 pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
     let ([rows, width], turned) = (x.dims(), 2 * angles.half());
     let [cos, sin] = [angles.cos(), angles.sin()].map(|t| Array::new(t.to_vec(), [rows, angles.half()], &x.device()));
@@ -156,7 +158,8 @@ pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -
     Array::cat(parts, 1).reshape([rows, width])
 }
 
-/// Rotates the pair `(x[i], x[i + head_dim / 2])` of each head by angle `i` of its row. `cos` and `sin` are `[n, head_dim / 2]`.
+/// Rotates the pair `(x[i], x[i + head_dim / 2])` of each head by angle `i` of its row. `cos` and `sin` are `[n,
+/// head_dim / 2]`.
 pub fn rotate<B: Backend>(x: Array<B>, cos: &Array<B>, sin: &Array<B>) -> Array<B> {
     let ([rows, width], [_, half]) = (x.dims(), cos.dims());
     let heads = width / (2 * half);

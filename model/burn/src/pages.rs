@@ -1,6 +1,7 @@
 //! The paged KV cache as burn tensors.
 //!
-//! Each layer has one table of keys and one of values, or one of latent rows. A table has a row for every position of every page, and is written in place.
+//! Each layer has one table of keys and one of values, or one of latent rows. A table has a row for every position of
+//! every page, and is written in place.
 
 use std::ops::Range;
 
@@ -28,7 +29,7 @@ pub(crate) struct Pages<B: Backend> {
 /// `[positions, kv_heads * head_dim]`
 enum Table<B: Backend> {
     Floats(FloatTensor<B>),
-    /// A value is its level times the step of its head. `steps` is `[positions, kv_heads]`.
+    /// A value is its i8 level times its head's scale. `steps` has the scales, `[positions, kv_heads]`.
     Quantized {
         levels: IntTensor<B>,
         steps: FloatTensor<B>,
@@ -43,7 +44,7 @@ impl<B: Backend> Pages<B> {
         Self::with_tables(platform, shape, 2)
     }
 
-    /// Pages for latent attention, whose rows are keys that start with their values.
+    /// Pages for latent attention, where one row is the key and its prefix is the value.
     pub(crate) fn latent(platform: &dyn Platform<B>, shape: CacheShape) -> Self {
         Self::with_tables(platform, shape, 1)
     }
@@ -84,8 +85,8 @@ impl<B: Backend> Pages<B> {
         self.layers[layer] = Some(tables.into_iter().zip(rows).map(write).collect());
     }
 
-    /// The keys and values at `positions` of a session, `[positions, kv_heads, head_dim]` each. No other page is looked at.
-    /// A latent row is both.
+    /// The keys and values at `positions` of a session, `[positions, kv_heads, head_dim]` each. Other entries of the
+    /// page table are not read. For latent attention, both results are the same rows.
     pub(crate) fn read(
         &self,
         platform: &dyn Platform<B>,
@@ -121,7 +122,7 @@ impl<B: Backend> Table<B> {
         }
     }
 
-    /// `rows` as a table of their own.
+    /// Converts `rows` to a table at the cache's precision.
     fn encode(rows: Array<B>, shape: CacheShape) -> Self {
         match shape.precision {
             KvPrecision::F32 => Self::Floats(rows.0),
@@ -185,7 +186,8 @@ pub(crate) fn float_table<B: Backend>(
     B::float_reshape(flat, shape.into())
 }
 
-/// Zeros that take no physical memory until they are written. Flex's `empty` copies its buffer, which touches all of it.
+/// Zeros that take no physical memory until they are written. Flex's `empty` copies its buffer, which touches all of
+/// it.
 fn untouched(count: usize, dtype: DType) -> TensorData {
     let bytes = match dtype.size() {
         1 => Bytes::from_elems(vec![0u8; count]),

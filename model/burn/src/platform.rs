@@ -1,4 +1,4 @@
-//! What the executor needs from a backend besides arithmetic: threads, lasting allocations, writes in place and reads.
+//! Backend services besides arithmetic: threads, persistent allocations, in-place writes and reads.
 
 use std::{any::Any, pin::Pin};
 
@@ -15,10 +15,11 @@ use crate::array::{Array, along};
 /// A read from the device.
 pub type Read<'a> = Pin<Box<dyn Future<Output = Result<TensorData, ExecutionError>> + 'a>>;
 
-/// Dropped together with the tensors of a lasting allocation.
+/// Dropped together with the tensors of a persistent allocation.
 pub type Lease = Option<Box<dyn Any + Send + Sync>>;
 
-/// A device of the backend `B`. The defaults are burn's standard operations, and are not compiled for a platform that overrides them.
+/// A device of the backend `B`. The defaults are burn's standard operations, and are not compiled for a platform that
+/// overrides them.
 pub trait Platform<B: Backend>: Send + Sync {
     fn device(&self) -> &B::Device;
 
@@ -37,7 +38,7 @@ pub trait Platform<B: Backend>: Send + Sync {
         1
     }
 
-    /// Calls `allocate` once, to create `bytes` of tensors that live long.
+    /// Calls `allocate` once, to create `bytes` of long-lived tensors.
     fn lasting(&self, _bytes: u64, allocate: &mut (dyn FnMut() + Send)) -> Lease {
         allocate();
         None

@@ -11,17 +11,18 @@ use crate::{
     matrix::{DEVICE_TILE, HOST_TILE, tile_rows},
 };
 
-/// The bound covers the larger of these: the logits of a node's sessions, and the values that it scores a prompt in.
+/// The bound covers the larger of two logit buffers: one row for each of a node's sessions, or one chunk of prompt
+/// scoring.
 const LOGIT_ROWS: usize = 32;
 const LOGIT_VALUES: usize = (32 << 20) / size_of::<f32>();
-/// Values in the panel that the CPU's matrix product keeps for each thread, which is as large as a core's L2 cache.
+/// Values in the packing panel that the CPU matmul keeps for each thread, which is as large as a core's L2 cache.
 const PANEL: usize = 1 << 19;
 
 /// Sizes of f32 buffers that are alive together, as `(count, values of each)`.
 type Buffers = Vec<(usize, usize)>;
 
-/// Bytes of working memory on the CPU, with a thread for every core, for batches of up to `rows` rows in sessions of up to
-/// `context` tokens.
+/// Bytes of working memory on the CPU, with a thread for every core, for batches of up to `rows` rows in sessions of up
+/// to `context` tokens.
 pub fn scratch_bytes(spec: &ModelSpec, rows: usize, context: usize) -> u64 {
     let threads = cores();
     let tiles = (threads, largest_tile(spec, HOST_TILE) + PANEL);
@@ -39,7 +40,7 @@ fn bytes(buffers: &Buffers) -> u64 {
     buffers.iter().map(|&(count, values)| 4 * count as u64 * values as u64).sum()
 }
 
-/// The residual stream and the largest of the steps that follow one another.
+/// The residual stream plus the buffers of the largest step, since steps run one at a time.
 fn activations(spec: &ModelSpec, rows: usize, context: usize, threads: usize) -> Buffers {
     let (hidden, vocab) = (spec.config().hidden_size, spec.config().vocab_size);
     let steps = spec.layers().iter().flat_map(|layer| {
@@ -68,13 +69,14 @@ fn groups(layer: &LayerSpec, rows: usize, context: usize) -> Buffers {
     if let Some(Indexer { heads, keys: pool, .. }) = layer.indexer() {
         let keys = context.div_ceil(pool.block).min(KEYS);
         buffers.extend([(6, rows * heads * pool.width), (2, keys * pool.width), (3, rows.min(QUERIES) * heads * keys)]);
-        // Attention has made its projections by then.
+        // Attention's projections are already allocated at this point.
         buffers.extend(layer.attention().map(|attention| (3, rows * attention.q_width())));
     }
     buffers
 }
 
-/// The groups that the indexer chose, at 8 bytes each, and a block's candidates, at 16 bytes each in lists that may have doubled.
+/// The indexer's chosen groups (8 bytes each) and one query block's candidates (16 bytes each, in vectors with up to
+/// twice the needed capacity).
 fn selection(layer: &LayerSpec, rows: usize, context: usize) -> Buffers {
     let Some(indexer) = layer.indexer() else { return Vec::new() };
     let groups = context.div_ceil(indexer.keys.block);
@@ -123,7 +125,7 @@ fn feed_forward(layer: &LayerSpec, rows: usize, hidden: usize) -> Buffers {
     }
 }
 
-/// Values in the largest tile of any matrix, where tiles have about `weights`.
+/// Values in the largest tile of any matrix, for a target tile size of `weights` values.
 fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
     let (hidden, vocab) = (spec.config().hidden_size, spec.config().vocab_size);
     let widths = spec.layers().iter().flat_map(|layer| {
@@ -134,7 +136,7 @@ fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
         [mixer.or(layer.attention().map(|attention| attention.q_width())), dense, experts]
     });
     let shapes = widths.flatten().flat_map(|width| [(width, hidden), (hidden, width)]).chain([(vocab, hidden)]);
-    // With several streams, many matrices have no side of `hidden` values.
+    // With several residual streams, many matrices have no dimension equal to `hidden`.
     let layers = (0..spec.layers().len()).filter(|_| spec.streams().is_some());
     let others = layers.flat_map(|layer| layer_tensors(spec, layer)).filter_map(|(_, tensor)| match tensor.shape[..] {
         [rows, cols] => Some((rows, cols)),

@@ -1,4 +1,4 @@
-//! What a layer keeps on pages beside its main cache: a row for each recent position, or for each group of positions.
+//! A layer's auxiliary paged caches, with a row for each recent position or for each group of positions.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use crate::{
 pub(crate) struct SideCache<'a, B: Backend> {
     pub(crate) pages: &'a mut Pages<B>,
     pub(crate) slot: usize,
-    /// They count tokens, also where the cache has a row for each group.
+    /// In tokens, even if the cache has one row per group.
     pub(crate) spans: Vec<Span<'a>>,
 }
 
@@ -48,8 +48,8 @@ impl<B: Backend> SideCache<'_, B> {
         }
     }
 
-    /// [`Sequences::top_groups`](crate::layer::Sequences::top_groups) among the stored keys. It keeps only the best groups
-    /// after each block of keys, so its memory does not grow with the context.
+    /// [`Sequences::top_groups`](crate::layer::Sequences::top_groups) among the stored keys. It keeps only the best
+    /// groups after each block of keys, so its memory does not grow with the context.
     pub(crate) fn top_groups(
         &self,
         platform: &dyn Platform<B>,

@@ -1,4 +1,5 @@
-//! The pool of recurrent state as burn tensors. Each layer has one table with a row for each slot, which is written in place.
+//! The pool of recurrent state as burn tensors. Each layer has one table of consecutive slots, which is written in
+//! place.
 
 use std::ops::Range;
 
@@ -39,7 +40,8 @@ impl<B: Backend> States<B> {
     ) -> Array<B> {
         let Some(slot) = slot else { return Array::new(vec![0.0; part.len()], [part.len(), 1], platform.device()) };
         let (table, first) = (self.layers[layer].clone().expect(INTERRUPTED), self.first(slot));
-        // A slice may share the table's memory, and the next write would then copy the whole table.
+        // `+ 0.0` forces a copy. A slice may share the table's memory, and the next write would then copy the whole
+        // table.
         Array(table).slice(0, first + part.start..first + part.end) + 0.0
     }
 

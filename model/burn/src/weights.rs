@@ -22,7 +22,7 @@ pub(crate) struct Weights<B: Backend> {
     matrices: BTreeMap<Role, Vec<Matrix<B>>>,
     /// `[1, len]` each.
     vectors: BTreeMap<Role, Array<B>>,
-    /// The vectors that choose and weigh experts, which is done on the host.
+    /// The selection bias and expert scales, in host memory because the host chooses the experts.
     choice: BTreeMap<Role, Vec<f32>>,
     /// The dense block, or the shared expert.
     block: Option<Gated<Matrix<B>>>,

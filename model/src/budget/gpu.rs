@@ -3,13 +3,13 @@
 //! Pure arithmetic. [`serve::scratch`](crate::serve::scratch) measures a device.
 
 const MIB: u64 = 1 << 20;
-/// A default budget leaves this fraction of the GPU, up to a limit, to the driver and the desktop.
+/// A default budget leaves `1 / HEADROOM_DIVISOR` of the GPU's memory, up to a limit, to the driver and the desktop.
 const HEADROOM_DIVISOR: u64 = 32;
 const HEADROOM_MAX: u64 = 512 * MIB;
 
 /// A default KV cache is not shortened below this many tokens to make space for experts.
 pub(crate) const KV_TOKENS_USUAL: usize = 4096;
-/// The shortest KV cache, in tokens, that replaces a default which does not fit.
+/// If the default KV cache does not fit, it is shortened to no fewer than this many tokens.
 pub const KV_TOKENS_MIN: usize = 1024;
 
 /// The memory of one GPU, in bytes.
@@ -34,7 +34,8 @@ impl GpuMemory {
         Self { free, total, is_shared: false, overhead: 0 }
     }
 
-    /// The GPU's budget, overhead included: `vram` if that much is free, and otherwise the free memory less some headroom.
+    /// The GPU's budget, overhead included: `vram` if that much is free, and otherwise the free memory less some
+    /// headroom.
     pub fn budget(&self, vram: Option<u64>) -> u64 {
         let headroom = (self.total / HEADROOM_DIVISOR).min(HEADROOM_MAX);
         vram.filter(|vram| *vram <= self.free).unwrap_or(self.free.saturating_sub(headroom))

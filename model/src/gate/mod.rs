@@ -22,9 +22,9 @@ pub const SAMPLE_TOKENS: usize = 128;
 const ATTEMPTS: usize = 5;
 /// The share of the budget that a fit aims for. The rest is a margin for text that it has not seen.
 const AIM: f64 = 0.8;
-/// A gate that uses this share of its aim ends the search.
+/// The search ends at a gate whose KL reaches this fraction of the target.
 const CLOSE: f64 = 0.7;
-/// The current gate stays if it saves this share of what a new one would.
+/// The current gate is kept if it saves at least this fraction of the time that a new one would.
 const KEPT_SHARE: f64 = 0.75;
 
 /// The result of a fit.
@@ -99,7 +99,8 @@ impl<P: Pause> Fitter<P> {
                 break;
             }
             if effect.kl > kl_max {
-                // A gate that takes every shortcut stays the same until the target falls below its own modelled KL.
+                // A gate that already takes every shortcut does not change until the target drops below its modelled
+                // KL.
                 modelled = modelled.min(self.sensitivities.divergence(load));
             }
             // KL grows more slowly than the model says, because any change also flips routes in later layers.

@@ -1,15 +1,17 @@
-//! Turns a KL budget into a price for each layer, from the routes that the router chose by itself. Pure.
+//! Converts a KL budget into a price for each layer, using the ungated routes. Pure.
 
 use crate::nn::{
     cost_gate::{CostGate, ExpertCosts},
     router::Route,
 };
 
-/// Adjacent layers share a sensitivity. One for each layer would take a pass over the samples for each.
+/// Adjacent layers are grouped into bands that share a sensitivity, since each measurement costs a pass over the
+/// samples.
 pub(super) const BANDS: usize = 4;
-/// A probe displaces this share of what the gate could displace in its band. Less would drown in rounding noise.
+/// A probe displaces this fraction of the displaceable weight in its band. A smaller effect would be lost in rounding
+/// noise.
 const PROBED_SHARE: f64 = 0.25;
-/// A band counts as at least this sensitive, relative to the mean, since few rows may have been behind its measurement.
+/// The minimum sensitivity of a band relative to the mean, since its measurement may rest on few rows.
 const SENSITIVITY_MIN: f64 = 0.25;
 
 /// The routes of every row, by layer.

@@ -20,8 +20,8 @@ use crate::{
 
 /// The most rows in one advance. A request that arrives meanwhile shares a batch with at most this many.
 const CHUNK_ROWS: usize = 32;
-/// A reference keeps this many tokens of each prediction. All others count as one, which lowers the divergence
-/// slightly.
+/// A reference keeps the top this many tokens of each prediction. The rest are pooled into one bucket, which lowers the
+/// divergence slightly.
 const KEPT_TOKENS: usize = 512;
 
 /// Lets a fit yield to other work.

@@ -10,13 +10,13 @@ use crate::nn::{
 
 const SIMILARITY: f32 = 0.98;
 const EFFECT: f32 = 0.02;
-/// The reductions that a calibration runs, and so the ones that `auto` can choose: merging, and pruning.
+/// The reductions that calibration measures, and so the only ones that `auto` can choose: merging, then pruning.
 pub(crate) const CALIBRATED: [Reduction; 2] =
     [Reduction::OFF.with_fusion(SIMILARITY), Reduction::OFF.with_pruning(EFFECT)];
 /// The smallest fraction of bytes saved that exceeds calibration noise.
 const GAIN_MIN: f32 = 0.03;
 
-/// The names in the stored calibration, which also has those of [`WireCosts`].
+/// Keys in the stored calibration, which also has the keys of [`WireCosts`].
 const NAMES: [&str; 5] = ["differences:saved", "fuse:saved", "fuse:kl", "prune:saved", "prune:kl"];
 
 /// The result of one reduction.
@@ -72,7 +72,7 @@ impl LossyCosts {
         [may_fuse, may_prune]: [bool; 2],
     ) -> Reduction {
         let mut chosen = Reduction::OFF;
-        // Difference coding needs integer rows, and any rounding saves more than dropping some exact rows.
+        // Difference coding needs integer rows. With exact rows, any rounding saves more than dropping rows would.
         let WirePrecision::Bits(_) = precision else { return chosen };
         if may_fuse && self.differences >= GAIN_MIN {
             chosen = chosen.with_fusion(1.0);
@@ -92,8 +92,8 @@ impl LossyCosts {
     }
 }
 
-/// The share of the bytes at `precision` that coarser rounding would save for `more` nats. Between two precisions, and beyond the
-/// last two, bytes are linear in the logarithm of the divergence.
+/// The share of the bytes at `precision` that coarser rounding would save for `more` nats. Between two precisions, and
+/// beyond the last two, bytes are linear in the logarithm of the divergence.
 fn saved_by_rounding(rounding: &WireCosts, precision: WirePrecision, more: f32) -> f32 {
     let point = |precision: WirePrecision| {
         (rounding.nats(WireMode::Fixed(precision)).max(f32::MIN_POSITIVE), precision.bytes(false) as f32)

@@ -1,11 +1,12 @@
 //! Lossless predictive coding of rounded rows and their sums.
 //!
-//! Each row is predicted as a weighted sum of a few earlier rows of its request, and only the difference from the prediction is
-//! Rice-coded. Decoding gives back the same bits, so which rows travel together affects only the size. Rows of different requests are
-//! never combined, so that a frame's size does not reveal how similar they are.
+//! Each row is predicted as a weighted sum of a few earlier rows of its request, and only the difference from the
+//! prediction is Rice-coded. Decoding gives back the same bits, so which rows travel together affects only the size.
+//! Rows of different requests are never combined, so that a frame's size does not reveal how similar they are.
 //!
-//! The format: for each row, a count and that many references of three bytes (rows back, and a weight in 256ths); then the differences
-//! as [`SumFormat::Whole`]. Activations are preceded by their width and the exponent of each row's step.
+//! The format: for each row, a count and that many references of three bytes (rows back, and a weight in 256ths); then
+//! the differences as [`SumFormat::Whole`]. Activations are preceded by their width and the exponent of each row's
+//! step.
 //!
 //! The bytes may come from a peer. The caller bounds `rows * width`.
 
@@ -21,8 +22,8 @@ const NUMBER_MAX: f64 = (1 << 24) as f64;
 /// Adding and subtracting 1.5 * 2^52 rounds to an integer, with vector instructions that every CPU has.
 const ROUND: f64 = 6_755_399_441_055_744.0;
 
-/// Appends finite, [rounded](crate::nn::rounding::WirePrecision::round) rows `[n, width]`. `requests` has the number of rows of each
-/// request, and adds up to n.
+/// Appends finite, [rounded](crate::nn::rounding::WirePrecision::round) rows `[n, width]`. `requests` has the number of
+/// rows of each request, and adds up to n.
 pub fn encode_rows(rows: &[f32], width: usize, requests: &[usize], to: &mut BytesMut) {
     to.put_u16_le(width as u16);
     let mut numbers = vec![0.0; rows.len()];
@@ -109,7 +110,7 @@ pub fn decode_sums(mut bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f6
     Some(sums)
 }
 
-/// Turns differences into numbers. `None` if a row refers to one that is missing, or if either is too large.
+/// Adds each row's prediction to its differences. `None` if a row refers to a missing row, or if either is too large.
 #[inline(always)]
 fn add_predictions(sums: &mut [f64], width: usize, references: &[Vec<Reference>]) -> Option<()> {
     let (mut prediction, mut usable) = (vec![0.0; width], Vec::with_capacity(references.len()));

@@ -1,7 +1,7 @@
 //! Removes merged and pruned rows from an expert call, and reconstructs their outputs.
 //!
-//! A row costs the same bytes whether a host computes one expert for it or eight, so only whole rows are merged or pruned. The rules
-//! look at a row's remote routes and not at hosts, so the choice of replicas does not matter.
+//! A row costs the same bytes whether a host computes one expert for it or eight, so only whole rows are merged or
+//! pruned. The rules look at a row's remote routes and not at hosts, so the choice of replicas does not matter.
 
 use std::ops::AddAssign;
 
@@ -14,8 +14,8 @@ use crate::nn::{
     sums::{ExpertSums, SumStep},
 };
 
-/// Rows are merged only within windows of this many positions, counted from the start of the sequence. Prefix-cache hits end on a
-/// page boundary, so a window is one page.
+/// Rows are merged only within windows of this many positions, counted from the start of the sequence. Prefix-cache
+/// hits end on a page boundary, so a window is one page.
 pub const WINDOW_TOKENS: usize = coel_common::PAGE_TOKENS;
 
 /// Rows that were not sent to other nodes. A token has one row in each layer.
@@ -70,7 +70,8 @@ pub(crate) struct Span {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Model {
     layers: usize,
-    /// A factor in all routing weights. Pruning ignores it, so that a threshold is the same share of a row's weight in every family.
+    /// A factor in all routing weights. Pruning ignores it, so that a threshold is the same share of a row's weight in
+    /// every family.
     router_scale: f32,
 }
 
@@ -106,8 +107,8 @@ pub(crate) struct ReducedCall {
 }
 
 impl ReducedCall {
-    /// Clears the routes of the rows of `call` that need not be sent, and removes their pairs from `slots`, which has an entry for each
-    /// pair.
+    /// Clears the routes of the rows of `call` that need not be sent, and removes their pairs from `slots`, which has
+    /// an entry for each pair.
     pub(crate) fn new(call: &mut ExpertCall, slots: &mut Vec<u32>, spans: &[Span], model: impl Into<Model>) -> Self {
         let model = model.into();
         let mut reduced = Self::default();
@@ -198,8 +199,8 @@ struct Candidate {
     length: f32,
 }
 
-/// The row of `sent` that is most similar to `row`, if it reaches `least`. Similarity is the cosine of the values times that of the
-/// routing weights, so rows must also be bound for the same experts.
+/// The row of `sent` that is most similar to `row`, if the similarity reaches `least`. Similarity is the cosine of the
+/// values times the cosine of the routing weights, so similar rows must also be routed to the same experts.
 fn most_similar(call: &ExpertCall, row: Candidate, sent: &[Candidate], least: f32) -> Option<usize> {
     let similarities = sent.iter().filter_map(|other| {
         let routes = route_product(&call.routes[row.row], &call.routes[other.row]) / (row.weight * other.weight);
@@ -244,7 +245,8 @@ mod tests {
         (values, vec![Route { expert, weight }])
     }
 
-    /// Reduces a call of `rows` in `layer`, whose experts multiply a row by their index plus one. Returns each row's output.
+    /// Reduces a call of `rows` in `layer`, whose experts multiply a row by their index plus one. Returns each row's
+    /// output.
     fn outputs(layer: u16, rows: &[Row], spans: &[Span]) -> (Vec<f32>, ReducedRows) {
         let mut call = ExpertCall {
             layer,

@@ -1,7 +1,7 @@
 //! LoRA adapters packed for the kernels, and their assignment to the rows of a batch.
 //!
-//! Granite's multipliers need no care here. [`scaling`](super::scaling) changes no projection's input or output, so a
-//! term is scaled exactly as its matrix is.
+//! Granite's multipliers need no special handling: [`scaling`](super::scaling) changes no projection's input or output,
+//! so a LoRA term is scaled exactly as its matrix is.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -210,7 +210,7 @@ impl BatchAdapters {
         self.iter().any(|adapter| adapter.adapts_expert(layer, expert))
     }
 
-    /// Divides a layer's pairs by expert, ascending, and then by their terms.
+    /// Groups a layer's (row, expert) pairs by expert, ascending, and then by their LoRA terms.
     pub(crate) fn groups(&self, layer: u16, routes: &[Vec<Route>]) -> Vec<ExpertGroup> {
         let mut groups = Vec::<ExpertGroup>::new();
         for (expert, pairs) in by_expert(routes) {
@@ -232,8 +232,8 @@ impl BatchAdapters {
     }
 }
 
-/// Divides `0..rows` by their terms for a dense block or shared expert. The parts are ascending, and there is only one
-/// if no row has terms.
+/// Partitions `0..rows` by their LoRA terms for a dense block or shared expert. The parts are ascending, and there is
+/// only one if no row has terms.
 pub(super) fn block_rows<'a>(rows: usize, adapted: &[AdaptedRows<'a>]) -> Vec<(Vec<u32>, Option<&'a GatedPairs>)> {
     let (mut parts, mut next) = (Vec::new(), 0);
     for (run, pairs) in adapted.iter().filter(|(_, pairs)| pairs.block.is_some()) {

@@ -24,11 +24,11 @@ pub use coel_common::CHUNK_ROWS;
 pub enum Want {
     /// No rows, as for a prefill chunk that is not the last.
     Nothing,
-    /// The last: `[vocab]`.
+    /// The last row: `[vocab]`.
     Last,
-    /// The last, of which the caller needs only the top k logits. A GPU may return a shortlist instead of `[vocab]`.
+    /// The top k logits of the last row. A GPU may return a shortlist instead of `[vocab]`.
     Top(usize),
-    /// All: `[n, vocab]`. The caller bounds n; the result takes 4 * n * vocab bytes.
+    /// All rows: `[n, vocab]`. The caller bounds n; the result takes 4 * n * vocab bytes.
     All,
 }
 
@@ -154,7 +154,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Rows of the base model that enter `layer`.
+    /// A batch that starts at `layer`, without adapters.
     pub(super) fn new(
         chunks: Vec<SequenceChunk>,
         windows: Vec<WindowPages>,

@@ -34,8 +34,8 @@ impl CostGate {
         Self { costs, prices }
     }
 
-    /// The routes of one row, ascending. The likeliest expert is always kept, and weights are the router's. Overwrites
-    /// `logits`.
+    /// The routes of one row, ascending. The top expert is always kept, and the router's weights are unchanged.
+    /// Overwrites `logits`.
     pub(crate) fn route(&self, layer: usize, logits: &mut [f32], selector: &Selector) -> Vec<Route> {
         let routes = selector.route(logits);
         let Some(Shortcut { limit, .. }) = self.shortcut(layer, &routes) else { return routes };

@@ -33,7 +33,7 @@ use super::{
     trunk::Trunk,
 };
 
-/// Kernels with the trunk they compute and its cache.
+/// The kernels, trunk and KV cache of a forward pass.
 pub struct ForwardContext<'a> {
     pub kernels: &'a mut dyn DynKernels,
     pub trunk: &'a Trunk,
@@ -256,8 +256,8 @@ impl ForwardContext<'_> {
         };
     }
 
-    /// `residual + (sum of weighted expert outputs) + shared expert`, `[n, d]`, and its norm for what follows. A
-    /// missing output adds nothing.
+    /// `residual + (sum of weighted expert outputs) + shared expert`, `[n, d]`, and its norm for the next layer. A
+    /// missing output counts as zero.
     pub(super) fn finish_layer(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Stream {
         self.finish_on_device(batch, outputs).unwrap_or_else(|| {
             let experts = ExpertResults { routed: outputs.sums.total(), shared: outputs.shared.as_deref() };

@@ -44,7 +44,7 @@ impl Journal {
     }
 }
 
-/// A batch's inputs to a recurrent layer, with each chunk's uncommitted earlier rows in front of it.
+/// A batch's inputs to a recurrent layer, with each chunk prefixed by its uncommitted earlier rows.
 pub(super) struct Extended {
     pub(super) inputs: Inputs,
     pub(super) spans: Vec<StateSpan>,
@@ -52,8 +52,8 @@ pub(super) struct Extended {
     pub(super) own_rows: Option<Vec<(usize, usize)>>,
 }
 
-/// Records the `inputs` of the chunks that have `journals`, and adds their earlier rows. Those stay in the journal, so
-/// the batch can be dropped or repeated after any layer.
+/// Records the `inputs` of the chunks that have `journals`, and prepends their earlier rows. Those stay in the journal,
+/// so the batch can be dropped or repeated after any layer.
 pub(super) fn extend(
     kernels: &mut dyn DynKernels,
     layer: usize,

@@ -1,8 +1,8 @@
 //! The caches of a range of layers on a device.
 //!
-//! Layers with the same kind of cache and shape share one [`DeviceCache`], and so do their side caches. A session
-//! has one full page table, one for each window, and two slots for recurrent layers. Which session has which is decided
-//! in [`serve`](crate::serve).
+//! Layers with the same kind of cache and shape share one [`DeviceCache`], and so do their side caches. A session has a
+//! page table for full attention, one for each window size, and two slots for recurrent layers. [`serve`](crate::serve)
+//! assigns them to sessions.
 
 use std::{borrow::Cow, ops::Range};
 
@@ -94,8 +94,8 @@ fn intern<T: PartialEq>(items: &mut Vec<T>, item: T) -> usize {
 }
 
 impl CachePlan {
-    /// Layers with full or latent attention get `pages` pages, those with a window [fewer](Window::pool_pages), and
-    /// recurrent layers the [slots](StateSlots) that go with that.
+    /// Layers with full or latent attention get `pages` pages, sliding-window layers get [fewer](Window::pool_pages),
+    /// and recurrent layers get a matching number of [slots](StateSlots).
     pub(crate) fn new(
         spec: &ModelSpec,
         layers: Range<usize>,
@@ -209,8 +209,8 @@ impl KvCache {
         Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(pages, page_tokens, 0) })
     }
 
-    /// An unrounded cache for a model of any family, and for a batch of one chunk that has a whole sequence of at most
-    /// `tokens` on page 0.
+    /// An f32 cache for a model of any family, sized for one chunk that holds a whole sequence of at most `tokens` on
+    /// page 0.
     pub(crate) fn for_one_chunk(kernels: &dyn DynKernels, spec: &ModelSpec, tokens: usize) -> Self {
         Self::with_plan(kernels, CachePlan::empty(1, tokens, 1).with_layers(spec.layers(), KvPrecision::F32, false))
     }

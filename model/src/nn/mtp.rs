@@ -22,9 +22,9 @@ use super::{
     trunk::Trunk,
 };
 
-/// The layer reads its own output for every draft after the first, and soon drifts.
+/// Drafts after the first are computed from the layer's own output, so their accuracy soon drops.
 const DRAFTS_MAX: usize = 8;
-/// Drafting stops once all drafts together are less likely than this, since each reads the output head. A guess.
+/// Drafting stops once the drafts' joint probability is below this, since each draft reads the output head. Not tuned.
 const PROBABILITY_MIN: f32 = 0.3;
 
 /// The KV pool of the model.
@@ -116,8 +116,8 @@ impl Mtp {
         }
     }
 
-    /// The likeliest tokens after `token`, each with its probability. `token` follows `held` positions, which are on
-    /// `pages`.
+    /// Greedy drafts after `token`, each with its probability. `token` follows `held` cached positions, whose page
+    /// table is `pages`.
     pub(crate) fn propose(
         &mut self,
         kernels: &mut dyn DynKernels,
@@ -144,7 +144,8 @@ impl Mtp {
         drafts
     }
 
-    /// The logits for a chunk of one token. `row` is the final row before it, and becomes the layer's own.
+    /// The logits for a chunk of one token. `row` is the previous position's final row, and is replaced with this
+    /// layer's output.
     fn step(
         &mut self,
         kernels: &mut dyn DynKernels,

@@ -26,7 +26,7 @@ use super::batch::{DecodeError, SequenceChunk};
 
 /// A prompt needs thousands of small reads, which an SSD serves in parallel.
 const READERS_MAX: usize = 16;
-/// Fewer tokens do not pay for starting a thread.
+/// The minimum number of tokens per reader thread, to amortize its start.
 const READER_TOKENS_MIN: usize = 8;
 
 /// The number of tokens before a chunk that its n-grams need.
@@ -65,7 +65,7 @@ impl NgramTables {
         Ok(Self { tables, files })
     }
 
-    /// A file that was moved or deleted is still open, so it does not count.
+    /// A table file that was modified. Moved or deleted files do not count, since they are still open.
     fn changed_file(&self) -> Option<&Path> {
         let changed = self.files.iter().find(|(file, opened)| stamp(file).is_some_and(|now| now != **opened));
         changed.map(|(file, _)| file.as_path())

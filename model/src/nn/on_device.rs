@@ -2,8 +2,8 @@
 //!
 //! Such a device computes its resident experts before the host knows which were chosen. If all of a layer's experts are
 //! resident, the batch [passes](ForwardContext::pass) the layer without a round trip, and its routes arrive with the
-//! next readback. Invariant: each pair is counted once, either on the device or in the host's sums, and the result is
-//! bit-identical either way.
+//! next readback. Invariant: each (row, expert) pair is counted once, either on the device or in the host's sums, and
+//! the result is bit-identical either way.
 
 use coel_kernels::{
     DeviceExpert, DeviceRows,
@@ -37,8 +37,8 @@ impl ForwardContext<'_> {
         self.kernels.routing().expect("the device has routed these rows")
     }
 
-    /// Launches the shared expert and the pairs of the resident experts in `held`, by index. `None` if the host routed
-    /// the rows.
+    /// Launches the shared expert and the resident experts, which `held` lists by expert index. `None` if the host
+    /// routed the rows.
     pub(crate) fn launch(&mut self, batch: &Batch, held: &[Option<&DeviceExpert>]) -> Option<Launched> {
         let routes = batch.on_device.as_ref()?;
         let mut experts = held.to_vec();
@@ -48,7 +48,7 @@ impl ForwardContext<'_> {
         Some(Launched { outputs, held: experts.iter().map(Option::is_some).collect() })
     }
 
-    /// Takes a batch through a layer all of whose experts are `held`, without waiting for the device.
+    /// Runs a layer whose experts are all resident, without waiting for the device.
     pub(crate) fn pass(&mut self, batch: &mut Batch, held: &[Option<&DeviceExpert>]) -> Step {
         let launched = self.launch(batch, held).expect("the device has routed these rows");
         batch.stream = self.mix(batch, &launched, None);
@@ -77,7 +77,7 @@ impl ForwardContext<'_> {
         launched
     }
 
-    /// The values of the batch's output `rows`, if it has any, and the routes of the layers that it has passed.
+    /// Reads back the batch's output `rows`, if any, and the pending routes of the layers that it has passed.
     pub(super) fn read_outputs(&mut self, batch: &mut Batch, rows: Option<DeviceRows>) -> Option<Values> {
         match self.kernels.routing() {
             Some(_) => self.read_last(batch, rows.as_ref()),
@@ -96,7 +96,7 @@ impl ForwardContext<'_> {
         Some(batch.chunks.iter().map(|chunk| rows.by_ref().take(chunk.wanted).flatten().collect()).collect())
     }
 
-    /// The batch's last round trip. It also brings the final rows, if those are wanted.
+    /// The batch's last readback. It includes the final hidden rows, if those are wanted.
     fn read_last(&mut self, batch: &mut Batch, rows: Option<&DeviceRows>) -> Option<Values> {
         let normed = batch.wants_final_rows.then_some(&batch.stream.input);
         let mut values = self.begin_read(batch, rows.into_iter().chain(normed))(batch);

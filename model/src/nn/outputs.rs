@@ -13,7 +13,7 @@ use super::{
 /// The accumulated outputs of a layer's experts.
 pub struct LayerOutputs {
     pub sums: ExpertSums,
-    /// The shared expert's, `[n, d]`, if it was computed with the others.
+    /// The shared expert's output, `[n, d]`, if it was computed with the others.
     pub(super) shared: Option<Vec<f32>>,
     pub(crate) launched: Option<Launched>,
 }

@@ -77,7 +77,7 @@ mod tests {
             "rms_norm_eps": 1e-6, "rope_theta": 1000000.0, "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768,
             "rope_scaling": {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32768}}"#;
         let rope = Rope::new(&ModelConfig::parse(config).unwrap());
-        // With a beta_fast of 16 the first of them to be lowered would be that of pair 27, not 24.
+        // With a beta_fast of 16, interpolation would start at pair 27 instead of 24.
         let expected = [
             (0, 1.0),
             (10, 1.154_782_027e-1),

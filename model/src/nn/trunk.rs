@@ -145,8 +145,8 @@ pub fn expert_weights(config: &ModelConfig, id: ExpertId, tensors: &Tensors) -> 
     gated(tensors, LayerNames::new(config, usize::from(id.layer)).expert(config, id.index))
 }
 
-/// Like [`expert_weights`], for a model of any family. Weights that are stored in another order than kernels read are
-/// copied.
+/// Like [`expert_weights`], for a model of any family. Weights are copied if their stored layout differs from the
+/// kernels'.
 pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
     let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;

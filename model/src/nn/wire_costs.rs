@@ -46,7 +46,7 @@ impl fmt::Display for KlBudget {
 pub enum WireSetting {
     /// The same for every model.
     Mode(WireMode),
-    /// [`WireMode::Auto`], down to the precision that this budget allows the model.
+    /// [`WireMode::Auto`], limited to the precisions whose KL divergence for this model is within the budget.
     Budget(KlBudget),
 }
 

@@ -106,7 +106,7 @@ struct Pending {
     started: bool,
     /// Started at least once.
     begun: bool,
-    /// It preempted itself for lack of window pages. Shared pages would readmit it, only to run out at the same row.
+    /// It preempted itself for lack of window pages. Readmitting it with shared pages would fail again at the same row.
     outgrew_shared: bool,
 }
 
@@ -505,7 +505,7 @@ impl Admission {
         let kept = if sequence.has_pages() { sequence.stored } else { past };
         sequence.arrangements.truncate(kept / page_tokens);
         if sequence.stored == sequence.arrangements.len() * page_tokens {
-            // Nothing is left of what was computed after the cached pages.
+            // No rows remain beyond the cached pages.
             sequence.tail = Tail::Empty;
         }
         sequence.tokens.truncate(past);

@@ -204,7 +204,7 @@ impl InFlightBatch {
             .collect()
     }
 
-    /// Counts the rows that were not sent. Their pairs were computed nowhere.
+    /// Counts the fused and pruned rows. Their pairs count as neither local nor remote.
     pub(super) fn note_reduced(&mut self, reduced: &ReducedCall) {
         for (entry, (rows, pairs)) in self.entries.iter_mut().zip(&reduced.spans) {
             entry.reduced += *rows;

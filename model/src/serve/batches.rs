@@ -92,7 +92,7 @@ pub(super) struct Batches {
     resumes: Vec<(Resume, JobReply<Resumed>)>,
     /// Set unless the engine has the model's last layer.
     saved_rows: Option<SavedRows>,
-    /// Start of the current period in which nothing has run and an idle session blocks a request.
+    /// The time since which an idle session has blocked a request without any batch running.
     blocked_since: Option<Instant>,
     /// For sessions that have drafts in recurrent layers.
     journals: BTreeMap<SessionId, Journal>,
@@ -129,7 +129,7 @@ impl Batches {
 
     /// Queues a request for admission.
     pub(super) fn ask(&mut self, advance: Advance, reply: JobReply<Option<Verified>>) {
-        // Its session may have been dropped, and would never be closed again.
+        // The session may already have been dropped. Recreating it here would leak it.
         if reply.is_closed() {
             return;
         }
@@ -157,7 +157,7 @@ impl Batches {
 
     fn serve_resumes(&mut self) {
         for (resume, reply) in std::mem::take(&mut self.resumes) {
-            // Its session may have been dropped, and would never be closed again.
+            // The session may already have been dropped. Recreating it here would leak it.
             if reply.is_closed() {
                 continue;
             }
@@ -172,8 +172,8 @@ impl Batches {
         }
     }
 
-    /// A session's output rows, and the lineage of all that it holds. `None` if it lacks some. The last stage has no
-    /// rows.
+    /// A session's output rows at `positions`, and the lineage of everything that it holds. `None` if some are missing.
+    /// The last stage has no rows.
     pub(super) fn saved(&self, session: SessionId, positions: Range<usize>) -> Option<(Vec<f32>, Lineage)> {
         let (table, key) = self.admission.stored(session, positions.end)?;
         let rows = self.saved_rows.as_ref().map(|saved| saved.read(table, positions));
@@ -520,7 +520,7 @@ impl OpenRequest {
     }
 }
 
-/// Adds a chunk's routes without those of its first rows.
+/// Appends a chunk's routes, skipping its first `without` rows.
 fn add_routes(routes: &mut Routes, chunk: &Routes, without: usize) {
     routes.resize(routes.len().max(chunk.len()), Vec::new());
     for (layer, chunk) in routes.iter_mut().zip(chunk) {

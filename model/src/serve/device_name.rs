@@ -13,8 +13,8 @@ pub enum Device {
     Cpu,
     /// The CUDA device of this number.
     Cuda(usize),
-    /// The Vulkan device of this number, as the drivers list them. A software one only if it is asked for.
-    /// On macOS this is a Metal device, written `metal:N`.
+    /// The Vulkan device of this number, in the drivers' order. `Auto` never chooses a software renderer. On macOS this
+    /// is a Metal device, written `metal:N`.
     Vulkan(usize),
     /// A mock device with the given memory bandwidth (MB/s) and compute rate (MFLOP/s), for benchmarking a mesh. Its
     /// outputs are meaningless, and the user manual omits it.

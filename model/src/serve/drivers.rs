@@ -133,13 +133,13 @@ pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Resu
     })
 }
 
-/// Notes that this thread has dropped everything that it had on `device`. The next [`memory`] or [`open_with`] frees
-/// it.
+/// Records that this thread has dropped all its allocations on `device`. The next [`memory`] or [`open_with`] call
+/// frees them.
 pub(crate) fn retire_this_thread(device: Device) {
     device.gpu().into_iter().for_each(reclaim::retire_this_thread);
 }
 
-/// The memory of a resolved GPU now, after that of ended engines has been freed. `None` for other devices, and if the
+/// The current memory of a resolved GPU, after reclaiming that of stopped engines. `None` for other devices, and if the
 /// driver does not report it or does not respond.
 pub fn memory(device: Device) -> Option<DeviceMemory> {
     /// Querying these again would leak a thread each time.

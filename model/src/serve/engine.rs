@@ -274,7 +274,7 @@ impl Engine {
         self.queue.state.busy.is_busy(Instant::now())
     }
 
-    /// Whether verifying drafts gives the logits that single steps would. It does not on burn, or with a wire format
+    /// Whether verifying drafts gives the same logits as single steps. This is false on burn, and with a wire format
     /// that depends on the call. Under CPU offload, an expert's last bits depend on the device that has it, with or
     /// without drafts.
     pub fn is_batch_invariant(&self) -> bool {
@@ -470,9 +470,9 @@ impl Engine {
 
     /// Opens a session on this engine's layers, as one stage of a pipeline.
     ///
-    /// Requests with a lower `priority` get pages first, and never lose them to one with a higher. Every stage must be
-    /// given the same value for a request, such as its start time. Otherwise two requests can keep evicting each other
-    /// on different stages. An engine that runs all layers ignores it.
+    /// Requests with a lower `priority` value get pages first, and are never preempted for one with a higher value.
+    /// Every stage must be given the same value for a request, such as its start time. Otherwise two requests can keep
+    /// evicting each other on different stages. An engine that runs all layers ignores it.
     ///
     /// # Errors
     /// [`EngineError::TooLong`] if the pool or the context is smaller than `capacity_tokens`.
@@ -521,8 +521,8 @@ impl Engine {
         self.sum_adapted_experts(call, format, &[]).await
     }
 
-    /// Like [`sum_experts`](Self::sum_experts), with the adapter of each row, or with none. An adapter needs only the
-    /// call's layer.
+    /// Like [`sum_experts`](Self::sum_experts), with an adapter entry for each row, or no entries. An adapter needs
+    /// only the call's layer.
     pub async fn sum_adapted_experts(
         &self,
         call: ExpertCall,

@@ -73,7 +73,7 @@ pub struct ExpertOutputs {
 pub struct Share {
     /// The host's kernel class and precision, or `None` if it was this machine.
     pub elsewhere: Option<String>,
-    /// The host stood in for the usual one, so its outputs must not enter the prefix cache.
+    /// The host was a fallback for the usual one, so its outputs must not enter the prefix cache.
     pub is_fallback: bool,
     pub slots: Vec<u32>,
 }
@@ -103,7 +103,7 @@ impl ExpertRequest {
 }
 
 impl ExpertReply {
-    /// The adapter of each row of the request's call, or nothing if no row has one. The answer must include their
+    /// The adapter of each row of the request's call, or empty if no row has one. The reply must include their LoRA
     /// terms, as [`sum_adapted_experts`](super::engine::Engine::sum_adapted_experts) computes them.
     pub fn adapters(&self) -> &[RowAdapter] {
         &self.adapters

@@ -14,13 +14,13 @@ impl Lineage {
     /// The input of the first stage.
     pub const TOKENS: Self = Self(1);
 
-    /// The lineage of a sequence that has rows of both.
+    /// The lineage of a sequence with rows of both lineages: uncacheable unless they are equal.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         if self == other { self } else { Self::UNCACHEABLE }
     }
 
-    /// Never one of the two constants.
+    /// Hashes `causes` to a lineage other than `UNCACHEABLE` and `TOKENS`.
     pub(super) fn of(causes: &impl Hash) -> Self {
         Self(hash(causes).max(2))
     }

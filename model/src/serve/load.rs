@@ -1,4 +1,4 @@
-//! Counts an engine's active sessions. An open session may be idle, as a standby is.
+//! Counts an engine's active sessions. An open session may be idle, for example a failover standby.
 
 use std::collections::BTreeMap;
 

@@ -8,8 +8,8 @@ use crate::{nn::batch::CHUNK_ROWS, offload::predict::Predictor};
 /// The sizes, budgets and threading of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Tokens of KV cache all sessions together may reserve; rounded up to whole pages. Sliding-window layers store
-    /// fewer. It also sets the [slots](coel_common::slots::StateSlots) of recurrent layers.
+    /// The KV cache's capacity in tokens, shared by all sessions and rounded up to whole pages. Sliding-window layers
+    /// store fewer. It also determines the number of [slots](coel_common::slots::StateSlots) of recurrent layers.
     pub kv_tokens: usize,
     /// Storage precision of the KV cache. The default is f32, as computed.
     pub kv: KvPrecision,

@@ -47,7 +47,7 @@ pub(crate) struct Pace {
     rows: Recent,
     /// Speedup of Q4 and Q8 weights over exact ones.
     pub(crate) prefill_speedup: [f64; 2],
-    /// The share of the benchmark for which its thread waited for a CPU.
+    /// The fraction of the benchmark's duration that its thread spent waiting for a CPU.
     pub(crate) wait_share: f64,
 }
 

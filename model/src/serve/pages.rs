@@ -15,7 +15,7 @@ use std::{
 
 pub use coel_common::PAGE_TOKENS;
 
-/// Low-priority (minor) pages are evicted first while they are more than one in this many unused pages.
+/// Low-priority (minor) pages are evicted first while they exceed `1 / MINOR_SHARE` of the unused pages.
 const MINOR_SHARE: usize = 3;
 
 /// One session's pages. Page `i` stores the positions from `i * page_tokens`. A table cannot be cloned, and only
@@ -223,7 +223,7 @@ impl<T> Pages<T> {
         self.by_contents.contains_key(&Contents::of_key(key))
     }
 
-    /// The pages that are [cached under](Self::cache_under) `keys`, all of which the pool [has](Self::has_key).
+    /// A table of the pages [cached under](Self::cache_under) `keys`, which must all [exist](Self::has_key).
     pub(super) fn find_keys(&mut self, keys: &[u64]) -> PageTable {
         let pages: Vec<u32> = keys.iter().map(|key| self.by_contents[&Contents::of_key(*key)]).collect();
         pages.iter().for_each(|page| self.hold(*page));

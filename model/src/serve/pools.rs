@@ -44,7 +44,7 @@ pub(super) struct Tables {
     windows: Vec<WindowTable>,
     /// Set while the session has pages, if the engine has recurrent layers.
     state: Option<StateTable>,
-    /// The positions from which other prompts are likely to continue, until all windows have left them.
+    /// Positions from which other prompts are likely to continue. Each is kept until all windows have slid past it.
     forks: Vec<usize>,
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Found {
     pub(super) tables: Tables,
     /// Kernel classes and precisions that computed it.
     pub(super) origin: Origin,
-    /// The tokens that the full pool has. The prefix is shorter if another pool lacks them.
+    /// The length of the match in the full pool, in tokens. The prefix is shorter if another pool lacks part of it.
     pub(super) matching: usize,
 }
 
@@ -140,8 +140,8 @@ impl Pools {
         self.state.as_ref().map_or(0, StatePool::used)
     }
 
-    /// Grows the full table to at least `wanted` pages, and each window table as far along as it may go. Reserves the
-    /// slots of recurrent state. Changes nothing on error.
+    /// Grows the full table to at least `wanted` pages, and each window table up to its limit. Reserves the slots of
+    /// recurrent state. Changes nothing on error.
     pub(super) fn grow(&mut self, tables: &mut Tables, wanted: usize) -> Result<(), Shortage> {
         let end = wanted.max(tables.pages().len());
         if end - tables.pages().len() > self.full.available() {
@@ -216,7 +216,7 @@ impl Pools {
         (has_windows && state_at(position) == Some(position)).then_some(position)
     }
 
-    /// Releases all but the first `kept` pages. Only [`roll_back`](Self::roll_back) keeps any.
+    /// Releases all but the first `kept` pages. Only [`roll_back`](Self::roll_back) passes a nonzero `kept`.
     pub(super) fn cut(&mut self, tables: &mut Tables, kept: usize) {
         self.full.cut(&mut tables.full, kept);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
@@ -310,7 +310,7 @@ impl Pools {
             if let Some(pool) = &self.state {
                 found = keys[..found].iter().rposition(|key| pool.offers(*key)).map_or(0, |last| last + 1);
             }
-            // Every shorter prefix that includes a missing page sees it too.
+            // Skip the shorter prefixes whose window contains the same missing page.
             let missing = |pool: &WindowPool| seen(pool, found).rfind(|index| !pool.pages.has_key(keys[*index]));
             let Some(missing) = self.windows.iter().find_map(missing) else { break };
             found = missing;

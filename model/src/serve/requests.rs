@@ -42,15 +42,15 @@ impl SessionOptions {
         self
     }
 
-    /// The session recomputes the tokens of an `earlier` one, reply included, and reduces only the rows that it did.
+    /// For a session that recomputes an `earlier` one, reply included: it fuses and prunes exactly the same rows.
     #[must_use]
     pub fn continuing(mut self, earlier: Option<PromptTreatment>) -> Self {
         self.continues = earlier;
         self
     }
 
-    /// The session neither reads nor fills the prefix cache, so background work does not evict what requests left
-    /// there.
+    /// The session neither reads nor fills the prefix cache, so background work does not evict the pages of real
+    /// requests.
     #[must_use]
     pub(crate) fn uncached(mut self) -> Self {
         self.is_uncached = true;
@@ -75,10 +75,10 @@ pub(crate) struct Terms {
     pub(crate) priority: u64,
     /// Lineage of the input, including the [options](SessionOptions::lineage).
     pub(crate) upstream: Lineage,
-    /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning stop there, and would
-    /// go on in a longer prompt of the same tokens.
+    /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning end there, so a longer
+    /// prompt with the same tokens would compute those pages differently.
     pub(crate) cache_end: Option<usize>,
-    /// See [`Verify::floor`]. The prefix cache, sliding windows and committed recurrent state stay behind it.
+    /// See [`Verify::floor`]. The prefix cache, sliding windows and committed recurrent state never advance past it.
     pub(crate) floor: Option<usize>,
     /// The number of trailing rows to compute even if they are cached. The last row always is.
     pub(crate) sampled: usize,

@@ -142,8 +142,8 @@ fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
     chunks
 }
 
-/// Shortens chunks to their request's multiple. Those left with no rows get one multiple each, in order, until the
-/// batch is as large as it was, within `room`. The others keep their place in the queue.
+/// Rounds each chunk down to its request's multiple. Chunks that round to zero get one multiple each, in order, until
+/// the batch regains its size, within `room`. The rest keep their place in the queue.
 fn align(mut chunks: Vec<ScheduledChunk>, ready: &[QueuedRequest], room: usize) -> Vec<ScheduledChunk> {
     if ready.iter().all(|request| request.multiple == 1) {
         return chunks;
@@ -209,8 +209,8 @@ impl Scheduler {
         self.submit_in_multiples(id, session, rows, 1);
     }
 
-    /// Like [`submit`](Self::submit), for rows that may be cut only after a `multiple` of them, which a batch must
-    /// hold.
+    /// Like [`submit`](Self::submit), for rows that may be split only at multiples of `multiple`, which must fit in a
+    /// batch.
     pub(crate) fn submit_in_multiples(&mut self, id: RequestId, session: SessionId, rows: usize, multiple: usize) {
         self.enqueue(QueuedRequest { id, session, rows, alone: false, multiple, has_drafts: false });
     }

@@ -1,4 +1,5 @@
-//! Memory that an engine needs beyond its [`Ledger`](super::ledger::Ledger). Callers take it off their budgets first.
+//! Memory that an engine needs beyond its [`Ledger`](super::ledger::Ledger). Callers subtract it from their budgets
+//! first.
 
 use coel_gpu::pools::Pools;
 use coel_weights::{
@@ -19,13 +20,13 @@ use crate::{
     nn::batch::CHUNK_ROWS,
 };
 
-/// The tuned kernels keep weights in slabs within these bounds.
+/// Bounds on the size of the slabs in which the tuned GPU kernels store weights.
 const SLAB_MIN: u64 = 16 << 20;
 const SLAB_MAX: u64 = 256 << 20;
-/// They upload weights in pieces of this size, several at a time.
+/// Weights are uploaded in pieces of this size, several at a time.
 const UPLOAD_PIECE: u64 = 16 << 20;
 const UPLOAD_PIECES: usize = 4;
-/// Their attention keeps one partial result per run of this many positions, in a buffer of bounded size.
+/// GPU attention keeps one partial result per run of this many positions, in a buffer of bounded size.
 const ATTENTION_RUN: usize = 256;
 const ATTENTION_MAX: u64 = 64 << 20;
 /// Buffers of hidden rows that are live at once.
@@ -60,7 +61,7 @@ fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &ModelSpec) -> u6
     match executor {
         ExecutorKind::Tuned => {
             let piece = ((config.vocab_size * config.hidden_size * config.dtype.size()) as u64).min(UPLOAD_PIECE);
-            // Pages are kept, so those of one layer serve the next.
+            // Pool pages are reused, so one layer's pages serve the next.
             let layers = (0..spec.layers().len())
                 .map(|layer| pools.bytes_for(&[tuned_buffers(spec, layer), vec![piece; UPLOAD_PIECES]].concat()));
             let weights = footprint.trunk_bytes + layout::experts(config).count() as u64 * footprint.expert_bytes;

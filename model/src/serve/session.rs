@@ -93,8 +93,8 @@ impl Session {
         self.routes.take_decoded()
     }
 
-    /// Forgets all but the first `used` tokens. With recurrent layers, the next advance recomputes from the last state
-    /// that is left before them.
+    /// Truncates to the first `used` tokens. With recurrent layers, the next advance recomputes from the latest
+    /// surviving state at or before that position.
     pub fn truncate(&mut self, used: usize) -> Result<(), EngineError> {
         if used > self.used {
             return Err(DecodeError::Truncate { wanted: used, used: self.used }.into());
@@ -104,8 +104,7 @@ impl Session {
         Ok(())
     }
 
-    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its
-    /// probability.
+    /// Up to `count` MTP drafts that follow the first `held` positions and `token`, each with its probability.
     #[doc(hidden)]
     pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
         self.queue.propose(self.id, held, token, count).await
@@ -115,7 +114,7 @@ impl Session {
         check_tokens(&self.queue.state.config, self.used, self.capacity, tokens)?;
         let end = self.used + tokens.len();
         self.confirm(kind.verified(end));
-        // Drafts are no part of the prompt.
+        // Drafts are not part of the prompt.
         let unreduced = kind.sampled(tokens.len()).max(end - kind.verified(end) + 1);
         let new_prompt = |reduction| ReducedPrompt::new(reduction, tokens.len(), unreduced);
         let up_to = |end: usize, prompt: ReducedPrompt| ReducedPrompt { end: prompt.end.min(end), ..prompt };

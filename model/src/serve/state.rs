@@ -92,7 +92,8 @@ pub(crate) struct Accounts {
     layers: Range<usize>,
     /// The number of held experts in these layers.
     held_count: usize,
-    /// XOR of the hashes of their ids, precisions and sizes. The size distinguishes two rungs with the same label.
+    /// XOR of the hashes of their ids, precisions and sizes. The size distinguishes two quantizations with the same
+    /// label.
     held_hash: u64,
     held_changes: u64,
 }
@@ -202,7 +203,7 @@ impl EngineState {
         *lock(&self.foreground) = foreground;
     }
 
-    /// Whether someone on this machine is waiting for the engine.
+    /// Whether a local request or command is waiting for the engine.
     pub(crate) fn is_foreground(&self) -> bool {
         lock(&self.foreground).is_active()
     }
@@ -251,7 +252,7 @@ impl EngineState {
     }
 
     pub(crate) fn set_trunk_identity(&self, class: &str, trunk: &Tensors) {
-        // Its parts may come from different rungs of a ladder.
+        // The trunk's parts may come from different quantizations of the model.
         let sizes: Vec<_> = trunk.iter().map(|(_, view)| view.data_bytes()).collect();
         let kv_precision = std::mem::discriminant(&self.options.kv);
         lock(&self.locked).trunk_identity = hash(&(class, self.layers(), trunk.precision(), sizes, kv_precision));
@@ -335,7 +336,7 @@ impl EngineState {
         self.accounts(|accounts| accounts.mtp_bytes > 0)
     }
 
-    /// The MTP layer that the engine could load, and the pool that it would follow.
+    /// The MTP layer that the engine could load, and the KV pool whose pages it would share.
     pub(crate) fn mtp_plan(&self) -> Option<(MtpSpec, Pool)> {
         let can_draft = self.has_head() && !self.layers().is_empty() && self.setup.executor == ExecutorKind::Tuned;
         let pool =

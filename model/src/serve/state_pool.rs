@@ -28,7 +28,7 @@ const STRIDE: usize = 256;
 const PROMPT_MARGIN: usize = 16;
 /// Cutting a chunk for a snapshot costs one more pass over the weights, so it has to save at least this many tokens.
 const GAIN_MIN: usize = 64;
-/// While minor snapshots are more than one in this many, they are evicted first.
+/// Minor snapshots are evicted first while they exceed `1 / MINOR_SHARE` of the unused slots.
 const MINOR_SHARE: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +96,7 @@ pub(super) struct StateTable {
     journaled: usize,
     /// Whether its current or latest batch has drafts.
     is_tentative: bool,
-    /// Whether `other` has the state after the journaled rows.
+    /// Whether `other` holds the state after the journaled rows.
     is_ahead: bool,
     /// The first major snapshot of its prefix that saves at least [`STRIDE`] tokens. That is usually the system prompt.
     ancestor: Option<u64>,
@@ -180,8 +180,8 @@ impl StatePool {
         self.running < self.size.sessions()
     }
 
-    /// Whether a session can continue from the end of the page with this key. Sessions that wait may hold only the
-    /// slots that running ones cannot need.
+    /// Whether a session can continue from the end of the page with this key. Waiting sessions may pin only as many
+    /// slots as running ones can spare.
     pub(super) fn offers(&self, key: u64) -> bool {
         let awaited = || self.slots.iter().filter(|slot| slot.waiting > 0).count();
         self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || awaited() < self.size.snapshots())
@@ -230,8 +230,8 @@ impl StatePool {
         position - position % self.page_tokens
     }
 
-    /// Gives a running table a slot for a batch of these `rows` to write. `is_cached` tells whether a page still has a
-    /// key.
+    /// Allocates the slot that a running table's batch of these `rows` will write. `is_cached` tells whether a page
+    /// still has a key.
     pub(super) fn begin(
         &mut self,
         table: &mut StateTable,
@@ -340,8 +340,9 @@ impl StatePool {
         unused().min_by_key(|(_, slot)| value(slot)).expect("a slot is reserved for every batch").0
     }
 
-    /// If the `oldest` slot has a minor snapshot of the table's own prompt, the one to evict in its place. By age
-    /// alone, a long question or reply would displace all snapshots of the system prompt before it.
+    /// If the `oldest` slot is a minor snapshot of the table's own prompt, picks which of that prompt's snapshots to
+    /// evict instead. With plain LRU, a long question or reply would displace all snapshots of the system prompt before
+    /// it.
     fn thin(&self, table: &mut StateTable, oldest: usize) -> Option<usize> {
         let is_spare = |slot: usize| self.slots[slot].tables == 0 && !self.slots[slot].is_major();
         table.of_prompt.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));
@@ -350,8 +351,8 @@ impl StatePool {
         if let [first, _, ..] = table.of_reply[..] {
             return self.slot_of(first.key);
         }
-        // The gap that each would leave, relative to its distance from the end. Those that stay are denser towards the
-        // end.
+        // Evict the snapshot that leaves the smallest gap relative to its distance from the end, so the rest are denser
+        // towards the end.
         let marks = &table.of_prompt;
         let end = marks.last()?.position + STRIDE;
         let loss = |index: usize| {

@@ -11,7 +11,7 @@ use super::{
 use crate::nn::batch::CHUNK_ROWS;
 
 const UNVERIFIED_ROWS_MAX: usize = 64;
-// A sliding window waits at the last verified token, and has pages for one batch from there.
+// A sliding window stops advancing at the last verified token, and has pages for only one batch beyond it.
 const _: () = assert!(UNVERIFIED_ROWS_MAX < CHUNK_ROWS);
 
 /// The most drafts that a session may hold, over all of its steps.
@@ -47,8 +47,8 @@ impl Verify {
         Self { verified, sampled, top }
     }
 
-    /// The position to which the session must be able to return, if a step up to `end` has drafts. It is that of the
-    /// last verified token, whose logits a failover asks for again. Returning to 0 needs no state.
+    /// The position to which the session must be able to roll back, if a step up to `end` has drafts. This is the last
+    /// verified token, whose logits a failover requests again. Rolling back to 0 needs no state.
     pub(super) fn floor(self, end: usize) -> Option<usize> {
         (self.verified < end).then(|| self.verified.saturating_sub(1).max(1))
     }

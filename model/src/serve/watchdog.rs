@@ -19,11 +19,11 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// The variable that replaces every limit, in seconds.
+/// The environment variable that overrides every timeout, in seconds.
 const VARIABLE: &str = "COEL_GPU_TIMEOUT";
-/// For starting a driver and listing its devices.
+/// Timeout for starting a driver and listing its devices.
 pub(crate) const PROBE_LIMIT: Duration = Duration::from_secs(30);
-/// For one step of work, which may include compiling kernels.
+/// Timeout for one step of work, which may include compiling kernels.
 pub(crate) const WORK_LIMIT: Duration = Duration::from_secs(180);
 
 /// `default`, unless the user has set another limit.
@@ -59,8 +59,8 @@ pub(crate) fn within<T: Send + 'static>(
     })
 }
 
-/// Repeats a short `wait` until it ends otherwise than by a timeout, or the waits add up to `limit`. Time for which the
-/// process is stopped, as by Ctrl-Z or `docker pause`, thus counts as one tick at most.
+/// Repeats a short `wait` while it times out, until the waits add up to `limit`. Time during which the process is
+/// suspended, as by Ctrl-Z or `docker pause`, thus counts as at most one tick.
 pub(crate) fn in_ticks<T>(
     limit: Duration,
     mut wait: impl FnMut(Duration) -> Result<T, RecvTimeoutError>,

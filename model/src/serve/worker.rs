@@ -43,7 +43,7 @@ use super::{
 };
 use crate::system::guest::lower_priority;
 
-/// Loading may take this long for each byte, beyond a step's limit: the weights may come from a slow disk.
+/// Extra timeout per loaded byte, on top of a step's limit, since the weights may come from a slow disk.
 const LOAD_SECONDS_PER_BYTE: f64 = 1e-7;
 
 /// Starts the thread of a resolved device and returns its kernel class once a first computation has worked.
@@ -77,7 +77,8 @@ pub(super) fn start_with(
             Yielding::new(device, &state)
         });
         let _ended = EndedOnDrop(state.clone());
-        // Polling keeps the core warm, since it is slower for a while after a sleep. Low-priority nodes never poll.
+        // Polling keeps the core warm, since a core is slower for a while after it sleeps. Low-priority nodes never
+        // poll.
         let may_poll = device == Device::Cpu && !state.options.low_priority;
         if run(open, state.clone(), queue, ready, may_poll, yielding) {
             retire_this_thread(device);
@@ -208,7 +209,7 @@ struct Worker {
     executor: Executor,
     batches: Batches,
     remote_calls: RemoteCalls,
-    /// Gets its reply once the disk cache fits its new budget.
+    /// The reply to a disk cache resize, which is sent once the cache fits its new budget.
     shrinking: Option<JobReply<()>>,
     /// Applied once no batch is in flight.
     reconfigurations: VecDeque<(Reconfiguration, JobReply<()>)>,
@@ -287,7 +288,7 @@ impl Worker {
             answer(reply, Ok(()));
         }
         self.executor.state().count(|activity| self.batches.count(activity));
-        // This round may have taken the job that was meant to wake the thread for its shutdown.
+        // This round may have consumed the wake-up job of a shutdown.
         (!self.executor.state().is_shut_down()).then_some(turn)
     }
 

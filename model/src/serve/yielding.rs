@@ -1,4 +1,4 @@
-//! How the compute thread of a low-priority engine gives way: with fewer threads where it can, and with pauses.
+//! Makes the compute thread of a low-priority engine yield the CPU, by using fewer threads and by pausing.
 //!
 //! A batch may mix requests, so the whole engine stops yielding while it has any foreground work.
 
@@ -10,14 +10,15 @@ use coel_os::priority;
 use super::{device_name::Device, executor::Executor, setup::ExecutorKind, state::EngineState};
 use crate::system::guest::{Guest, NICE_FAIR, NICE_LOW};
 
-/// Jobs wait during a pause, and some have deadlines.
+/// The longest pause. Jobs wait during a pause, and some have deadlines.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 pub(super) struct Yielding {
     guest: Guest,
     is_foreground: bool,
     threads: usize,
-    /// The most threads, if their number can change. Tuned CPU kernels own no tensors, and give the same bits on any number.
+    /// The maximum thread count, if the pool can be resized. Tuned CPU kernels can be: they own no tensors, and their
+    /// results do not depend on the thread count.
     resizes_up_to: Option<usize>,
 }
 

@@ -10,12 +10,12 @@ const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
 const HIT_RATE_ASSUMED: f32 = 0.7;
 /// The most drafts that a model is asked for at once.
 const DRAFTS_MAX: usize = 8;
-/// A drafter that does not pay gets this many calls between pauses. The first includes catching up with the sequence.
+/// An unprofitable drafter gets this many calls between pauses. The first includes catching up with the sequence.
 const TRIAL_CALLS: usize = 4;
-/// The first pause. Each further one is twice as long.
+/// The length of the first pause, in tokens. Each further pause is twice as long.
 const PAUSE_TOKENS: usize = 48;
 
-/// The record of one drafter in one completion.
+/// The statistics of one drafter in one completion.
 pub(super) struct Acceptance {
     /// Added to the log-odds that the drafter states.
     bias: f32,

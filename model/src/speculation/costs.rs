@@ -3,20 +3,20 @@
 
 use std::collections::VecDeque;
 
-/// The cost of a second row over that of the first, until it is measured. This is about right for a small MoE model on
-/// a CPU.
+/// The cost of a second row relative to the first, until it is measured. This is about right for a small MoE model on a
+/// CPU.
 const SLOPE_ASSUMED: f32 = 0.4;
 const SLOPE_MIN: f32 = 0.02;
 /// Later rows cost less, because they share experts with earlier ones.
 const ROWS_EXPONENT: f32 = 0.8;
-/// Beyond this slope, rows evidently share little, and each pays the excess in full.
+/// Above this slope, rows share few weights, so the excess is charged linearly for every row.
 const SLOPE_SHARED: f32 = 0.5;
-/// After this many single rows, a high slope is measured again on two rows. Otherwise a slow spell would end
-/// speculation for good.
+/// After this many single-row passes, a high slope is measured again with two rows. Otherwise a temporary slowdown
+/// would disable speculation permanently.
 const PROBE_PASSES: usize = 32;
-/// The cost of cancelling a stale window, in steps. A guess: stages stop at the end of a layer.
+/// The estimated cost of cancelling a stale window, in steps. Stages stop at the end of a layer.
 const CANCEL_STEPS: f32 = 0.1;
-/// The work that is kept in flight, over what would just keep the slowest stage busy.
+/// The target amount of work in flight, relative to the minimum that keeps the slowest stage busy.
 const FILL: f32 = 1.25;
 
 /// The lower median of the latest samples. Delays are outliers in one direction only.
@@ -62,7 +62,7 @@ pub(super) struct Measurements {
     load: usize,
 }
 
-/// The cost of `rows` over that of one.
+/// The cost of `rows` rows relative to one.
 fn relative_cost(slope: f32, rows: usize) -> f32 {
     let (further, shared) = ((rows - 1) as f32, slope.min(SLOPE_SHARED));
     1.0 + shared * further.powf(ROWS_EXPONENT) + (slope - shared) * further
@@ -87,7 +87,7 @@ impl Measurements {
             }
             self.step.add(compute);
             self.single_passes += 1;
-            // With this as the first sample, one slow window changes nothing.
+            // Seed the median with the assumed slope, so that one slow window changes nothing.
             if self.slope.0.is_empty() {
                 self.slope.add(SLOPE_ASSUMED);
             }
@@ -105,7 +105,7 @@ impl Measurements {
         let (step, slope, link, share) = (self.step.get()?, self.slope.get()?, self.link.get()?, self.share.get()?);
         let is_probe = slope > 2.0 * SLOPE_ASSUMED && self.single_passes >= PROBE_PASSES && load <= 1;
         let (slope, rows_max) = if is_probe { (SLOPE_ASSUMED, 2) } else { (slope, usize::MAX) };
-        // Other requests use the time that a stage would be idle.
+        // Under load, other requests fill the time in which a stage would be idle.
         Some(Costs { step, slope, rows_max, link, share, load: load.max(1), overlaps: overlaps && load <= 1 })
     }
 }
@@ -131,7 +131,7 @@ impl Costs {
         Self { overlaps: false, ..self }
     }
 
-    /// Further rows delay every session of the batch, and are charged for all of them.
+    /// Extra rows delay every session in the batch, so their cost is multiplied by the load.
     fn compute(&self, rows: usize) -> f32 {
         let batch = |rows| relative_cost(self.slope, rows);
         self.step * (1.0 + self.load as f32 * (batch(self.load + rows - 1) / batch(self.load) - 1.0))
@@ -142,8 +142,8 @@ impl Costs {
         if self.overlaps { (1.0 - self.share) * self.compute(rows) + self.link } else { 0.0 }
     }
 
-    /// The best number of rows for a window whose first row is followed by drafts with these `chances`. Each draft that
-    /// is yet to be made takes the time `drafting`.
+    /// The best number of rows for a window whose first row is followed by drafts with these acceptance `chances`. Each
+    /// draft that has not been made yet costs `drafting` seconds.
     pub fn best_rows(&self, chances: &[f32], rows_max: usize, drafting: f32) -> usize {
         let (mut best, mut tokens, mut reach) = ((0.0, 1), 0.0, 1.0);
         for (rows, chance) in (1..=rows_max.min(self.rows_max)).zip(chances.iter().chain(&[0.0])) {
@@ -157,7 +157,8 @@ impl Costs {
         best.1
     }
 
-    /// Whether to send a window behind those with the rows `in_flight`, if it is valid with the probability `reach`.
+    /// Whether to send another window while windows of `in_flight` rows are pending. `reach` is the probability that it
+    /// will still be valid.
     pub fn may_follow(&self, in_flight: &[usize], reach: f32) -> bool {
         let queued: f32 = in_flight.iter().map(|rows| self.share * self.compute(*rows)).sum();
         let would_idle = in_flight.first().is_none_or(|oldest| queued <= FILL * (self.compute(*oldest) + self.link));

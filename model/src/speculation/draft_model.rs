@@ -1,7 +1,7 @@
 //! Drafts from a small model with the target's vocabulary, which runs on an engine of its own.
 //!
-//! Its KV cache has a fixed size. One completion at a time uses it, and of a long one it sees only the end, so a draft
-//! never waits for pages or for a long prefill.
+//! Its KV cache has a fixed size and serves one completion at a time. It sees only the tail of a long sequence, so a
+//! draft never waits for pages or for a long prefill.
 
 use std::{
     error::Error,
@@ -38,7 +38,7 @@ use crate::{
 const CONTEXT_TOKENS: usize = 2048;
 /// Tokens sampled to compare two vocabularies. Every request does that, and a missed difference costs only speed.
 const SAMPLED_TOKENS: usize = 1024;
-/// Models of one family differ in their padding and special tokens.
+/// Tolerance for vocabulary differences, since models of one family differ in their padding and special tokens.
 const DIFFERING_PERCENT_MAX: usize = 1;
 /// A token whose logit is this far below the largest is left out of the softmax.
 const LOGIT_RANGE: f32 = 12.0;

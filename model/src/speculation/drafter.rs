@@ -1,4 +1,4 @@
-//! The interface of all drafters, and the one whose drafts come from the model's own MTP layer.
+//! The [`Drafter`] trait, and the drafter that uses the model's own MTP layer.
 
 use std::{future::ready, pin::Pin};
 

@@ -7,15 +7,15 @@ use std::future::ready;
 
 use super::drafter::{DraftRequest, Drafter, Drafting};
 
-/// The tokens in the keys of each index. The long key finds a passage that later occurrences of the short one would
-/// hide.
+/// Key length of each index, in tokens. The long key finds passages that more recent matches of the short key would
+/// push out of the chain.
 const KEY_TOKENS: [usize; 2] = [2, 6];
 const BUCKET_BITS: u32 = 14;
 /// The most entries of a bucket that are compared, latest first.
 const CHAIN_MAX: usize = 48;
-/// A longer match is no better evidence.
+/// Match lengths are capped here, since longer matches predict no better.
 const MATCH_MAX: usize = 64;
-/// A lone match of this length is right half of the time.
+/// The length at which a single match predicts correctly half of the time.
 const EVEN_MATCH: f32 = 3.0;
 
 #[derive(Default)]
@@ -23,7 +23,7 @@ pub(super) struct Lookup {
     indexes: [Index; 2],
 }
 
-/// Positions by the hash of the tokens before them. Position 0 ends a chain.
+/// Hash chains of positions, keyed by the preceding tokens. Position 0 ends a chain.
 #[derive(Default)]
 struct Index {
     latest: Vec<u32>,
@@ -31,7 +31,7 @@ struct Index {
     previous: Vec<u32>,
 }
 
-/// The `length` tokens before `position` equal the last ones.
+/// An earlier occurrence: the `length` tokens before `position` equal the sequence's suffix.
 struct Match {
     position: usize,
     length: usize,
@@ -43,7 +43,7 @@ fn bucket(tokens: &[u32], key_tokens: usize) -> usize {
 }
 
 impl Lookup {
-    /// The latest first.
+    /// The matches of the suffix of `tokens`, most recent first.
     fn matches(&mut self, tokens: &[u32], verified: usize) -> Vec<Match> {
         let mut positions = Vec::new();
         for (Index { latest, previous }, key_tokens) in self.indexes.iter_mut().zip(KEY_TOKENS) {
@@ -71,12 +71,12 @@ impl Drafter for Lookup {
         let mut matches = self.matches(tokens, verified);
         let (mut drafts, mut votes, mut product) = (Vec::<(u32, f32)>::new(), Vec::<(u32, f32)>::new(), 1.0);
         while drafts.len() < count && product >= floor {
-            // A repeating passage runs on into the drafts.
+            // A match that reaches the end of `tokens` continues into the drafts.
             let next = |found: &Match| {
                 let position = found.position + drafts.len();
                 tokens.get(position).copied().unwrap_or_else(|| drafts[position - tokens.len()].0)
             };
-            // A token that no match predicts has weight 1.
+            // Reserve a weight of 1 for tokens that no match predicts.
             let mut total = 1.0;
             for found in &matches {
                 let length = (found.length + drafts.len()).min(MATCH_MAX) as f32 / EVEN_MATCH;

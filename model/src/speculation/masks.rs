@@ -3,9 +3,9 @@
 use crate::text::grammar::{Allowed, Constraint};
 
 pub(crate) struct Masks {
-    /// `None` after a failure. If the reply gets that far, its own constraint reports it.
+    /// `None` after a grammar error. If the reply reaches that token, its own constraint reports the error.
     constraint: Option<Constraint>,
-    /// The latest row's mask. There is none before the first row, whose token the constraint has accepted already.
+    /// The latest row's mask. `None` before the first row, whose token the constraint has already accepted.
     latest: Option<Allowed>,
 }
 

@@ -23,7 +23,8 @@ pub struct Verifier {
     /// Sessions on its busiest engine, this one included.
     pub load: usize,
     pub has_mtp: bool,
-    /// If it takes several windows at a time: the compute time of its latest pass on all stages, and on the slowest.
+    /// Set if it accepts several windows at a time: the compute time of its latest pass summed over all stages, and on
+    /// the slowest stage.
     pub stages: Option<(Duration, Duration)>,
 }
 

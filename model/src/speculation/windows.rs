@@ -29,7 +29,7 @@ const WINDOWS_MAX: usize = 8;
 const LOAD_MAX: usize = 4;
 /// If lookup is this likely to have the next token, no model is asked.
 const CONFIDENT: f32 = 0.75;
-/// Drafting stops below these probabilities. Lookup costs next to nothing.
+/// Drafting stops below these probabilities, by drafter. Lookup's is lower because it is nearly free.
 const FLOORS: [f32; 2] = [0.05, 0.3];
 /// The indices of the drafters. The model is a draft model or the MTP layer.
 const LOOKUP: usize = 0;
@@ -61,7 +61,8 @@ struct Guess {
 #[derive(Clone, Copy)]
 struct Shape {
     rows: usize,
-    /// MTP drafts that its verdict should carry. They follow its last sample, so no window follows it.
+    /// The number of MTP drafts to return with its verdict. They follow its last sample, so no window can be sent after
+    /// it.
     proposals: usize,
 }
 
@@ -87,7 +88,7 @@ pub struct Speculation {
     /// The `verified` tokens, then the drafts in flight.
     tokens: Vec<u32>,
     verified: usize,
-    /// The drafts in flight, then those that were not worth sending. Samples score both kinds.
+    /// The drafts in flight, then those that were not worth sending. Both kinds are scored against the samples.
     guesses: VecDeque<Guess>,
     in_flight: VecDeque<Shape>,
     planned: Vec<Shape>,
@@ -193,7 +194,7 @@ impl Speculation {
         if room <= self.guesses.len() {
             return Vec::new();
         }
-        // One more than can be sent tells whether the last window would be continued.
+        // Draft one extra token, to tell whether another window could follow the last one.
         let count = if verifier.stages.is_some() { room } else { room.min(WINDOW_ROWS_MAX) } + 1 - self.guesses.len();
         let guesses = self.draft(costs, count).await;
         let is_usable = |it: &Guess| (it.token as usize) < verifier.vocab && !sequence.tokenizer().is_eos(it.token);
@@ -254,7 +255,7 @@ impl Speculation {
         let proposals = if has_mtp { self.records[MODEL].wanted(costs, self.verified) } else { 0 };
         let is_proposed = has_mtp && self.guesses.back().is_some_and(|guess| guess.drafter == MODEL);
         let costs = if is_proposed { costs.serial() } else { costs };
-        // The guesses that are covered, and those up to and including the next window's first row.
+        // `covered` counts the guesses in windows so far. `begun` also counts the first row of the next window.
         let mut covered = self.drafts_in_flight();
         let mut begun = covered + usize::from(!self.is_idle());
         while begun <= room && self.may_send(costs, begun) {
@@ -266,7 +267,7 @@ impl Speculation {
         self.drafts_in_flight()..covered
     }
 
-    /// Puts the planned rows in flight, as far as they have `masks`. If it stays idle, the caller runs an ordinary
+    /// Sends the planned rows for which there are `masks`. If no window is in flight then, the caller runs an ordinary
     /// step.
     pub(crate) fn send(&mut self, sequence: &Sequence, masks: Vec<Option<Allowed>>) -> Vec<Window> {
         let sent_at = self.is_idle().then(self.clock);
@@ -322,7 +323,7 @@ impl Speculation {
     }
 }
 
-/// Whether the backend lacks only the latest token of the reply.
+/// Whether the backend has cached every token but the latest one of the reply.
 fn is_decoding(sequence: &Sequence) -> bool {
     sequence.next_input().len() == 1 && !sequence.completion().is_empty()
 }

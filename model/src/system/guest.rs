@@ -1,4 +1,4 @@
-//! Makes compute threads give way to other programs, by carrying out what a [`Throttle`] decides.
+//! Makes compute threads yield the CPU to other programs, as a [`Throttle`] decides.
 //!
 //! A nice value counts only within one autogroup or cgroup and cannot be undone, and lowering the group's weight would
 //! also slow heartbeats and the user's shell. So the threads pause by themselves, between two steps, where they hold no
@@ -20,9 +20,10 @@ use coel_os::{
 
 use super::throttle::Throttle;
 
-/// The least time between two looks at a CPU clock, which takes a system call.
+/// The minimum time between two reads of a CPU clock, since each is a system call.
 const SLICE: Duration = Duration::from_millis(2);
-/// Work in a pool is charged for the whole process, also for what that did while the work waited.
+/// Caps a background pause, since work in a thread pool is charged the whole process's CPU time, including that of
+/// other work.
 const BACKGROUND_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// The nice value of threads that may do foreground work. It has 80 % of a normal thread's weight, and `/proc/stat`
@@ -31,7 +32,7 @@ pub const NICE_FAIR: i32 = 1;
 /// The nice value of threads that always yield.
 pub(crate) const NICE_LOW: i32 = 10;
 
-/// The work of a process that yields to other programs.
+/// Selects which of a process's work yields to other programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Yields {
     Never,
@@ -41,7 +42,7 @@ pub enum Yields {
     Always,
 }
 
-/// Tells whether a request or command made on this machine is waiting for some work. The default never does.
+/// Reports whether a local request or command is waiting for some work. The default is never active.
 #[derive(Clone, Default)]
 pub struct Foreground(Option<Arc<Probe>>);
 
@@ -62,7 +63,7 @@ impl Foreground {
 
 static SETTINGS: Mutex<(usize, Yields)> = Mutex::new((0, Yields::Never));
 
-/// Sets what [`compute_threads`] returns, 0 for the default, and whether [`give_way`] has an effect in this process.
+/// Sets this process's [`compute_threads`] (0 for the default) and which work yields in [`give_way`].
 pub fn set_cpu_use(threads: usize, yields: Yields) {
     *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) = (threads_or_default(threads), yields);
 }
@@ -91,8 +92,8 @@ pub fn threads_or_default(threads: usize) -> usize {
     if threads == 0 { physical_cores() } else { threads }
 }
 
-/// In a process that yields, pauses for other programs while `is_wanted`. Background work on `threads` threads calls it
-/// between steps.
+/// Pauses for other programs while `is_wanted` holds, if this process yields. Background work on `threads` threads
+/// calls it between steps.
 pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     thread_local! {
         static GUEST: RefCell<Option<Guest>> = const { RefCell::new(None) };
@@ -119,10 +120,10 @@ pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(lowered).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The account of one thread that directs low-priority work.
+/// CPU accounting for one thread that drives low-priority work.
 pub(crate) struct Guest {
     throttle: Throttle,
-    /// Whether this thread does an equal part of the work. Otherwise the process's CPU time is taken for the work's.
+    /// Whether this thread does an equal part of the work. Otherwise the work is charged the whole process's CPU time.
     takes_part: bool,
     resumed: Duration,
     used: Option<Duration>,
@@ -133,7 +134,7 @@ impl Guest {
         Self { throttle: Throttle::default(), takes_part, resumed: Duration::ZERO, used: None }
     }
 
-    /// Pauses for other programs, for as long as `may_pause` accepts the time so far.
+    /// Pauses for other programs. `may_pause` gets the time paused so far, and can end the pause.
     pub(crate) fn give_way(&mut self, threads: usize, may_pause: impl Fn(Duration) -> bool) {
         let began = monotonic();
         if began < self.resumed + SLICE {
@@ -155,7 +156,7 @@ impl Guest {
         (self.resumed, self.used) = (now, Some(used));
     }
 
-    /// How many threads fit beside the other programs. Work that keeps to it pauses only on a full machine.
+    /// The number of threads that fit beside other programs. Work within this limit pauses only on a full machine.
     pub(crate) fn threads_max(&self) -> usize {
         self.throttle.threads_max()
     }

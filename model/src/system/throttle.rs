@@ -1,23 +1,24 @@
 //! Decides how many threads low-priority work uses, and when it pauses for other programs. Pure.
 //!
-//! What other programs use is what they want only if a CPU is idle, or if this work is paused. So while all CPUs are busy and others
-//! use some of them, the work stops once a second for a probe. See `docs/design/guest.md`.
+//! The CPU usage of other programs shows their demand only if a CPU is idle or this work is paused. So while all CPUs
+//! are busy and other programs use some of them, the work pauses once a second to probe their demand. See
+//! `docs/design/guest.md`.
 
 use std::time::Duration;
 
 use coel_os::cores::Ticks;
 
-/// The kernel counts in ticks of 10 ms.
+/// Long enough to span many of the kernel's 10 ms accounting ticks.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 const PROBE: Duration = Duration::from_millis(50);
 /// Other programs that use less than this part of one CPU are ignored.
 const NOISE: f64 = 0.25;
 /// The machine is full if other programs leave less than this part of one CPU.
 const FULL_BELOW: f64 = 0.3;
-/// The share of a full machine that the work keeps, and the most that this may be of any one CPU.
+/// The work's share of a fully loaded machine, and its maximum share of any one CPU there.
 const KEPT: f64 = 1.0 / 32.0;
 const KEPT_OF_CPU_MAX: f64 = 1.0 / 8.0;
-/// CPU seconds that work after a rest may use before it is throttled.
+/// CPU seconds that work may use unthrottled after an idle period.
 const BURST: f64 = 0.1;
 
 /// The machine's counters, and the CPU time of this process.
@@ -25,22 +26,22 @@ pub(super) type Reading = (Ticks, Duration);
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    /// Of the last call.
+    /// The time of the last call.
     at: Duration,
-    /// CPU seconds of one thread that are not paid for yet.
+    /// CPU seconds per thread that pauses have not yet made up for.
     debt: f64,
     sample: Option<(Duration, Reading)>,
-    /// CPUs that other programs want.
+    /// The estimated demand of other programs, in CPUs.
     wanted: f64,
-    /// Whether they might want more or less than that.
+    /// Whether that estimate needs a probe.
     is_unsure: bool,
     is_probing: bool,
     probed_second: u64,
 }
 
 impl Throttle {
-    /// Accounts for `cost`, the CPU time of each of `threads` since the last call. Returns how long to pause before calling again,
-    /// or `None` to go on. All processes must use the same clock for `now`, so that they probe together.
+    /// Charges `cost`, the CPU time per thread since the last call. Returns how long to pause before calling again, or
+    /// `None` to continue. All processes must use the same clock for `now`, so that they probe together.
     pub fn pause(
         &mut self,
         now: Duration,
@@ -51,7 +52,7 @@ impl Throttle {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.at, now));
         self.debt += cost.as_secs_f64() - elapsed.as_secs_f64() * self.duty(threads).unwrap_or(KEPT);
         if self.debt < 0.0 {
-            // After a rest, what is known of the machine is out of date.
+            // After an idle period, the load estimate is stale.
             *self = Self { at: now, ..Self::default() };
             return None;
         }
@@ -85,7 +86,7 @@ impl Throttle {
         (self.debt, self.is_probing) = (self.debt.min(BURST), false);
     }
 
-    /// How many threads fit beside the other programs.
+    /// The number of threads that fit beside other programs.
     pub fn threads_max(&self) -> usize {
         match self.cpus() - self.wanted {
             _ if self.wanted < 0.5 => usize::MAX,
@@ -111,7 +112,7 @@ impl Throttle {
             .map(|(after, before)| after.saturating_sub(before) as f64);
         let total = spent.iter().sum::<f64>().max(1.0);
         let [normal, niced, idle] = spent.map(|ticks| ticks / total * self.cpus());
-        // Neither niced threads nor this process count. The kernel does not say how much the two overlap.
+        // Exclude niced threads and this process. The kernel does not report how much the two overlap.
         let others = (normal + niced - own.saturating_sub(own_before).div_duration_f64(elapsed)).min(normal).max(0.0);
         self.is_unsure = others >= NOISE && idle < 0.5;
         self.wanted = if self.is_unsure && !self.is_probing { self.wanted.max(others) } else { others };
@@ -122,8 +123,9 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    /// Simulates busy nodes with a thread per CPU, in steps of 1 ms, beside a program that wants `wanted(second)` CPUs. Each process
-    /// has the same weight, as in a session of its own. Returns the CPUs that all nodes and the program use in seconds 10 to 20.
+    /// Simulates busy nodes with a thread per CPU, in steps of 1 ms, beside a program that wants `wanted(second)` CPUs.
+    /// Each process has the same weight, as in a session of its own. Returns the CPUs that all nodes and the program
+    /// use in seconds 10 to 20.
     fn simulate(cpus: usize, nodes: usize, wanted: impl Fn(u64) -> f64) -> (f64, f64) {
         #[derive(Default)]
         struct Node {

@@ -199,7 +199,7 @@ fn placed(parts: &[Part]) -> Vec<Placed> {
     tensors
 }
 
-/// The order in which transformers declares the modules of a model and their tensors, as a key to sort by.
+/// A sort key for the order in which transformers declares a model's modules and their tensors.
 fn declared(name: &str) -> Vec<usize> {
     const WORDS: [&str; 28] = [
         "model",
@@ -262,7 +262,7 @@ fn width(tensor: &TensorRange) -> Option<usize> {
     ["F16", "BF16", "I32", "F32", "I64"].iter().position(|wide| *wide == dtype)
 }
 
-/// The header of a weight file. It is padded to 8 bytes, less than a blob's.
+/// The header of a weight file. It is padded to a multiple of 8 bytes, which is less alignment than a blob has.
 fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
     let named: Vec<_> = shard.iter().map(|Placed { tensor, .. }| (rename(&tensor.name), tensor)).collect();
     let entries: Vec<_> = named.iter().map(|(name, tensor)| Entry { name, ..Entry::of(tensor) }).collect();

@@ -91,8 +91,8 @@ impl<'a> Bench<'a> {
         Ok(n as f64 / start.elapsed().as_secs_f64())
     }
 
-    /// Like [`decode`](Self::decode), with the model's adapter and then without: tokens per second of each. The two
-    /// sessions take short turns, so that other work on the machine slows both alike. The KV pool must hold both.
+    /// Like [`decode`](Self::decode), with and without the model's adapter, in that order. The two sessions alternate
+    /// in short turns, so that other work on the machine slows both equally. The KV pool must hold both.
     pub fn decode_with_and_without_adapter(&mut self, context: usize, n: usize) -> Result<[f64; 2], EngineError> {
         let n = n.max(2);
         let (before, tokens) = (self.tokens(context), self.tokens(n));

@@ -191,7 +191,7 @@ impl LocalModel {
             file: dir.display().to_string(),
             source: io::Error::new(io::ErrorKind::Unsupported, error),
         })?;
-        // Commands have printed this one already.
+        // Logged only at info level, since the CLI has already printed it.
         held.notice.iter().for_each(|notice| tracing::info!("{notice}"));
         let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(most_tokens));
         let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };

@@ -117,8 +117,8 @@ pub fn run_texts(
     run_windows(model, files, tokens_max, progress, |_| ())
 }
 
-/// Like [`run_texts`], but leaves the predictor with the mean of its weights after each window. The latest weights
-/// follow the topic of the last passage, and can be worse than none on another.
+/// Like [`run_texts`], but leaves the predictor with its weights averaged over all windows. The final weights are
+/// biased towards the last passage's topic, and can be worse than no training on other text.
 ///
 /// # Errors
 /// Those of [`run_texts`].
@@ -129,7 +129,7 @@ pub fn train(
     progress: impl FnMut(usize),
 ) -> Result<RecallReport, EvalError> {
     let predictor = model.engine.predictor();
-    // This copy lives in the budget for buffers, of which batches of `BATCH_ROWS` use a fraction.
+    // This copy fits in the buffer budget, since batches of `BATCH_ROWS` use only a fraction of it.
     let mut mean: Option<Network> = None;
     let report = run_windows(model, files, tokens_max, progress, |share| {
         predictor.with(|network| mean.get_or_insert_with(|| network.clone()).blend(network, share));
@@ -213,7 +213,7 @@ pub struct DecodeFigures {
 }
 
 impl DecodeFigures {
-    /// The figures of equally long rounds together.
+    /// The mean over rounds of equal length.
     pub fn mean(rounds: &[Self]) -> Self {
         let mean = |of: fn(&Self) -> f64| rounds.iter().map(of).sum::<f64>() / rounds.len() as f64;
         Self {

@@ -69,8 +69,8 @@ struct Checked {
 }
 
 impl DeviceReport {
-    /// Selects and checks a device, and measures the engine that `start` returns for it and for a number of KV cache
-    /// tokens. `release` is the program's version, and `model` describes what `start` loads.
+    /// Selects and checks a device, then benchmarks the engine that `start` returns. `start` takes the device and the
+    /// KV cache size in tokens. `release` is the program's version, and `model` describes what `start` loads.
     pub fn measure(
         release: &str,
         asked: Device,

@@ -59,8 +59,9 @@ pub struct Survey {
     pub losses: Vec<Vec<Option<Loss>>>,
 }
 
-/// Squared error of an expert's weighted output relative to the energy of that output and of the row it is added to,
-/// mean over the expert's rows. For an expert that is already quantized, the weight errors of the slices are simulated.
+/// The squared error of an expert's weighted output, relative to the energy of that output plus the residual row,
+/// averaged over the expert's rows. For an expert that is already quantized, the weight errors of the slices are
+/// simulated.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Loss {
     pub q4: f32,
@@ -182,8 +183,8 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
     })
 }
 
-/// A dense model is not run, since it has nothing to measure. Wire costs are assumed unless there are experts, tokens,
-/// and `wires` is [`Trial::all`].
+/// A dense model is not run, since it has nothing to measure. Wire costs are measured only if there are experts and
+/// tokens and `wires` is [`Trial::all`]. Otherwise defaults are assumed.
 fn run(
     kernels: &mut dyn DynKernels,
     spec: &ModelSpec,
@@ -211,7 +212,7 @@ fn run(
     let repeated = tokens.chunks(window).take(1).cycle().take(wires.len());
     for tokens in tokens.chunks(window).chain(repeated) {
         source.pause();
-        // A batch attends to its own rows in one layer at a time: a fresh cache for each layer never grows.
+        // Each batch is a whole sequence and runs one layer at a time, so a fresh cache per layer suffices.
         let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let chunk = SequenceChunk { tokens: tokens.to_vec(), past: 0, pages: vec![0], wanted: 0 };
         let (batch, step) = ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None }.begin(vec![chunk])?;

@@ -33,7 +33,7 @@ pub(crate) fn open(path: &Path) -> Result<Reader<File>, EvalError> {
     Reader::open(path).map_err(failed(path))
 }
 
-/// Fails if one of `paths` is missing or a folder, so that this is not found out after hours. Reads nothing.
+/// Fails early if one of `paths` is missing or a folder, instead of hours into a run. Reads nothing.
 pub fn check<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), EvalError> {
     paths.into_iter().try_for_each(|path| match fs::metadata(path) {
         Ok(found) if found.is_dir() => Err(failed(path)(fault::at(path)(io::ErrorKind::IsADirectory.into()))),

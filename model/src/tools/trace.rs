@@ -56,7 +56,7 @@ fn window_tokens(engine: &Engine) -> usize {
     WINDOW_TOKENS.min(engine.config().max_position_embeddings)
 }
 
-/// Shows `visit` the tokens and the trace of each window of `files`, which are read as one text.
+/// Calls `visit` with the tokens and the trace of each window of `files`, which are read as one text.
 pub(crate) fn record_windows<'a>(
     model: &'a LocalModel,
     files: impl IntoIterator<Item = &'a Path>,

@@ -104,7 +104,7 @@ impl Model {
     /// The model with `W + scale * B A` in f32.
     fn merged(&self, adapter: &Adapter) -> Self {
         let config = self.spec.config();
-        // By the name of a matrix: its update, and its first output among the update's.
+        // For each matrix name: its update, and the offset of its outputs within that update.
         let mut updates = BTreeMap::new();
         for (layer, pairs) in &adapter.layers {
             for (role, tensor) in layout::layer_tensors(&self.spec, *layer) {
@@ -204,7 +204,7 @@ impl Model {
         logits
     }
 
-    /// Two adapters and the base model, with rows of one adapter both side by side and apart.
+    /// Sequences with two adapters and the base model. One adapter has both adjacent and non-adjacent rows.
     fn sequences(&self) -> [(u32, RowAdapter); 5] {
         let [first, second] = [1, 2].map(|seed| self.loaded(seed));
         [(0, first.clone()), (1, first.clone()), (0, None), (0, second), (2, first)]
@@ -329,7 +329,7 @@ fn every_mixer_keeps_the_adapters_of_a_batch_apart() {
     }
 }
 
-/// Asks another engine for experts, with rows as they would travel.
+/// An expert source that calls another engine, with rows in their wire format.
 struct Peer {
     host: Engine,
     format: RowFormat,

@@ -1,4 +1,4 @@
-//! Checkpoint folders: whole, sharded, old-fashioned and broken.
+//! Checkpoint folders: single-file, sharded, with legacy keys, and broken.
 
 use std::{collections::BTreeMap, fs, path::Path};
 

@@ -1,8 +1,7 @@
-//! Experts in host memory beside a GPU, on a device in hardware or software. The module `gpu` says which tests
-//! are skipped where.
+//! CPU offload beside a hardware or software GPU. The module `gpu` says which tests are skipped where.
 //!
-//! The GPU and the CPU are different kernel classes, so results are compared within the bound for both; `worker/tests`
-//! compares them on one class, bit by bit.
+//! The GPU and the CPU are different kernel classes, so results are compared within a tolerance. `worker/tests`
+//! compares them bit for bit within one class.
 
 use coel_model::{
     kernels::cpu::isa::Isa,

@@ -147,7 +147,8 @@ fn experts_are_predicted_better_than_by_the_next_router_alone() {
     }
     let stats = engine.offload_stats();
     assert_eq!(stats.recall.iter().map(|layer| layer.early.pairs).sum::<u64>(), 2 * 256 * 5 * 4);
-    // The next router alone has a recall of 0.66 from the rows as they are, and of 0.76 once all outputs are there.
+    // For comparison, the next router alone has a recall of 0.66 before any expert output is added, and 0.76 after all
+    // are.
     let [early, late] = stats.mean_recall();
     assert!(early.is_some_and(|early| early > 0.82) && late.is_none(), "{stats:?}");
 }

@@ -49,8 +49,8 @@ use crate::{
 /// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the
 /// order of additions differs.
 const LOGIT_ERROR_MAX: f64 = 1e-5;
-/// The limit for delta nets. They norm each head's output, which magnifies rounding where a query is nearly orthogonal
-/// to the keys.
+/// The limit for DeltaNet layers. They normalize each head's output, which magnifies rounding where a query is nearly
+/// orthogonal to the keys.
 const RECURRENT_ERROR_MAX: f64 = 1e-4;
 
 /// The names of the checkpoints in `tests/families`.
@@ -355,7 +355,7 @@ fn expert_counts_agree_everywhere() {
         let tensors: usize = parts.iter().map(|part| part.tensors.len()).sum();
         assert_eq!(tensors, checkpoint.tensors().len(), "{name}: parts cover every tensor once");
 
-        // A view has the sizes of plain layers only.
+        // `ModelConfig` describes only plain layers.
         if !is_plain(&checkpoint) {
             continue;
         }

@@ -80,7 +80,7 @@ fn files_of_llama_cpp_match_transformers() {
     }
 }
 
-/// llama.cpp's first converter left this matrix as the checkpoint has it.
+/// Early versions of llama.cpp's converter kept this matrix in the checkpoint's layout.
 #[test]
 fn an_early_qwen3_next_file_matches_transformers() {
     let (dir, mut early) = (tempfile::tempdir().unwrap(), editable("qwen3-next"));
@@ -142,7 +142,7 @@ fn the_other_families_match_transformers() {
     }
 }
 
-/// A pull opens a sparse file with these bytes only.
+/// A pull opens a sparse file that has only these bytes.
 #[test]
 fn header_and_small_ranges_give_the_whole_configuration() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! The families with recurrent, latent or mixed caches in the engine: however a sequence is cut, cached, predicted,
-//! repeated or split over stages, it has the bits of one pass.
+//! Families with recurrent, latent or mixed caches: results are bit-identical to a single pass, however a sequence is
+//! chunked, cached, predicted, repeated or split over stages.
 
 use std::{fs, path::Path, thread};
 
@@ -58,7 +58,7 @@ pub fn checkpoints(has: impl Fn(&LayerSpec) -> bool) -> Vec<(String, Checkpoint)
     found
 }
 
-/// Whether the layer sums up earlier tokens, in recurrent state or in pooled rows.
+/// Whether the layer summarizes earlier tokens, in recurrent state or in pooled rows.
 fn has_state(layer: &LayerSpec) -> bool {
     layer.delta_net().is_some() || layer.pools().next().is_some()
 }
@@ -262,8 +262,8 @@ fn the_second_turn_of_a_4k_chat_recomputes_at_most_256_tokens() {
     let checkpoint = with_long_context("qwen3_5-moe", folder.path());
     let options = EngineOptions { kv_tokens: 8160, ..options() };
     let (prompt, reply, question) = (tokens(3700, 1), tokens(300, 2), tokens(40, 3));
-    // The old tokens of a prompt that keeps the reply, of one that strips its reasoning, and of one that asks something
-    // else.
+    // The prefixes that three kinds of second turn reuse: one keeps the reply, one strips its reasoning, and one asks
+    // something else.
     let olds = [[&prompt[..], &reply].concat(), prompt[..3697].to_vec(), prompt[..3500].to_vec()];
     let [whole, staged] = [&[][..], &[1]].map(|splits| {
         let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, splits, &options);

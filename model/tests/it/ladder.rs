@@ -65,7 +65,7 @@ fn rungs_are_swapped_paged_and_reported_under_their_labels() {
 
     block_on(engine.unload_trunk()).unwrap();
     block_on(engine.load_trunk_tensors(rungs[1].trunk().labelled(Q8))).unwrap();
-    // Neither the file that gave the spec nor labels, paging or earlier weights change a result.
+    // Results do not depend on which file supplied the spec, on labels, on paging, or on previously loaded weights.
     let plain = start(&rungs[2]);
     block_on(plain.load_trunk_tensors(rungs[1].trunk())).unwrap();
     ids().for_each(|id| load(&plain, id, rungs[slot(id) as usize].expert(id), false));

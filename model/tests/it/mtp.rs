@@ -34,7 +34,7 @@ fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp").join(name)
 }
 
-/// The last engine has the layer, which it gets as a node does.
+/// A chain whose last engine has the MTP layer, loaded as a node loads it.
 fn engines(name: &str, splits: &[usize]) -> Vec<Engine> {
     let model = Checkpoint::open(&path(name)).unwrap();
     let options = EngineOptions { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineOptions::default() };

@@ -136,8 +136,8 @@ fn packed_and_biased_experts_on_disk_have_the_same_bits_and_are_predicted() {
         if checkpoint.config().sparse_layers().count() < 2 {
             continue;
         }
-        // With every expert in memory by now, this prior is the next router's own input, so it must be the router's
-        // choice.
+        // With every expert in memory by now, the prior is computed from the next router's real input, so it must match
+        // the router's choice.
         engine.predictor().take_recall();
         assert!(run(&engine) == run(&whole), "{path}");
         let recall = engine.predictor().take_recall();

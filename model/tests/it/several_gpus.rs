@@ -115,7 +115,7 @@ fn a_gpu_refuses_the_handles_of_another_and_goes_on() {
     }
 }
 
-/// Checks that the kernels of `user` refuse each kind of handle that those of `owner` have made.
+/// Checks that the kernels of `user` refuse each kind of handle created by the kernels of `owner`.
 fn refuses(owner: Device, user: Device, executor: ExecutorKind) {
     const WIDTH: usize = 32;
     let [theirs, mut kernels] = [owner, user].map(|device| device::open_with(device, executor, 1).unwrap());

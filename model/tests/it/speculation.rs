@@ -49,7 +49,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 const CONTEXT: usize = 128;
 
-/// With a clock that stands still, so that the windows do not depend on the machine.
+/// Uses a frozen clock, so that draft window sizes do not depend on the machine's speed.
 fn speculation() -> Speculation {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     Speculation::on().with_clock(|| *START)
@@ -86,13 +86,14 @@ impl Guide<Failure> for Grammar {
     }
 }
 
-/// Runs a request on stages. Each window is computed when it is sent, so stale ones leave their rows behind.
+/// An entry node that runs a request on stages. Each window is computed when it is sent, so rejected windows leave
+/// stale rows in the cache.
 struct Entry<'a> {
     chain: &'a Chain,
     options: SessionOptions,
     sessions: Vec<StageSession>,
     position: usize,
-    /// With the position of their windows.
+    /// Pending verdicts, each with its window's start position.
     verdicts: VecDeque<(usize, Verdict)>,
     latest_rows: u32,
     /// The sessions are lost at the first window after this many tokens.
@@ -194,7 +195,7 @@ impl Driver for Entry<'_> {
     }
 }
 
-/// Random updates of the attention, if the family takes them.
+/// A random attention adapter, if the family supports one.
 fn adapter(spec: &ModelSpec, random: &mut impl Rng) -> RowAdapter {
     let mut adapter = Adapter::new(spec);
     for (layer, target) in (0..spec.layers().len()).flat_map(|layer| Target::ATTENTION.map(|target| (layer, target))) {
@@ -212,7 +213,7 @@ fn params(random: &mut impl Rng) -> GenerateParams {
         1 => SamplingParams { temperature: 0.7, top_k: 8, ..base },
         2 => SamplingParams { top_p: 0.8, min_p: 0.05, ..base },
         3 => SamplingParams { repetition_penalty: 1.5, frequency_penalty: 0.5, presence_penalty: -1.0, ..base },
-        // So few tokens repeat often enough for lookup.
+        // With only two likely tokens, the output repeats often enough for lookup.
         4 => SamplingParams { logit_bias: [(70, 30.0), (71, 29.0)].into(), ..base },
         _ => base,
     };
@@ -229,8 +230,9 @@ fn form(random: &mut impl Rng) -> Form {
     }
 }
 
-/// In turn: a request on one engine, one on two stages with a grammar, and one on two stages that fail. Each prompt
-/// begins with the previous request's tokens on the same engines, so it reads what that left in the prefix cache.
+/// Cycles through three kinds of request: on one engine, on two stages with a grammar, and on two stages with a
+/// failover. Each prompt starts with the previous request's tokens on the same engines, so it exercises the prefix
+/// cache.
 fn check_families(requests: usize) {
     let folders = fs::read_dir(family("")).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     let mut folders: Vec<_> = folders.collect();

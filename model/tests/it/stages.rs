@@ -237,7 +237,7 @@ fn rows_of_mixed_origin_are_cached_on_no_later_stage() {
     assert!(route.sessions.iter().all(|session| session.lineage() == Lineage::UNCACHEABLE));
     drop(route);
     for engine in &chain.0 {
-        // The engine frees a session's pages between these two jobs at the latest.
+        // By the second of these two jobs, the engine has freed the dropped session's pages.
         let mut session = engine.open_stage(8, 0).unwrap();
         (0..2).for_each(|_| _ = block_on(session.resume(&[], Lineage::UNCACHEABLE)).unwrap());
         assert_eq!(engine.activity().pages_cached, 2, "those before the change");

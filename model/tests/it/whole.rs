@@ -116,7 +116,7 @@ impl Whole {
         outputs
     }
 
-    /// Computes the logits of several chunks together, and shows each call to `seen`.
+    /// Computes the logits of several chunks together, and passes each expert call to `seen`.
     pub fn compute(&mut self, chunks: Vec<SequenceChunk>, mut seen: impl FnMut(&ExpertCall)) -> Vec<Vec<f32>> {
         let (mut batch, mut step) = self.context().begin(chunks).expect("valid chunks");
         loop {

@@ -56,7 +56,7 @@ fn a_session_longer_than_its_window_pool_has_the_bits_of_a_full_cache() {
         };
         check(0, 1000);
         (1000..1040).for_each(|at| check(at, at + 1));
-        // Back to pages that are held, that are cached, and that were reused.
+        // Roll back to pages that are still held, then to cached ones, then to reused ones.
         [1039, 990, 100].into_iter().for_each(|from| check(from, from + 5));
         check(105, 1100);
         block_on(engine.resize_kv(1300)).unwrap();

@@ -14,7 +14,7 @@ use crate::{
 /// Passages that a language model wrote for this project, separated by blank lines.
 const ANCHOR_TEXT: &str = include_str!("general/anchor.txt");
 const ANCHOR_TOKENS_MAX: usize = 128;
-/// Bounds the base model's hidden rows that are kept.
+/// Total anchor tokens, which bounds the memory for the base model's hidden rows.
 const ANCHORS_TOKENS_MAX: usize = 8192;
 /// About the length of a bundled passage.
 const ANCHOR_TOKENS_USUAL: usize = 48;
@@ -50,8 +50,8 @@ pub(crate) fn anchor_divisor(anchors: usize, targets: usize) -> usize {
     targets.max(anchors * ANCHOR_TOKENS_USUAL)
 }
 
-/// Up to `count` passages of `text` in a seeded order. One of the form `User: ...\nAssistant: ...` is a chat, if the
-/// model has a template.
+/// Up to `count` passages of `text` in a seeded order. A passage of the form `User: ...\nAssistant: ...` is encoded as
+/// a chat, if the model has a template.
 pub(crate) fn anchors(
     encoder: &Encoder<'_>,
     text: Option<&str>,

@@ -56,7 +56,8 @@ impl LocalModel {
         Ok(Self { spec, text, id: id.finalize().to_string(), tensors })
     }
 
-    /// `memory` bounds the whole process, including what it holds already. It defaults to half of the machine's.
+    /// `memory` bounds the whole process, including its current resident memory. It defaults to half of the machine's
+    /// RAM.
     pub fn pipeline(
         &self,
         run: &Run,

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::Settings;
 
 const BETA1: f64 = 0.9;
-/// Lower than PyTorch's 0.999, which suits runs of many thousand steps.
+/// Lower than PyTorch's 0.999, which is meant for runs of many thousands of steps.
 const BETA2: f64 = 0.99;
 const EPSILON: f32 = 1e-8;
-/// The shares of a run in which the learning rate rises from zero and falls to zero.
+/// The fractions of a run spent in warm-up and in decay.
 const WARM_UP: f64 = 0.05;
 const DECAY: f64 = 0.4;
 

@@ -1,4 +1,4 @@
-//! Passes through all stages of a model.
+//! Forward and backward passes through all stages of a model.
 //!
 //! The embedding, lookups by token and the loss are computed here, so no stage gets tokens or labels. Replies may come
 //! from peers and are checked before use.
@@ -83,8 +83,8 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// The head runs on `device`, or on the CPU if only the stages have such a device. Once `stop` is set, passes end
-    /// with [`Error::Interrupted`].
+    /// The head runs on `device`, or on the CPU if this process cannot open it. Once `stop` is set, passes end with
+    /// [`Error::Interrupted`].
     pub fn new(base: Base, stages: Vec<Box<dyn Stage>>, device: Device, stop: Arc<AtomicBool>) -> Result<Self, Error> {
         let Base { spec, ends: tensors, .. } = base;
         let open = |device| Model::open(&spec, device, coel_autodiff::source(&spec, tensors.clone()));
@@ -203,7 +203,7 @@ impl Pipeline {
         Ok(self.run(&items, pass)?.losses.iter().sum::<f64>() / targets as f64)
     }
 
-    /// Passes the beginning of `examples` through the layers, until `rows_min` rows are computed.
+    /// Collects routing statistics from the first `examples`, until at least `rows_min` rows are computed.
     pub(crate) fn routing(&mut self, examples: &[&Example], rows_min: usize) -> Result<Vec<Routing>, Error> {
         let inputs: Vec<_> = examples.iter().take(rows_min).map(|example| example.inputs()).collect();
         let (mut routing, mut rows) = (self.no_routing(), 0);

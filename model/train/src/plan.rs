@@ -13,9 +13,9 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::{Settings, data::Example};
 
-/// More held-out records would cost time and tell little more.
+/// More held-out records would slow validation without improving it much.
 const VALIDATION_RECORDS_MAX: usize = 200;
-/// By default a run has the fewest epochs in this range that give it `STEPS_MIN`.
+/// By default, a run uses the fewest epochs in this range that reach `STEPS_MIN` steps.
 const EPOCHS: (usize, usize) = (3, 10);
 const STEPS_MIN: usize = 40;
 
@@ -53,7 +53,7 @@ pub(crate) fn split(records: Vec<Vec<Example>>, settings: &Settings) -> Option<(
     Some((training, held.concat()))
 }
 
-/// The number of steps in a run over so many examples.
+/// The number of steps in a run over `examples` examples.
 pub(crate) fn steps(settings: &Settings, examples: usize) -> usize {
     let per_epoch = examples.div_ceil(settings.batch_size);
     let epochs = settings.epochs.unwrap_or_else(|| STEPS_MIN.div_ceil(per_epoch).clamp(EPOCHS.0, EPOCHS.1));
@@ -71,7 +71,7 @@ pub(crate) fn batch(settings: &Settings, examples: usize, step: usize) -> Vec<us
     }
 }
 
-/// A step's `per_step` indices below `count`, from a cycle through them all.
+/// The `per_step` indices of `step`, taken round-robin from `0..count`.
 pub(crate) fn cycle(count: usize, per_step: usize, step: usize) -> impl Iterator<Item = usize> {
     let per_step = per_step.min(count);
     (step * per_step..(step + 1) * per_step).map(move |index| index % count)

@@ -45,7 +45,7 @@ impl Report {
         100.0 * (self.general_perplexity.after / self.general_perplexity.before - 1.0)
     }
 
-    /// Why the adapter should not be published; empty if it should. A figure that is not a number fails.
+    /// Reasons not to publish the adapter; empty if there are none. NaN fails a check.
     pub fn objections(&self, rise_percent_max: f64) -> Vec<String> {
         let (Change { before, after }, rise) = (self.validation_loss, self.perplexity_rise_percent());
         let checks = [

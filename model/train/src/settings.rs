@@ -12,27 +12,27 @@ use serde::Serialize;
 pub struct Settings {
     /// Overrides `epochs`.
     pub steps: Option<usize>,
-    /// `None` chooses by the number of examples.
+    /// `None` derives it from the number of examples.
     pub epochs: Option<usize>,
     /// New examples in a step.
     pub batch_size: usize,
     pub rank: usize,
     /// `None` is twice the rank.
     pub alpha: Option<f32>,
-    /// The peak rate for A.
+    /// The peak learning rate of A.
     pub learning_rate: f64,
-    /// B's rate over A's.
+    /// The ratio of B's learning rate to A's, as in LoRA+.
     pub b_rate_factor: f64,
     pub weight_decay: f64,
-    /// The largest norm of a gradient; 0 turns clipping off.
+    /// The maximum gradient norm; 0 turns clipping off.
     pub clip: f64,
-    /// Percent of each layer's gate weight that the trained experts cover.
+    /// The most-used experts of each layer are trained, until they cover this percentage of its gate weight.
     pub expert_share: u8,
     /// The weight of the KL divergence from the base model on general text.
     pub kl_weight: f64,
     /// The weight of the next-token loss on that text, the first time that a passage is used.
     pub lm_weight: f64,
-    /// Earlier examples in a step, in percent of `batch_size`.
+    /// Replayed examples from earlier runs in each step, as a percentage of `batch_size`.
     pub replay: u8,
     /// Percent of the data that is held out if no validation data is given.
     pub validation_share: u8,

@@ -18,11 +18,12 @@ use crate::{
     stage::{LayerState, Limits, Pass, Reply, Request, Rows, Stage, StageError},
 };
 
-/// No batch is larger, whatever the memory.
+/// Upper limit on rows per batch, regardless of memory.
 const ROWS_MAX: usize = 1 << 20;
 /// Copies of the adapter: weights, gradient and two moments.
 const STATE_COPIES: u64 = 4;
-/// Copies of one layer's adapter while its state is saved: three values, each cloned and encoded twice.
+/// Copies of one layer's adapter while its state is saved: the weights and two moments, each cloned once and encoded
+/// twice.
 const MESSAGE_COPIES: u64 = 9;
 
 /// A stage that computes in this process.
@@ -32,7 +33,7 @@ pub struct Worker {
     device: Device,
     memory_bytes: u64,
     model: Model,
-    /// `weights` and `gradients` have the same layers and shapes, and so has `moments` after the first step.
+    /// `weights` and `gradients` have the same layers and shapes, as does `moments` after the first step.
     weights: BTreeMap<usize, LayerAdapter>,
     gradients: BTreeMap<usize, LayerAdapter>,
     moments: BTreeMap<usize, [LayerAdapter; 2]>,

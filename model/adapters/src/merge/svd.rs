@@ -1,9 +1,10 @@
 //! The best approximation of a product `B A` at a lower rank, computed without forming the product.
 //!
-//! Gram-Schmidt reduces both factors to orthonormal bases and a small core, whose SVD one-sided Jacobi rotations find.
+//! Gram-Schmidt reduces both factors to orthonormal bases and a small core, which one-sided Jacobi SVD then decomposes.
 //! All of it runs in f64.
 
-/// A vector shorter than this share of its original length, or of the largest singular value, is rounding noise of f32.
+/// Vectors and singular values below this fraction of the original length or of the product's Frobenius norm count as
+/// f32 rounding noise.
 const NOISE: f64 = 1e-7;
 
 /// Rows count as orthogonal below this cosine.
@@ -28,8 +29,8 @@ pub(super) struct Truncated {
     pub total: f64,
 }
 
-/// Keeps the `rank` largest singular values. The new A has orthonormal rows. Factors within the rank are left as they
-/// are.
+/// Keeps the `rank` largest singular values. The new A has orthonormal rows. Factors of at most that rank are returned
+/// unchanged.
 pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
     let (basis_a, in_a) = orthonormalize(&factors.a, factors.rank);
     let (basis_b, in_b) = orthonormalize(&factors.bt, factors.rank);

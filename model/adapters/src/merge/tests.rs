@@ -58,7 +58,7 @@ fn experts_are_weighted_by_their_share_of_tokens() {
 
 #[test]
 fn truncation_keeps_the_largest_singular_values() {
-    // Singular values 1, 4 and 2 on the diagonal, hidden by adding the first row of A to the others.
+    // A diagonal product with singular values 1, 4 and 2, factored so that the rows of A are not orthogonal.
     let row = |entries: &[(usize, f32)]| {
         let mut row = vec![0.0; 8];
         entries.iter().for_each(|(at, value)| row[*at] = *value);

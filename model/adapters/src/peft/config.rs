@@ -13,7 +13,7 @@ use crate::AdapterError;
 /// Ample even with a pattern for every module of a large model.
 const BYTES_MAX: usize = 16 << 20;
 
-/// The first release of PEFT whose A reads the input of a fused expert parameter. In earlier ones it is B that does.
+/// The first PEFT release in which A is the input-side factor of a fused expert parameter. Earlier ones swap A and B.
 pub(super) const ORIENTED_SINCE: [u64; 3] = [0, 19, 1];
 
 /// Unsupported keys, with their descriptions. They are accepted only if null, false or empty.
@@ -116,7 +116,7 @@ fn check_variant(keys: &Map<String, Value>) -> Result<(), AdapterError> {
     }
 }
 
-/// `rank_pattern` or `alpha_pattern`. The first pattern that matches the last parts of a name decides.
+/// `rank_pattern` or `alpha_pattern`. The first pattern that matches a dot-separated suffix of the name applies.
 struct Patterns(Vec<(Pattern, f64)>);
 
 enum Pattern {

@@ -23,7 +23,7 @@ pub fn export(adapter: &Adapter, spec: &ModelSpec, dir: &Path, overwrite: bool) 
     let Some(rank) = commonest(modules.iter().map(|module| module.rank)) else {
         return Err(invalid("it has no updates, and PEFT cannot load an adapter without any"));
     };
-    // One scale for all modules, so that servers which ignore `alpha_pattern` still compute the right thing.
+    // One scale for all modules, so that servers that ignore `alpha_pattern` still apply the correct scale.
     let scales = modules.iter().flat_map(|module| module.loras.iter().flatten()).map(|lora| lora.scale());
     let scale = commonest(scales.filter(|scale| scale.is_normal()).map(f32::to_bits)).map_or(1.0, f32::from_bits);
 
@@ -40,7 +40,7 @@ struct Module<'a> {
     /// Its name within the layer, for `target_modules` or `target_parameters`.
     target: String,
     is_parameter: bool,
-    /// Whether the outputs of gate and up alternate.
+    /// Whether the outputs of gate and up are interleaved.
     alternates: bool,
     /// The names of A and B.
     tensors: [String; 2],
@@ -126,8 +126,8 @@ fn targets(spec: &ModelSpec, modules: &[Module], is_parameter: bool) -> BTreeSet
         if layers.len() < spec.layers().len() || names::has_encoders(spec) {
             names.extend(layers.into_iter().map(|layer| names::in_model(spec, layer, target)));
         } else {
-            // In a model with experts, PEFT takes a bare `gate_proj` to mean the routed experts too.
-            // Other bare names of attention may be an indexer's as well.
+            // In a model with experts, PEFT matches a bare `gate_proj` to the routed experts too. Bare attention names
+            // other than the usual four could also match an indexer's modules.
             let is_usual = |name: &&str| Target::ATTENTION.iter().any(|usual| usual.to_string() == *name);
             let short =
                 target.strip_prefix("self_attn.").filter(is_usual).or(target.strip_prefix("mlp.").filter(|_| is_dense));

@@ -31,8 +31,8 @@ pub(super) fn unusable(path: &Path, why: impl Into<String>) -> AdapterError {
 
 /// The folder that [`import`](super::import) reads for `path`.
 ///
-/// `path` may be the folder, a file in it, or its repository in the Hugging Face cache. It may also be the folder
-/// above: then the `checkpoint-N` with the highest N is taken, or else the only subfolder that has an adapter.
+/// `path` may be the folder, a file in it, or its repository in the Hugging Face cache. It may also be the parent
+/// folder, which selects the only subfolder that has an adapter, or the highest `checkpoint-N`.
 pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
     let has_adapter = |dir: &Path| dir.join(CONFIG_FILE).exists();
     let is_dir = fs::metadata(path).map_err(at(path))?.is_dir();
@@ -117,7 +117,7 @@ pub(super) fn write(
 
     let mut stale = templates::others(dir, chat);
     if !dir.join(CONFIG_FILE).exists() {
-        // These are the user's, not those of an adapter that is being replaced.
+        // Without an adapter in the folder, these templates are the user's. Only name clashes count as stale.
         stale.retain(|file| chat.contains_key(file));
     }
     if let Some(file) = stale.first().filter(|_| !overwrite) {

@@ -14,7 +14,7 @@ const HEAD_BYTES: u64 = 1 << 20;
 const MLX: &str = "MLX's format (mlx-lm)";
 const DIFFUSION: &str = "a format for image models (Kohya or Diffusers)";
 
-/// Parts of the tensor names of each format.
+/// Substrings of tensor names that identify each format.
 const TENSOR_NAMES: [(&str, &str); 7] = [
     (".lora_a\"", MLX),
     (".lora_a.weight\"", "torchtune's format"),
@@ -59,7 +59,7 @@ fn format_of(file: &Path) -> Option<&'static str> {
         "nemo" => Some("NeMo's format"),
         "h5" | "keras" => Some("Keras's format"),
         "onnx_adapter" => Some("ONNX Runtime's format"),
-        // Trainers also keep their optimizer and arguments in such files.
+        // Trainers also save optimizer state and arguments with these extensions, so the name must mention an adapter.
         "pt" | "pth" | "ckpt" | "bin" | "lora" if name.contains("adapter") || name.contains("lora") => {
             Some("PyTorch's pickle format")
         }

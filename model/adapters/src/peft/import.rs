@@ -96,7 +96,7 @@ fn add(adapter: &mut Adapter, layer: usize, target: Target, lora: Lora) -> Resul
     }
 }
 
-/// Makes one update of an expert's gate and up: their A stacked, and their B on the diagonal.
+/// Fuses the updates of an expert's gate and up: A is stacked, and B is block-diagonal.
 fn join(halves: &[Option<Lora>; 2]) -> Result<Lora, AdapterError> {
     let present = || halves.iter().enumerate().filter_map(|(half, lora)| Some((half, lora.as_ref()?)));
     let scale = present().map(|(_, lora)| lora.scale()).find(|scale| *scale != 0.0).unwrap_or(1.0);
@@ -205,7 +205,7 @@ impl Module<'_> {
         target.shape(spec, self.layer).ok_or(AdapterError::NoSuchTarget { layer: self.layer, target })
     }
 
-    /// The update of a linear module that has one of `parts` equal parts of the outputs of `target`.
+    /// The update of a linear module that computes `1 / parts` of the outputs of `target`.
     fn lora(&self, config: &Config, spec: &ModelSpec, target: Target, parts: usize) -> Result<Lora, AdapterError> {
         let (found, expected) = ([parts * self.b.rows, self.a.columns], self.expected(spec, target)?);
         if found != expected {
@@ -215,7 +215,8 @@ impl Module<'_> {
         Lora::new(rank, config.scale(&self.name, rank)?, self.a.values(), transposed(&self.b.values(), rank))
     }
 
-    /// Which of [`names::FUSED`] this module updates, and whether its A reads the input; `None` for a square matrix.
+    /// The index in [`names::FUSED`] of the parameter that this module updates, and whether A is the input-side factor,
+    /// which is `None` for a square matrix.
     fn fused(&self, spec: &ModelSpec) -> Result<(usize, Option<bool>), AdapterError> {
         let found = [self.b.rows, self.a.columns];
         for (which, target) in Target::of_expert(0).into_iter().enumerate() {

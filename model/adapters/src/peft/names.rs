@@ -23,8 +23,8 @@ pub(super) enum Place {
     Matrix(Target),
     /// The gate (0) or up (1) projection of one expert, as transformers 4 has them.
     ExpertHalf { expert: u16, half: usize },
-    /// One fused parameter of all experts. PEFT names it after the module that holds both, so only its shape tells
-    /// which.
+    /// One fused parameter of all experts. PEFT gives both fused parameters the name of their module, so only the shape
+    /// tells them apart.
     Experts,
 }
 
@@ -110,7 +110,7 @@ pub(super) fn trunk_modules(spec: &ModelSpec, layer: usize) -> impl Iterator<Ite
     trunk_targets(spec, layer).into_iter().map(move |(target, tensor)| (target, module(&tensor.name)))
 }
 
-/// Whether transformers holds the experts transposed, with the outputs of gate and up alternating.
+/// Whether transformers holds the experts transposed, with the outputs of gate and up interleaved.
 pub(super) fn alternates_experts(spec: &ModelSpec) -> bool {
     spec.family() == Family::GptOss
 }
@@ -135,7 +135,7 @@ pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     }
 }
 
-/// The full name of something that is called `name` within layer `layer`.
+/// The full path of the module or parameter `name` in layer `layer`.
 pub(super) fn in_model(spec: &ModelSpec, layer: usize, name: &str) -> String {
     format!("model.{}layers.{layer}.{name}", if has_encoders(spec) { "language_model." } else { "" })
 }

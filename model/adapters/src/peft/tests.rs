@@ -1,5 +1,5 @@
-//! Folders that PEFT saved, folders made here, and round trips. `tests/python/peft_adapters.py` checks against PEFT
-//! itself.
+//! Import and export of recorded PEFT folders and of synthetic ones. `tests/python/peft_adapters.py` checks against
+//! PEFT itself.
 
 use std::{
     collections::BTreeMap,

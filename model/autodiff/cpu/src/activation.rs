@@ -11,8 +11,8 @@ use crate::{
     rows::{sum, swiglu, swiglu_backward},
 };
 
-/// `g * sigmoid(linear * g + cubic * g^3) * (u + offset)`, with `g` at most `limit` and `u` within it. Every activation
-/// has this form.
+/// `g * sigmoid(linear * g + cubic * g^3) * (u + offset)`, after clamping `g <= limit` and `|u| <= limit`. Every
+/// activation has this form.
 #[derive(Clone, Copy, PartialEq)]
 pub struct Gating {
     linear: f32,
@@ -46,7 +46,7 @@ impl Gating {
         }
     }
 
-    /// Replaces the inputs with their gradients, given the gradient `d` of the result. Returns that of `factor`.
+    /// Replaces the inputs with their gradients, given the output gradient `d`. Returns the gradient of `factor`.
     pub fn backward(self, gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
         match self == Self::SILU {
             true => swiglu_backward(Isa::best(), gate, up, factor, d),
@@ -54,7 +54,7 @@ impl Gating {
         }
     }
 
-    /// The three factors of the result. A NaN passes the limits.
+    /// The three factors of the result. Clamping propagates NaN.
     #[inline(always)]
     fn factors(self, gate: f32, up: f32) -> [f32; 3] {
         let g = if gate > self.limit { self.limit } else { gate };

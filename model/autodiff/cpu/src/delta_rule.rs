@@ -106,7 +106,7 @@ impl DeltaRule<'_> {
                     advance(isa, self.token(*row, head), &mut states[(at + 1) * size..][..size], error);
                 }
                 for (at, (&row, error)) in run.iter().zip(errors.chunks(dim)).enumerate().rev() {
-                    // The result of a prefix belongs to the segment that has its rows.
+                    // Prefix rows get their output gradient from the segment that owns them.
                     let d = if segment.contains(&row) { &d[self.start(2, row, head)..][..dim] } else { &zeros };
                     let sums = gradients.each_mut().map(|sums| {
                         let width = sums.len() / rows;
@@ -167,8 +167,8 @@ per_isa! {
 }
 
 per_isa! {
-    /// Adds a token's gradients to `sums`, and turns `d_state` from the gradient of the state after it into that of the
-    /// state before it. `states` has those two, and `d` is the gradient of the token's result.
+    /// Backpropagates through one token. Adds its gradients to `sums`, and steps `d_state` back to the previous state.
+    /// `states` has the states before and after the token, and `d` is its output gradient.
     fn advance_backward<V>(token: [&[f32]; 5], states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
         let ([q, k, ..], beta, decay, [dq, dk, dv, d_beta, d_decay]) = (token, token[3][0], token[4][0], sums);
         let (dim, (before, after)) = (d.len(), states.split_at(d_state.len()));

@@ -1,6 +1,6 @@
 //! A layer's routed experts: `y = sum over chosen experts of gate weight * down(activation(gate x, up x))`.
 //!
-//! The matrices carry their biases, and the gate's matrix the activation.
+//! Each matrix carries its bias, and the gate matrix also carries the activation.
 
 use std::cmp::Reverse;
 
@@ -59,7 +59,8 @@ impl Mixture<'_> {
         row * (self.gates.len() / (self.x.len() / self.hidden())) + expert.index
     }
 
-    /// Runs `task` for each expert and its item, the largest first, and returns the sum of the rows that they return.
+    /// Runs `task` for each expert and its item, busiest expert first, and scatter-adds the returned rows. `keep`
+    /// receives the task's second result.
     fn sum<T: Send, R: Send>(
         &self,
         threads: &Threads,
@@ -123,7 +124,8 @@ impl Mixture<'_> {
         Gradients { x, gates, updates }
     }
 
-    /// The gradients of the expert's rows and of their gate weights. Those of its updates go to `updates`.
+    /// Returns the gradients of the expert's input rows and gate weights, and writes the gradients of its updates to
+    /// `updates`.
     fn expert_backward(
         &self,
         threads: &Threads,
@@ -178,7 +180,7 @@ fn add_biases(linear: &Linear<'_>, y: &mut [f32], factor: impl Fn(usize) -> f32)
     }
 }
 
-/// These rows of a matrix with `width` columns.
+/// Gathers `rows` of a matrix with `width` columns.
 pub fn gather(values: &[f32], width: usize, rows: &[usize]) -> Vec<f32> {
     let mut out = Vec::with_capacity(rows.len() * width);
     rows.iter().for_each(|row| out.extend_from_slice(&values[row * width..][..width]));

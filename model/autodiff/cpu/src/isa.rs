@@ -1,7 +1,7 @@
 //! Runtime detection of instruction sets, and function multiversioning.
 //!
-//! `coel_weights::isa` counts AVX-512 only with VNNI. Floats do not need that, and are twice as fast with AVX-512 on
-//! Skylake too.
+//! `coel_weights::isa` uses AVX-512 only with VNNI. Float kernels do not need VNNI, and AVX-512 doubles their speed
+//! even on Skylake, which lacks it.
 
 use std::sync::LazyLock;
 
@@ -44,8 +44,8 @@ impl Isa {
     }
 }
 
-/// Compiles a function for each instruction set. It gains a first parameter, the `Isa` to use, whose lanes the body
-/// knows as `$lanes`.
+/// Compiles a function for each instruction set. The function gains a first parameter, the `Isa` to use, and `$lanes`
+/// names the matching SIMD vector type in its body.
 macro_rules! per_isa {
     ($(#[$meta:meta])* $vis:vis fn $name:ident<$lanes:ident>($($arg:ident: $ty:ty),* $(,)?) $(-> $out:ty)? $body:block) => {
         $(#[$meta])*

@@ -74,7 +74,7 @@ impl MatmulLanes for Portable {
 impl MatmulLanes for Avx2 {
     const TILE: [usize; 2] = [6, 1];
 
-    /// Transposes squares of four within the halves of registers, then exchanges the halves.
+    /// Transposes 4x4 blocks within the 128-bit halves of registers, then exchanges the halves.
     #[inline(always)]
     unsafe fn transpose(rows: [Self; LANES]) -> [Self; LANES] {
         // SAFETY: `Avx2` is `repr(C)` with two such fields.

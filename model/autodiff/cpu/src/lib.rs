@@ -1,15 +1,15 @@
 //! Fused forward and backward operations for training on the CPU.
 //!
 //! `coel-autodiff` registers these as custom operations of burn's autodiff, and tests them against the same layers
-//! written in burn's own operations. They are a crate of their own so that they are fully optimized and the CUDA code
-//! is not.
+//! written in burn's own operations. They are a separate crate so that they can be compiled with full optimization
+//! while the CUDA code is not.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`experts`] | a layer's routed experts |
 //! | [`attention`] | causal attention over sequences that share prefixes |
 //! | `attention::heads` | its loops, with sinks and masks |
-//! | `delta_rule` | the recurrence of a delta net over such sequences |
+//! | `delta_rule` | the DeltaNet recurrence over such sequences |
 //! | `activation` | the activations of gated blocks |
 //! | [`linear`] | a frozen projection with a low-rank update |
 //! | [`rows`], `rotary` | norms, rotation, SwiGLU and losses |

@@ -58,7 +58,8 @@ impl Linear<'_> {
         (y, low)
     }
 
-    /// The gradient of `x A^T` from that of the output, which both other gradients need. Empty without an update.
+    /// The gradient of `x A^T`, given the output gradient `dy`. The input and update gradients both need it. Empty
+    /// without an update.
     pub fn low_gradient(&self, threads: &Threads, dy: &[f32]) -> Vec<f32> {
         let Some(update) = self.update else { return Vec::new() };
         scaled(product(threads, Operand::new(dy, self.outputs()), self.factors(update)[1].t()), update.scale)

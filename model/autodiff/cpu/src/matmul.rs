@@ -15,7 +15,7 @@ use crate::{
 
 /// Rows of a panel. Products are summed in runs of this length.
 const DEPTH: usize = 128;
-/// Lines in a row of a panel.
+/// Cache lines in a row of a panel.
 const LINES: usize = 2;
 const WIDTH: usize = LINES * LANES;
 /// Rows and columns of the left operand that are packed at a time, sized for L2.
@@ -84,7 +84,7 @@ fn matmul_on(isa: Isa, threads: &Threads, output: Output<'_>, left: Operand<'_>,
     let wanted = if m * k * n < PARALLEL_TERMS { 1 } else { threads.count() };
     let height = m.div_ceil(m.div_ceil(ROWS)).next_multiple_of(LANES);
     let strips = m.div_ceil(height);
-    // Columns are divided only as far as it takes to give every thread a similar share.
+    // Split the columns into the fewest parts that balance the load over the threads.
     let parts = (1..wanted).find(|parts| (strips * parts).is_multiple_of(wanted) || strips * parts >= 4 * wanted);
     let width = n.div_ceil(parts.unwrap_or(wanted)).next_multiple_of(WIDTH);
     let product = &Product { isa, left, right, output: values.as_mut_ptr(), stride, add };
@@ -135,7 +135,7 @@ impl Product<'_> {
     }
 }
 
-/// The weights that come next, to be prefetched in equal shares.
+/// The next panel's weights, which are prefetched in equal parts.
 #[derive(Default)]
 struct Ahead<'a> {
     bytes: &'a [u8],
@@ -144,7 +144,7 @@ struct Ahead<'a> {
 
 impl<'a> Ahead<'a> {
     fn new(bytes: &'a [u8], shares: usize) -> Self {
-        // A prefetch ignores pages that are not mapped yet. Linux maps 64 KiB of a file at each fault.
+        // Touch the pages first, since a prefetch ignores unmapped ones. Linux maps 64 KiB of a file at each fault.
         for byte in bytes.iter().step_by(64 << 10).chain(bytes.last()) {
             black_box(*byte);
         }
@@ -208,7 +208,7 @@ fn tile<V: MatmulLanes, const R: usize, const C: usize>(
 ) {
     let left = step.left[row * DEPTH / LANES..][..R * DEPTH / LANES].as_ptr().cast::<f32>();
     assert!(step.panel.len() <= DEPTH * LINES && line + C <= LINES && row + R <= step.shape[0]);
-    // SAFETY: `per_isa` chose lanes that this machine has. `left` has `R` rows of `DEPTH` values, and `k` is below
+    // SAFETY: `per_isa` chose a `V` that this CPU supports. `left` has `R` rows of `DEPTH` values, and `k` is below
     // `DEPTH`. The output is accessed only within `step.shape`.
     unsafe {
         let mut sums = [[V::splat(0.0); C]; R];

@@ -1,6 +1,6 @@
 //! Matmul operands, and their packing into f32 panels.
 
-// Indexed loops over squares unroll to registers.
+// Indexed loops over 16x16 blocks unroll to registers.
 #![allow(clippy::needless_range_loop)]
 
 use std::ops::Range;
@@ -61,8 +61,7 @@ impl<'a> Operand<'a> {
         if self.transposed { [cols, rows] } else { [rows, cols] }
     }
 
-    /// The bytes of these stored rows if they are worth prefetching. Slices are read in an order that processors
-    /// predict.
+    /// The bytes of these stored rows, if they are worth prefetching. The hardware prefetcher already handles slices.
     pub(crate) fn ahead(&self, rows: Range<usize>) -> &'a [u8] {
         match self.stored {
             Stored::Weight(Weight::Exact(exact)) => {
@@ -112,9 +111,9 @@ impl Target<'_> {
         let (down, across) = (self.rows.len().div_ceil(LANES), self.cols.len().div_ceil(LANES));
         assert!(across <= self.lines && down * LANES * self.lines <= self.panel.len());
         let (panel, lines) = (self.panel.as_mut_ptr(), self.lines);
-        // SAFETY: `per_isa` chose lanes that this machine has, and the assertion keeps all lines inside the panel.
+        // SAFETY: `per_isa` chose a `V` that this CPU supports, and the assertion keeps all lines inside the panel.
         unsafe {
-            // Either order follows the source's rows.
+            // Both loop orders read the source row by row.
             if transposed {
                 for j in 0..across {
                     for i in 0..down {
@@ -144,7 +143,7 @@ unsafe fn store<V: MatmulLanes>(square: [V; LANES], first: *mut Line, step: usiz
     }
 }
 
-/// A matrix that is read in squares of 16, in the orientation in which that is cheap.
+/// A matrix that is read in 16x16 blocks, in its storage orientation.
 trait Squares {
     /// # Safety
     /// The machine has `V`.
@@ -174,8 +173,8 @@ impl<'a, T: Copy + Default> Rows<'a, T> {
     }
 }
 
-/// The square of a [`Rows`] at `$row` and `$col`. `$load` converts the 16 elements at the pointer `$line`. A closure
-/// would not inherit the caller's instruction set.
+/// Loads the 16x16 block of a [`Rows`] at `$row` and `$col`. `$load` converts the 16 elements at the pointer `$line`.
+/// This is a macro because a closure would not inherit the caller's target features.
 macro_rules! load_rows {
     ($rows:expr, $row:ident, $col:ident, |$line:ident| $load:expr) => {{
         let (rows, padded) = ($rows, &mut None);

@@ -5,7 +5,7 @@ use coel_kernels::angles::Angles;
 use crate::isa::per_isa;
 
 per_isa! {
-    /// [`rotate`](crate::rows::rotate) for the start of each head, as far as `angles` reach.
+    /// [`rotate`](crate::rows::rotate) for the first `2 * angles.half()` values of each head.
     pub fn rotate_heads<V>(x: &mut [f32], width: usize, head_dim: usize, angles: &Angles, direction: f32) {
         for (row, x) in x.chunks_exact_mut(width).enumerate() {
             let (cos, sin) = angles.row(row);

@@ -1,4 +1,4 @@
-//! Operations on single rows, with their gradients. A name that starts with `d` is the loss's gradient for that value.
+//! Row-wise operations and their gradients. `dx` is the gradient of the loss with respect to `x`.
 
 use coel_kernels::{
     angles::Angles,
@@ -15,7 +15,7 @@ const NEGLIGIBLE: f32 = -50.0;
 pub(crate) fn sum(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
     let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<LANES>(), b.as_chunks::<LANES>());
     let mut total = a_rest.iter().zip(b_rest).map(|(a, b)| f64::from(term(*a, *b))).sum::<f64>();
-    // Short runs keep the error of a vocabulary's sum small.
+    // Summing short chunks in f32 and their totals in f64 limits the error over a whole vocabulary.
     for (a, b) in a.chunks(64).zip(b.chunks(64)) {
         let mut sums = [0.0; LANES];
         for (a, b) in a.iter().zip(b) {
@@ -89,7 +89,7 @@ pub fn accumulate(sums: &mut [f32], values: &[f32]) {
 }
 
 per_isa! {
-    /// `x / sqrt(mean(x^2) + eps) * weight` over each run of as many values as `weight` has.
+    /// `x / sqrt(mean(x^2) + eps) * weight` over chunks of `weight.len()` values.
     pub fn rms_norm<V>(x: &[f32], weight: &[f32], eps: f32) -> Vec<f32> {
         let mut y = x.to_vec();
         for y in y.chunks_exact_mut(weight.len()) {
@@ -134,7 +134,7 @@ per_isa! {
 }
 
 per_isa! {
-    /// Replaces the inputs of [`swiglu`] with their gradients, given the gradient `d` of its result. Returns that of
+    /// Replaces the inputs of [`swiglu`] with their gradients, given the output gradient `d`. Returns the gradient of
     /// `factor`.
     pub fn swiglu_backward<V>(gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
         for (d, (gate, up)) in d.iter_mut().zip(gate.iter_mut().zip(up)) {
@@ -146,7 +146,7 @@ per_isa! {
     }
 }
 
-/// The cross-entropy of `scale * logits` for `token`. Replaces `logits` with the gradient of `weight` times that.
+/// The cross-entropy of `scale * logits` for `token`. Replaces `logits` with the gradient of `weight * loss`.
 pub fn cross_entropy(logits: &mut [f32], scale: f32, token: usize, weight: f32) -> f32 {
     let logit = f64::from(logits[token] * scale);
     let loss = softmax(Isa::best(), logits, scale) - logit;
@@ -155,7 +155,7 @@ pub fn cross_entropy(logits: &mut [f32], scale: f32, token: usize, weight: f32) 
     loss as f32
 }
 
-/// Like [`cross_entropy`] for the KL divergence from the distribution of `scale * reference`, which it overwrites.
+/// Like [`cross_entropy`], for `KL(softmax(scale * reference) || softmax(scale * logits))`. Overwrites `reference`.
 pub fn divergence(logits: &mut [f32], scale: f32, reference: &mut [f32], weight: f32) -> f32 {
     let gaps: Vec<f32> = reference.iter().zip(&*logits).map(|(reference, logit)| (reference - logit) * scale).collect();
     let offset = (softmax(Isa::best(), logits, scale) - softmax(Isa::best(), reference, scale)) as f32;

@@ -10,7 +10,7 @@ use coel_weights::{
 
 use super::{POOLED_SEGMENTS_MAX, Work};
 
-/// The widths of a layer, with 0 for what it lacks.
+/// The dimensions of a layer, with 0 for blocks that it lacks.
 #[derive(Default)]
 pub(super) struct Sizes {
     pub(super) hidden: f64,
@@ -20,7 +20,7 @@ pub(super) struct Sizes {
     pub(super) kv: f64,
     /// Keys for each token: more than 1 with pooled entries.
     pub(super) keys: f64,
-    /// Copies of attention's weights in burn's operations: 2 with sinks.
+    /// Copies of the attention weights in the generic implementation: 2 with sinks.
     pub(super) weights: f64,
     /// The number of extra steps on queries and keys, counting the norm and clipping.
     pub(super) steps: f64,
@@ -35,7 +35,7 @@ pub(super) struct Sizes {
     pub(super) updates: f64,
 }
 
-/// Values that blocks hold beyond those of attention, norms and gated blocks.
+/// Buffers other than those of attention, norms and gated blocks, in values.
 #[derive(Default)]
 pub(super) struct ExtraBuffers {
     /// Saved for the backward pass.
@@ -116,7 +116,7 @@ impl ExtraBuffers {
             Mixer::Latent(it) => 2 * it.query_rank.unwrap_or(0),
             Mixer::Compressed(it) => 2 * it.query_rank + it.output_width() + 3 * it.rope_dim,
             Mixer::DeltaNet(it) => {
-                // The gradients of all heads may wait for their turn to be summed.
+                // Heads are summed in a fixed order, so the gradients of all of them may be buffered.
                 let gradients =
                     rows * (5 * it.conv_width() + it.value_heads * (2 * it.key_dim + it.value_dim + 2)) as f64;
                 let states = DeltaRule::states(longest) * ((it.key_dim + 1) * it.value_dim) as f64 + 4.0 * longest;
@@ -153,7 +153,7 @@ impl ExtraBuffers {
         let kept = match streams.mixing {
             Mixing::Gated { rank } => 5.0 * width + 4.0 * rank as f64,
             Mixing::Sinkhorn { iterations, .. } => {
-                // The nodes of the graph, whatever the number of rows.
+                // Graph nodes, whose size does not depend on the number of rows.
                 self.add(blocks * iterations as f64, 4096.0, 4096.0);
                 3.0 * width + (2.0 * iterations as f64 + 6.0) * count * (count + 1.0)
             }

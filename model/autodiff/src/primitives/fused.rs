@@ -52,7 +52,7 @@ impl Floats {
         Array(self.0)
     }
 
-    /// `values` in the shape of these.
+    /// Wraps `values` in an array of the same shape as `self`.
     fn like(&self, values: Vec<f32>) -> Array<Flex> {
         let shape = self.0.layout().shape().clone();
         Array(FlexTensor::from_data(burn::tensor::TensorData::new(values, shape)))
@@ -72,7 +72,7 @@ fn linear<'a>(matrices: &'a Matrices<Weight>, site: Site, place: &Option<Place>,
     Linear { weights: &matrices[&site], update }
 }
 
-/// Only attention to groups needs masks.
+/// Explicit masks are built only for attention over groups.
 fn heads(sight: &Sight) -> Heads<'_> {
     let masks = sight.groups.iter().flat_map(|_| sight.layout.runs(QUERIES)).map(|rows| sight.mask(rows));
     Heads { shape: sight.shape, forest: &sight.layout.forest, sinks: &sight.sinks, masks: masks.collect() }

@@ -56,7 +56,7 @@ fn take<B: Backend>(x: &Var<B>, rows: impl IntoIterator<Item = Option<usize>>) -
     unary(x, gather(value(x), &rows), move |d| gather(d, &inverse(rows, count)))
 }
 
-/// For each of `count` rows, where it is in `rows`.
+/// The inverse mapping: for each of `count` source rows, its index in `rows`.
 fn inverse(rows: impl IntoIterator<Item = Option<usize>>, count: usize) -> Vec<Option<usize>> {
     let mut places = vec![None; count];
     for (place, row) in rows.into_iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Accumulation, cancellation, and arguments that do not fit.
+//! Gradient accumulation, cancellation and invalid arguments.
 
 use std::sync::mpsc;
 

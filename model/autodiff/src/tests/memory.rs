@@ -47,7 +47,8 @@ fn measure<T>(work: impl FnOnce() -> T) -> (T, [u64; 2]) {
     (work(), [&HELD, &PEAK].map(|bytes| bytes.load(Relaxed).max(0) as u64))
 }
 
-/// Checks one batch against the estimate for `device`. `weights` is what the model copies of one part.
+/// Checks one batch against the estimate for `device`. `weights` is the number of weight bytes that the model copies
+/// for one part.
 fn check(tiny: &Tiny, model: &mut Model, device: Device, weights: u64, lengths: &[usize], rank: usize) {
     let (packed, adapter, layers) = (pack(&sequences(lengths, 1)), tiny.adapter(rank - 1), tiny.layers().len());
     let (rows, longest) = (packed.batch.rows(), packed.batch.longest().unwrap());
@@ -79,7 +80,7 @@ fn check(tiny: &Tiny, model: &mut Model, device: Device, weights: u64, lengths: 
 
 /// Graphs must not stay in burn's table, whether or not they have had a backward pass.
 fn check_leaks(tiny: &Tiny, passes: usize) {
-    // Another thread would allocate its scratch at a time that is not known.
+    // A second thread would allocate its scratch at an unpredictable time.
     let (mut model, packed) = (tiny.on(Device::Cpu { threads: 1 }), pack(&sequences(&[2], 0)));
     let (adapter, input) = (tiny.adapter(1), tiny.input(tiny.layers(), &packed, &model.embed(&packed.tokens).unwrap()));
     for (keep, backward) in [(ALL, true), (ALL, false), (Keep::Nothing, false)] {

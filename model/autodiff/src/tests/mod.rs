@@ -1,4 +1,4 @@
-//! Tests of whole passes. They are unit tests so that they can run the code for devices on the CPU.
+//! Tests of whole passes. They are unit tests so that they can run the generic (GPU) implementation on the CPU.
 
 mod interface;
 mod memory;

@@ -1,4 +1,4 @@
-//! Losses, gradients and routing against PyTorch, and between the ways to compute them.
+//! Compares losses, gradients and routing with PyTorch, and between the fused and generic implementations.
 
 use std::{fs, path::Path};
 
@@ -17,7 +17,8 @@ fn token_rows(reference: &Tensors, name: &str) -> Vec<Vec<u32>> {
     tokens.chunks(shape[1]).map(|row| row.iter().map(|token| *token as u32).collect()).collect()
 }
 
-/// Checks the losses, the gradient as a whole, and each matrix by itself so that a small one cannot hide.
+/// Checks the losses, the whole gradient, and each matrix separately, so that large matrices cannot mask an error in a
+/// small one.
 #[track_caller]
 fn assert_matches(found: &Step, losses: &[f32], mut gradients: &[f32], tolerance: f64, what: &str) {
     let whole = relative_error(&matrices(&found.gradients).collect::<Vec<_>>().concat(), gradients);
@@ -25,8 +26,8 @@ fn assert_matches(found: &Step, losses: &[f32], mut gradients: &[f32], tolerance
         matrices(&found.gradients).map(|found| relative_error(found, gradients.split_off(..found.len()).unwrap()));
     let (worst, loss) = (each.max_by(f64::total_cmp).unwrap(), relative_error(&found.losses, losses));
     println!("{what}: losses {loss:.1e}, gradient {whole:.1e}, worst matrix {worst:.1e}");
-    // In these models, PyTorch's own f32 is further from its f64: by 7e-4 in one matrix of DeepSeek-V3 whose gradient
-    // nearly cancels, and by up to 6e-5 in those of the other two.
+    // These models need wider tolerances, since even PyTorch's f32 differs from its f64: by 7e-4 in one matrix of
+    // DeepSeek-V3 whose gradient nearly cancels, and by up to 6e-5 in the matrices of the other two.
     let [of_whole, of_each] = match what.split(',').next() {
         Some("deepseek-v3") => [1.0, 500.0],
         Some("qwen3_5-moe" | "qwen4-exp") => [10.0, 100.0],
@@ -145,8 +146,8 @@ fn bits_do_not_depend_on_threads_ranges_or_checkpointing() {
 
 #[test]
 fn long_sequences_have_the_gradients_of_pytorch() {
-    // They cross the delta rule's checkpoints and the blocks of masked attention, in ranges of one layer that are
-    // recomputed.
+    // The sequences span several delta-rule checkpoints and attention blocks. Each layer is its own range, and is
+    // recomputed in the backward pass.
     let reference = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/long_gradients.safetensors"));
     for family in ["deepseek-v4", "qwen4-exp"] {
         let tiny = Tiny::open(family, Precision::Exact);

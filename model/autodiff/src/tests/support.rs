@@ -47,7 +47,7 @@ impl Tiny {
         source(&self.spec, self.tensors.clone())
     }
 
-    /// The input of `layers`: `rows`, and what they look up.
+    /// The input of `layers`: `rows`, followed by the layers' token lookups.
     pub(super) fn input(&self, layers: Range<usize>, packed: &Packed, rows: &[f32]) -> Vec<f32> {
         let lookups =
             layers.flat_map(|layer| look_up(&self.spec, layer, &self.tensors, &packed.batch, &packed.tokens).unwrap());
@@ -58,7 +58,7 @@ impl Tiny {
         Model::open(&self.spec, device, self.source()).unwrap()
     }
 
-    /// The code that devices run, on the CPU.
+    /// The generic (GPU) implementation, on the CPU.
     pub(super) fn on_flex(&self) -> Model {
         let runner =
             Runner::new(&self.spec, Generic::<Flex>(Arc::new(Plain(FlexDevice))), Arc::new(Threads::new(1).unwrap()));
@@ -70,7 +70,8 @@ impl Tiny {
         if env::var_os("COEL_TEST_CUDA").is_some() { self.on(Device::Cuda(0)) } else { self.on_flex() }
     }
 
-    /// The adapter of `scripts/make_gradients.py` if `rank` is 1: ranks alternate between `rank` and one more.
+    /// Ranks alternate between `rank` and `rank + 1`. For a `rank` of 1, this is the adapter of
+    /// `scripts/make_gradients.py`.
     pub(super) fn adapter(&self, rank: usize) -> Adapter {
         let (mut pairs, mut drawn) = (0.., 0u64..);
         let mut draw = |count: usize| {

@@ -1,4 +1,4 @@
-//! What the blocks ask of their caller. Serving and training each implement both traits.
+//! The traits through which blocks access weights and earlier tokens. Serving and training each implement both.
 
 use burn::tensor::backend::Backend;
 use coel_kernels::{angles::Angles, internal::Side};
@@ -6,14 +6,14 @@ use coel_weights::{config::DeltaNet, layout::Role};
 
 use crate::{array::Array, ops};
 
-/// The weights of a layer or of the head, and the operations on single rows that have more than one implementation.
+/// Access to the weights of a layer or of the head, and the row-wise operations that an implementation may fuse.
 pub trait Operations<B: Backend> {
     fn has(&self, role: Role) -> bool;
 
     /// `[1, len]`, or `None` if there is no such vector.
     fn vector(&self, role: Role) -> Option<Array<B>>;
 
-    /// A vector that the host reads to choose and weigh experts.
+    /// A router vector in host memory: the selection bias or the expert scales.
     fn values(&self, role: Role) -> Option<&[f32]>;
 
     /// `W x` for each row, plus the matrix's [bias](super::bias_of) and the adapter's term.
@@ -36,12 +36,12 @@ pub trait Operations<B: Backend> {
     /// The product of `[batch, m, k]` and `[batch, k, n]`.
     fn matmul(&self, left: Array<B>, right: Array<B>) -> Array<B>;
 
-    /// The RMS norm of each run of as many values as the constant `weight` has.
+    /// RMS norm over chunks of `weight`'s width. `weight` gets no gradient.
     fn rms_norm(&self, x: Array<B>, weight: &Array<B>, eps: f32) -> Array<B> {
         ops::rms_norm(x, weight, eps)
     }
 
-    /// Rotates the start of each head, as far as `angles` reach.
+    /// Applies RoPE to the first `2 * angles.half()` values of each head.
     fn rotate(&self, x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
         ops::rotate_heads(x, head_dim, angles)
     }
@@ -57,19 +57,22 @@ pub trait Sequences<B: Backend> {
     /// The position of each row in its sequence.
     fn positions(&self) -> Vec<usize>;
 
-    /// Causal attention from `q [n, heads * head_dim]`, as `[n, heads * value_dim]`. Without `v`, keys start with their values.
+    /// Causal attention from `q [n, heads * head_dim]`, as `[n, heads * value_dim]`. Without `v`, each value is a
+    /// prefix of its key.
     fn attend(&mut self, q: Array<B>, k: Array<B>, v: Option<Array<B>>, how: Attend<B>) -> Array<B>;
 
-    /// The causal convolution of each column of `x` with that of `taps [kernel, width]`, whose last row is for the current token.
-    /// Taps are `dilation` tokens apart. Serving keeps earlier rows in the cache `side`, or else in the recurrent state.
+    /// Depthwise causal convolution of `x` with `taps [kernel, width]`, whose last row applies to the current token.
+    /// Taps are `dilation` tokens apart. Serving keeps earlier rows in the cache `side`, or else in the recurrent
+    /// state.
     fn convolve(&mut self, x: Array<B>, taps: Array<B>, dilation: usize, side: Option<Side>) -> Array<B>;
 
-    /// For each group of `ratio` positions that a row completes, in the order of rows: the last `len` rows of `x` up to that one,
-    /// with zeros before the start of its sequence, and the group's number. `None` if no row completes a group.
+    /// Gathers the pooling inputs of each group of `ratio` positions that this batch completes, in row order: the `len`
+    /// rows of `x` up to the group's end, zero-padded before the start of the sequence. Also returns each group's index
+    /// in its sequence. `None` if no group is completed.
     fn group_rows(&mut self, side: Side, x: Array<B>, ratio: usize, len: usize) -> Option<(Array<B>, Vec<usize>)>;
 
-    /// Each row's `count` best complete groups, ascending. A score is the sum over heads of `weights[h] * relu(q[h] . key)`, and
-    /// ties go to the earlier group. `keys` has a row for each group of [`group_rows`](Self::group_rows).
+    /// Each row's `count` best complete groups, ascending. A score is the sum over heads of `weights[h] * relu(q[h] .
+    /// key)`, and ties go to the earlier group. `keys` has a row for each group of [`group_rows`](Self::group_rows).
     fn top_groups(
         &mut self,
         q: Array<B>,
@@ -79,19 +82,20 @@ pub trait Sequences<B: Backend> {
         count: usize,
     ) -> Vec<Vec<usize>>;
 
-    /// The delta rule, `[n, value_width]`. The inputs are unit queries and keys, values, beta and decay, with a row for each token.
+    /// The delta rule, `[n, value_width]`. The inputs are unit queries and keys, values, beta and decay, with a row for
+    /// each token.
     fn delta_rule(&mut self, spec: &DeltaNet, inputs: [Array<B>; 5]) -> Array<B>;
 }
 
 /// The settings of [`Sequences::attend`].
 pub struct Attend<B: Backend> {
     pub head_dim: usize,
-    /// How much of a value is used, from its start.
+    /// Only the first `value_dim` elements of each value are used.
     pub value_dim: usize,
     pub scale: f32,
-    /// How many positions a query sees, its own included.
+    /// The sliding window in positions, including the query's own.
     pub window: Option<usize>,
-    /// A further logit for each head, `[1, heads]`, whose value is zero.
+    /// Attention sinks, `[1, heads]`: one extra softmax logit per head, which adds nothing to the output.
     pub sinks: Option<Array<B>>,
     pub groups: Option<Groups<B>>,
 }
@@ -111,15 +115,16 @@ pub struct Groups<B: Backend> {
     pub keys: GroupKeys<B>,
 }
 
-/// What it means to attend to a group.
+/// The keys that a chosen group contributes to attention.
 pub enum GroupKeys<B: Backend> {
     /// A row sees only the positions of its groups, and those after the last complete group.
     Positions,
-    /// A row sees its window and one pooled row for each of its groups. These are the rows of the groups that the batch completes.
+    /// A row sees its window and one pooled row for each of its groups. Holds the pooled rows of the groups that this
+    /// batch completes.
     Pooled(Option<Array<B>>),
 }
 
-/// What the caller looks up by token id, for a layer that needs it.
+/// Inputs that the caller looks up by token id, for the layers that need them.
 pub struct FromTokens<B: Backend> {
     /// Each token's rows of the n-gram table.
     pub ngrams: Option<Array<B>>,

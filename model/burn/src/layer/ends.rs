@@ -1,4 +1,4 @@
-//! What comes before the first layer and after the last.
+//! Embedding scaling before the first layer, and the output head after the last.
 
 use burn::tensor::backend::Backend;
 use coel_weights::{config::ModelSpec, internal::StreamRoles, layout::Role};
@@ -21,7 +21,7 @@ pub fn logits<B: Backend>(spec: &ModelSpec, ops: &dyn Operations<B>, residual: A
     };
     let logits = ops.linear(&x, Role::Output) / spec.multipliers().map_or(1.0, |m| m.logits_scaling);
     match spec.logit_softcap() {
-        // Adding zero times the logits keeps an overflow visible.
+        // `logits * 0.0` turns an infinite logit into NaN, which `tanh` alone would hide.
         Some(cap) => (logits.clone() / cap).tanh() * cap + logits * 0.0,
         None => logits,
     }

@@ -39,7 +39,7 @@ impl<B: Backend> Layer<'_, B> {
         }
     }
 
-    /// With hash routing, `hashed` has the experts of each row, and the scores only weigh them.
+    /// With hash routing, `hashed` has the experts of each row, and the scores only determine their weights.
     pub(super) fn choose_among(&self, scores: Array<B>, hashed: Option<&[u16]>) -> Chosen {
         let (experts, router) = (self.experts(), &self.experts().router);
         assert_eq!(router.hashed, hashed.is_some(), "hash routing takes its experts from the tokens");
@@ -62,7 +62,8 @@ impl<B: Backend> Layer<'_, B> {
         self.ops.download(scores).chunks(experts.count).enumerate().map(choose).collect()
     }
 
-    /// The weights of `chosen` as a differentiable function of `scores`: `[n, experts]`, and zero for the other experts.
+    /// The weights of `chosen` as a differentiable function of `scores`: `[n, experts]`, and zero for the other
+    /// experts.
     pub(super) fn gates(&self, scores: Array<B>, chosen: &Chosen) -> Array<B> {
         let ([rows, count], router, device) = (scores.dims(), &self.experts().router, scores.device());
         let mut mask = vec![0.0; rows * count];
@@ -79,7 +80,8 @@ impl<B: Backend> Layer<'_, B> {
         }
     }
 
-    /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer has any.
+    /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer
+    /// has any.
     pub(crate) fn feed_forward(&self, residual: Array<B>, normed: Array<B>, routed: Option<Array<B>>) -> Array<B> {
         let own = self.has(Role::Gate).then(|| {
             let x =

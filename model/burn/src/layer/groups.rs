@@ -1,4 +1,4 @@
-//! Groups of consecutive tokens: a [`Pool`] makes one row of each, and an [`Indexer`] chooses among them.
+//! Groups of consecutive tokens: a [`Pool`] reduces each to one row, and an [`Indexer`] selects those to attend to.
 
 use burn::tensor::backend::Backend;
 use coel_kernels::internal::Side;

@@ -1,7 +1,7 @@
 //! The blocks of a layer, for serving and for training. The formulas are those in the documentation of [`LayerSpec`].
 //!
-//! Blocks hold no weights and no cache. They reach both through [`Operations`] and [`Sequences`], and compute the rest with
-//! [`Array`], which burn differentiates when they run on an `Autodiff` backend.
+//! Blocks hold no weights and no cache. They reach both through [`Operations`] and [`Sequences`], and compute the rest
+//! with [`Array`], which burn differentiates when they run on an `Autodiff` backend.
 
 use burn::tensor::backend::Backend;
 use coel_weights::{

@@ -34,7 +34,7 @@ impl Parameters {
         Ok(parameters)
     }
 
-    /// A stacked tensor of `source` has `heads` matrices.
+    /// Stacked per-head tensors of `source` are split into `heads` matrices.
     fn new(source: &LayerWeights, heads: Option<usize>) -> Self {
         let mut parameters = Self::default();
         for role in source.roles() {

@@ -1,4 +1,4 @@
-//! How a block reads several residual streams and writes to them. [`Mixing`] has the formulas.
+//! Reads and writes of a residual with several streams (hyper-connections). [`Mixing`] has the formulas.
 
 use std::ops::Range;
 
@@ -41,7 +41,7 @@ impl<B: Backend> Connection<'_, B> {
         }
     }
 
-    /// The streams after the block's `output` has joined them.
+    /// Adds the block's `output` to the streams.
     pub(super) fn write(&self, residual: Array<B>, output: Array<B>) -> Array<B> {
         let shape @ [rows, count, hidden] = self.shape(&residual);
         let (post, carried) = match self.streams.mixing {
@@ -53,7 +53,8 @@ impl<B: Backend> Connection<'_, B> {
                 let projected = self.project(&residual);
                 let logits = self.logits(&projected, 2, 2 * count..(2 + count) * count);
                 let mut carry = self.ops.softmax(logits.rows_of(count)) + eps;
-                // Each step transposes, so columns and rows take turns. The last leaves a row for each new stream.
+                // Each step transposes, so columns and rows are normalized alternately. The result has a row for each
+                // output stream.
                 for _ in 1..2 * iterations {
                     carry = carry.transpose_each(count, count);
                     carry = carry.clone() / (carry.row_sums() + eps);

@@ -1,4 +1,4 @@
-//! What the CPU executor allocates, counted over all threads of a process that runs nothing else.
+//! Peak allocation of the CPU executor, counted over all threads of a dedicated process.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -13,7 +13,7 @@ use coel_weights::{checkpoint::Checkpoint, slices::Precision};
 
 use crate::support::{Model, cache_shape, families};
 
-/// Bytes allocated now, and at most.
+/// Bytes allocated now, and their peak.
 static HELD: AtomicIsize = AtomicIsize::new(0);
 static PEAK: AtomicIsize = AtomicIsize::new(0);
 

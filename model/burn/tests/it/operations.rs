@@ -49,7 +49,7 @@ fn widened(weight: &Weight) -> Weight {
     exact(&values, DType::F32, weight.cols()).into()
 }
 
-/// Runs `compute` on every executor and on the tuned kernels, which are told so by its second argument.
+/// Compares `compute` on every executor with the tuned kernels. Its second argument is true for the tuned kernels.
 #[track_caller]
 fn compare(what: &str, tolerance: f32, compute: impl Fn(&mut dyn DynKernels, bool) -> Vec<f32>) {
     let expected = compute(&mut CpuKernels::new(Isa::best(), 1), true);
@@ -198,7 +198,8 @@ fn attention_matches_at_every_cache_precision() {
     }
 }
 
-/// On CUDA the indices get an allocation of their own, because a weight of the same size has one. Reading past it is a fault.
+/// Regression test for out-of-bounds index reads. On CUDA, a weight of the same size makes the index buffer a separate
+/// allocation, so reading past its end faults.
 #[test]
 fn one_wide_row_is_selected() {
     compare("selection", 0.0, |kernels, _| {

@@ -22,7 +22,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 
-/// The CPU platform, and the code that devices run, on the CPU. With `COEL_TEST_CUDA` set, CUDA device 0 instead.
+/// The CPU platform and the generic device platform, both on Flex. With `COEL_TEST_CUDA` set, CUDA device 0 instead.
 pub fn executors() -> Vec<Box<dyn DynKernels>> {
     if env::var_os("COEL_TEST_CUDA").is_some() {
         return vec![coel_burn::on_cuda(0)];
@@ -121,7 +121,7 @@ pub struct Model<'a> {
     /// The tokens so far.
     tokens: Vec<u32>,
     pages: Vec<u32>,
-    /// Of the latest recurrent state.
+    /// The slot of the latest recurrent state.
     slot: u32,
 }
 

@@ -4,9 +4,9 @@
 
 use super::ROUND;
 
-/// Most references of a row.
+/// The maximum number of references per row.
 pub(super) const REFERENCES_MAX: usize = 24;
-/// The weight that stands for 1.
+/// The fixed-point representation of a weight of 1.
 pub(super) const WEIGHT_ONE: f64 = 256.0;
 /// A reference takes this many bits.
 const REFERENCE_BITS: f32 = 24.0;
@@ -19,7 +19,7 @@ const NOISE: f32 = 1.0 / 12.0;
 /// An earlier row and its weight in a prediction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reference {
-    /// 1 is the row before.
+    /// The distance in rows: 1 is the previous row.
     pub(super) back: u8,
     pub(super) weight: i16,
 }
@@ -61,10 +61,11 @@ impl Search {
         self.products[self.products.len() - 1 - a.min(b)][a.abs_diff(b)]
     }
 
-    /// Adds the row that reduces the latest row's error most, for as long as that saves more bits than a reference takes.
+    /// Greedily adds the reference that most reduces the latest row's error, while it saves more bits than it costs.
     #[inline(always)]
     fn choose(&self) -> Vec<Reference> {
-        // Indexed by rows back, and with the chosen rows projected out: dot products with the latest row, and squared lengths.
+        // Indexed by rows back, and with the chosen rows projected out: dot products with the latest row, and squared
+        // lengths.
         let mut products = self.products.last().cloned().unwrap_or_default();
         let lengths: Vec<f32> = (0..products.len()).map(|back| self.product(back, back)).collect();
         let mut left = lengths.clone();
@@ -72,7 +73,8 @@ impl Search {
         let mut basis: Vec<(usize, Vec<f32>)> = Vec::new();
         let noise = NOISE * self.width as f32;
         while basis.len() < REFERENCES_MAX {
-            // A row that the chosen ones nearly span would get a huge weight. Floats that are not negative order like their bits.
+            // Skip rows that the chosen ones nearly span, which would get huge weights. Non-negative floats order like
+            // their bits.
             let mut most = 0;
             for (back, ((product, left), length)) in (1..256u32).zip(products.iter().zip(&left).zip(&lengths).skip(1)) {
                 let gain = if *left > 1e-3 * length { product * product / left } else { 0.0 };
@@ -95,7 +97,7 @@ impl Search {
             }
             basis.push((best, column));
         }
-        // Back substitution, with each weight rounded before the earlier ones make up for that.
+        // Back substitution. Each weight is rounded at once, so that the remaining ones compensate for its error.
         let mut references: Vec<Reference> = Vec::with_capacity(basis.len());
         for (back, column) in basis.iter().rev() {
             let later = references.iter().map(|later| f32::from(later.weight) * column[usize::from(later.back)]);
@@ -126,7 +128,7 @@ fn dot_block(a: &[i16], b: &[i16]) -> i32 {
     a.iter().zip(b).map(|(a, b)| i32::from(*a) * i32::from(*b)).sum()
 }
 
-/// The compiler's own version of the loop uses half of each register.
+/// The auto-vectorized loop uses only half of each register.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 #[inline]

@@ -44,7 +44,7 @@ pub(crate) struct Stream {
     /// The input of the experts after [`Blocks::mix`], and of [`Blocks::logits`] after the model's last layer.
     /// Elsewhere, its meaning is up to the executor.
     pub(crate) input: DeviceRows,
-    /// With several streams, the weights with which the next block's output joins them.
+    /// With several streams, the weights with which the next block's output is added to them.
     pub(crate) gates: Option<DeviceRows>,
 }
 

@@ -1,6 +1,6 @@
 //! The model's rows after its final norm, for the positions from which a sequence may continue.
 //!
-//! Those are the end of a page, after a hit in the prefix cache, and the end or a sampled row of a recent chunk.
+//! These are page ends, where a prefix-cache hit resumes, and the last or sampled rows of recent chunks.
 
 use std::collections::VecDeque;
 

@@ -58,7 +58,7 @@ fn logits_are_those_of_llama_cpp() {
                 row = mtp.rows.before(&chunk.pages, position).to_vec();
             }
             let logits = mtp.step(kernels, &trunk, &chunk, &mut row).unwrap();
-            // The order of f32 additions accounts for about a hundredth of this.
+            // About 100 times the error that the order of f32 additions causes.
             let tolerance = 2e-4 * expected.iter().fold(0.0, |most, logit| logit.abs().max(most));
             for (found, expected) in logits.iter().zip(expected) {
                 assert!((found - expected).abs() < tolerance, "{name}{suffix} at {position}: {found} for {expected}");

@@ -167,7 +167,7 @@ fn admission(cache: &Cache<Id>, id: Id, required: bool) -> Admission {
     }
 }
 
-/// Checks what an admission of `id` may and must have evicted, given the residents before.
+/// Checks the evictions of an admission of `id`, given the residents and used bytes before it.
 fn check_admission(
     cache: &Cache<Id>,
     id: Id,

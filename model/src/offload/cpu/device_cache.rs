@@ -104,8 +104,8 @@ impl DeviceCache {
         self.cache.admit_if_free(id)
     }
 
-    /// Promotes the experts that `in_memory` accepts into free space, highest score first. This keeps the device full,
-    /// so host memory holds only the rest.
+    /// Fills free space with the highest-scoring experts for which `in_memory` is true. This keeps the device full, so
+    /// host memory holds only the rest.
     pub(super) fn fill(&mut self, in_memory: impl Fn(ExpertId) -> bool) -> Vec<Move> {
         let mut absent: Vec<(ExpertId, Score)> = self.cache.absent().filter(|(id, _)| in_memory(*id)).collect();
         absent.sort_by(|(_, a), (_, b)| b.total_cmp(a));

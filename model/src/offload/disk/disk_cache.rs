@@ -192,7 +192,7 @@ impl DiskCache {
         self.forecast_pause = self.forecast_pause.saturating_sub(1);
     }
 
-    /// Records that `claim` is at `layer`, with the outlooks for that layer's following visits.
+    /// Records that `claim` is at `layer`, with each expert's probability of use on that layer's next visits.
     pub(super) fn forecast(&mut self, claim: ClaimId, layer: u16, outlooks: Vec<Outlook>) {
         if self.forecast.is_empty() {
             self.forecast_pause = 0;

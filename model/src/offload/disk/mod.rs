@@ -111,7 +111,8 @@ impl DiskOffload {
         Ok(())
     }
 
-    /// Notes that loading expert `id` rearranges its weights into a copy. That copy then takes the buffer's place in the budget.
+    /// Notes that loading expert `id` rearranges its weights into a copy. That copy then takes the buffer's place in
+    /// the budget.
     pub(crate) fn note_copied(&mut self, id: ExpertId) {
         self.on_disk.entry(id).and_modify(|on_disk| on_disk.is_copied = true);
     }
@@ -197,7 +198,8 @@ impl DiskOffload {
         self.carry_out(sink);
     }
 
-    /// Records that `claim` is at `layer`, with the outlooks for that layer's following visits. They order evictions.
+    /// Records that `claim` is at `layer`, with each expert's probability of use on that layer's next visits. These
+    /// order evictions.
     pub(crate) fn forecast(&mut self, claim: ClaimId, layer: u16, outlooks: Vec<Outlook>) {
         self.cache.forecast(claim, layer, outlooks);
     }

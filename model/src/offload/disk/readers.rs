@@ -94,7 +94,7 @@ impl Pool {
 impl Readers {
     /// Starts `threads` threads, at least one. Finished loads arrive on the returned channel.
     pub(super) fn start(threads: usize) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Loaded>)> {
-        // Bounded by the loads, each of which has a buffer.
+        // Bounded in practice, since each load holds a buffer.
         let (done, loaded) = mpsc::unbounded_channel();
         let pool = Arc::new(Pool { queue: Mutex::default(), changed: Condvar::new() });
         let mut readers = Self { pool: pool.clone(), threads: Vec::new() };

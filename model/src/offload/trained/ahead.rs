@@ -86,7 +86,7 @@ pub(crate) struct Source<'a> {
     /// The layer's router logits, `[n, experts]`.
     pub logits: &'a [f32],
     pub routes: &'a [Vec<Route>],
-    /// By expert, whether its output is missing from the state that priors were computed from.
+    /// For each expert, whether its output is missing from the hidden state that the priors were computed from.
     pub missing: &'a [bool],
     /// Whether the prediction is acted on. Otherwise it is only for training.
     pub is_used: bool,

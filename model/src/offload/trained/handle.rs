@@ -1,7 +1,7 @@
 //! The predictor of an engine, shared by its handles and its compute thread.
 //!
-//! Handles select a mode, and load and save weights. The compute thread decides before each batch whether the trained predictor
-//! runs. Its weights exist only while it does, and then their memory is part of a budget.
+//! Handles select a mode, and load and save weights. The compute thread decides before each batch whether the trained
+//! predictor runs. Its weights exist only while it does, and then their memory is part of a budget.
 
 use std::{
     fs::{self, File},
@@ -86,7 +86,7 @@ impl PredictorHandle {
         self.lock().mode = mode;
     }
 
-    /// Sets the host memory that the trained predictor may take where there is no disk cache to take it from.
+    /// Sets the trained predictor's host memory budget, for engines without a disk cache.
     pub fn set_spare_bytes(&self, bytes: u64) {
         self.lock().spare_bytes = bytes;
     }

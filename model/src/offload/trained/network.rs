@@ -111,7 +111,8 @@ impl Network {
         layer.heads[index].learn(guess, (logits, routes), rows, counts.then_some(&mut self.recall[index]));
     }
 
-    /// Learns from a layer's `rows` and `routes` from `first_row` on, and forecasts its experts for the following batch.
+    /// Learns from a layer's `rows` and `routes` from `first_row` on, and forecasts its experts for the following
+    /// batch.
     pub fn observe(
         &mut self,
         layer: usize,

@@ -1,11 +1,13 @@
 //! Predicts which experts a layer will choose for the next token, which tells the disk cache what to keep.
 //!
-//! The prior is each expert's recent rate of use. The correction is learned from the current token's routes and hidden state.
+//! The prior is each expert's recent rate of use. The correction is learned from the current token's routes and hidden
+//! state.
 
 use super::linear::{Centering, Linear, either};
 use crate::{nn::router::Route, offload::forecast::Outlook};
 
-/// The hidden state is folded to this many inputs. The whole state predicts no better, and its weights would displace experts.
+/// The hidden state is folded to this many inputs. The full state predicts no better, and its weights would take memory
+/// from the experts.
 const FOLDED: usize = 256;
 /// Input scales.
 const STATE_LENGTH: f32 = 2.0;
@@ -13,7 +15,7 @@ const USE_SCALE: f32 = 0.3;
 const RATE: f32 = 0.12;
 /// The prior is the mean of a fast and a slow moving average.
 const USE_RATES: [f32; 2] = [0.04, 0.01];
-/// Sequences whose last row is remembered. With more in a batch, nearly every expert is needed anyway.
+/// The most sequences whose last row is tracked. Larger batches need nearly every expert anyway.
 const SEQUENCES_MAX: usize = 8;
 
 /// Consecutive rows of a batch that belong to one sequence.

@@ -32,7 +32,8 @@ fn step(network: &mut Network, own: &[f32], prior: &[f32], real: &[f32]) -> (Gue
     (guess, second)
 }
 
-/// Layer 1's logits are the prior plus layer 0's in reverse order. Returns the recall of the prior and of the prediction.
+/// Layer 1's logits are the prior plus layer 0's in reverse order. Returns the recall of the prior and of the
+/// prediction.
 fn learn_reversed(network: &mut Network, tokens: usize) -> [f64; 2] {
     let rng = &mut ChaCha8Rng::seed_from_u64(tokens as u64);
     for _ in 0..tokens {

@@ -1,7 +1,8 @@
 //! Admission of steps with drafts.
 //!
 //! Caching a page, sliding a window and committing recurrent state cannot be undone, so they stop at the session's
-//! floor. Each request moves the floor, and they catch up before its first batch.
+//! *floor*: the position below which no draft can be rejected. Each request advances the floor, and these steps catch
+//! up before its first batch.
 
 use std::ops::Range;
 
@@ -23,8 +24,8 @@ impl Admission {
         self.close(session);
     }
 
-    /// Brings a session's recurrent state up to its floor, before its rows are [taken](Self::take_rows). `replay` takes
-    /// journaled rows from one slot to another.
+    /// Advances a session's recurrent state to its floor, before its rows are [taken](Self::take_rows). `replay` reads
+    /// one slot, applies journaled rows, and writes another.
     pub(crate) fn accept<E>(
         &mut self,
         session: SessionId,

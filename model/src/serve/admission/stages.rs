@@ -14,9 +14,9 @@ use crate::serve::{lineage::Lineage, requests::Resume};
 pub(crate) enum Role {
     /// It runs all layers.
     Whole,
-    /// It takes tokens, and so can recompute a session.
+    /// The first stage. Its input is tokens, so it can recompute a session.
     First,
-    /// It takes rows, which it has only for a session's open request.
+    /// A later stage. Its input is hidden rows, which it has only for a session's open request.
     Later,
 }
 
@@ -26,13 +26,13 @@ pub(crate) struct Held {
     pub(crate) tokens: usize,
     /// The part of `tokens` that was just found in the prefix cache.
     pub(crate) cached: usize,
-    /// The key that all its rows were computed under. Without rows, the key that they would be computed under.
+    /// The page key that all its rows were computed under or, if it has no rows, that new ones would get.
     pub(crate) key: Option<u64>,
     pub(crate) origin: Origin,
 }
 
 impl Sequence {
-    /// The page key of all stored rows, if there are some and they have the same.
+    /// The page key that all stored rows share. `None` if there are no rows or their keys differ.
     fn uniform_key(&self, page_tokens: usize) -> Option<u64> {
         let tail = match &self.tail {
             Tail::Empty => None,
@@ -94,8 +94,8 @@ impl Admission {
         held
     }
 
-    /// If a session has its first `tokens` positions: its page table, and the key that all its rows were computed
-    /// under.
+    /// A session's page table and the page key that all its rows share, provided that it stores its first `tokens`
+    /// positions.
     pub(crate) fn stored(&self, session: SessionId, tokens: usize) -> Option<(&[u32], Option<u64>)> {
         let sequence = self.sequences.get(&session).filter(|sequence| sequence.stored >= tokens)?;
         Some((sequence.table.pages(), sequence.uniform_key(self.pages.page_tokens())))

@@ -7,7 +7,7 @@ use crate::serve::{drivers::supports, setup::ExecutorKind};
 
 /// A GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
 const SPEEDUP_MIN: f64 = 1.1;
-/// Prompt tokens per generated token in the request used to compare devices. A guess.
+/// Prompt tokens per generated token in the request used to compare devices. An estimate.
 const PROMPT_RATIO: f64 = 2.0;
 
 /// Matmul time per token, in seconds.
@@ -110,7 +110,7 @@ pub(super) fn choose(machine: &impl Machine, executor: ExecutorKind) -> Selectio
         return selection;
     }
     let kinds = machine.vulkan().unwrap_or_else(|Unavailable { reason, has_hardware, .. }| {
-        // A server's display adapter has a device file too, and is not worth a driver.
+        // A server's display adapter has a device file too, so a missing driver is not reported as a fault.
         let cause = if has_hardware { Cause::Unsuitable } else { Cause::Absent };
         selection.skip(Device::Vulkan(0), cause, supports(executor, Device::Vulkan(0)).err().unwrap_or(reason));
         Vec::new()
@@ -128,7 +128,7 @@ fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: G
     }
     let (gpu, cpu) = (machine.time(device).map_err(faulty)?, machine.time(Device::Cpu).map_err(faulty)?);
     let (decode, prefill) = (cpu.decode_s / gpu.decode_s, cpu.prefill_s / gpu.prefill_s);
-    // A loss in either phase would slow down some requests, whatever the gain in the other.
+    // The GPU must not be slower in either phase, since some requests are dominated by it.
     if decode.min(prefill) >= 1.0 && SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
         return Ok(());
     }
@@ -158,7 +158,7 @@ mod tests {
         lacks_drivers: bool,
         broken: Vec<Device>,
         knows_model: bool,
-        /// Over the CPU, in decode and prefill, by device number. Other GPUs cannot be timed.
+        /// Each GPU's decode and prefill speedup over the CPU, by device number. Timing any other GPU fails.
         speedups: Vec<[f64; 2]>,
         measured: RefCell<Vec<Device>>,
     }

@@ -42,7 +42,7 @@ pub(crate) fn with_kernels<T: Send + 'static>(
     measure: impl FnOnce(&mut dyn DynKernels) -> T + Send + 'static,
 ) -> Result<T, String> {
     within(work_limit(device)?.unwrap_or(Duration::MAX), move || {
-        // A measurement that runs out of memory must return what it took.
+        // A measurement that runs out of memory must still free its allocations.
         let measured =
             catch_unwind(AssertUnwindSafe(|| open_with(device, executor, threads).map(|mut it| measure(&mut *it))));
         if measured
@@ -107,7 +107,7 @@ pub fn select_for(
         Device::Cpu | Device::Emulated { .. } => Ok(Selection::of(device)),
         Device::Cuda(_) | Device::Vulkan(_) => machine.check(device).map(|()| Selection::of(device)).map_err(missing),
         Device::Auto => {
-            // A mistake in the setting is no reason to skip a GPU.
+            // An invalid timeout setting is an error, instead of a reason to skip the GPU.
             limit(PROBE_LIMIT).map_err(missing)?;
             Ok(AUTO.get((executor, workload.cloned()), || logged(choose(&machine, executor))))
         }

@@ -53,7 +53,8 @@ struct Case {
     /// DeltaNet. DeepSeek-V3 has latent attention and a sigmoid router.
     family: [&'static str; 2],
     hidden: usize,
-    /// Set if the output head is packed. Only the tuned kernels run such a case: burn has no code of its own for it.
+    /// Set if the output head is packed. Only the tuned kernels run such a case, since burn has no kernels specific to
+    /// an encoding.
     head: Option<Encoding>,
     trunk: Precision,
     /// For the experts with even and with odd numbers.
@@ -118,7 +119,7 @@ const CASES: [Case; 5] = [
     },
 ];
 
-// Each of these has kernels that only its own family uses, so it runs only before such a model.
+// These cases test kernels that only one family uses, so they run only for a model of that family.
 const GATED_STREAMS: Case = Case {
     name: "gated streams",
     family: ["qwen4_exp_text", "Qwen4ExpForCausalLM"],
@@ -369,7 +370,7 @@ mod tests {
         model.run(Device::Cpu, ExecutorKind::Tuned).unwrap()
     }
 
-    /// The same tensors, but for one that has other random values.
+    /// A copy of `tensors` in which the tensor `spec` has different random values.
     fn disturbed(tensors: &Tensors, spec: &TensorSpec, precision: Precision, head: Option<Encoding>) -> Tensors {
         let others = tensors.select(tensors.iter().map(|(name, _)| name).filter(|name| *name != spec.name));
         let other = super::tensors(std::slice::from_ref(spec), precision, head, &mut ChaCha8Rng::seed_from_u64(2));
@@ -387,8 +388,8 @@ mod tests {
             for spec in layout::trunk_tensors(&whole) {
                 let mut model = Model::new(case);
                 model.trunk = disturbed(&model.trunk, &spec, case.trunk, case.head);
-                // The router is exact in all cases, and its noise is too small to show beside quantization.
-                // A selection bias never shows, because it must not change a choice.
+                // Two exceptions. The router is always exact, and its perturbation is smaller than the quantization
+                // tolerance. The selection bias is built not to change any choice.
                 let is_excused = (spec.shape[0] == EXPERTS && case.tolerance > 1e-3)
                     || spec.name.ends_with(".e_score_correction_bias");
                 assert!(is_excused || verdict(&model).is_err(), "{}: {}", case.name, spec.name);

@@ -18,15 +18,15 @@ use super::{
     workload::{MatrixGroup, Phase, TensorType, Workload},
 };
 
-/// The most bytes of a sample: more than the caches of most processors hold.
+/// The maximum size of a sample, which exceeds the caches of most processors.
 const SAMPLE_BYTES: f64 = (64 << 20) as f64;
 /// The most multiplications of one call, which bounds the time that a slow device takes.
 const CALL_PRODUCTS: usize = 1 << 30;
-/// A pass waits for the device once, as a token does. It grows to this length or to a whole step, so that the wait does
-/// not dominate.
+/// The target duration of a pass, unless it covers a whole step sooner. Like a token, a pass synchronizes with the
+/// device once, and that wait must not dominate.
 const PASS: Duration = Duration::from_millis(10);
-/// Passes are repeated for so long, and the fastest counts: a GPU has to raise its clock, and other programs use the
-/// CPU.
+/// Passes are repeated for this long and the fastest counts, since a GPU needs time to raise its clock and other
+/// programs use the CPU.
 const PHASE: Duration = Duration::from_millis(80);
 
 pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> TokenTimes {
@@ -39,7 +39,7 @@ pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> Toke
     times
 }
 
-/// Gated blocks of one type and shape. Together they are no larger than what a token reads, unless a single one is.
+/// Gated blocks of one type and shape: at least one, and otherwise no more bytes than a token reads.
 struct Sample {
     blocks: Vec<DeviceExpert>,
     hidden: usize,

@@ -1,4 +1,4 @@
-//! The matmuls of one token by tensor type, which `auto` uses to time devices. Pure.
+//! One token's matmuls grouped by tensor type, which `--device auto` benchmarks. Pure.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use coel_weights::{
 
 use crate::{budget::footprint::measured_blocks, nn::batch::CHUNK_ROWS};
 
-/// A type with less than this fraction of a token's weights is not timed.
+/// A type with less than `1 / SHARE_DIVISOR` of a token's weights is not timed.
 const SHARE_DIVISOR: usize = 50;
 
 /// The storage format of a matrix.
@@ -50,7 +50,7 @@ impl TensorType {
     }
 }
 
-/// The matrices of one type in the trunk or in the experts, as gated blocks of about their size.
+/// The matrices of one type in the trunk or in the experts, modelled as gated blocks of similar size.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct MatrixGroup {
     pub(super) kind: TensorType,
@@ -62,7 +62,7 @@ pub(super) struct MatrixGroup {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Phase {
-    /// The weights that a token is multiplied with.
+    /// The number of weights that a token is multiplied with.
     pub(super) weights: usize,
     /// The blocks of one call, and the rows of each.
     pub(super) blocks: usize,

@@ -89,9 +89,8 @@ impl Executor {
         }
     }
 
-    /// Computes the dense layers that a batch starts with. A prompt takes one layer in a turn, so that jobs are served
-    /// and it can be cancelled in between. A few rows take all at once, because a GPU is given its work at the end of
-    /// every turn.
+    /// Computes the dense layers that a batch starts with. Prefill runs one layer per turn, so that jobs are served and
+    /// it can be cancelled in between. A small batch runs all layers at once, because every turn ends with a GPU flush.
     fn step_dense(&mut self, batch: &mut Batch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         self.queue(|context| {
             if batch.rows() > FEW_ROWS && context.is_at_dense_layer(batch) {

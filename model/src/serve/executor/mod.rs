@@ -108,8 +108,8 @@ impl CacheSink for Sink<'_> {
     }
 }
 
-/// Whether an expert refuses rows that were sent as int8. A lower rung of a ladder may have float matrices, whose
-/// results such rows would change.
+/// Whether an expert refuses rows that were sent as int8. Even a quantized variant of a model may have float matrices,
+/// whose results such rows would change.
 fn needs_float_rows(precision: Precision, weights: &Gated<Weight>) -> bool {
     let reads_floats = |weight: &Weight| {
         matches!(weight, Weight::Exact(_)) && !weight.encoding().is_some_and(Encoding::has_integer_kernel)
@@ -215,8 +215,7 @@ impl Executor {
         let mut speedup = prefill_speedup(&mut *self.kernels, token);
         let (mut speed, wait_share) =
             crate::system::with_wait_share(|| ExpertSpeed::measure(&mut *self.kernels, token));
-        // Block-quantized weights run on integer kernels as Q4 slices do, and not like the floats that were measured as
-        // exact.
+        // Block-quantized weights run on integer kernels like Q4 slices, so the exact (float) benchmark does not apply.
         if self.state.spec.quantization().is_some() && self.state.spec.fp8_block().is_none() {
             speed.bytes_s[Precision::Exact as usize] = speed.bytes_s[Precision::Q4 as usize];
             speed.rows_s *= speedup[0];

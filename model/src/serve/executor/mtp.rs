@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Executor {
-    /// Frees the layer, and loads the one in `tensors`.
+    /// Replaces the MTP layer with the one in `tensors`, or unloads it for `None`.
     pub(crate) fn set_mtp(&mut self, tensors: Option<&Tensors>) -> Result<(), EngineError> {
         self.unload_mtp();
         let Some(tensors) = tensors else { return Ok(()) };

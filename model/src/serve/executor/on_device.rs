@@ -60,9 +60,9 @@ impl Executor {
         self.with_held(batch.layer(), &batch.adapters, |context, held| context.launch(batch, held))
     }
 
-    /// Computes with the experts of a layer that are on the device, by index. Those that `adapters` change are left
-    /// out: the host plans them once it has the routes. The device still routes, so a row has the same routes in any
-    /// batch.
+    /// Runs a computation with the layer's experts that are on the device, by index. Experts that `adapters` change are
+    /// left out, and the host launches them once it has the routes. Routing stays on the device, so a row has the same
+    /// routes in any batch.
     fn with_held<T>(
         &mut self,
         layer: u16,

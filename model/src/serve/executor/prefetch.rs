@@ -24,7 +24,7 @@ use crate::{
 
 /// The minimum probability for prefetching an expert. A wrong read costs the disk as much as a needed one.
 const CONFIDENCE: f32 = 0.85;
-/// A layer that waits for fewer reads would not hide the time of an attention pass.
+/// Lookahead through attention needs at least this many pending reads to hide its cost.
 const ATTENTION_READS_MIN: usize = 4;
 /// The trained predictor learns from this many trailing rows of a prefill batch, which bounds its overhead.
 const LEARNED_ROWS_MAX: usize = 128;
@@ -72,8 +72,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Reads the batch's experts `from_disk`, and ends the predictions for its layer. A prompt also prefetches all of
-    /// the next.
+    /// Requests the batch's experts `from_disk`, and clears the predictions for its layer. Prefill also prefetches the
+    /// whole next layer.
     pub(super) fn read_layer(&mut self, batch: &mut InFlightBatch, from_disk: &[ExpertId]) {
         if !from_disk.is_empty() {
             batch.claim = batch.claim.or_else(|| self.claim());
@@ -100,7 +100,7 @@ impl Executor {
         self.sparse_layer_from(usize::from(batch.batch.layer()) + 1).filter(|_| self.predicts())
     }
 
-    /// A layer that does not wait predicts nothing: the next layer's router decides as soon.
+    /// Predicts only while the layer waits for experts. Otherwise the next router runs just as soon.
     fn look_ahead(&mut self, batch: &mut InFlightBatch, next: usize, layer: &PendingLayer) -> Result<(), EngineError> {
         let (measured, nearly_all) = (self.state.options.measure_recall, self.needs_nearly_all(batch));
         batch.prediction.layer = next;
@@ -139,7 +139,8 @@ impl Executor {
         let all = ids(layer, 0..state.config.num_experts as u16);
         let is_missing = |id: &ExpertId| pending.from_disk.contains(id) || self.precision(*id).is_none();
         let mut missing: Vec<bool> = all.iter().map(is_missing).collect();
-        // With everything in memory, training and measuring act as if only the busiest quarter of the experts were.
+        // If nothing is offloaded, training and measuring simulate a cache that holds the busiest quarter of the
+        // experts.
         let mut simulated = None;
         if measured && !pending.is_waiting() && self.disk.is_none() && !targets.is_empty() {
             let is_busy = state.predictor.with(|network| network.busiest_quarter(layer)).unwrap_or_default();

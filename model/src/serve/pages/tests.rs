@@ -85,7 +85,7 @@ proptest! {
     #[test]
     fn pages_are_conserved(total in 1usize..40, moves in vec((0usize..4, 0usize..8, 0usize..9, 0u32..3), 1..120)) {
         let mut pages = Pages::<()>::for_tokens(total, 1);
-        // Each table with the tokens of its pages, as far as they are cached.
+        // Each table, with the tokens of its cached pages.
         let mut tables: Vec<(PageTable, Vec<u32>)> = (0..8).map(|_| Default::default()).collect();
         for (action, which, count, token) in moves {
             let (table, tokens) = &mut tables[which];

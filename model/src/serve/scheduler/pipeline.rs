@@ -5,8 +5,8 @@
 //! stages.
 //!
 //! Only the first stage forms groups, and may wait a whole round for one to fill. Later stages wait just long enough
-//! for the requests of a group, which arrive one by one. If two stages waited for full groups, each could hold a part
-//! of one, and they would take turns with the rest.
+//! for the requests of a group, which arrive one by one. If two stages waited for full groups, each could hold part of
+//! a group while waiting for the other's part, and they would alternate instead of overlapping.
 
 use std::{
     collections::BTreeMap,
@@ -104,15 +104,15 @@ impl Pipeline {
             self.away.extend(decoding[..chunks.len()].iter().map(|request| (request.session, self.batches)));
         }
         let taken: usize = chunks.iter().map(|chunk| chunk.rows).sum();
-        // Sessions that are away would come back to a long batch.
+        // Limit prefill, so that returning sessions do not wait behind a long batch.
         let most = if sessions > 0 { limits.prompt_rows_beside } else { room };
         chunks.extend(in_order(most.min(room.saturating_sub(taken.max(limits.decode_rows_kept))), &prompts));
         Decision::Run(chunks)
     }
 }
 
-/// Gives `room` rows to whole `prompts`, in order, because the next stage can start only on a finished one. If the
-/// first does not fit, it is computed in equal parts.
+/// Gives `room` rows to whole `prompts`, in order, because the next stage can start only on a finished request. If the
+/// first does not fit, it is split into equal parts.
 fn in_order(mut room: usize, prompts: &[QueuedRequest]) -> Vec<ScheduledChunk> {
     let mut chunks = Vec::new();
     for request in prompts {

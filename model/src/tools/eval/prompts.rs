@@ -107,7 +107,7 @@ pub fn eval_prompts(
     Ok(totals.into_iter().map(report).collect())
 }
 
-/// Passes `each` the logits that predict all of `tokens` but the first.
+/// Calls `each` with the logits that predict each of `tokens` after the first.
 fn continue_with(session: &mut Session, tokens: &[u32], mut each: impl FnMut(&[f32])) -> Result<(), EvalError> {
     for inputs in tokens[..tokens.len() - 1].chunks(ROWS_AT_ONCE) {
         each(&block_on(session.advance(inputs, Want::All))?.logits);

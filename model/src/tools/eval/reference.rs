@@ -98,7 +98,8 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
     })
 }
 
-/// Advances to the logits of all `tokens`; `route` sees (layer, position in `tokens`, experts) of every row.
+/// Computes the logits of all `tokens`, and calls `route` with the layer, position in `tokens` and experts of every
+/// row.
 fn watch(
     session: &mut Session,
     tokens: &[u32],
@@ -114,8 +115,8 @@ fn watch(
     Ok(advanced.logits)
 }
 
-/// Decodes greedily after `prompt`, which `session` holds and which gave `logits`. Returns the number of tokens that
-/// match `expected`.
+/// Decodes greedily after `prompt`. `session` must hold the prompt, and `logits` are those of its last token. Returns
+/// the number of tokens that match `expected`.
 fn continue_greedily(
     model: &LocalModel,
     session: &mut Session,

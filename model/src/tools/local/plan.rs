@@ -6,8 +6,8 @@ use crate::budget::{
     gpu::{GpuMemory, KV_TOKENS_USUAL, shorter_contexts},
 };
 
-/// A default context beyond [`KV_TOKENS_USUAL`] may take this fraction of what the trunk leaves, at the cost of
-/// experts.
+/// A default context beyond [`KV_TOKENS_USUAL`] may displace experts from up to `1 / KV_SHARE_DIVISOR` of the memory
+/// left after the trunk.
 const KV_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl MemoryPlan {
             Some(host) if needs.fit_host(host, device_experts).is_ok() => {
                 Memories::Two { device_experts, host: Some(host) }
             }
-            // Too little is left to offload to, so experts go straight from disk to the GPU.
+            // Too little host memory is left for offload, so experts go straight from disk to the GPU.
             Some(_) => Memories::One(Some(usable + needs.process)),
         };
         let unused = device_experts.saturating_sub(needs.experts);

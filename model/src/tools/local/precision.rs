@@ -66,7 +66,7 @@ impl Resolved {
     }
 }
 
-/// A type's name can mislead: the experts of a Q8_0 file of gpt-oss are MXFP4.
+/// Compares actual sizes, since a file's type name can mislead: the experts of a Q8_0 file of gpt-oss are MXFP4.
 fn is_q4_smaller(parts: &[Part], of_experts: bool) -> bool {
     let parts: Vec<_> = parts.iter().filter(|part| part.expert().is_some() == of_experts).cloned().collect();
     let exact: u64 = parts.iter().map(Part::data_bytes).sum();

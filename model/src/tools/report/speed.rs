@@ -78,14 +78,14 @@ fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64
 /// The memory bandwidth of a selected device, in GB/s.
 pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, String> {
     match device.gpu() {
-        // The tuned kernels copy for either executor, so that their shares can be compared.
+        // The tuned kernels measure the copy for both executors, so that both are compared with the same bandwidth.
         Some(_) => probe::with_kernels(device, Default::default(), 0, copy_gb_s)
             .map_err(|why| format!("measuring the bandwidth of {device} failed: {why}")),
         None => Ok(read_gb_s(threads, 1 << 30, 5)),
     }
 }
 
-/// The bytes that a GPU reads and writes while it copies a buffer that is larger than its caches, in GB/s.
+/// A GPU's bandwidth in GB/s, counting reads and writes, when copying a buffer larger than its caches.
 pub fn copy_gb_s(kernels: &mut dyn DynKernels) -> f64 {
     // Just under the 128 MiB that every Vulkan device can bind.
     const FLOATS: usize = 30_000_000;

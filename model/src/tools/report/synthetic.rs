@@ -73,8 +73,8 @@ fn tensors(specs: &[TensorSpec], rng: &mut ChaCha8Rng) -> Tensors {
         let start = file.len();
         file.resize(start + bytes as usize, 0);
         if dtype == "U8" {
-            // Tokens spread over all experts only if the weights are centered, as by zero point 64, and if embeddings
-            // outweigh what the layers add, which is much the same for every token.
+            // Tokens spread over all experts only if the weights are centered (zero point 64), and if the embeddings
+            // outweigh the layers' outputs, which are nearly the same for every token.
             let scale = if name == layout::EMBED { 5e-2 } else { 2.5e-4 };
             let constants = Constants::new(Constants::scale_code(scale), 64).0.to_le_bytes();
             for cell in file[start..].as_chunks_mut::<BASE_CELL>().0 {

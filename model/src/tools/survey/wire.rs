@@ -50,7 +50,7 @@ impl Trial {
         if self.reduction.is_lossy() { rows * 3 / 4 } else { 0 }
     }
 
-    /// Changes a call as a home does before it sends it.
+    /// Applies the sender's rounding, fusion and pruning to a call.
     pub(super) fn send(&mut self, call: &mut ExpertCall, spec: &ModelSpec) {
         let layers = spec.layers().len();
         let (rows, first_scored) = (call.routes.len(), self.first_scored(call.routes.len()));
@@ -98,7 +98,7 @@ impl Trial {
     }
 }
 
-/// The results of [`Trial::all`], whose `batches` have passed the last layer with the same tokens as `exact`.
+/// The results of [`Trial::all`]. Their `batches` must have run the same tokens as `exact` through the last layer.
 pub(super) fn costs(
     kernels: &mut dyn DynKernels,
     trunk: &Trunk,
@@ -118,7 +118,7 @@ pub(super) fn costs(
     (WireCosts::measured(std::array::from_fn(|index| nats[index])), lossy)
 }
 
-/// The host's `sums` as they arrive for `batch`.
+/// The host's `sums` after rounding for the wire, as `batch` would receive them.
 fn arrive(sums: &ExpertSums, batch: &Batch, precision: WirePrecision) -> ExpertSums {
     let steps = batch.steps().to_vec();
     if precision == WirePrecision::Bf16 {

@@ -86,8 +86,8 @@ fn mix(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The quantiles at `1/2 + (i + 1/2) / 65536` of the normal distribution, ascending: with x the quantile of p and g the
-/// density at x, x' = 1/g and g' = -x, integrated by Runge and Kutta's method from the middle outwards. Within 2e-7.
+/// The quantiles at `1/2 + (i + 1/2) / 65536` of the normal distribution, ascending, accurate to 2e-7. With x the
+/// quantile of p and g the density at x, this integrates x' = 1/g and g' = -x by Runge-Kutta, from the median outwards.
 fn upper_quantiles() -> Vec<f64> {
     let step = 1.0 / QUANTILES as f64;
     // 1 / sqrt(2 pi)

@@ -1,5 +1,5 @@
-//! Two software Vulkan devices for a child process. The loader makes one device of each driver manifest, so it gets two
-//! copies of lavapipe's.
+//! Two software Vulkan devices for a child process. The Vulkan loader creates one device per driver manifest, so it is
+//! given two copies of lavapipe's manifest.
 
 use std::{env, fs, path::Path};
 

@@ -22,7 +22,7 @@ const FILE_BYTES_MAX: usize = 1 << 30;
 const DEPTH_MAX: usize = 8;
 const JSON: [&str; 3] = ["jsonl", "ndjson", "json"];
 const TEXT: [&str; 5] = ["txt", "text", "md", "markdown", "rst"];
-/// As plain text, these would be trained with their separators and without roles.
+/// Refused, since as plain text they would be trained with their separators and without roles.
 const TABLES: [&str; 6] = ["csv", "tsv", "parquet", "arrow", "xlsx", "xls"];
 /// Keys under which an export may wrap its list of records.
 const WRAPPERS: [&str; 5] = ["data", "examples", "records", "rows", "train"];
@@ -30,7 +30,7 @@ const NO_DATA: &str = "it has no .jsonl, .json, .txt or .md file with training d
 const OTHER_KIND: &str = "not JSON or text";
 
 impl Dataset {
-    /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Faults are reported when a
+    /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Problems are reported when a
     /// run opens.
     ///
     /// A folder's test split is left out. Its validation split is used as such, unless the job has other validation
@@ -58,7 +58,8 @@ impl Dataset {
         dataset
     }
 
-    /// With every JSON and text file of its folders, in the order in which release 8d6fda7 read them.
+    /// Rereads the dataset without splits, as release 8d6fda7 did: every JSON and text file of its folders, in the same
+    /// order.
     pub(crate) fn undivided(&self) -> Self {
         let (mut whole, mut copied) = (Self::default(), 0);
         for (position, path, _) in &self.set_aside {
@@ -173,7 +174,7 @@ impl Dataset {
                 _ if piece.is_empty() => {}
                 Ok(value) => self.records.push(Record { file: file.clone(), place, json: value.to_string() }),
                 Err(error) => {
-                    // The parser has seen this line alone.
+                    // The parser saw only this line, so its line number is meaningless.
                     let cause = error.to_string().replace("line 1, column", "column").replace(", on line 1", "");
                     self.problems.push(Problem { file: file.clone(), place: Some(place), cause });
                 }
@@ -198,8 +199,8 @@ fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     path.extension().is_some_and(|found| extensions.iter().any(|extension| found.eq_ignore_ascii_case(extension)))
 }
 
-/// The inside of a Markdown code block, as data from a chat is often saved. It begins with the line break, so lines
-/// keep their numbers.
+/// Strips a Markdown code fence, which data copied from a chat often has. The result starts with the first line break,
+/// so line numbers are preserved.
 fn without_fence(content: &str) -> &str {
     let inside = content.strip_prefix("```").and_then(|rest| rest.trim_end().strip_suffix("```"));
     inside.map_or(content, |inside| inside.trim_start_matches(char::is_alphanumeric))
@@ -211,13 +212,13 @@ fn looks_like_json(content: &str) -> bool {
     ["{\"", "[{\"", "{'", "[{'", "[[{"].iter().any(|mark| start.starts_with(mark))
 }
 
-/// Whether malformed `content` is one value on several lines, in which a fault hides all that follows.
+/// Whether malformed `content` is one multi-line value, which cannot be parsed line by line.
 fn is_one_document(content: &str) -> bool {
     let first = content.trim_start().lines().next().unwrap_or_default().trim_end();
     first == "{" || first.ends_with('[') || (first.starts_with('[') && first.ends_with([',', '{']))
 }
 
-/// The records of well-formed JSON, as slices of it: its values, or the items of its only one.
+/// Splits well-formed JSON into records: its top-level values, or the items of a single (possibly wrapped) array.
 fn values(content: &str) -> Option<Vec<&str>> {
     let values = serde_json::Deserializer::from_str(content).into_iter::<&RawValue>();
     let values: Vec<_> = values.map(|value| Some(value.ok()?.get())).collect::<Option<_>>()?;

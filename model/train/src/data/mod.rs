@@ -1,7 +1,7 @@
 //! Training data: from users' files to tokens.
 //!
-//! `files` finds records, `record` recognizes their shape, and `tokens` turns them into [`Example`]s. A fault does not
-//! end any of these steps: it becomes a [`Problem`], so that all of them are reported at once. `overview` shows the
+//! `files` finds records, `record` recognizes their format, and `tokens` turns them into [`Example`]s. Errors are
+//! collected as [`Problem`]s instead of stopping these steps, so that all are reported at once. `overview` shows the
 //! user what was read and what was left out.
 
 mod fields;
@@ -21,19 +21,18 @@ use serde::{Deserialize, Serialize};
 use splits::Role;
 pub(crate) use tokens::{Encoder, windows};
 
-/// The records of some files, and what was wrong with the rest.
+/// The records of some files, and the problems found while reading them.
 #[derive(Clone, Debug, Default)]
 pub struct Dataset {
     pub(crate) records: Vec<Record>,
     pub(crate) problems: Vec<Problem>,
-    /// The files of folders that are not used, each with the reason.
+    /// Files in its folders that are not used, each with the reason.
     pub(crate) skipped: Vec<(String, &'static str)>,
-    /// Files that were given directly, though their names are those of held-out splits.
+    /// Files that were given directly but are named like held-out splits.
     named_splits: Vec<String>,
     /// The validation splits of its folders.
     validation: Option<Box<Dataset>>,
-    /// The JSON and text files of its folders that are not for training, each after the number of records that precede
-    /// it.
+    /// The JSON and text files in its folders that are not training data, each with its position in `records`.
     set_aside: Vec<(usize, PathBuf, Role)>,
 }
 
@@ -82,7 +81,7 @@ impl Dataset {
 pub(crate) struct Record {
     pub file: Arc<str>,
     pub place: Place,
-    /// On one line. This takes a fraction of a parsed value's memory.
+    /// Compact JSON, which takes a fraction of a parsed value's memory.
     pub json: String,
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn files(training: &Dataset, validation: Option<&Dataset>) -> Vec<Str
     paragraphs.into_iter().flatten().collect()
 }
 
-/// `left_out` has the number of records that lose each field.
+/// `left_out` maps each unused field to the number of records that have it.
 pub(crate) fn fields(left_out: &BTreeMap<String, usize>) -> Option<String> {
     paragraph("Fields left out:", left_out.iter().map(|(what, count)| format!("{what} ({})", records(*count))))
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 /// Bounds the references and unions that are followed, since a schema may refer to itself.
 const ALTERNATIVES_MAX: usize = 64;
 
-/// `value` without its null fields, at any depth. A schema that allows null keeps it as its `default`.
+/// `value` without its null fields, at any depth, except for `"default": null` in a nullable schema.
 pub(super) fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Array(items) => items.iter().map(without_nulls).collect(),

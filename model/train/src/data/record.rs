@@ -1,5 +1,4 @@
-//! Recognizes the shape of a record. Messages are read as the chat API reads them, and other fields are reported as
-//! left out.
+//! Recognizes the format of a record. Messages are parsed as in the chat API, and unused fields are reported.
 
 use coel_model::text::{
     answer::parse_arguments,
@@ -12,7 +11,7 @@ use super::{
     padding,
 };
 
-/// Keys of a prompt and of its answer. All but the first pair stand for a chat.
+/// Keys of a prompt and of its answer. All but the first pair are read as a chat if the model has a template.
 const PAIRS: [(&str, &str); 7] = [
     ("prompt", "completion"),
     ("instruction", "output"),
@@ -25,7 +24,7 @@ const PAIRS: [(&str, &str); 7] = [
 /// Further pairs, for a record that has no `text`.
 const PAIRS_WITHOUT_TEXT: [(&str, &str); 2] = [("query", "response"), ("problem", "solution")];
 const REASONING: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
-/// Keys of what follows the prompt of a pair.
+/// Keys of context that accompanies a pair's prompt: text to append, or earlier messages.
 const CONTEXT: [&str; 3] = ["input", "context", "contexts"];
 
 /// Messages, each with whether to train on it.
@@ -40,7 +39,7 @@ pub(super) enum Content {
         completion: String,
     },
     Text(String),
-    /// An example of what the model should not write.
+    /// A negative example from preference data, which is not trained.
     Undesirable,
 }
 
@@ -86,7 +85,7 @@ fn filled(text: String, path: &str) -> Result<String, String> {
     if text.trim().is_empty() { Err(format!("`{path}` is empty")) } else { Ok(text) }
 }
 
-/// A value that exports often store as a string of JSON.
+/// Parses a string that contains JSON, as exports often write nested values. Other values are returned unchanged.
 fn unquoted(value: &Value) -> Value {
     value.as_str().and_then(|json| serde_json::from_str(json).ok()).unwrap_or_else(|| value.clone())
 }
@@ -117,7 +116,7 @@ fn pair(record: &Fields, keys: (&'static str, &'static str), reading: Reading) -
             else {
                 continue;
             };
-            // A `prompt` column is often made from the others.
+            // A `prompt` column often includes the context already.
             if !(context.is_empty() || prompt_key == "prompt" && prompt.contains(&context)) {
                 prompt.extend(["\n\n", &context]);
             }
@@ -190,7 +189,7 @@ impl<'a> Chat<'a> {
         Ok(Self { record, tools })
     }
 
-    /// Adds what the record has beside its `turns`.
+    /// Builds the conversation from `turns` and the record's history, system prompt, reasoning and template variables.
     fn finish(self, mut turns: Turns) -> Result<Content, String> {
         let record = self.record;
         let has_system = |turns: &Turns| turns.first().is_some_and(|(first, _)| first.role == "system");
@@ -205,7 +204,7 @@ impl<'a> Chat<'a> {
         {
             turns.insert(0, (Message::new("system", system), false));
         }
-        // A greeting that opens a chat answers no prompt.
+        // An opening assistant message has no prompt, so it is not trained.
         let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].1).collect();
         let &last = trained.last().ok_or("there is no assistant message to train on")?;
         if turns.len() > last + 1 {
@@ -286,7 +285,7 @@ impl<'a> Chat<'a> {
                 message.calls.push(self.call(&item.nested(call, &format!("{key}[]")), given.is_string(), path)?);
             }
         }
-        // Other weights are not applied, and so count as left out.
+        // Weights other than 0 and 1 are not applied, and are reported as left out.
         let flag = |value: &Value| {
             value.as_bool().or(value.as_f64().filter(|weight| [0.0, 1.0].contains(weight)).map(|weight| weight > 0.0))
         };
@@ -298,7 +297,7 @@ impl<'a> Chat<'a> {
         Ok((message, is_trained))
     }
 
-    /// A call that `was_quoted` as a string of JSON has no padding.
+    /// Parses a tool call. If it `was_quoted` as a JSON string, its nulls are intentional and are kept.
     fn call(&self, call: &Fields, was_quoted: bool, path: &str) -> Result<ToolCall, String> {
         call.take("type");
         let inner = call.filled(&["function"]).map(|(key, function)| call.nested(function, key));
@@ -331,7 +330,7 @@ fn thought(part: &Value) -> Option<&str> {
     ["thinking", "reasoning", "text"].into_iter().find_map(|key| part[key].as_str()).filter(|_| is_thought)
 }
 
-/// Like [`text`], for a field of the record itself. There, a list of strings is a list of lines.
+/// Like [`text`], for a top-level field, where a list of strings is joined as lines.
 fn column(value: &Value, key: &str) -> Result<String, String> {
     match value.as_array().and_then(|items| items.iter().map(Value::as_str).collect::<Option<Vec<_>>>()) {
         Some(lines) => {
@@ -341,7 +340,7 @@ fn column(value: &Value, key: &str) -> Result<String, String> {
     }
 }
 
-/// A string, a number as a spreadsheet exports it, or text parts.
+/// Converts a string, a list of text parts, or a number or boolean (as spreadsheets export them) to text.
 fn text(value: &Value, path: &str) -> Result<String, String> {
     let part = |part: &Value| match (part.as_str().or(part["text"].as_str()), part["type"].as_str()) {
         (Some(text), None | Some("text" | "input_text" | "output_text")) => Ok(text.to_owned()),

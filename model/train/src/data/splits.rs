@@ -9,7 +9,7 @@ const METADATA: [&str; 5] =
 pub(super) enum Split {
     Train,
     Validation,
-    /// Validation data, unless the folder has that too.
+    /// Validation data, or test data if the folder also has a validation split.
     Eval,
     Test,
 }
@@ -32,11 +32,11 @@ impl Role {
 pub(super) enum Kind {
     Json,
     Text,
-    /// Markdown and the like, whose name is its topic: `testing.md` is not a split.
+    /// Markdown or reStructuredText, whose file name is a topic: `testing.md` is not a split.
     Page,
 }
 
-/// The split named exactly by a folder of `path`, or else the last one named by a word in it.
+/// The split that a folder in `path` is named after, or else the last split name among the words of `path`.
 pub(super) fn named(path: &Path, kind: Kind) -> Option<Split> {
     let (folder, stem) = (path.parent()?, path.file_stem().filter(|_| kind != Kind::Page));
     let words = if kind == Kind::Page { folder } else { path }.to_string_lossy();
@@ -62,7 +62,7 @@ fn of_word(word: &str) -> Option<Split> {
 pub(super) fn roles(files: &[(&Path, Kind)]) -> Vec<Role> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let is_notice = |path: &Path| ["readme.", "license."].iter().any(|start| name(path).starts_with(start));
-    // Among other documents, `training/` and `dev/` are topics.
+    // If some text files belong to no split, folders such as `training/` and `dev/` are topics.
     let texts_are_splits =
         files.iter().all(|&(path, kind)| kind == Kind::Json || is_notice(path) || named(path, kind).is_some());
     let claimed = |&(path, kind): &(&Path, Kind)| named(path, kind).filter(|_| kind == Kind::Json || texts_are_splits);

@@ -12,7 +12,7 @@ use crate::{Overlong, Settings};
 const CHAT: &str = r#"{"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello."}]}"#;
 const SHOWN: &str = "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n«Hello.<|im_end|>»";
 
-/// The bundled model's text side, with another template if one is given.
+/// The bundled model's tokenizer and chat template, or `template` if one is given.
 fn text_model(template: Option<&str>) -> TextModel {
     with_tokens(template, &[])
 }

@@ -100,7 +100,8 @@ impl<'a> Encoder<'a> {
         groups
     }
 
-    /// The examples of an earlier run, which had this setting of `--chat`. Call it last: it changes the settings.
+    /// The examples of an earlier run, whose `--chat` setting was `chat`. Call it last, since it changes the encoder's
+    /// settings.
     pub fn encode_earlier(&mut self, dataset: &Dataset, chat: bool) -> Vec<Example> {
         (self.overlong, self.reading.chat) = (Overlong::Skip, chat);
         self.encode(dataset, "earlier").concat()
@@ -119,7 +120,7 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// The tokens of text in which any control tokens are meant as such.
+    /// Tokenizes trusted text, in which special tokens are recognized.
     fn tokens(&self, text: &str, add_special: bool) -> Result<Vec<u32>, String> {
         self.text.tokenizer.encode_in_pieces(text, add_special).map_err(|error| error.to_string())
     }
@@ -165,8 +166,8 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// One example for all `trained` turns, or several if the template writes earlier turns differently than they were
-    /// generated, as those do that drop old reasoning.
+    /// One example for all `trained` turns, or several if the template renders earlier turns differently from how they
+    /// were generated, for example by dropping their reasoning.
     pub fn chat(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, String> {
         let mut examples: Vec<Example> = Vec::new();
         for &index in trained {
@@ -218,15 +219,16 @@ impl<'a> Encoder<'a> {
         unused
     }
 
-    /// `reply` with the reasoning of its `message`. Many templates drop that from a finished turn, or do not know of
-    /// it. It is then written between the tags that serving reads for every model, unless the `prompt` has turned
-    /// thinking off.
+    /// Inserts the reasoning of `message` into `reply` if the template omitted it, as many do for finished turns. It
+    /// goes between the tags that serving parses for every model. Nothing is inserted if `prompt` has turned thinking
+    /// off.
     fn with_reasoning(&self, prompt: &str, reply: String, message: &Message) -> String {
         let ([open, close], [opening, closing]) = (THINK, self.text.think_tags());
         let (inline, answer) = message.content.split_once(close).unwrap_or(("", &message.content));
         let reasoning = message.reasoning.as_deref().unwrap_or(inline.trim_start().trim_start_matches(open)).trim();
         let shown = without_breaks(&reply);
-        // The reply ends with its answer and the template's own text, either of which may repeat a short reasoning.
+        // Search only before the answer, since the answer or the template's closing text may contain a short reasoning
+        // by chance.
         let before_answer = &shown[..shown.rfind(answer.trim()).unwrap_or(shown.len())];
         if before_answer.contains(reasoning) || prompt.trim_end().ends_with(close) {
             return reply;
@@ -238,8 +240,8 @@ impl<'a> Encoder<'a> {
         [opening, &self.text.tokenizer.plain(reasoning), &closing, rest].concat()
     }
 
-    /// The prompt for message `index`, and the tokens that the model would generate for it, with the one that ends the
-    /// turn.
+    /// The prompt for message `index`, and the tokens that the model would generate for it, including the end-of-turn
+    /// token.
     fn turn(&self, conversation: &Conversation, index: usize) -> Result<(Vec<u32>, Vec<u32>), String> {
         let tokenizer = &self.text.tokenizer;
         let render = |count: usize| {

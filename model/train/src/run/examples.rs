@@ -1,4 +1,4 @@
-//! All tokens of a run. They are saved with it, because a chat template may write today's date.
+//! The tokenized examples of a run. They are saved with it, because a chat template may insert the current date.
 
 use std::collections::HashSet;
 
@@ -16,7 +16,7 @@ use crate::{
     plan::{self, Purpose},
 };
 
-/// Earlier examples on which the loss is reported.
+/// The number of replayed examples on which the loss is reported.
 const REPLAY_SAMPLE: usize = 16;
 
 #[derive(Serialize, Deserialize)]

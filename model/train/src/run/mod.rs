@@ -81,7 +81,7 @@ pub struct Job {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Event {
-    /// Work other than steps begins, such as "Measuring the base model".
+    /// A phase other than training steps begins, such as "Choosing experts".
     Phase(&'static str),
     /// The steps begin or resume. The report has the figures so far.
     Started(Box<Report>),
@@ -151,7 +151,8 @@ impl Run {
         let can_resume = saved.as_ref() == Some(&identity) && is_readable(&job);
         let (examples, Remarks { mut notes, left_out }) =
             match Examples::encode(&job, &history, text, spec.config().max_position_embeddings) {
-                // An earlier release read fewer fields, so its records may be too long now. Its tokens are saved.
+                // An earlier release read fewer fields, so the same records may be too long now. Resume from its saved
+                // tokens.
                 Err(_) if can_resume => (Reader::open(dir.join(PREPARED))?.read()?, Remarks::default()),
                 encoded => encoded?,
             };
@@ -213,8 +214,8 @@ impl Run {
         self.progress.is_finished
     }
 
-    /// The memory that the loop needs besides stages and head: the anchors' rows, also while they are saved, and one
-    /// batch's.
+    /// The loop's memory besides the stages and the head: the anchors' hidden rows, their copies while they are saved,
+    /// and the rows of one batch.
     pub(crate) fn scratch_bytes(&self) -> u64 {
         let anchors: usize = self.examples.anchors.iter().map(|anchor| anchor.target_count()).sum();
         let rows = anchors + self.examples.longest().max(ROWS_PREFERRED);
@@ -291,8 +292,8 @@ fn lock(dir: &Path) -> Result<File, Error> {
     }
 }
 
-/// The templates to train with, unless they are the checkpoint's. One that the user has set for the model may change
-/// later, so the adapter keeps a copy.
+/// The templates to train with, or `None` for the checkpoint's own. A user's override for the model may change later,
+/// so the adapter keeps a copy of it.
 fn chat_format(job: &Job, text: &TextModel) -> Option<ChatFormat> {
     let of_user =
         template_source(&text.chat).filter(|(_, is_users)| *is_users).map(|(source, _)| ChatFormat::new(source.into()));
@@ -304,8 +305,8 @@ fn saved_identity(dir: &Path) -> Option<BTreeMap<String, String>> {
     Some(Reader::open(dir.join(CHECKPOINT)).ok()?.read::<Progress>().ok()?.identity)
 }
 
-/// Release 8d6fda7 used every file of a folder. Gives `job` that data if it then matches the `saved` run, and returns
-/// whether it did.
+/// Release 8d6fda7 trained on every file of a folder. If reading the data that way matches the `saved` run, switches
+/// `job` to it and returns true.
 fn restore_undivided(job: &mut Job, saved: &BTreeMap<String, String>) -> bool {
     if !job.validation.iter().chain([&job.data]).any(Dataset::is_divided) {
         return false;

@@ -42,7 +42,7 @@ impl History {
     pub fn find(adapter: &Adapter, folders: &[PathBuf]) -> Self {
         let mut history = Self::default();
         for name in adapter.metadata.figures.keys().filter_map(|name| name.strip_prefix(FIGURE)) {
-            // Metadata may come from anyone, and must not name other files.
+            // Metadata is untrusted, so the name must not be a path.
             let is_hash = name.trim_end_matches(CHAT).bytes().all(|byte| byte.is_ascii_hexdigit());
             match folders.iter().map(|folder| folder.join(file_name(name))).find(|path| is_hash && path.is_file()) {
                 Some(path) => history.found.push((name.to_owned(), Dataset::read(&[path], &[]))),
@@ -53,8 +53,8 @@ impl History {
     }
 }
 
-/// Identifies the data of `job` and how it is read, so that replay gives the same examples whatever a later run's flags
-/// are.
+/// The hash of the job's data, plus its `--chat` setting, so that replay gives the same examples regardless of a later
+/// run's flags.
 pub(super) fn name(job: &Job) -> String {
     job.data.hash() + if job.settings.chat { CHAT } else { "" }
 }

@@ -21,7 +21,7 @@ use crate::{
 };
 
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(60);
-/// Rows of training data whose routing chooses the experts.
+/// Rows of training data whose routing decides which experts are trained.
 const ROUTING_ROWS: usize = 1024;
 /// Validations per run, at least `VALIDATION_STEPS_MIN` steps apart.
 const VALIDATIONS: usize = 8;
@@ -41,7 +41,8 @@ impl Run {
         tell(Event::Started(Box::new(self.progress.report.clone())));
         let mut progress = self.progress.clone();
         match self.train_from(&mut progress, pipeline, tell) {
-            // A step changes the weights and `progress` only at its very end, so they agree.
+            // A step changes the weights and `progress` only at its very end, so they are consistent after an
+            // interrupt.
             outcome @ (Ok(()) | Err(Error::Interrupted)) => self.save(&progress, pipeline).and(outcome),
             failed => failed,
         }
@@ -72,7 +73,7 @@ impl Run {
         for (layer, routing) in routing.iter().enumerate() {
             let experts = plan::covering_experts(&routing.mass, settings.expert_share);
             let experts = experts.into_iter().flat_map(|expert| Target::of_expert(expert as u16));
-            // A dense layer's block takes the place of experts. A shared expert stays frozen.
+            // Dense layers train their feed-forward block instead of experts. A shared expert stays frozen.
             let has_block = layers[layer].experts().is_none() && settings.expert_share > 0;
             let trunk = trunk_targets(&self.spec, layer).into_iter().map(|(target, _)| target);
             let targets = trunk.filter(|target| has_block || !Target::BLOCK.contains(target)).chain(experts);
@@ -175,7 +176,7 @@ impl Run {
         Ok(loss)
     }
 
-    /// The general text of a step.
+    /// A step's anchor passages: general text for the KL and next-token terms.
     fn anchor_items(&self, step: usize) -> Vec<Item<'_>> {
         let (anchors, per_step, settings) =
             (&self.examples.anchors, self.examples.anchors_per_step, &self.job.settings);

@@ -39,7 +39,7 @@ impl<F: FnMut(&Request) -> Result<(), StageError> + Send> Stage for Remote<F> {
     }
 }
 
-/// Two stages that meet at layer `cut`. `trouble` is called before the second one's backward pass number `at`.
+/// Two stages split at layer `cut`. `trouble` injects a fault before backward pass number `at` of the second stage.
 fn pipeline(model: &LocalModel, cut: usize, at: usize, trouble: fn(&AtomicBool) -> Result<(), StageError>) -> Pipeline {
     let stop = Arc::new(AtomicBool::new(false));
     let (flag, mut passes) = (stop.clone(), 0);

@@ -16,7 +16,7 @@ pub struct Heads<'a> {
     pub forest: &'a Forest,
     /// Attention sinks: an extra logit per head, whose value vector is zero. May be empty.
     pub sinks: &'a [f32],
-    /// If there are any, they cover all queries and replace the forest's causal order and the window.
+    /// Explicit masks. If present, they cover all queries and replace the causal and sliding-window mask.
     pub masks: Vec<Mask>,
 }
 
@@ -29,7 +29,7 @@ pub struct Mask {
     pub visible: Vec<bool>,
 }
 
-/// Some queries of one head and segment.
+/// A block of queries from one head and segment.
 struct Block<'a> {
     rows: Range<usize>,
     /// The positions that any of the queries sees.
@@ -42,7 +42,7 @@ struct Block<'a> {
 }
 
 impl Heads<'_> {
-    /// Runs of queries, each with the rows of its keys and with its mask if it has one.
+    /// Ranges of queries, each with its key rows and its explicit mask, if any.
     fn runs(&self) -> impl Iterator<Item = (&Range<usize>, Vec<usize>, Option<&[bool]>)> {
         let segments = self.forest.segments.iter().filter(|_| self.masks.is_empty());
         let masked = self.masks.iter().map(|mask| (&mask.rows, mask.keys.clone(), Some(&mask.visible[..])));
@@ -159,7 +159,7 @@ impl Heads<'_> {
         }
     }
 
-    /// One head of some rows of a matrix that is shaped like the queries.
+    /// A view of one head in `rows` of a matrix that is shaped like the queries.
     fn queries<'a>(&self, values: &'a [f32], head: usize, rows: &Range<usize>) -> Operand<'a> {
         let start = (rows.start * self.shape.heads + head) * self.shape.head_dim;
         Operand::strided(&values[start..], [rows.len(), self.shape.head_dim], self.shape.heads * self.shape.head_dim)

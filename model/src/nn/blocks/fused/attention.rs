@@ -13,11 +13,11 @@ use crate::nn::rope::{Rope, Ropes};
 pub(super) struct Attention {
     query: Projection,
     key: Projection,
-    /// `None` where values start as the projected keys.
+    /// `None` if the key projection also provides the values.
     value: Option<Projection>,
     gate: Option<Projection>,
     output: Projection,
-    /// Of queries and of keys.
+    /// The query norm and the key norm.
     norms: Option<[DeviceVector; 2]>,
     value_norm: Option<Norm>,
     sinks: Option<DeviceVector>,

@@ -31,13 +31,13 @@ pub(super) struct Gated {
     norm: Norm,
     down: Projection,
     up: Projection,
-    /// The head has none.
+    /// `None` for the output head, which writes nothing.
     write_gates: Option<Projection>,
 }
 
 pub(super) struct Mixed {
     count: usize,
-    /// Over all streams, with unit weights.
+    /// A weightless RMS norm over all streams.
     unit_norm: Norm,
     logits: Projection,
     scale: DeviceVector,
@@ -95,7 +95,7 @@ impl Connection {
         Stream { residual, input, gates }
     }
 
-    /// Adds the `output` of the block that read `stream`, and reads the result.
+    /// Adds the previous block's `output` to `stream`, and computes this block's input from the sum.
     pub(super) fn add_and_read(&self, kernels: &mut dyn DynKernels, stream: &Stream, output: DeviceRows) -> Stream {
         if let Self::Single(norm) = self {
             return norm.of_sum(kernels, &stream.residual, output).into();

@@ -13,7 +13,7 @@ use super::{
 use crate::nn::journal::{self, Extended, Inputs};
 
 pub(crate) struct DeltaNet {
-    /// In the order that the kernel takes their outputs, as are the vectors.
+    /// These projections and the vectors below are in the kernel's argument order.
     inputs: [Projection; 4],
     vectors: [DeviceVector; 4],
     output: Projection,

@@ -38,7 +38,7 @@ enum Block {
 /// A block with routed experts, which are held elsewhere.
 struct Sparse {
     spec: config::Router,
-    /// Set where the router does not read the experts' input.
+    /// Set if the router has its own input norm instead of reading the experts' input.
     router_norm: Option<Norm>,
     router: Projection,
     selection_bias: Option<DeviceVector>,
@@ -140,7 +140,7 @@ impl Sparse {
             Join::Normed { output: norm, routed, .. } => {
                 let (output, sum) = (kernels.upload(output.into_owned(), d), kernels.upload(sum, d));
                 let (output, sum) = (norm.apply(kernels, &output), routed.apply(kernels, &sum));
-                // Devices add only together with a norm, whose result is not needed here.
+                // Devices have only a fused add and norm. The norm's result is discarded.
                 let [joined, _] = routed.of_sum(kernels, &output, sum);
                 return joined;
             }
@@ -192,7 +192,7 @@ impl FeedForward {
         sparse.router.apply(kernels, &input, &[])
     }
 
-    /// The residual stream after the layer, as `next` reads it.
+    /// The residual stream after the layer, with the input that the `next` connection computes from it.
     pub(super) fn apply(
         &self,
         kernels: &mut dyn DynKernels,

@@ -13,12 +13,12 @@ use super::{
 };
 use crate::nn::rope::Rope;
 
-/// Which values of a head a mixer rotates.
+/// The RoPE layout within a head.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pairs {
-    /// The first ones, with a pair's values in two halves.
+    /// The leading values, paired across two halves (NeoX style).
     Leading,
-    /// The last ones, in adjacent pairs.
+    /// The trailing values, in adjacent pairs.
     Trailing,
 }
 
@@ -65,8 +65,8 @@ impl Pool {
         [&self.value].into_iter().chain(&self.gate)
     }
 
-    /// Stores the next outputs of `projected` in `inputs`, and the rows of the groups that they complete in `pooled`,
-    /// which it returns.
+    /// Takes this pool's outputs from `projected` and stores them in the cache `inputs`. Then pools the groups that
+    /// they complete into the cache `pooled`, which it returns.
     pub(super) fn append<'a>(
         &self,
         kernels: &mut dyn DynKernels,

@@ -1,6 +1,7 @@
 //! Latent attention in its absorbed form, composed from the tuned kernels.
 //!
-//! Prompts use that form too. Expanding keys and values would take fewer operations there, but rounds differently.
+//! Prefill uses the absorbed form too. Expanding keys and values would take fewer operations there, but rounds
+//! differently.
 
 use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend};
 use coel_weights::{config::LatentAttention, layout::Role};

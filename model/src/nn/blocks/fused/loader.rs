@@ -21,7 +21,7 @@ impl Norm {
         kernels.rms_norm(x, &self.weight, self.eps)
     }
 
-    /// The norm of each `run` values, for weights that are as wide as a row.
+    /// Normalizes each chunk of `run` values separately, with weights that span the whole row.
     pub(super) fn of_runs(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, run: usize) -> DeviceRows {
         kernels.group_norm(x, &self.weight, run, self.eps)
     }
@@ -35,7 +35,7 @@ impl Norm {
 pub(super) struct Projection {
     pub(super) matrix: DeviceMatrix,
     pub(super) bias: Option<DeviceVector>,
-    /// Selects the terms of adapters.
+    /// Selects this projection's LoRA terms.
     role: Role,
 }
 

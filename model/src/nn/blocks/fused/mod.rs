@@ -1,7 +1,7 @@
 //! Layer specs composed from the tuned kernels.
 //!
-//! Each residual addition is fused with the norm that follows it, so a layer ends by applying the next layer's first
-//! norm, or by reading several streams for it. All matrices stay packed.
+//! Each residual addition is fused with the norm that follows it, so a layer ends by computing the next layer's input:
+//! its first norm, or its mix of several streams. All matrices stay packed.
 
 use std::{io, iter::repeat_n, ops::Range};
 
@@ -50,7 +50,7 @@ enum Mixer {
 
 struct Layer {
     input: Connection,
-    /// N-grams change the streams, so the mixer's connection follows them and `input` reads nothing.
+    /// The n-gram block and the mixer's connection. The block changes the streams first, so `input` is then a no-op.
     ngrams: Option<(Ngrams, Connection)>,
     mixer: Mixer,
     mixer_output_norm: Option<Norm>,
@@ -170,7 +170,7 @@ impl Fused {
         self.layer(self.first).input.read(kernels, residual)
     }
 
-    /// Updates the cache of `layer` for its input `x`, without attending where that is a separate step.
+    /// Writes the cache of `layer` for its input `x`. Attention is skipped if it is a separate kernel.
     pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
         match &self.layer(layer).mixer {
             Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),

@@ -118,7 +118,7 @@ fn swaps_are_limited_unless_upload_is_cheaper() {
     assert!(six.iter().filter(|index| world.is_promoted(**index)).count() <= 2 * SWAPS_MAX);
     world.need(&six, 100, 100);
     assert!(six.iter().all(|index| world.is_promoted(*index)), "all that pay, whatever is demoted");
-    // More than fits: the ones that the layer needs stay, and the CPU computes the rest.
+    // The layer needs more experts than fit. The resident ones stay, and the CPU computes the rest.
     let all: Vec<u16> = (0..12).collect();
     assert_eq!(world.need(&all, 100, 100), 0);
 }
@@ -201,8 +201,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// After any history, the capacity holds and no needed expert is demoted ([`World`] checks both); and an expert
-    /// that every batch uses afterwards is on the device in the end, if it fits.
+    /// No sequence of operations exceeds the capacity or demotes a needed expert ([`World`] checks both). An expert
+    /// that every later batch uses ends up on the device, if it fits.
     #[test]
     fn any_history(
         capacity in 0u64..120,

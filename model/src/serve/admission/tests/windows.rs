@@ -1,5 +1,5 @@
-//! Admission with sliding windows and recurrent layers. Every pool has memory, in which a hash of all tokens so far
-//! stands for keys, values and state.
+//! Admission with sliding windows and recurrent layers. Each pool has simulated memory, in which a hash of the token
+//! prefix replaces keys, values and state.
 
 use rand::{Rng, SeedableRng, seq::IteratorRandom};
 use rand_chacha::ChaCha8Rng;
@@ -27,7 +27,7 @@ struct World {
     /// By slot.
     states: BTreeMap<u32, u64>,
     capacity: usize,
-    /// Applies to later requests.
+    /// `Request::every_row` for subsequent requests.
     every_row: bool,
     clients: BTreeMap<SessionId, Client>,
     /// Requests that may compute, with the rows that they have left.
@@ -124,7 +124,7 @@ impl World {
             }
         }
         if let Some(&[read, write]) = tables.get(self.windows.len()).map(Vec::as_slice) {
-            // Written first, as a prediction would.
+            // Written before the read, as a speculative pass would do.
             self.states.insert(write, states[end - 1]);
             assert!(past == 0 || self.states.get(&read) == Some(&states[past - 1]), "the state at position {past}");
         }
@@ -227,8 +227,8 @@ fn a_request_that_outgrows_shared_window_pages_waits_for_the_idle_holder() {
     assert_eq!(blockers, [SessionId(1)]);
 }
 
-/// Random requests, rollbacks, cancellations, failed batches and resizes. Tokens are few, so that sessions share
-/// prefixes.
+/// Random requests, rollbacks, cancellations, failed batches and resizes. The vocabulary is tiny, so that sessions
+/// share prefixes.
 #[test]
 fn every_row_sees_its_own_past_and_every_request_ends() {
     let (mut stalls, mut preempted) = (0, 0);

@@ -136,7 +136,7 @@ fn sessions_settle_into_one_group_for_each_stage() {
             ring.run(3);
             let (rate, case) = (ring.run(2), format!("{sessions} sessions on {shares:?}, {gap_us} us apart"));
             assert_eq!(ring.group_sizes(), (smallest, largest), "{case}");
-            // Groups of the right size could still take turns, at half this rate.
+            // Groups of the right size could still fail to overlap, which would halve this rate.
             let slowest_us = shares.iter().map(|share| cost_us(*share, largest)).max().unwrap();
             assert!(rate > 0.9 * smallest as f64 * 1e6 / slowest_us as f64, "{case}: {rate} tokens per second");
         }

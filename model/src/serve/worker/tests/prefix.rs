@@ -12,7 +12,7 @@ fn advance(bench: &mut Bench, tokens: &[u32], cold: bool, mut answer: impl FnMut
     let (mut session, tokens) = (bench.open(tokens.len()), tokens.to_vec());
     let mut request = Box::pin(async move {
         match cold {
-            // Routes of every row are wanted, so every row is computed.
+            // Watching routes bypasses the prefix cache.
             true => session.advance_watched(&tokens, Want::Last).await.map(|(advanced, _)| advanced),
             false => session.advance(&tokens, Want::Last).await,
         }

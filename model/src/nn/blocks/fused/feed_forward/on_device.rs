@@ -16,7 +16,7 @@ use crate::nn::{
 /// The outputs of a layer's experts, on the device.
 pub(crate) struct DeviceOutputs {
     routed: RoutedOutputs,
-    /// The shared expert's, if it has an input of its own. Otherwise they are among the routed ones.
+    /// The shared expert's output, if it has its own input. Otherwise its rows are among the routed outputs.
     shared: Option<DeviceRows>,
 }
 
@@ -95,8 +95,8 @@ impl FeedForward {
         DeviceOutputs { routed, shared }
     }
 
-    /// The residual stream after the layer, as `next` reads it. `others` are the sums of the experts that were not
-    /// held.
+    /// The residual stream after the layer, with the input that the `next` connection computes from it. `others` are
+    /// the sums of the non-resident experts.
     pub(in super::super) fn add_up(
         &self,
         kernels: &mut dyn DynKernels,

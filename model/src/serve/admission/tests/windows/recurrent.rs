@@ -9,7 +9,8 @@ fn world() -> World {
 }
 
 impl World {
-    /// A request with a reply of these tokens, from start to close. Returns the rows that its prompt took.
+    /// Runs one chat turn in a new session, which decodes `reply` and closes. Returns the number of prompt rows
+    /// computed.
     fn chat(&mut self, prompt: &[u32], reply: &[u32]) -> usize {
         let session = self.requests + 1;
         let rows = self.run(session, 0, prompt);
@@ -71,7 +72,7 @@ fn later_turns_continue_from_snapshots_while_chats_alternate() {
                 assert!(turn == 0 || rows < 100 + 80, "turn {turn} took {rows} rows");
                 match keeps_replies {
                     true => chat.extend(reply),
-                    // The opening of the reasoning goes too.
+                    // The template also drops the tokens that open the reasoning.
                     false => chat.truncate(chat.len() - 3),
                 }
                 chat.extend(tokens(100, 20 + turn));
