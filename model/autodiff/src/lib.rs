@@ -8,7 +8,7 @@
 //! | `model` | [`Model`], which checks arguments and picks a backend |
 //! | `passes`, `loss` | the forward and backward passes over layers, and the head's loss |
 //! | `operations`, `sequences` | the traits that those blocks need: weights with updates, and earlier rows |
-//! | `routes`, `sight`, `lookups` | each row's experts, keys and table entries, which have no gradient |
+//! | `routes`, `masking`, `lookups` | each row's experts, keys and table entries, which have no gradient |
 //! | `primitives` | the costly operations: in burn's own operations, and fused for the CPU |
 //! | `graph` | one layer's autodiff graph, and custom operations |
 //! | `source`, `frozen` | weight loading, and a graph's weak references to weights |
@@ -38,6 +38,7 @@ mod frozen;
 mod graph;
 mod lookups;
 mod loss;
+mod masking;
 mod memory;
 mod model;
 mod operations;
@@ -45,7 +46,6 @@ mod passes;
 mod primitives;
 mod routes;
 mod sequences;
-mod sight;
 mod source;
 #[cfg(test)]
 mod tests;

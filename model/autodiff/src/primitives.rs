@@ -17,8 +17,8 @@ pub(crate) use self::{
 use crate::{
     frozen::{Frozen, Site},
     graph::{Updates, Var},
+    masking::Masking,
     routes::Routes,
-    sight::Sight,
 };
 
 mod fused;
@@ -59,7 +59,7 @@ pub(crate) trait Primitives<B: Backend>: Send + 'static {
     /// The projection at `site` with its update. The frozen matrices get no gradient.
     fn linear(&self, x: &Var<B>, frozen: &Frozen<Self::Matrix>, site: Site, updates: &Lookup<'_, B>) -> Var<B>;
 
-    fn attend(&self, qkv: [Var<B>; 3], sight: Sight) -> Var<B>;
+    fn attend(&self, qkv: [Var<B>; 3], masking: Masking) -> Var<B>;
 
     /// The sum of each row's chosen experts, weighted by `gates [n, experts]`.
     fn experts(

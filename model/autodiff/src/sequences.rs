@@ -20,8 +20,8 @@ use coel_weights::config::DeltaNet;
 use crate::{
     batch::Layout,
     graph::{Var, operation, unary, value},
+    masking::{Grouped, Masking},
     primitives::{Primitives, download, gather},
-    sight::{Grouped, Sight},
 };
 
 pub(crate) struct Whole<'a, B: Backend, K> {
@@ -66,8 +66,8 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         });
         let (k, shape) = (Array::cat(all_keys, 0), Attention { heads, kv_heads, head_dim, window, scale });
         let sinks = sinks.map(|sinks| self.primitives.download(value(&sinks))).unwrap_or_default();
-        let sight = Sight { shape, layout: self.layout.clone(), sinks, groups };
-        let mixed = self.primitives.attend([q, k.clone(), v.unwrap_or(k)], sight);
+        let masking = Masking { shape, layout: self.layout.clone(), sinks, groups };
+        let mixed = self.primitives.attend([q, k.clone(), v.unwrap_or(k)], masking);
         match value_dim == head_dim {
             true => mixed,
             false => mixed.rows_of(head_dim).slice(1, 0..value_dim).rows_of(heads * value_dim),

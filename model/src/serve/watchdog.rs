@@ -156,7 +156,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn only_one_step_that_outlasts_its_limit_is_a_hang() {
+    fn the_timeout_applies_to_each_step_separately() {
         let watchdog = Watchdog::default();
         let ticks_until_hung = || (1..=20).find(|_| watchdog.tick(SECOND, 3 * SECOND));
         assert_eq!(ticks_until_hung(), None, "nothing has begun");

@@ -198,7 +198,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_outlier_is_ignored_and_a_slow_spell_is_forgotten() {
+    fn outliers_and_temporary_slowdowns_do_not_disable_speculation() {
         let mut measurements = measured(0.4, 0.0);
         measurements.add(pass(2, 100.0, 0.0), 1);
         assert_eq!(rows(&measurements, 1, 0.99), 16);

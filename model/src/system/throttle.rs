@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn work_goes_on_where_the_machine_cannot_be_read() {
+    fn work_is_not_throttled_without_cpu_counters() {
         let (mut throttle, second) = (Throttle::default(), Duration::from_secs(1));
         assert!((1..10_u32).all(|calls| throttle.pause(second * calls, second, 4, || None).is_none()));
         assert_eq!(throttle.threads_max(), usize::MAX);

@@ -53,7 +53,7 @@ pub fn reference_file(follow: usize) -> tempfile::NamedTempFile {
 }
 
 #[test]
-fn the_bundled_model_answers_as_the_reference() {
+fn the_bundled_model_matches_the_reference() {
     if gpu().is_none() {
         return;
     }

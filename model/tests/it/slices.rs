@@ -255,7 +255,7 @@ fn slice_part(part: &Part, file: &[u8]) -> Result<(Vec<u8>, Vec<u8>), SliceError
 }
 
 #[test]
-fn a_third_implementation_wrote_the_same_bytes() {
+fn slices_match_an_independent_implementation() {
     let exact = golden("exact.safetensors");
     let part = part_of(&exact);
     let (base, refine) = slice_part(&part, &exact).unwrap();

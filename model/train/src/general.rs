@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gate_measures_no_sentence_that_training_sees() {
+    fn anchor_text_and_perplexity_text_are_disjoint() {
         let lines = ANCHOR_TEXT.split(['\n', '.']).map(str::trim).filter(|line| line.len() > 20);
         assert_eq!(lines.filter(|line| CALIBRATION_TEXT.contains(line)).collect::<Vec<_>>(), [""; 0]);
     }

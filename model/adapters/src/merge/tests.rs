@@ -96,7 +96,7 @@ fn the_reported_error_is_the_true_one() {
 }
 
 #[test]
-fn dependent_factors_lose_nothing() {
+fn linearly_dependent_factors_are_truncated_without_error() {
     let [a, _] = two();
     let merged = merge(&[(&a, 1.0), (&a, 2.0)], &MergeOptions { rank: Some(3), ..MEAN }).unwrap();
     assert_eq!(merged.adapter.rank(), 2);

@@ -98,7 +98,7 @@ fn contents(file: &Path) -> BTreeMap<String, (Vec<usize>, Vec<f64>)> {
 }
 
 #[test]
-fn a_matrix_without_updates_is_refused_by_name() {
+fn unsupported_target_modules_are_refused_by_name() {
     for (family, module, cause) in [
         ("deepseek-v3", "self_attn.kv_b_proj", "head by head"),
         ("deepseek-v3", "self_attn.q_proj", "does not have"),

@@ -19,8 +19,8 @@ use super::{Direction, Lookup, Primitives, Product};
 use crate::{
     frozen::{Frozen, Matrices, Site},
     graph::{Place, Updates, Var, is_tracked, operation, unary, value},
+    masking::Masking,
     routes::Routes,
-    sight::Sight,
 };
 
 pub(crate) struct Fused {
@@ -73,9 +73,9 @@ fn linear<'a>(matrices: &'a Matrices<Weight>, site: Site, place: &Option<Place>,
 }
 
 /// Explicit masks are built only for attention over groups.
-fn heads(sight: &Sight) -> Heads<'_> {
-    let masks = sight.groups.iter().flat_map(|_| sight.layout.runs(QUERIES)).map(|rows| sight.mask(rows));
-    Heads { shape: sight.shape, forest: &sight.layout.forest, sinks: &sight.sinks, masks: masks.collect() }
+fn heads(masking: &Masking) -> Heads<'_> {
+    let masks = masking.groups.iter().flat_map(|_| masking.layout.runs(QUERIES)).map(|rows| masking.mask(rows));
+    Heads { shape: masking.shape, forest: &masking.layout.forest, sinks: &masking.sinks, masks: masks.collect() }
 }
 
 /// The inputs of a layer's experts, kept between the passes.
@@ -166,11 +166,11 @@ impl Primitives<Flex> for Fused {
         })
     }
 
-    fn attend(&self, qkv: [Var<Flex>; 3], sight: Sight) -> Var<Flex> {
+    fn attend(&self, qkv: [Var<Flex>; 3], masking: Masking) -> Var<Flex> {
         let (threads, [q, k, v]) = (self.threads.clone(), qkv.each_ref().map(Floats::of));
-        let y = q.like(heads(&sight).forward(&threads, [&q, &k, &v]));
+        let y = q.like(heads(&masking).forward(&threads, [&q, &k, &v]));
         operation(qkv.each_ref(), y, move |d, _| {
-            let [dq, dk, dv] = heads(&sight).backward(&threads, [&q, &k, &v], &Floats::new(d));
+            let [dq, dk, dv] = heads(&masking).backward(&threads, [&q, &k, &v], &Floats::new(d));
             [q.like(dq), k.like(dk), v.like(dv)].map(Some)
         })
     }

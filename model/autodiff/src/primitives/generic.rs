@@ -16,8 +16,8 @@ use super::{Direction, Lookup, Primitives, Product};
 use crate::{
     frozen::{Frozen, Site},
     graph::{Updates, Var, constant, operation, unary, value},
+    masking::Masking,
     routes::Routes,
-    sight::Sight,
 };
 
 /// Queries in a block of attention.
@@ -99,9 +99,9 @@ impl<B: Backend> Generic<B> {
     }
 
     /// Attention from some `rows` of the batch, over the keys that any of them sees.
-    fn attend_block(&self, [q, k, v]: &[Var<B>; 3], sight: &Sight, rows: Range<usize>) -> Var<B> {
+    fn attend_block(&self, [q, k, v]: &[Var<B>; 3], masking: &Masking, rows: Range<usize>) -> Var<B> {
         let (Attention { heads, kv_heads, head_dim, scale, .. }, Mask { rows, keys, visible }) =
-            (sight.shape, sight.mask(rows));
+            (masking.shape, masking.mask(rows));
         let by_head = |x: &Var<B>, rows: &[usize], heads: usize| {
             let order = (0..heads).flat_map(|head| rows.iter().map(move |row| Some(row * heads + head)));
             // Consecutive query heads share a key head.
@@ -113,8 +113,8 @@ impl<B: Backend> Generic<B> {
         let scores =
             matmul::<B, 3>(&self.0, q, k.swap(1, 2)).rows_of(visible.len()) + self.constant(mask, [1, visible.len()]);
         let mut scores = scores.rows_of(keys.len());
-        if !sight.sinks.is_empty() {
-            let sinks = (0..heads * rows.len()).map(|row| sight.sinks[row / rows.len()]).collect();
+        if !masking.sinks.is_empty() {
+            let sinks = (0..heads * rows.len()).map(|row| masking.sinks[row / rows.len()]).collect();
             scores = Array::cat(vec![scores, self.constant(sinks, [heads * rows.len(), 1])], 1);
         }
         let weights =
@@ -166,9 +166,9 @@ impl<B: Backend> Primitives<B> for Generic<B> {
         y + matmul::<B, 2>(&self.0, matmul::<B, 2>(&self.0, x.clone(), a.swap(0, 1)) * place.scale, bt)
     }
 
-    fn attend(&self, qkv: [Var<B>; 3], sight: Sight) -> Var<B> {
-        let rows = sight.layout.positions.len();
-        let block = |first: usize| self.attend_block(&qkv, &sight, first..rows.min(first + QUERIES));
+    fn attend(&self, qkv: [Var<B>; 3], masking: Masking) -> Var<B> {
+        let rows = masking.layout.positions.len();
+        let block = |first: usize| self.attend_block(&qkv, &masking, first..rows.min(first + QUERIES));
         Array::cat((0..rows).step_by(QUERIES).map(block).collect(), 0)
     }
 

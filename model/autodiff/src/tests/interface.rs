@@ -25,7 +25,7 @@ fn refused<T>(result: Result<T, Error>, message: &str) {
 }
 
 #[test]
-fn gradients_accumulate_and_have_the_adapter_s_shape() {
+fn gradients_accumulate_and_match_the_adapters_shape() {
     let tiny = Tiny::open("mixtral", Precision::Exact);
     let (mut model, adapter, mut gradients) = (tiny.on(CPU), tiny.adapter(1), Adapter::new());
     let [once, twice] = [(); 2].map(|()| {

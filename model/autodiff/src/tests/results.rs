@@ -161,7 +161,7 @@ fn long_sequences_have_the_gradients_of_pytorch() {
 }
 
 #[test]
-fn an_adapter_means_the_same_for_a_gguf_file() {
+fn gguf_and_safetensors_give_the_same_gradients() {
     for family in [
         "deepseek-v3",
         "gemma4",

@@ -101,7 +101,7 @@ fn products_match_in_every_encoding() {
 }
 
 #[test]
-fn weights_come_back_with_the_same_bits() {
+fn weights_round_trip_bit_for_bit() {
     let stored = |weight: &Weight| match weight {
         Weight::Exact(exact) => (Some(exact.dtype()), exact.bytes().to_vec(), None),
         Weight::Sliced(sliced) => (None, sliced.base().to_vec(), sliced.refine().map(<[u8]>::to_vec)),

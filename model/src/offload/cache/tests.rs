@@ -51,7 +51,7 @@ fn pins_and_predictions_protect_from_eviction() {
     assert_eq!(cache.admit(3, worth(&cache)), Some(vec![2]), "0 and 1 are colder, but protected");
     assert_eq!(cache.admit(2, worth(&cache)), Some(vec![3]), "worth more than two uses");
     cache.touch(2, 1.0);
-    assert_eq!(cache.admit(3, worth(&cache)), None, "as cold as the newcomer is not colder");
+    assert_eq!(cache.admit(3, worth(&cache)), None, "an equal score does not evict");
     assert_eq!(cache.admit(3, Admission::Required), Some(vec![2]), "the predicted entry goes last");
     assert_eq!(cache.admit(4, Admission::Required), Some(vec![3]));
     cache.pin(4);
@@ -217,7 +217,7 @@ proptest! {
     /// Admissions never exceed the capacity or evict a pinned entry, they are all or nothing, and the byte counts match
     /// the entries.
     #[test]
-    fn any_history(
+    fn random_operations_keep_the_invariants(
         capacity in 0u64..60,
         sizes in prop::collection::vec(1u64..20, usize::from(IDS)),
         steps in prop::collection::vec(step(), 0..120),

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_overrules_the_name() {
+    fn tensor_type_is_inferred_from_size_before_name() {
         for (name, bits, expected) in [
             ("Q4_K_M", 5.2, Packed(Q4_K)),
             ("UD-Q4_K_XL", 8.3, Packed(Q8_0)),

@@ -98,7 +98,7 @@ mod tests {
     use crate::{nn::batch::Want, tools::report::speed::Speed};
 
     #[test]
-    fn a_narrow_copy_uses_all_its_experts_and_can_be_measured() {
+    fn a_small_synthetic_model_uses_all_its_experts_and_can_be_measured() {
         let mut shape = shape();
         let narrow = [("hidden_size", 256), ("moe_intermediate_size", 32), ("shared_expert_intermediate_size", 32)];
         for (key, value) in narrow.into_iter().chain([("vocab_size", 256), ("max_position_embeddings", 64)]) {

@@ -256,7 +256,7 @@ fn reasoning_is_trained_once_whatever_the_template_does_with_it() {
 }
 
 #[test]
-fn the_nulls_of_an_export_are_not_learned_and_intended_ones_are() {
+fn padding_nulls_are_dropped_and_intended_nulls_kept() {
     let text = text_model(None);
     let show = |properties: &Value, arguments: Value| {
         let reply = json!({"role": "assistant", "tool_calls": [{"name": "f", "arguments": arguments}]});

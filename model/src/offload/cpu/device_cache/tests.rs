@@ -204,7 +204,7 @@ proptest! {
     /// No sequence of operations exceeds the capacity or demotes a needed expert ([`World`] checks both). An expert
     /// that every later batch uses ends up on the device, if it fits.
     #[test]
-    fn any_history(
+    fn random_operations_keep_the_invariants(
         capacity in 0u64..120,
         sizes in proptest::collection::vec(1u64..30, 24),
         steps in proptest::collection::vec(step(), 0..60),

@@ -230,7 +230,7 @@ fn a_request_that_outgrows_shared_window_pages_waits_for_the_idle_holder() {
 /// Random requests, rollbacks, cancellations, failed batches and resizes. The vocabulary is tiny, so that sessions
 /// share prefixes.
 #[test]
-fn every_row_sees_its_own_past_and_every_request_ends() {
+fn every_row_reads_its_own_prefix_and_every_request_finishes() {
     let (mut stalls, mut preempted) = (0, 0);
     for seed in crate::serve::seeds(90) {
         let random = &mut ChaCha8Rng::seed_from_u64(seed);
@@ -284,12 +284,13 @@ fn every_row_sees_its_own_past_and_every_request_ends() {
                 break;
             }
             world.admit();
-            let session = world.ready().choose(random).unwrap_or_else(|| panic!("seed {seed}: nobody can go on"));
+            let session =
+                world.ready().choose(random).unwrap_or_else(|| panic!("seed {seed}: no session can make progress"));
             world.begin(session, CHUNK_ROWS);
         }
         assert_eq!((world.admission.pages().used(), world.held()), (0, vec![0; windows.len()]), "seed {seed}");
         assert_eq!(world.admission.pages.slots_used(), 0, "seed {seed}");
         (stalls, preempted) = (stalls + world.stalls, preempted + world.admission.preempted());
     }
-    assert!(stalls > 0 && preempted > 0, "the pools were never short: {stalls} stalls, {preempted} preemptions");
+    assert!(stalls > 0 && preempted > 0, "the pools were never exhausted: {stalls} stalls, {preempted} preemptions");
 }

@@ -35,7 +35,7 @@ fn a_running_request_has_the_same_logits_after_a_resize() {
 }
 
 #[test]
-fn requests_that_outgrow_a_smaller_pool_fail_and_block_nobody() {
+fn requests_that_outgrow_a_smaller_pool_fail_without_blocking_others() {
     let mut bench = Bench::new();
     let (running, later) = (bench.open(400), bench.open(400));
     let mut running = bench.ask(running, &tokens(300));

@@ -38,7 +38,7 @@ fn a_failed_batch_leaves_the_state_as_it_was() {
 }
 
 #[test]
-fn a_rollback_goes_to_the_last_state_that_is_left() {
+fn a_rollback_resumes_from_the_latest_surviving_state() {
     let (mut world, all) = (world(), tokens(700, 1));
     world.run(1, 0, &all[..601]);
     world.run(1, 601, &all[601..602]);

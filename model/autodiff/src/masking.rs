@@ -7,7 +7,7 @@ use coel_autodiff_cpu::{attention::Attention, internal::Mask};
 use crate::batch::Layout;
 
 /// The shape and masking of one layer's attention over a batch.
-pub(crate) struct Sight {
+pub(crate) struct Masking {
     pub(crate) shape: Attention,
     pub(crate) layout: Arc<Layout>,
     /// One logit for each head, or none.
@@ -26,7 +26,7 @@ pub(crate) struct Grouped {
     pub(crate) pooled: Option<Vec<usize>>,
 }
 
-impl Sight {
+impl Masking {
     /// The rows of the keys that the query in `row` sees.
     fn keys(&self, row: usize) -> Vec<usize> {
         let Layout { forest, positions } = &*self.layout;
