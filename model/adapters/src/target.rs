@@ -22,7 +22,8 @@ pub enum Target {
     /// `QueryDown` and `KeyValueDown` belong to latent or compressed attention.
     QueryDown,
     KeyValueDown,
-    /// The four `Delta` targets belong to DeltaNet. Qwen3-Next has its gate in this matrix, and alpha in `DeltaBeta`.
+    /// The four `Delta` targets belong to DeltaNet. Qwen3-Next fuses the gate into `DeltaInput`, and alpha into
+    /// `DeltaBeta`.
     DeltaInput,
     DeltaGate,
     DeltaBeta,

@@ -31,8 +31,8 @@ use crate::{
 
 /// A range of a model's layers on a burn backend, without their routed experts.
 ///
-/// Layers have their index in the whole model, and methods panic for one outside the range. Activations are `[n,
-/// hidden_size]`, and the residual is `[n, residual_width]`.
+/// Layers are indexed as in the whole model, and methods panic for an index outside the range. Activations have the
+/// shape `[n, hidden_size]`, and the residual `[n, residual_width]`.
 pub struct Decoder<B: Backend> {
     platform: Arc<dyn Platform<B>>,
     spec: ModelSpec,

@@ -26,7 +26,7 @@ pub(crate) const HOST_TILE: usize = 1 << 17;
 /// Weights in a tile on a device, where each tile costs several launches.
 pub const DEVICE_TILE: usize = 1 << 19;
 
-/// Rows in a tile of about `weights` weights: whole blocks of slices, and at least one.
+/// Rows in a tile of about `weights` values: a nonzero multiple of [`BLOCK_ROWS`].
 pub(crate) fn tile_rows(weights: usize, cols: usize) -> usize {
     (weights / cols / BLOCK_ROWS).max(1) * BLOCK_ROWS
 }
@@ -41,7 +41,7 @@ pub struct Matrix<B: Backend> {
     rows: usize,
     cols: usize,
     storage: Storage<B>,
-    /// The bias and the activation are set only on matrices of experts.
+    /// The bias that an expert's matrix carries, if any.
     bias: Option<Vec<f32>>,
     activation: Activation,
 }

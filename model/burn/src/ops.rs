@@ -158,8 +158,8 @@ pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -
     Array::cat(parts, 1).reshape([rows, width])
 }
 
-/// Rotates the pair `(x[i], x[i + head_dim / 2])` of each head by angle `i` of its row. `cos` and `sin` are `[n,
-/// head_dim / 2]`.
+/// Rotates the pair `(x[i], x[i + head_dim / 2])` of each head by angle `i` of its row. The tables `cos` and `sin` are
+/// `[n, head_dim / 2]`.
 pub fn rotate<B: Backend>(x: Array<B>, cos: &Array<B>, sin: &Array<B>) -> Array<B> {
     let ([rows, width], [_, half]) = (x.dims(), cos.dims());
     let heads = width / (2 * half);

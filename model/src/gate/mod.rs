@@ -53,7 +53,7 @@ impl<P: Pause> Fitter<P> {
     /// all layers.
     ///
     /// # Errors
-    /// The engine's, or [`EngineError::Call`] if `costs` does not have one entry per expert.
+    /// Any engine failure, or [`EngineError::Call`] if `costs` does not have one entry per expert.
     pub async fn new(engine: &Engine, samples: &[Vec<u32>], costs: ExpertCosts, pause: P) -> Result<Self, EngineError> {
         let experts = engine.spec().layers().iter().map(|layer| layer.experts().map_or(0, |experts| experts.count));
         if !experts.eq(costs.iter().map(Vec::len)) {
@@ -78,7 +78,7 @@ impl<P: Pause> Fitter<P> {
     /// The gate that saves the most time with a mean KL divergence of at most `kl_max` on the samples.
     ///
     /// # Errors
-    /// The engine's.
+    /// Any [`EngineError`].
     pub async fn fit(&self, kl_max: f64) -> Result<Fit, EngineError> {
         let (baseline, routes) = (self.reference.baseline(&self.costs), self.reference.routes(self.engine.spec()));
         let mut best = Fit { gate: None, effect: baseline, baseline };
@@ -103,7 +103,8 @@ impl<P: Pause> Fitter<P> {
                 // KL.
                 modelled = modelled.min(self.sensitivities.divergence(load));
             }
-            // KL grows more slowly than the model says, because any change also flips routes in later layers.
+            // Overcorrect: KL grows more slowly than the quadratic model predicts, because any change also flips routes
+            // in later layers.
             modelled *= (aim / effect.kl.max(f64::MIN_POSITIVE)).powf(1.5).clamp(0.05, 8.0);
         }
         Ok(best)
@@ -113,7 +114,7 @@ impl<P: Pause> Fitter<P> {
     /// good. A new gate cannot use the prefix cache of the old one.
     ///
     /// # Errors
-    /// The engine's.
+    /// Any [`EngineError`].
     pub async fn refit(&self, kl_max: f64, current: Option<Arc<CostGate>>) -> Result<Fit, EngineError> {
         let new = self.fit(kl_max).await?;
         if current.is_none() {
@@ -129,7 +130,7 @@ impl<P: Pause> Fitter<P> {
 /// Measures the effect of each gate on `samples`. `None` means ungated routing.
 ///
 /// # Errors
-/// The engine's.
+/// Any [`EngineError`].
 pub async fn evaluate(
     engine: &Engine,
     samples: &[Vec<u32>],

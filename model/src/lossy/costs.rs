@@ -92,8 +92,8 @@ impl LossyCosts {
     }
 }
 
-/// The share of the bytes at `precision` that coarser rounding would save for `more` nats. Between two precisions, and
-/// beyond the last two, bytes are linear in the logarithm of the divergence.
+/// The fraction of the bytes at `precision` that coarser rounding would save for `more` nats. Bytes are interpolated,
+/// or extrapolated, linearly in the logarithm of the divergence.
 fn saved_by_rounding(rounding: &WireCosts, precision: WirePrecision, more: f32) -> f32 {
     let point = |precision: WirePrecision| {
         (rounding.nats(WireMode::Fixed(precision)).max(f32::MIN_POSITIVE), precision.bytes(false) as f32)

@@ -3,12 +3,12 @@
 //! A [`ForwardContext`] borrows the kernels, trunk and KV cache. [`begin`](ForwardContext::begin) runs until the first
 //! MoE layer. [`run_experts`](ForwardContext::run_experts) computes local experts, and
 //! [`resume`](ForwardContext::resume) takes the outputs of all experts and continues, until there are logits. Dense
-//! layers do not yield. Each weight is read once for all rows. Expert outputs are plain values, so latency, loss and
-//! replicas can be tested without a network.
+//! layers do not yield. Each weight is read once for all rows. Expert outputs are plain values, so delays, lost replies
+//! and replicas can be tested without a network.
 //!
-//! Results are exact: a row's expert outputs are weighted and summed independently of order ([`sums`](super::sums)),
-//! then the shared expert and the residual are added. No row's bits depend on the rest of its batch. An invalid request
-//! returns an error and changes no state.
+//! Results are deterministic: a row's expert outputs are weighted and summed independently of order
+//! ([`sums`](super::sums)), then the shared expert and the residual are added. No row's bits depend on the rest of its
+//! batch. An invalid request returns an error and changes no state.
 
 use std::{iter::repeat_n, ops::Range};
 

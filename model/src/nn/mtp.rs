@@ -176,7 +176,7 @@ impl Mtp {
         }
         let scores = self.blocks.scores(kernels, self.layer, stream);
         let mut scores = kernels.download(scores);
-        // On a GPU, pages that were filled before the layer was loaded may hold anything.
+        // Scores may be non-finite: on a GPU, pages that were filled before this layer was loaded are uninitialized.
         let routes = scores.iter().all(|score| score.is_finite()).then(|| selector.route(&mut scores))?;
         let work =
             routes.iter().map(|route| DeviceWork { expert: &self.experts[usize::from(route.expert)], rows: &[0] });
@@ -188,8 +188,8 @@ impl Mtp {
         Some(self.blocks.feed_forward(kernels, self.layer, stream, experts, &[]))
     }
 
-    /// The layer's input, from the chunks' tokens and the final row `before` each. `None` if an embedding cannot be
-    /// read.
+    /// The layer's input, from the chunks' tokens and each one's preceding final row in `before`. `None` if an
+    /// embedding cannot be read.
     fn enter(
         &self,
         kernels: &mut dyn DynKernels,

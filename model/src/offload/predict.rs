@@ -34,7 +34,7 @@ impl Predictor {
     }
 }
 
-/// The routes predicted for the next layer of a batch. Without rows, nothing was predicted.
+/// The routes predicted for the next layer of a batch. An empty list means that no prediction was made.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Prediction {
     /// The layer that the routes are for.

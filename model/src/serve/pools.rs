@@ -256,7 +256,8 @@ impl Pools {
         }
     }
 
-    /// Commits the recurrent state after the journaled rows up to `end`. `replay` takes rows from one slot to another.
+    /// Commits the recurrent state after the journaled rows up to `end`. `replay` reads one slot, applies the given
+    /// rows, and writes another.
     pub(super) fn accept<E>(
         &mut self,
         tables: &mut Tables,

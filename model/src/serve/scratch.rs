@@ -99,7 +99,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     buffers.extend(recurrent.map(|net| floats(JOURNAL_ROWS * (net.conv_width() + net.value_width()))));
     let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
     let partial = |heads: usize, kv_heads: usize, values: usize| {
-        // The rows that fill groups of eight queries are computed together, even beyond the bound.
+        // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
         let (row, together) =
             (floats(heads * (values + 2)).saturating_mul(runs), 8 >> (heads / kv_heads).trailing_zeros().min(3));
         row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(together))

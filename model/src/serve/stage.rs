@@ -112,9 +112,9 @@ impl StageSession {
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     ///
     /// # Errors
-    /// [`StageError::Evicted`] if a stage that takes rows was preempted, or if `position` is inside a cached page,
-    /// behind a sliding window, or one at which recurrent layers have no state. [`EngineError::Call`] if the input is
-    /// not what the stage takes.
+    /// [`StageError::Evicted`] if a later stage was preempted or cannot roll back to `position`: it is inside a cached
+    /// page, behind a sliding window, or has no recurrent state. [`EngineError::Call`] if the input is of the wrong
+    /// kind for this stage.
     pub async fn run(
         &mut self,
         position: usize,

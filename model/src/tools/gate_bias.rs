@@ -58,7 +58,7 @@ impl Effect {
 /// engine must hold every expert. Its gate bias is cleared afterwards.
 ///
 /// # Errors
-/// The engine's.
+/// Fails if the engine does.
 pub fn fit(engine: &Engine, tokens: &[u32], near: &[Vec<bool>], kl_max: f64) -> Result<Fitted, EngineError> {
     fit_on(engine, tokens.len(), |range| Ok(tokens[range].to_vec()), near, kl_max)
 }
@@ -66,7 +66,7 @@ pub fn fit(engine: &Engine, tokens: &[u32], near: &[Vec<bool>], kl_max: f64) -> 
 /// [`fit`] on a text file of any size. The near experts are the `held_percent` of each layer that the text uses most.
 ///
 /// # Errors
-/// [`EvalError`], also for a text of fewer than two tokens.
+/// [`EvalError`], including for a text of fewer than two tokens.
 pub fn fit_text(model: &LocalModel, file: &Path, held_percent: usize, kl_max: f64) -> Result<Fitted, EvalError> {
     let config = model.engine.config();
     let (mut tokens, mut counts) = (StoredTokens::new()?, vec![Vec::new(); config.num_hidden_layers]);

@@ -66,7 +66,8 @@ impl LocalModel {
         Ok(self.complete(&mut session, sequence, None, Speculation::off(), show)?.0)
     }
 
-    /// Runs `sequence` to its end on `session`, which is empty or, with the logits `prefilled`, holds the prompt.
+    /// Runs `sequence` to its end. `session` must be empty, unless `prefilled` has the logits of a prompt that it
+    /// already holds.
     pub(crate) fn complete(
         &self,
         session: &mut Session,

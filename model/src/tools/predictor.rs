@@ -107,7 +107,7 @@ pub struct HorizonRecall {
 /// predictor. `progress` gets the number of tokens so far.
 ///
 /// # Errors
-/// [`EvalError`], also if there is no text or the predictor does not fit the memory budget.
+/// [`EvalError`], including when there is no text or the predictor does not fit the memory budget.
 pub fn run_texts(
     model: &LocalModel,
     files: &[PathBuf],
@@ -230,7 +230,7 @@ impl DecodeFigures {
 /// The first `count` passages of `tokens` tokens each.
 ///
 /// # Errors
-/// [`EvalError`], also if the text is shorter.
+/// [`EvalError`], including when the text is shorter.
 pub fn passages(
     model: &LocalModel,
     files: &[PathBuf],
@@ -251,7 +251,7 @@ pub fn passages(
 /// Prefills the first `prompt` tokens of `passage`, and times the others one by one. Afterwards it empties the caches.
 ///
 /// # Errors
-/// [`EvalError`], also if the trained predictor was selected and does not fit.
+/// [`EvalError`], including when the trained predictor was selected and does not fit.
 pub fn time_decode(engine: &Engine, passage: &[u32], prompt: usize) -> Result<DecodeFigures, EvalError> {
     let (prompt, rest) = passage.split_at(prompt.min(passage.len()));
     let mut session = engine.open_session(passage.len())?;
@@ -276,7 +276,7 @@ pub fn time_decode(engine: &Engine, passage: &[u32], prompt: usize) -> Result<De
         read_bytes_per_token: stats.bytes_read as f64 / tokens,
         stall_ms_per_token: stats.stall.as_secs_f64() * 1e3 / tokens,
         hit_rate: if stats.on_disk > 0 { stats.hit_rate() } else { stats.device.hit_rate() },
-        // Prefetches of the prompt may be used after it.
+        // Clamped, since decode may use experts that were prefetched during prefill.
         prefetch_used: (stats.prefetch_used as f64 / stats.prefetched.max(1) as f64).min(1.0),
         experts_in_memory: if stats.on_disk > 0 { stats.in_memory } else { stats.device.experts },
     })

@@ -76,9 +76,10 @@ pub(crate) fn record_windows<'a>(
 /// number of tokens. `out` is not touched before all text has been traced.
 ///
 /// # Errors
-/// [`EvalError`], also if there is no text.
+/// [`EvalError`], including when there is no text.
 pub fn write_trace(model: &LocalModel, files: &[PathBuf], out: &Path) -> Result<usize, EvalError> {
-    // The header needs the number of tokens. The temporary folder may be in memory, so it is the second choice.
+    // The header needs the token count, so the tensors go to scratch files first. These are placed next to `out` if
+    // possible, since the temporary folder may be in RAM.
     let beside = out.ancestors().skip(1).map(|folder| Path::new(".").join(folder)).find(|folder| folder.is_dir());
     let scratch = || {
         let beside = beside.as_ref().filter(|folder| !coel_os::path::is_device(folder));

@@ -47,7 +47,7 @@ fn last(session: &mut Session, tokens: &[u32]) -> Vec<f32> {
     block_on(session.advance(tokens, Want::Last)).unwrap().logits
 }
 
-/// The checkpoints that have such a layer.
+/// The checkpoints with a layer for which `has` is true.
 pub fn checkpoints(has: impl Fn(&LayerSpec) -> bool) -> Vec<(String, Checkpoint)> {
     let folders = fs::read_dir(family("")).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_dir());
     let opened =
@@ -136,7 +136,7 @@ fn the_ledger_has_the_planned_size_of_every_cache() {
     }
 }
 
-/// While a layer waits for its experts, the next one runs on incomplete rows to predict its own.
+/// While a layer waits for its experts, lookahead runs the next layer on incomplete rows.
 #[test]
 fn prefetching_from_disk_does_not_advance_the_state() {
     for case in Case::new_families().filter(|case| case.checkpoint.config().sparse_layers().count() > 1) {

@@ -165,7 +165,7 @@ impl Pipeline {
         self.stages.iter_mut().try_for_each(|(_, stage)| done(stage.call(Request::Step(update))?))
     }
 
-    /// Computes the losses of `items`. A [`Pass::Train`] also adds their gradient to the stages'.
+    /// Computes the losses of `items`. A [`Pass::Train`] also accumulates their gradients on the stages.
     pub(crate) fn run(&mut self, items: &[Item<'_>], pass: Pass) -> Result<Passed, Error> {
         let width = self.spec.residual_width();
         let mut passed = Passed { losses: Vec::new(), routing: self.no_routing(), rows: 0 };

@@ -14,7 +14,7 @@ use crate::optimizer::Update;
 /// The longest message that is decoded.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
-/// The most rows of `width` values in a message. A sixteenth of it is reserved for positions and routing.
+/// The most rows of `width` values in a message. A sixteenth of the message is reserved for positions and routing.
 pub(crate) fn rows_per_message(width: usize) -> usize {
     MESSAGE_BYTES_MAX / 16 * 15 / (size_of::<f32>() * width)
 }

@@ -3,8 +3,8 @@
 //! Gram-Schmidt reduces both factors to orthonormal bases and a small core, which one-sided Jacobi SVD then decomposes.
 //! All of it runs in f64.
 
-/// Vectors and singular values below this fraction of the original length or of the product's Frobenius norm count as
-/// f32 rounding noise.
+/// The relative threshold for f32 rounding noise. It applies to a vector's remainder against its original length, and
+/// to a singular value against the product's Frobenius norm.
 const NOISE: f64 = 1e-7;
 
 /// Rows count as orthogonal below this cosine.

@@ -60,7 +60,7 @@ pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'
     if let Some((target, _)) = trunk_modules(spec, layer).find(|(_, module)| *module == name) {
         return Ok((layer, Place::Matrix(target)));
     }
-    // A standard name that this layer lacks is reported as a missing target, or maps to the layer's own block.
+    // Fall back to the standard names. The caller reports a target that this layer turns out to lack.
     let named = |targets: &[Target], name: &str| {
         targets.iter().find(|target| target.to_string() == name).map(|target| Place::Matrix(*target)).ok_or(UNKNOWN)
     };

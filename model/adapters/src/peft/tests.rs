@@ -57,8 +57,8 @@ fn update(adapter: &Adapter, target: Target) -> &Lora {
     adapter.layers[&1].get(target).unwrap()
 }
 
-/// `tests/python/peft_adapters.py --record` made these folders, and `changes.safetensors` from PEFT's own weight
-/// changes.
+/// `tests/python/peft_adapters.py --record` made these folders. Each `changes.safetensors` is derived from the weight
+/// deltas that PEFT computes.
 #[test]
 fn import_and_export_match_recorded_peft_adapters() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -43,7 +43,7 @@ impl MatmulLanes for Portable {
     #[inline(always)]
     unsafe fn multiply_add(mut self, a: Self, b: Self) -> Self {
         for (sum, (a, b)) in self.0.iter_mut().zip(a.0.into_iter().zip(b.0)) {
-            // Without the instruction, `mul_add` is a library call.
+            // Without hardware FMA, `mul_add` is a library call.
             *sum = if cfg!(target_arch = "aarch64") { a.mul_add(b, *sum) } else { *sum + a * b };
         }
         self

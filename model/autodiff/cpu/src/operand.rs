@@ -252,7 +252,7 @@ impl<const F16: bool> Squares for Halves<'_, F16> {
     }
 }
 
-/// The transpose of sliced weights: a cell interleaves its 16 rows, so a line is one column of them. See
+/// Sliced weights, read as their transpose: a cell interleaves its 16 rows, so one vector load gives a column. See
 /// `docs/design/slice-format.md`.
 struct Cells<'a> {
     base: &'a [u8],

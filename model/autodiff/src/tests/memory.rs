@@ -113,7 +113,7 @@ fn passes_stay_within_the_estimate() {
         let tiny = Tiny::open(family, Precision::Exact);
         let stored = tiny.layers().map(|layer| tiny.source()(Part::Layer(layer)).unwrap().data_bytes()).max().unwrap();
         let lent = lent_bytes(&tiny.spec, stored);
-        // With two rows, a second thread might first allocate its scratch while the tape is measured.
+        // The two-row case uses one thread. A second one might allocate its scratch during the tape's measurement.
         for (device, lengths, rank) in [(CPU, &[200, 100][..], 2), (Device::Cpu { threads: 1 }, &[2], 64)] {
             check(&tiny, &mut tiny.on(device), device, lent - stored, lengths, rank);
         }

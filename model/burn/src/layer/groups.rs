@@ -23,7 +23,7 @@ impl<B: Backend> Layer<'_, B> {
         let keys = self.pool(spec.keys, (PoolRoles::INDEX, Side::IndexInputs), x, sequences);
         let q = self.norm(self.linear(query_input, Role::IndexQuery), Role::IndexQueryNorm);
         let q = self.rotate(q, spec.keys.width, &self.angles(sequences.positions()));
-        // The formula's constant factors cannot change the order.
+        // The constant factors of the score are omitted, since they do not change the ranking.
         let weights = self.has(Role::IndexWeights).then(|| self.linear(x, Role::IndexWeights));
         sequences.top_groups(q, weights, keys, spec.keys.block, spec.top_k)
     }

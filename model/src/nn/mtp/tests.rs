@@ -1,3 +1,5 @@
+//! Compares the MTP layer's logits with llama.cpp's.
+
 use std::path::Path;
 
 use coel_kernels::cpu::CpuKernels;
@@ -50,7 +52,7 @@ fn logits_are_those_of_llama_cpp() {
         };
         let normed = final_rows(kernels, &model, &trunk, &tokens[..KNOWN]);
         mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], normed);
-        // Backwards, so that each step attends to what `follow` has stored.
+        // The known positions are checked in reverse, so that each step attends only to rows that `follow` stored.
         let mut row = Vec::new();
         for position in (KNOWN..tokens.len()).chain((0..KNOWN).rev()) {
             let (chunk, expected) = (chunk(position, 1), &expected[position * shape[1]..][..shape[1]]);

@@ -97,7 +97,7 @@ fn foreign(why: &str) -> io::Error {
     invalid(format!("the predictor was trained for another model ({why}); train one with `coel predictor train`"))
 }
 
-/// Writes the layers of `shape`. `layer` copies one, so that no lock is held while writing.
+/// Writes the layers of `shape`. The `layer` callback returns a copy of each, so that no lock is held while writing.
 pub(super) fn write(
     out: impl Write,
     shape: &Shape,

@@ -144,7 +144,7 @@ const MIXED_STREAMS: Case = Case {
 /// The error of a GPU's logits against the CPU's.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Comparison {
-    /// The precision and the phase, such as `exact decode`.
+    /// The case's name and the phase, such as `exact decode`.
     pub(crate) case: String,
     /// Relative to the largest logit; infinite if a logit is missing or not a number.
     pub(crate) error: f32,
@@ -161,7 +161,7 @@ impl Comparison {
 pub(crate) struct SelfCheck(pub(crate) Vec<Comparison>);
 
 impl SelfCheck {
-    /// The first comparison that failed.
+    /// Fails with a description of the first comparison that is out of tolerance.
     pub(crate) fn verdict(&self) -> Result<(), String> {
         match self.0.iter().find(|comparison| !comparison.passed()) {
             Some(Comparison { case, error, tolerance }) => {

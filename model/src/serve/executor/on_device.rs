@@ -1,7 +1,7 @@
 //! Runs layers with on-device routing.
 //!
 //! The host does not wait for routes while the device holds all experts of a layer, so a token can take a single round
-//! trip. Routes are counted in the turn that computed them, so no expert is replaced in between.
+//! trip. Routes are read back and counted within the same turn, so the resident experts cannot change before that.
 
 use coel_kernels::DeviceExpert;
 use coel_weights::layout::ExpertId;

@@ -6,8 +6,8 @@ use crate::budget::{
     gpu::{GpuMemory, KV_TOKENS_USUAL, shorter_contexts},
 };
 
-/// A default context beyond [`KV_TOKENS_USUAL`] may displace experts from up to `1 / KV_SHARE_DIVISOR` of the memory
-/// left after the trunk.
+/// If not all experts fit, a default context beyond [`KV_TOKENS_USUAL`] may use at most `1 / KV_SHARE_DIVISOR` of the
+/// memory left after the trunk.
 const KV_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -145,7 +145,8 @@ impl<'a> Encoder<'a> {
         self.text.tokenizer.eos_tokens().next()
     }
 
-    /// The windows of one of `records` texts, each a group of its own.
+    /// Splits a text into windows, each a group of its own. `records` is the dataset's size, since small datasets get
+    /// shorter windows.
     fn document(&self, text: &str, records: usize) -> Result<Vec<Vec<Example>>, String> {
         let mut tokens = self.plain(text)?;
         tokens.extend(self.end().filter(|end| tokens.last() != Some(end)));

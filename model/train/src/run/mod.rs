@@ -292,8 +292,8 @@ fn lock(dir: &Path) -> Result<File, Error> {
     }
 }
 
-/// The templates to train with, or `None` for the checkpoint's own. A user's override for the model may change later,
-/// so the adapter keeps a copy of it.
+/// The templates to train with, or `None` for those that ship with the model. A user's override for the model may
+/// change later, so the adapter keeps a copy of it.
 fn chat_format(job: &Job, text: &TextModel) -> Option<ChatFormat> {
     let of_user =
         template_source(&text.chat).filter(|(_, is_users)| *is_users).map(|(source, _)| ChatFormat::new(source.into()));
