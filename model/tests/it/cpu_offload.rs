@@ -126,7 +126,7 @@ fn the_newer_families_match_transformers_with_a_third_on_the_gpu() {
 
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
-fn without_capacity_the_cpu_computes_all_experts_and_with_enough_none() {
+fn zero_gpu_capacity_offloads_all_experts_and_full_capacity_none() {
     if gpu().is_none() {
         return;
     }
@@ -261,7 +261,9 @@ fn a_local_model_keeps_to_both_budgets() {
     };
     let Err(LocalError::DeviceTooSmall(short)) = open(1, None) else { panic!("a byte is not enough") };
     assert_eq!(short.least, short.trunk + short.kv + short.buffers);
-    let Err(LocalError::TooSmall(short_of_memory)) = open(short.least, Some(1)) else { panic!("nor is it here") };
+    let Err(LocalError::TooSmall(short_of_memory)) = open(short.least, Some(1)) else {
+        panic!("a byte of host memory is not enough")
+    };
     assert!(short_of_memory.least > short_of_memory.expert * 8, "{short_of_memory}");
 
     let third = open(short.least + EXPERTS / 3 * EXPERT, None).unwrap();
@@ -279,7 +281,7 @@ fn a_local_model_keeps_to_both_budgets() {
 }
 
 #[test]
-fn the_host_waits_once_in_a_layer_that_has_experts_beside_the_gpu() {
+fn each_layer_with_offloaded_experts_takes_one_round_trip() {
     if gpu().is_none() {
         return;
     }

@@ -387,11 +387,11 @@ fn an_engine_holds_experts_in_any_form() {
     let other = parts.iter().find(|(part, _)| part.expert() == Some(ExpertId { layer: 1, index: 8 })).unwrap();
     let mixed = PartBlobs { main: blobs.main.clone(), refine: other.1.refine.clone() };
     assert!(block_on(engine.load_expert(id, mixed)).is_err());
-    assert_eq!(engine.held()[&id], Precision::Exact, "what was there is still there");
+    assert_eq!(engine.held()[&id], Precision::Exact, "a failed load keeps the old expert");
 }
 
 #[test]
-fn eight_bits_stay_close_and_four_bits_closer_than_chance() {
+fn q8_and_q4_logits_stay_within_their_error_bounds() {
     let checkpoint = checkpoint();
     let mut exact = Whole::new(CpuKernels::default(), &checkpoint);
     let tokens = [5, 17, 300, 4000, 9, 55, 901];
