@@ -108,12 +108,14 @@ def formats_and_tools() -> None:
     Answer.model_validate_json(reply.message.content)
     assert client.generate(DEFAULT, FRANCE, format="json", options=GREEDY).response.lstrip().startswith("{")
 
-    # This model was not trained to call tools, so a schema makes it write the call.
-    asked = {"model": DEFAULT, "tools": [get_weather], "options": {"temperature": 0, "num_predict": 96}}
-    written = {"const": {"name": "get_weather", "arguments": {"city": "Paris"}}}
+    # This model was not trained to call tools, so a schema makes it write the call. Token 61 is `[`, which chooses
+    # the schema over a call with free arguments.
+    biased = {"temperature": 0, "num_predict": 96, "logit_bias": {"61": 100}}
+    asked = {"model": DEFAULT, "tools": [get_weather], "options": biased}
+    written = {"const": [{"name": "get_weather", "arguments": {"city": "Paris"}}]}
     called = client.chat(messages=QUESTION, format=written, **asked)
     (call,) = called.message.tool_calls
-    assert json.loads(call.function.model_dump_json()) == written["const"], called
+    assert [json.loads(call.function.model_dump_json())] == written["const"], called
     stream = client.chat(messages=QUESTION, format=written, stream=True, **asked)
     assert [call for piece in stream for call in piece.message.tool_calls or []] == [call]
     result = {"role": "tool", "tool_name": call.function.name, "content": get_weather(**call.function.arguments)}

@@ -66,6 +66,8 @@ const PARAMETER: (&str, &str) = ("<parameter=", "</parameter>");
 pub const MARKERS: [&str; 5] = [THOUGHT.0, THOUGHT.1, CALLS[0].0, CALLS[0].1, CALLS[1].0];
 /// What JSON alone begins with if it is a call, apart from white space.
 const BARE: [&str; 4] = [r#"{"name":""#, r#"{"arguments":"#, r#"[{"name":""#, r#"[{"arguments":"#];
+/// The keys that distinguish a bare call from structured output that only names a tool.
+const ARGUMENTS_KEYS: [&str; 2] = [r#""arguments":"#, r#""parameters":"#];
 
 /// Whether a token marks a part of an answer, so that the parser has to see it even if it is special.
 pub(crate) fn is_marker(token: &str) -> bool {
@@ -203,7 +205,9 @@ impl AnswerParser {
         let json = match self.state {
             // A call that lacks only its end is meant as one.
             State::Call(form) => rest.find(CALLS[form].0).map(|marker| &rest[marker + marker_length(form)..]),
-            State::Bare if !self.has_form || rest.contains("\", \"parameters\": ") => Some(rest.as_str()),
+            State::Bare if !self.has_form || ARGUMENTS_KEYS.iter().any(|key| rest.contains(*key)) => {
+                Some(rest.as_str())
+            }
             _ => None,
         };
         let whole = |(calls, length): (Vec<Part>, usize)| {

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use axum::response::Response;
+use coel_model::text::grammar::Form;
 use futures::FutureExt;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
@@ -238,7 +239,8 @@ pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, T
 
 /// What the answers to a request may call.
 pub(super) fn callable(asked: &Asked) -> Callable {
-    Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form: asked.form.is_some() }
+    let has_form = matches!(asked.form, Some(Form::Json(_)));
+    Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form }
 }
 
 fn offered(prompts: &[Prompt]) -> &[Value] {

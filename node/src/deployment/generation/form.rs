@@ -37,11 +37,11 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     ServiceError::Invalid { param: Some(param), message }
 }
 
-/// The calls that a reply may consist of instead of an answer in the request's form.
+/// The tool calls that a reply may consist of instead of an answer in the request's JSON schema. A grammar, a regular
+/// expression or a choice describes the whole reply, including any calls.
 pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
     match (&request.prompt, request.form.as_ref()?) {
-        (_, Form::Calls { .. }) => None,
-        (Prompt::Chat(chat), _) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),
+        (Prompt::Chat(chat), Form::Json(_)) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),
         _ => None,
     }
 }
@@ -104,5 +104,37 @@ impl generation::Guide<End> for Guide {
     fn accept(&mut self, emitted: &Emitted) -> Result<(), End> {
         let Some(constraint) = &mut self.constraint else { return Ok(()) };
         Ok(constraint.accept(emitted.token).map_err(|error| fault(self.param, &error))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_model::text::chat::{Conversation, Message};
+    use coel_model::text::sampling::SamplingPreferences;
+    use coel_model::text::sequence::GenerateParams;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_json_schema_allows_calls_beside_it() {
+        let calls_beside = |form: Option<Form>| {
+            let tools = vec![json!({"function": {"name": "f"}})];
+            let request = GenerateRequest {
+                model: String::new(),
+                prompt: Prompt::Chat(Conversation { tools, ..Conversation::from(vec![Message::user("Hi")]) }),
+                answers: 1,
+                params: GenerateParams::default(),
+                scores_prompt: false,
+                sampling: SamplingPreferences::default(),
+                form,
+            };
+            optional_calls(&request, SubmitOptions::default())
+        };
+        let calls = Form::Calls { tools: vec![("f".into(), json!({"type": "object"}))], several: true };
+        assert_eq!(calls_beside(Some(Form::Json(json!({})))).as_ref(), Some(&calls));
+        for form in [None, Some(calls), Some(Form::Regex("a".into())), Some(Form::choice(["a"]))] {
+            assert_eq!(calls_beside(form), None);
+        }
     }
 }

@@ -185,7 +185,7 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
         ignored.extend(unenforced(form.clone()).await.unwrap_or_default());
     }
     let is_strict = |entry: &String| entry.strip_suffix(NOT_ENFORCED).is_some_and(|path| path.ends_with("].strict"));
-    let has_strict_calls = !matches!(form, Form::Calls { .. }) && ignored.iter().any(is_strict);
+    let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(is_strict);
     let calls = has_strict_calls.then(|| calls_form(&Vec::from_iter(tools), true)).flatten();
     if let Some(calls) = calls
         && let Some(keywords) = unenforced(calls).await

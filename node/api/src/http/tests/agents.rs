@@ -72,12 +72,25 @@ async fn tools_stay_callable_beside_a_schema_unless_tool_choice_narrows_the_repl
 
 #[tokio::test]
 async fn an_answer_that_names_a_tool_is_no_call() {
-    for (text, is_call) in [(r#"{"name": "f"}"#, false), (r#"{"name": "f", "parameters": {}}"#, true)] {
+    for (text, is_call) in [
+        (r#"{"name": "f"}"#, false),
+        (r#"{"name": "f", "parameters": {}}"#, true),
+        (r#"{"name": "f", "arguments": {}}"#, true),
+        (r#"[{"name": "f", "arguments": {}}]"#, true),
+    ] {
         let direct = Direct::new(saying(text));
         for (path, body) in with_tool(Some(&json!({"type": "object"}))) {
             assert_eq!(has_call(&direct.reply(path, &body).await), is_call, "{path}: {text}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_choice_describes_the_whole_reply_including_its_calls() {
+    let (text, [(_, chat), ..]) = (r#"{"name": "f"}"#, with_tool(None));
+    let reply = Direct::strict(saying(text)).reply(CHAT, &merge(chat, json!({"guided_choice": [text]}))).await;
+    assert!(has_call(&reply), "{reply}");
+    assert_eq!(reply["coel"]["ignored"], json!(["tools[0].strict (not enforced)"]));
 }
 
 #[tokio::test]
