@@ -39,18 +39,40 @@ pub(in crate::http) struct Size {
     values: usize,
 }
 
+/// The position of [`Size::of`] in a JSON text.
+#[derive(Clone, Copy, PartialEq)]
+enum Scan {
+    Structure,
+    /// In a string that has only white space so far.
+    StringStart,
+    Text,
+    /// In a string that may itself be JSON.
+    Embedded,
+}
+
 impl Size {
-    /// Measures `json` without parsing it.
+    /// Measures `json` without parsing it. JSON inside a string counts too, because schemas and the arguments of calls
+    /// are sent that way and parsed later.
     pub fn of(json: &[u8]) -> Self {
         // In UTF-16, half of any character may look like a quote, so strings are not skipped.
         let is_utf8 = !json.iter().take(4).any(|byte| *byte == 0);
-        let (mut values, mut is_in_string, mut is_escaped) = (1, false, false);
-        for byte in json {
-            match byte {
-                _ if is_escaped => is_escaped = false,
-                b'"' => is_in_string = is_utf8 && !is_in_string,
-                b'\\' => is_escaped = is_in_string,
-                b'[' | b'{' | b',' | b':' if !is_in_string => values += 1,
+        let (mut values, mut scan, mut is_escaped) = (1, Scan::Structure, false);
+        for (at, byte) in json.iter().enumerate() {
+            match (scan, *byte) {
+                _ if is_escaped => {
+                    is_escaped = false;
+                    // An escaped ASCII character may be punctuation.
+                    if scan != Scan::Text && matches!(&json[at..], [b'u', b'0', b'0', b'0'..=b'7', ..]) {
+                        (scan, values) = (Scan::Embedded, values + 1);
+                    }
+                }
+                (Scan::Structure, b'"') if is_utf8 => scan = Scan::StringStart,
+                (_, b'"') => scan = Scan::Structure,
+                (_, b'\\') => is_escaped = scan != Scan::Structure,
+                (Scan::Text, _) | (Scan::StringStart, b' ') => {}
+                (Scan::StringStart, b'[' | b'{') => (scan, values) = (Scan::Embedded, values + 1),
+                (Scan::StringStart, _) => scan = Scan::Text,
+                (_, b'[' | b'{' | b',' | b':') => values += 1,
                 _ => {}
             }
         }
@@ -248,6 +270,13 @@ mod tests {
         let fits = |bytes: usize, values: usize| Size { bytes, values }.check().map_err(|error| error.status.as_u16());
         assert_eq!([fits(4 << 20, 2 << 20), fits(BODY_BYTES_MAX, 500_000)], [Ok(()); 2]);
         assert_eq!([fits(8 << 20, 4 << 20), fits(BODY_BYTES_MAX + 1, 1)], [Err(413); 2]);
+    }
+
+    #[test]
+    fn json_inside_a_string_counts_however_it_is_escaped() {
+        let strings =
+            [r#""[1,2,3]""#, r#"" \n{\"a\":[1]}""#, r#""\u005b1\u002c2,3]""#, r#""a[1,2,3]""#, r#""\u00e9,,,""#];
+        assert_eq!(strings.map(|json| Size::of(json.as_bytes()).values), [4, 4, 4, 1, 1]);
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 //! They are looked up first and expanded later, so that their size is known before it is allocated.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use serde_json::Value;
 
@@ -18,7 +19,7 @@ const PREVIOUS: &str = "previous_response_id";
 #[derive(Debug, Default)]
 pub(super) struct References {
     /// The input and the output of the previous response.
-    earlier: Vec<Item>,
+    earlier: Arc<[Item]>,
     /// By their index in `input`.
     items: HashMap<usize, Item>,
 }
@@ -52,7 +53,7 @@ impl References {
     pub fn expand(mut self, input: Vec<Value>, ignored: &Ignored) -> Vec<Input> {
         let stored = |path, item: Item| Input { path, value: item.value(), stored: Some(item) };
         let earlier =
-            self.earlier.into_iter().enumerate().map(|(index, item)| stored(format!("{PREVIOUS}[{index}]"), item));
+            self.earlier.iter().cloned().enumerate().map(|(index, item)| stored(format!("{PREVIOUS}[{index}]"), item));
         let given = input.into_iter().enumerate().map(|(index, value)| {
             let path = format!("input[{index}]");
             let Some(item) = self.items.remove(&index) else { return Input { path, value, stored: None } };

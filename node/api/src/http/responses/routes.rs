@@ -1,5 +1,6 @@
 //! The routes under `/v1/responses`: creating a response, and fetching or deleting a stored one.
 
+use axum::body::Bytes;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
@@ -7,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde_json::json;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::references::References;
 use super::store::not_found;
@@ -39,16 +41,31 @@ async fn create(State(app): State<App>, request: Request) -> Result<Response, Ap
 async fn fetch(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {
     let ignored = unread_parameters(&uri)?;
     let stored = app.responses.response(id(&uri)).ok_or_else(|| unknown(&uri))?;
-    if ignored.is_empty() {
-        return Ok(([(CONTENT_TYPE, "application/json")], stored.json().to_owned()).into_response());
-    }
     let size = stored.size;
-    let with_ignored = move || {
-        let mut response = stored.value();
-        response["coel"]["ignored"] = ignored.into();
-        Ok(Json(response).into_response())
+    let memory = app.turns.hold(size.bytes)?;
+    let json = if ignored.is_empty() {
+        stored.json().to_owned()
+    } else {
+        let with_ignored = move || {
+            let mut response = stored.value();
+            response["coel"]["ignored"] = ignored.into();
+            Ok(response.to_string())
+        };
+        body::expand(&app.turns, None, size, with_ignored).await?.0
     };
-    Ok(body::expand(&app.turns, None, size, with_ignored).await?.0)
+    Ok(([(CONTENT_TYPE, "application/json")], Bytes::from_owner(Fetched { json, _memory: memory })).into_response())
+}
+
+/// The copy of a stored response that is being sent. Its memory stays reserved until the client has read it.
+struct Fetched {
+    json: String,
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Fetched {
+    fn as_ref(&self) -> &[u8] {
+        self.json.as_bytes()
+    }
 }
 
 /// The entries in `coel.ignored` for the query of a `GET`.

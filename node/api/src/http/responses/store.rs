@@ -59,8 +59,8 @@ impl Item {
 #[derive(Debug)]
 struct Entry {
     item: Item,
-    /// For a response, its input and output.
-    conversation: Vec<Item>,
+    /// For a response, its input and output. Requests that continue it share the list.
+    conversation: Arc<[Item]>,
     bytes: usize,
     /// Its key in [`Entries::by_use`].
     used: Use,
@@ -85,7 +85,8 @@ impl Entries {
         self.uses += 1;
         self.bytes += bytes;
         self.by_use.insert((now, self.uses), key.to_owned());
-        self.by_key.insert(key.to_owned(), Entry { item, conversation, bytes, used: (now, self.uses) });
+        let entry = Entry { item, conversation: conversation.into(), bytes, used: (now, self.uses) };
+        self.by_key.insert(key.to_owned(), entry);
         self.evict(now);
     }
 
@@ -150,7 +151,7 @@ impl Store {
     }
 
     /// The input and the output of a response.
-    pub fn conversation(&self, id: &str) -> Option<Vec<Item>> {
+    pub fn conversation(&self, id: &str) -> Option<Arc<[Item]>> {
         Some(self.entries().get(response_key(id)?, Instant::now())?.conversation.clone())
     }
 

@@ -178,7 +178,9 @@ async fn a_session_goes_on_past_screenshots_in_and_after_a_tool_result() {
 
 #[tokio::test]
 async fn a_body_of_too_many_values_is_refused_before_it_is_parsed() {
-    let body = format!(r#"{{"prompt": [{}0]}}"#, "0,".repeat(4 << 20));
-    let (status, reply) = Direct::new(Script::default()).post(TEXT, body).await;
-    assert!(status == 413 && reply.contains("keys and values"), "{reply}");
+    let list = format!("[{}0]", "0,".repeat(3 << 20));
+    for body in [format!(r#"{{"prompt": {list}}}"#), format!(r#"{{"prompt": "Hi", "guided_json": "{list}"}}"#)] {
+        let (status, reply) = Direct::new(Script::default()).post(TEXT, body).await;
+        assert!(status == 413 && reply.contains("keys and values"), "{reply}");
+    }
 }

@@ -147,3 +147,19 @@ async fn references_count_towards_the_body_and_images_not_towards_the_store() {
     assert_eq!((&unstored["store"], &unstored["coel"]["ignored"]), (&json!(false), &json!(["store (no effect)"])));
     check_unknown(&direct, &unstored).await;
 }
+
+#[tokio::test]
+async fn fetched_responses_count_towards_the_memory_limit_until_they_are_read() {
+    let direct = saying("Paris", finished());
+    let stored = direct.reply(RESPONSES, &json!({"input": "Hi", "instructions": "a".repeat(15 << 20)})).await;
+    let path = format!("{RESPONSES}/{}", stored["id"].as_str().unwrap());
+    let fetch = || direct.router.clone().oneshot(Request::builder().uri(path.as_str()).body(Body::empty()).unwrap());
+    let mut unread = Vec::new();
+    for expected in [200_u16, 200, 200, 200, 200, 200, 200, 200, 429] {
+        let response = fetch().await.unwrap();
+        assert_eq!(response.status().as_u16(), expected);
+        unread.push(response);
+    }
+    drop(unread);
+    assert_eq!(fetch().await.unwrap().status().as_u16(), 200);
+}
