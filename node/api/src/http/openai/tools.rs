@@ -1,5 +1,7 @@
 //! The tools that answers may call, and the form that an answer must have, in OpenAI's words and those of others.
 
+use std::collections::HashSet;
+
 use coel_model::internal::{calls_form, try_unenforced};
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
@@ -117,7 +119,9 @@ impl Tools {
         let allowed = outer.object("allowed_tools")?;
         let (choice, allowed) =
             allowed_tools(allowed.ok_or_else(|| missing(&outer.path("allowed_tools"), "give `mode` and `tools`"))?)?;
-        self.described.retain(|tool| allowed.iter().any(|one| one["function"]["name"] == tool["function"]["name"]));
+        let names: HashSet<_> =
+            allowed.iter().filter_map(|tool| tool["function"]["name"].as_str().or(tool["name"].as_str())).collect();
+        self.described.retain(|tool| tool["function"]["name"].as_str().is_some_and(|name| names.contains(name)));
         self.choice = choice;
         Ok(())
     }

@@ -94,6 +94,17 @@ async fn a_choice_describes_the_whole_reply_including_its_calls() {
 }
 
 #[tokio::test]
+async fn allowed_tools_of_a_chat_may_be_named_in_either_style() {
+    let direct = Direct::strict(Script::default());
+    for allowed in [json!({"type": "function", "function": {"name": "g"}}), json!({"type": "function", "name": "g"})] {
+        let choice = json!({"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": [allowed]}});
+        let body = json!({"model": null, "tools": [{"name": "f"}, {"name": "g"}], "tool_choice": choice});
+        direct.reply(CHAT, &chat_body(body)).await;
+        assert_eq!(direct.conversation().tools, [json!({"type": "function", "function": {"name": "g"}})]);
+    }
+}
+
+#[tokio::test]
 async fn a_call_at_the_end_of_open_reasoning_is_returned() {
     let direct = Direct::new(saying("<think>So.\n<tool_call>\n<function=f>\n</function>\n</tool_call>"));
     for (path, body) in with_tool(None) {
