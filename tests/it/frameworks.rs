@@ -13,7 +13,7 @@ use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
 use serde_json::{Map, Value, json};
 
-use crate::support::{fixture, launcher, post, spec, turn, until};
+use crate::support::{fixture, launcher, post, spec, sse, turn, until};
 
 /// Each line is a request, with its position in its loop.
 const RECORDINGS: [&str; 3] = [
@@ -106,8 +106,7 @@ fn write_scripted(folder: &Path) {
 
 /// The tool that a reply calls, if any, and its arguments or the reply's text as JSON.
 fn outcome(reply: &Value) -> (Option<String>, Option<Value>) {
-    let data = |line: &str| serde_json::from_str(line.strip_prefix("data: ")?).ok();
-    let events: Vec<Value> = reply.as_str().map_or(vec![reply.clone()], |text| text.lines().filter_map(data).collect());
+    let events = reply.as_str().map_or_else(|| vec![reply.clone()], sse::events);
     let strings = |paths: &[&str]| -> Vec<String> {
         let found = events.iter().flat_map(|event| paths.iter().filter_map(|path| event.pointer(path)?.as_str()));
         found.map(str::to_owned).collect()

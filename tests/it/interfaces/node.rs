@@ -135,6 +135,12 @@ impl Found {
                 self.request(&format!("{route} (stream)"), post().json(&body)).await;
             }
         }
+        let (responses, body) =
+            (format!("{api}/v1/responses"), json!({"input": QUESTION, "max_output_tokens": 16, "temperature": 0}));
+        let created: Value = guarded(client.post(&responses).json(&body).send()).await.unwrap().json().await.unwrap();
+        let stored = format!("{responses}/{}", created["id"].as_str().unwrap());
+        self.request("GET /v1/responses/{id}", client.get(&stored)).await;
+        self.request("DELETE /v1/responses/{id}", client.delete(&stored)).await;
         for path in ["/api/version", "/api/tags", "/api/ps"] {
             self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
         }
