@@ -65,7 +65,7 @@ pub struct Reply {
 #[non_exhaustive]
 pub enum Failure {
     /// No route worked in time.
-    #[error("waited {} s in vain: {why}", waited.as_secs())]
+    #[error("timed out after {} s: {why}", waited.as_secs())]
     Unavailable {
         /// The time that the request waited.
         waited: Duration,

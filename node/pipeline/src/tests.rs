@@ -177,7 +177,7 @@ fn without_a_replica_a_request_waits_for_another_placement() {
 
     world.change(|topology| topology.stages[2].is_usable = false);
     let failure = world.advance(id, 51, &[1]).unwrap_err().to_string();
-    assert_eq!(failure, "waited 120 s in vain: no node runs layers 2-3 (down or still loading: node 3, node 4)");
+    assert_eq!(failure, "timed out after 120 s: no node runs layers 2-3 (down or still loading: node 3, node 4)");
 }
 
 #[test]

@@ -141,7 +141,7 @@ fn set_options(connection: &TcpStream, limits: Limits) -> io::Result<()> {
 /// Answers the requests of one connection, one after the other.
 async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limits, stopping: CancellationToken) {
     if let Err(error) = set_options(&connection, limits) {
-        tracing::debug!(%error, "a connection keeps its options");
+        tracing::debug!(%error, "cannot set the socket options of a connection");
     }
     let addresses = connection.peer_addr().ok().zip(connection.local_addr().ok());
     let endpoints = addresses.map(|(client, server)| Endpoints { client: client.ip(), server: server.ip() });

@@ -225,7 +225,7 @@ impl Completion {
             let _waiting = Counted::new(&self.node.metrics.answers_waiting);
             let waited = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts).await;
             waited.map_err(|waited| {
-                ServiceError::MissingExperts(format!("waited {} s in vain: {why}", waited.as_secs()))
+                ServiceError::MissingExperts(format!("timed out after {} s: {why}", waited.as_secs()))
             })?;
             info!("going on");
         }
