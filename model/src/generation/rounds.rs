@@ -1,4 +1,5 @@
-//! The body of the generation loop. A round is one forward pass, either an ordinary step or a window, and the tokens that it yields.
+//! The body of the generation loop. A round is one forward pass, either an ordinary step or a window, and the tokens
+//! that it yields.
 
 use super::{Driver, Guide};
 use crate::{
@@ -122,13 +123,13 @@ fn accept<E: From<SequenceError>>(
     Ok(emitted)
 }
 
-/// What a forward pass yields for one token.
+/// The result of a forward pass for one token.
 enum Next {
     Logits(Advanced, Option<Allowed>),
     Chosen(Choice),
 }
 
-/// Where the guide is during a forward pass. A free one skips the trip to another thread.
+/// The guide and its mask, which may still be computing on another thread. A free guide never changes threads.
 enum Mask<G, F> {
     Ready(G, Option<Allowed>),
     Pending(F),

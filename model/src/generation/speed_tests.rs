@@ -35,7 +35,7 @@ struct Simulated {
     setup: Setup,
     script: Vec<u32>,
     position: usize,
-    /// When each stage has done its work.
+    /// The time at which each stage becomes idle.
     free_at: Vec<Instant>,
     /// With their time of arrival and compute time.
     verdicts: VecDeque<(Instant, Duration, Verdict)>,
@@ -156,7 +156,7 @@ fn no_window_passes_the_reasoning_budget_and_drafts_go_on_after_it() {
     }
 }
 
-/// The speed over that without speculation, of a reply that copies the prompt but changes one token in every `period`.
+/// The speedup from speculation, for a reply that copies the prompt but changes one token in every `period`.
 fn run(setup: Setup, period: u32) -> (f32, DraftCounts) {
     let prompt = 1001..=1000 + PROMPT as u32;
     let reply = prompt.clone().map(|token| if token.is_multiple_of(period) { token + 1000 } else { token });

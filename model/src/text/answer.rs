@@ -1,14 +1,20 @@
-//! What an answer is made of: thoughts, text, and calls of tools, told apart while it grows.
+//! An incremental parser that splits a reply into reasoning, text and tool calls.
 //!
-//! Families write calls in their own ways: Qwen and most others as JSON between `<tool_call>` and `</tool_call>` (the form
-//! of Hermes), Qwen's coders as tags there, or with only the end of that marker, Mistral as a list after `[TOOL_CALLS]`, Granite as
-//! a list after `<|tool_call|>` or `<tool_call>`, GLM as keys and values in tags, some as JSON alone. They cannot be confused, so one
-//! parser reads all. Formats that are made of control tokens have been rewritten by `markup` before they get here.
-//! The invariants: a call names a tool that there is, and is told once it is complete, unless calls are to be told
-//! [early](AnswerParser::tell_early); what only looks like one is text, to the character; and all parts together are the answer,
-//! apart from markers and the white space around them.
+//! | Family | Call format |
+//! |---|---|
+//! | Qwen and most others | JSON between `<tool_call>` and `</tool_call>` (Hermes) |
+//! | Qwen's coders | Tags in the same place, sometimes with only the closing marker |
+//! | Mistral, Granite | A JSON list after `[TOOL_CALLS]`, or after `<\|tool_call\|>` or `<tool_call>` |
+//! | GLM | Keys and values in tags |
+//! | Some others | Bare JSON |
 //!
-//! It does not know tokens, nor how a reply shows the parts.
+//! The formats are unambiguous, so one parser reads all. `markup` has already rewritten those that use control tokens.
+//!
+//! Invariants: a call names an offered tool, and is emitted once it is complete, unless calls are
+//! [streamed](AnswerParser::tell_early); anything that only resembles a call stays text, unchanged; and the parts add
+//! up to the reply, apart from markers and the white space around them.
+//!
+//! The module knows neither tokens nor API formats.
 
 mod arguments;
 mod growing;
@@ -28,43 +34,44 @@ use growing::{Object, after_call, beginning};
 pub(crate) use growing::{Object as JsonObject, whole_json};
 pub(crate) use keyed::{KEY as ARGUMENT_KEY, VALUE as ARGUMENT_VALUE};
 
-/// A piece of an answer.
+/// A parsed piece of a reply.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Part {
-    /// What the model thinks before it answers.
+    /// Reasoning.
     Thought(String),
     Text(String),
     Call {
         name: String,
-        /// An object, or what the model gave instead.
+        /// An object, or whatever value the model wrote instead.
         arguments: Value,
     },
     /// A call of this tool has begun. Its arguments follow.
     Begun(String),
-    /// The next piece of the arguments of the call that has begun, without the white space between their parts.
+    /// The next piece of the current call's arguments, as compact JSON.
     Arguments(String),
 }
 
 pub(super) const THOUGHT: (&str, &str) = ("<think>", "</think>");
-/// Precedes a reasoning that is not at the start of a reply, which only a markup can tell from text. A Unicode noncharacter.
+/// Precedes reasoning that is not at the start of a reply, which only a markup can distinguish from text. A Unicode
+/// noncharacter.
 pub(super) const RESTART: char = '\u{fdd2}';
-/// In place of `arguments`, the key under which a markup gives texts whose types only the tool's schema knows.
+/// The key that a markup uses instead of `arguments` for raw text values, whose types come from the tool's schema.
 pub(super) const UNTYPED: &str = "untyped_arguments";
 /// The tags around the arguments of a GLM call.
 pub(super) const ARGUMENT_TAGS: [&str; 4] = [ARGUMENT_KEY.0, ARGUMENT_KEY.1, ARGUMENT_VALUE.0, ARGUMENT_VALUE.1];
-/// How a call begins and ends; what ends by itself has no marker.
+/// The opening and closing marker of each call format. A self-delimiting format has no closing marker.
 const CALLS: [(&str, &str); 4] =
     [("<tool_call>", "</tool_call>"), (LIST_MARKERS[0], ""), (LIST_MARKERS[1], ""), (FUNCTION.0, "")];
-/// What Mistral and Granite write before a JSON list of calls.
+/// Mistral's and Granite's markers before a JSON list of calls.
 pub(crate) const LIST_MARKERS: [&str; 2] = ["[TOOL_CALLS]", "<|tool_call|>"];
-/// The form that is told early.
+/// The index in [`CALLS`] of the only format that is streamed.
 const HERMES: usize = 0;
-/// How a call in tags begins and ends, and each of its arguments.
+/// The tags around a call in Qwen's tag format, and around each of its arguments.
 const FUNCTION: (&str, &str) = ("<function=", "</function>");
 const PARAMETER: (&str, &str) = ("<parameter=", "</parameter>");
-/// Names of tokens that steer no model but mark the parts of an answer: they are shown, whatever the tokenizer says of them.
+/// Tokens that delimit the parts of a reply. They are decoded even if the tokenizer declares them special.
 pub const MARKERS: [&str; 5] = [THOUGHT.0, THOUGHT.1, CALLS[0].0, CALLS[0].1, CALLS[1].0];
-/// What JSON alone begins with if it is a call, apart from white space.
+/// The possible prefixes of a bare JSON call, without white space.
 const BARE: [&str; 4] = [r#"{"name":""#, r#"{"arguments":"#, r#"[{"name":""#, r#"[{"arguments":"#];
 /// The keys that distinguish a bare call from structured output that only names a tool.
 const ARGUMENTS_KEYS: [&str; 2] = [r#""arguments":"#, r#""parameters":"#];
@@ -106,25 +113,25 @@ pub(crate) enum CallFormat {
     Dsml,
 }
 
-/// Why a text does not begin with a call.
+/// The reason that a text does not begin with a call.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum NoCall {
-    /// It may once more has come.
+    /// More text may complete one.
     Yet,
     Never,
 }
 
-/// Takes an answer apart.
+/// Splits a reply into [`Part`]s as its text arrives.
 #[derive(Debug, Clone)]
 pub struct AnswerParser {
-    /// The tools in OpenAI's form; calls are looked for only where there are any.
+    /// The tools in OpenAI's format. Without any, calls are not parsed.
     tools: Arc<Vec<Value>>,
     state: State,
-    /// What came and is not told yet.
+    /// Buffered text that has not been emitted yet.
     held: String,
     /// Whether the last part was a call.
     called: bool,
-    /// Whether calls are told while they are written.
+    /// Whether calls are streamed while they are generated.
     early: bool,
     /// Whether arguments are given as text where a `Value` would change them.
     exact: bool,
@@ -134,26 +141,26 @@ pub struct AnswerParser {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum State {
-    /// Nothing but white space has come.
+    /// Only white space so far.
     Start,
-    /// Before the thoughts, whose white space is no part of them.
+    /// After `<think>`, skipping white space.
     Opened,
     Thinking,
-    /// After the thoughts, whose white space is no part of the text.
+    /// After `</think>`, skipping white space.
     Answering,
     Text,
-    /// `held` begins with white space and the opening marker of this form.
+    /// `held` begins with white space and the opening marker of this entry of [`CALLS`].
     Call(usize),
     /// `held` may be a call without markers.
     Bare,
-    /// In the arguments of a call that is told early.
+    /// In the arguments of a streamed call.
     Arguments(Object),
-    /// After them.
+    /// After the arguments of a streamed call.
     Called,
 }
 
 impl AnswerParser {
-    /// For an answer of a model that has these tools.
+    /// A parser for a reply that may call these tools.
     pub fn new(tools: Vec<Value>) -> Self {
         let (tools, held) = (Arc::new(tools), String::new());
         Self { tools, state: State::Start, held, called: false, early: false, exact: false, has_form: false }
@@ -164,19 +171,20 @@ impl AnswerParser {
         Self { has_form: true, ..self }
     }
 
-    /// Keeps arguments as the model wrote them. A call that a [`Value`] would change, such as one with `1.50` or an integer beyond
-    /// 64 bits, comes as [`Part::Begun`] and one [`Part::Arguments`].
+    /// Keeps arguments as the model wrote them. A call that a [`Value`] would change, such as one with `1.50` or an
+    /// integer beyond 64 bits, comes as [`Part::Begun`] and one [`Part::Arguments`].
     #[must_use]
     pub fn with_exact_arguments(self) -> Self {
         Self { exact: true, ..self }
     }
 
-    /// Tells calls while they are written from now on, where their form allows it. A call that breaks off in its arguments stays one.
+    /// From now on, streams calls while they are generated, if their format allows it. A call that is cut off in its
+    /// arguments then stays a call.
     pub fn tell_early(&mut self) {
         self.early = true;
     }
 
-    /// Adds a piece of the answer and returns what is certain now.
+    /// Adds text, and returns the parts that are now certain.
     pub fn push(&mut self, piece: &str) -> Vec<Part> {
         let mut parts = Vec::new();
         for (index, piece) in piece.split(RESTART).enumerate() {
@@ -190,7 +198,7 @@ impl AnswerParser {
         parts
     }
 
-    /// The rest, once nothing follows.
+    /// Returns the remaining parts at the end of the reply.
     pub fn finish(&mut self) -> Vec<Part> {
         let mut rest = std::mem::take(&mut self.held);
         if self.state == State::Thinking {
@@ -203,7 +211,7 @@ impl AnswerParser {
             }
         }
         let json = match self.state {
-            // A call that lacks only its end is meant as one.
+            // A call that lacks only its closing marker still counts.
             State::Call(form) => rest.find(CALLS[form].0).map(|marker| &rest[marker + marker_length(form)..]),
             State::Bare if !self.has_form || ARGUMENTS_KEYS.iter().any(|key| rest.contains(*key)) => {
                 Some(rest.as_str())
@@ -215,13 +223,13 @@ impl AnswerParser {
         };
         match json.and_then(|json| self.calls(json)).and_then(whole) {
             Some(calls) => calls,
-            // White space after the last call is no text.
+            // White space after the last call is dropped.
             None if rest.is_empty() || self.called && rest.trim().is_empty() => Vec::new(),
             None => vec![Part::Text(rest)],
         }
     }
 
-    /// Tells what can be told of `held`. Returns whether there may be more.
+    /// Emits the next certain part of `held`. Returns whether there may be more.
     fn step(&mut self, parts: &mut Vec<Part>) -> bool {
         match self.state {
             State::Start | State::Answering => {
@@ -261,7 +269,7 @@ impl AnswerParser {
                 if self.called {
                     let rest = self.held.trim_start();
                     if let Some(rest) = rest.strip_prefix(CALLS[0].1) {
-                        // The end of a marker that was never opened.
+                        // A closing marker without an opening one.
                         self.held = rest.to_owned();
                     } else if CALLS[0].1.starts_with(rest) {
                         return false;
@@ -300,7 +308,7 @@ impl AnswerParser {
                     self.state = State::Arguments(Object::default());
                     return true;
                 }
-                // A list ends by itself.
+                // A list is self-delimiting.
                 let (calls, end) = if close.is_empty() || body.trim_start().starts_with('[') {
                     match self.calls(body) {
                         Some((calls, length)) => (Some(calls), start + length),
@@ -308,7 +316,7 @@ impl AnswerParser {
                         None => (None, marker + open.len()),
                     }
                 } else {
-                    // A marker within a string ends nothing.
+                    // A closing marker inside a string does not end the call.
                     if !body.contains(close) || self.is_incomplete(body) {
                         return false;
                     }
@@ -347,11 +355,11 @@ impl AnswerParser {
             State::Called => {
                 let (open, close) = CALLS[HERMES];
                 if let Some(rest) = after_call(&self.held).filter(|rest| rest.starts_with('{')) {
-                    // Another one before the same end.
+                    // A further call before the same closing marker.
                     (self.held, self.state) = (format!("{open}{rest}"), State::Call(HERMES));
                     return true;
                 }
-                // What else the call says is no part of it.
+                // The call's remaining fields are skipped.
                 let Some(end) = self.held.find(close) else { return false };
                 self.held = self.held.split_off(end + close.len());
                 (self.called, self.state) = (true, State::Text);
@@ -360,7 +368,7 @@ impl AnswerParser {
         }
     }
 
-    /// The tool of this name.
+    /// Finds a tool by name.
     fn tool(&self, name: &str) -> Option<&Value> {
         self.tools.iter().map(|tool| &tool["function"]).find(|tool| tool["name"] == name)
     }
@@ -420,7 +428,7 @@ impl AnswerParser {
         }
     }
 
-    /// The calls that the whole of `text` is.
+    /// Parses all of `text` as calls.
     fn all_calls(&self, text: &str) -> Option<Vec<Part>> {
         let (mut calls, mut rest) = self.calls(text).map(|(calls, length)| (calls, &text[length..]))?;
         while !rest.trim().is_empty() {
@@ -431,7 +439,8 @@ impl AnswerParser {
         Some(calls)
     }
 
-    /// The calls that `text` begins with, one or a list of them, and their length. `None` if any of them is none.
+    /// Parses the call or list of calls at the start of `text`, and returns its length. `None` if any of them is
+    /// invalid.
     fn calls(&self, text: &str) -> Option<(Vec<Part>, usize)> {
         if !text.trim_start().starts_with(['{', '[']) {
             return self.tagged(text).ok();
@@ -454,7 +463,7 @@ impl AnswerParser {
             }
             let arguments = call.get("arguments").or(call.get("parameters")).map(|arguments| arguments.get());
             let arguments = arguments.filter(|arguments| *arguments != "null").unwrap_or("{}");
-            // Some write the object as text.
+            // Some models write the object as a JSON string.
             let quoted = serde_json::from_str::<String>(arguments).ok().and_then(|text| whole_json(&text));
             parts.extend(self.call(&name, quoted.unwrap_or_else(|| arguments.to_owned()))?);
         }
@@ -462,7 +471,7 @@ impl AnswerParser {
     }
 }
 
-/// How much of a call's opening marker is no part of the call.
+/// The length of the opening marker that is not part of the call's body.
 fn marker_length(form: usize) -> usize {
     let (open, _) = CALLS[form];
     if open == FUNCTION.0 { 0 } else { open.len() }
@@ -478,13 +487,14 @@ fn tag<'a>(text: &'a str, open: &str) -> Result<(&'a str, &'a str), NoCall> {
     }
 }
 
-/// What follows the `tag` that `text` must begin with.
+/// The text after `tag`, which `text` must begin with.
 pub(super) fn after_tag<'a>(text: &'a str, tag: &str) -> Result<&'a str, NoCall> {
     let text = text.trim_start();
     text.strip_prefix(tag).ok_or(if tag.starts_with(text) { NoCall::Yet } else { NoCall::Never })
 }
 
-/// The value of an argument, and what follows its end. Code may hold the same tags, so the end is where one of `next` follows.
+/// The value of an argument, and what follows its end. Code may hold the same tags, so the end is where one of `next`
+/// follows.
 pub(super) fn closed_value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> Result<(&'a str, &'a str), NoCall> {
     for (end, tag) in text.match_indices(close) {
         let rest = &text[end + tag.len()..];
@@ -499,7 +509,7 @@ pub(super) fn closed_value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> R
     Err(NoCall::Yet)
 }
 
-/// How much of `text` is certain to come before any marker, and before the white space in front of it.
+/// The length of `text` without a trailing partial marker and the white space before it.
 fn certain(text: &str, markers: &[&str]) -> usize {
     let begun = |marker: &&str| {
         // A marker is ASCII, so no character is cut.

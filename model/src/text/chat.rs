@@ -1,15 +1,15 @@
-//! From a conversation to the one text the model was trained to answer: the checkpoint's Jinja chat template.
+//! Renders a conversation into a prompt with the checkpoint's Jinja chat template.
 //!
 //! A template renders as it does in Hugging Face transformers, given the same variables. The prompt depends on the
 //! template, the conversation and, if the template calls `strftime_now`, this node's local time.
 //!
-//! This module does not know tokens; the special tokens that a template writes are recognised by `tokenizer`.
+//! This module does not know tokens; `tokenizer` recognizes the special tokens that a template writes.
 //!
-//! - `conversation`: what a template is given. `sources`: which templates a checkpoint has.
-//! - `jinja`: the environment that they run in. `tools`: what they do with tools, and the fallback for the rest.
-//! - `repairs`: chats in an order that a template refuses. `thinking`: turning reasoning off, and its efforts.
-//! - `markup`: what the templates of gpt-oss, Gemma 4, DeepSeek and Kimi need besides.
-//! - `results`: the order and ids of tools' results. `typescript`: how Kimi K2.5 is shown tools.
+//! - `conversation`: a template's input. `sources`: finding a checkpoint's templates.
+//! - `jinja`: the template environment. `tools`: detecting tool support, and the fallback without it.
+//! - `repairs`: message orders that a template refuses. `thinking`: reasoning switches and efforts.
+//! - `markup`: adaptations for gpt-oss, Gemma 4, DeepSeek and Kimi.
+//! - `results`: the order and ids of tool results. `typescript`: Kimi K2.5's tool declarations.
 //! - `replacement`: the templates of users and adapters.
 
 mod conversation;
@@ -74,7 +74,7 @@ pub enum ChatError {
 }
 
 impl ChatError {
-    /// Whether other messages could be rendered: the fault is the request's, not the checkpoint's.
+    /// Whether the request caused the error, and not the checkpoint.
     pub fn is_callers_fault(&self) -> bool {
         matches!(self, Self::NoMessages | Self::Refused(_))
     }
@@ -86,14 +86,13 @@ impl From<ConfigError> for ChatError {
     }
 }
 
-/// A checkpoint's chat templates, ready to render. A checkpoint without one is a base model and loads too;
-/// only rendering is refused.
+/// A checkpoint's compiled chat templates. A base model without any still loads, and only rendering fails.
 pub struct ChatTemplate {
-    /// By name. An error says why one does not compile.
+    /// By name, each compiled or with its compile error.
     templates: BTreeMap<String, Result<Template, String>>,
-    /// `bos_token`, `eos_token` and so on, as far as the checkpoint names them.
+    /// `bos_token`, `eos_token` and so on, if the checkpoint names them.
     special_tokens: Vec<(String, String)>,
-    /// That of the model's tokenizer.
+    /// The markup of the model's tokenizer.
     markup: Option<Markup>,
     /// The model's templates as they were written, by name.
     sources: BTreeMap<String, Source>,
@@ -120,9 +119,8 @@ impl Template {
 }
 
 impl ChatTemplate {
-    /// From the contents of `chat_template.jinja` and `tokenizer_config.json`, as far as the checkpoint has
-    /// them. The template of a file of its own wins. A default template that does not compile is refused here, not at
-    /// the first chat.
+    /// Loads the contents of `chat_template.jinja` and `tokenizer_config.json`, where present. The Jinja file takes
+    /// precedence. A default template that does not compile is refused here, not at the first chat.
     pub fn from_files(jinja: Option<&[u8]>, tokenizer_config: Option<&[u8]>) -> Result<Self, ChatError> {
         let files = [("chat_template.jinja", jinja), (CONFIG, tokenizer_config)];
         let files = files.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))).collect();
@@ -155,7 +153,7 @@ impl ChatTemplate {
         Self { markup, ..self }
     }
 
-    /// Whether there is a template: whether the model is one to chat with.
+    /// Whether the model has a chat template.
     pub fn is_present(&self) -> bool {
         !self.templates.is_empty()
     }
@@ -182,8 +180,8 @@ impl ChatTemplate {
         if failures.len() == trials.len() { Err(failures.swap_remove(0)) } else { Ok(()) }
     }
 
-    /// The prompt for a conversation. `add_generation_prompt` ends it where the assistant's answer begins. Tools, calls and
-    /// results that the template would drop are written into the messages. Messages are merged or moved only if the
+    /// The prompt for a conversation. `add_generation_prompt` ends it where the assistant's answer begins. Tools, calls
+    /// and results that the template would drop are written into the messages. Messages are merged or moved only if the
     /// template would refuse or drop them. `reasoning_effort: "none"` and `enable_thinking: false` turn reasoning off.
     ///
     /// Encode the result without the tokenizer's own special tokens: the template has written them.
@@ -191,7 +189,7 @@ impl ChatTemplate {
         self.render_at(conversation, &self.repairs(conversation)?, add_generation_prompt, Local::now().naive_local())
     }
 
-    /// What the order of the messages needs for the template. It does not depend on their text.
+    /// The repairs that the template needs for this order of messages. They do not depend on the text.
     pub(crate) fn repairs(&self, conversation: &Conversation) -> Result<Repairs, ChatError> {
         let template = self.select(conversation)?;
         if conversation.messages.is_empty() {
@@ -241,7 +239,7 @@ impl ChatTemplate {
         Ok(prompt)
     }
 
-    /// How the model calls tools.
+    /// The format of the model's tool calls.
     pub(crate) fn call_format(&self) -> CallFormat {
         self.select(&tools::probe()).map_or(CallFormat::Hermes, |template| self.tool_support(template).format)
     }
@@ -283,7 +281,7 @@ impl ChatTemplate {
         *template.efforts.get_or_init(|| Efforts::detect(accepts))
     }
 
-    /// What transformers gives a template. Later entries replace earlier ones.
+    /// The variables that transformers passes to a template. Later entries replace earlier ones.
     fn variables(
         &self,
         conversation: &Conversation,
@@ -303,7 +301,7 @@ impl ChatTemplate {
     }
 }
 
-/// A message as transformers gives it to a template. What it does not have is undefined.
+/// A message as transformers passes it to a template. Absent fields are undefined.
 fn turn(message: &Message) -> Json {
     let text = |text: &Option<String>| text.as_deref().map(Json::from);
     let fields = [

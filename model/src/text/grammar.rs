@@ -1,11 +1,12 @@
-//! Answers of a given form: a JSON schema, a regular expression, a grammar, or calls of tools.
+//! Structured output: constrains a completion to a JSON schema, a regular expression, a grammar or tool calls.
 //!
-//! Owns [`Grammars`], which is the vocabulary as `llguidance` reads it, and [`Constraint`], the place of one answer in
-//! its grammar. The invariant: a token that [`Constraint::allowed`] allows can be continued to an answer of that form, and the
-//! answer can end only where it has the form, never inside its reasoning. A form that is invalid is refused with the cause. The
-//! keywords of a schema that cannot be enforced are left out, and [`Form::unenforced`] lists them.
+//! [`Grammars`] is the vocabulary as `llguidance` reads it, and [`Constraint`] is one completion's state in its
+//! grammar. Invariant: every token that [`Constraint::allowed`] allows can be continued to a valid output, and the
+//! completion can end only when its output is valid, never inside its reasoning except after a complete call. An
+//! invalid [`Form`] is refused with the cause. Schema keywords that cannot be enforced are left out, and
+//! [`Form::unenforced`] lists them.
 //!
-//! It deliberately does not know logits: which tokens are allowed can be found while the model computes them.
+//! The module does not use logits, so masks can be computed during the forward pass.
 
 mod branch;
 mod calls;
@@ -31,27 +32,28 @@ use branch::{Branch, Kind};
 use calls::Style;
 pub use constraint::{Allowed, Constraint};
 
-/// A longer form is refused.
+/// The maximum [`Form::length`].
 pub const FORM_BYTES_MAX: usize = 256 << 10;
 /// The most properties in the schemas of one form. The time to compile them is quadratic in their number.
 pub const PROPERTIES_MAX: usize = 10_000;
 /// The most optional properties of one object. The time for a mask is quadratic in their number.
 pub const OPTIONAL_PROPERTIES_MAX: usize = 1000;
-/// llguidance's usual limits on parser items allow only 500 optional properties in an object. This factor allows them all.
+/// llguidance's usual limits on parser items allow only 500 optional properties in an object. This factor allows them
+/// all.
 const SCHEMA_WORK_FACTOR: usize = 4;
 /// GBNF is parsed character by character, so one mask may take this many times llguidance's usual work.
 const GBNF_WORK_FACTOR: usize = 100;
-/// The compiler calls itself once for each rule that leads to another one. Only what it needs of this is touched.
+/// The compiler recurses once for each rule that refers to another. Only the pages that it uses are touched.
 const COMPILER_STACK_BYTES: usize = 1 << 30;
-/// Longer tokens are never used in constrained answers; the vocabulary's trie has no room for them.
+/// Longer tokens do not fit the vocabulary's trie, and are never used in constrained output.
 const TOKEN_BYTES_MAX: usize = 512;
 
-/// The form that an answer must have.
+/// A structured output format.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Form {
     /// JSON of this schema.
     Json(Value),
-    /// The whole answer matches this regular expression.
+    /// The whole output matches this regular expression.
     Regex(String),
     /// A context-free grammar in the dialect of Lark that `llguidance` reads, or in llama.cpp's GBNF.
     Lark(String),
@@ -63,13 +65,13 @@ pub enum Form {
     },
 }
 
-/// A form that cannot be enforced, or an answer that has left it.
+/// A format that cannot be enforced, or output that has violated it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct GrammarError(String);
 
 impl GrammarError {
-    /// What the compiler or the parser says.
+    /// Converts an error message of llguidance's compiler or parser.
     fn told(error: &str) -> Self {
         let error = error.trim_end().trim_end_matches("<non-verbose/>").trim_end();
         Self(if error.starts_with("NoExtension") {
@@ -81,7 +83,7 @@ impl GrammarError {
 }
 
 impl Form {
-    /// How long its description is, in bytes.
+    /// The length of its definition, in bytes.
     pub fn length(&self) -> usize {
         let schema = |schema: &Value| schema.to_string().len();
         match self {
@@ -120,7 +122,7 @@ impl Form {
         Self::Lark(format!("start: {}", texts.into_iter().map(lark_string).collect::<Vec<_>>().join(" | ")))
     }
 
-    /// Calls of tools that are described in OpenAI's form. `None` without any.
+    /// Calls of these tools, which are in OpenAI's format. `None` without any.
     pub(crate) fn calls<'a>(tools: impl IntoIterator<Item = &'a Value>, several: bool) -> Option<Self> {
         let call = |tool: &Value| {
             let function = &tool["function"];
@@ -151,7 +153,7 @@ impl Form {
         self.try_unenforced().unwrap_or_default()
     }
 
-    /// The same, with an error for a form that is too large or has an invalid schema.
+    /// Like [`unenforced`](Self::unenforced), with an error for a form that is too large or has an invalid schema.
     pub(crate) fn try_unenforced(&self) -> Result<Vec<String>, GrammarError> {
         self.check_size()?;
         let schemas: Vec<_> = match self {
@@ -197,9 +199,9 @@ pub struct Grammars {
 /// The vocabulary.
 struct Tokens {
     environment: TokEnv,
-    /// Those with a `>`. No other can complete a marker of the reasoning.
+    /// The tokens with a `>`. No other can complete a reasoning tag.
     closing: Vec<u32>,
-    /// Those that consist of line breaks, each with their number.
+    /// The tokens that consist of line breaks, each with their number.
     line_breaks: Vec<(u32, usize)>,
     markers: Option<Markers>,
 }
@@ -244,7 +246,7 @@ impl gbnf::Vocabulary for Tokens {
 }
 
 impl Grammars {
-    /// For a tokenizer that names an end of text.
+    /// The tokenizer must have an end-of-text token.
     pub fn new(tokenizer: &Tokenizer) -> Result<Self, GrammarError> {
         let ends: Vec<_> = tokenizer.eos_tokens().filter(|token| (*token as usize) < tokenizer.vocab_size()).collect();
         let end = *ends.first().ok_or_else(|| {
@@ -254,11 +256,12 @@ impl Grammars {
         let word = |token| {
             let bytes = tokenizer.token_bytes(token);
             let is_marker = markers.as_ref().is_some_and(|markers| markers.name(token).is_some());
-            // As text, an end could cut a string short. Single bytes stay, since the parser spells literals with them.
+            // As text, an end token could cut a string short. Single bytes stay, since the parser spells literals with
+            // them.
             let is_end = tokenizer.is_eos(token) && bytes.len() > 1;
             match (tokenizer.is_special(token) || is_marker || is_end, bytes.len()) {
                 (_, TOKEN_BYTES_MAX..) => Vec::new(),
-                // No text holds this byte, so special tokens are no text.
+                // This byte never occurs in UTF-8, so no text matches a special token.
                 (true, _) => [&[TokTrie::SPECIAL_TOKEN_MARKER], bytes].concat(),
                 (false, _) => bytes.to_vec(),
             }
@@ -276,12 +279,12 @@ impl Grammars {
         Ok(Self { factory, tokens: Arc::new(tokens) })
     }
 
-    /// The beginning of an answer of this form.
+    /// Compiles `form` into the constraint for a new completion.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
         self.constrain_with(form, CallFormat::default(), None)
     }
 
-    /// The same, with tool calls in the given format. `chat` has the prompt's tokens if this is the reply to a chat.
+    /// Like [`constrain`](Self::constrain), with a call format. `chat` has the prompt's tokens for a chat reply.
     pub(crate) fn constrain_with(
         &self,
         form: &Form,
@@ -291,7 +294,7 @@ impl Grammars {
         Ok(Constraint::new(vec![self.branch(form, format, chat, false)?], self.tokens.clone()))
     }
 
-    /// The beginning of a reply to a chat that either has the form of `answer` or consists of `calls`. If the tools' schemas
+    /// The constraint for a chat reply that either matches `answer` or consists of `calls`. If the tools' schemas
     /// cannot be compiled, only the names of their arguments are enforced.
     pub(crate) fn constrain_either(
         &self,
@@ -331,7 +334,8 @@ impl Grammars {
             CallFormat::Tagged | CallFormat::Keyed { .. } | CallFormat::Gemma | CallFormat::MiniMax | CallFormat::Dsml
         );
         let matcher = match compile(form, style) {
-            // A part of a schema may fail alone and compile within the whole, such as an optional property without any value.
+            // A part of a schema may fail alone and compile within the whole, such as an optional property without any
+            // value.
             Err(_) if has_own_syntax && matches!(form, Form::Calls { .. }) => {
                 compile(form, Style { is_json_only: true, ..style })
             }
@@ -365,7 +369,7 @@ impl Grammars {
         };
         let limits = limits::for_form(form.length(), work_factor);
         let (grammar, capabilities) = (GrammarInit::Serialized(grammar), InferenceCapabilities::default());
-        // Schemas come from anywhere, and a fault of their compiler is theirs alone.
+        // Schemas are untrusted, so a panic in the compiler fails only this request.
         let parser = || self.factory.create_parser_from_init_ext(grammar, Logger::new(0, 0), capabilities, limits);
         Ok(Matcher::new(panic_utils::catch_unwind(AssertUnwindSafe(parser))))
     }

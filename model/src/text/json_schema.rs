@@ -130,7 +130,7 @@ pub(super) struct Document<'a> {
 /// Subschemas by `$id`, and by `#` and their anchor. A name that different subschemas have leads nowhere.
 type Index<'a> = HashMap<String, Option<&'a Value>>;
 
-/// What a query asks about.
+/// The subject of a query.
 #[derive(Clone, Copy)]
 enum Subject<'q> {
     Value,

@@ -1,9 +1,10 @@
-//! Reply formats that are made of control tokens: Harmony (gpt-oss), Gemma 4's channels and calls, and the calls of DeepSeek,
-//! Kimi and MiniMax.
+//! Reply formats that are made of control tokens: Harmony (gpt-oss), Gemma 4's channels and calls, and the calls of
+//! DeepSeek, Kimi and MiniMax.
 //!
-//! A tokenizer has one of them if it has all of its markers as added tokens. [`Reader`] rewrites such a reply as the text that
-//! [`answer`](super::answer) parses for every model: reasoning between `<think>` tags, and calls as JSON between `<tool_call>`
-//! tags. It goes by token ids, so a model that spells a marker in its text has not written the marker.
+//! A tokenizer has one of them if it has all of its markers as added tokens. [`Reader`] rewrites such a reply as the
+//! text that [`answer`](super::answer) parses for every model: reasoning between `<think>` tags, and calls as JSON
+//! between `<tool_call>` tags. It goes by token ids, so a model that spells a marker in its text has not written the
+//! marker.
 
 mod draft;
 mod gemma_arguments;
@@ -12,7 +13,8 @@ mod reader;
 
 pub(crate) use reader::{Output, Position, Reader};
 
-/// A message is `START role [to=recipient] CHANNEL name [to=recipient] [CONSTRAIN type] MESSAGE body`, and one of the ends.
+/// A message is `START role [to=recipient] CHANNEL name [to=recipient] [CONSTRAIN type] MESSAGE body`, and one of the
+/// ends.
 pub(crate) mod harmony {
     pub const START: &str = "<|start|>";
     pub const CHANNEL: &str = "<|channel|>";
@@ -21,11 +23,12 @@ pub(crate) mod harmony {
     pub const END: &str = "<|end|>";
     pub const CALL: &str = "<|call|>";
     pub const RETURN: &str = "<|return|>";
-    /// What turns reasoning off at the end of a prompt.
+    /// An empty analysis, which turns reasoning off at the end of a prompt.
     pub const NO_ANALYSIS: [&str; 6] = [CHANNEL, "analysis", MESSAGE, END, START, "assistant"];
 }
 
-/// Reasoning is `OPEN_CHANNEL LABEL text CLOSE_CHANNEL`, and a call `OPEN_CALL call:name{key:QUOTE text QUOTE} CLOSE_CALL`.
+/// Reasoning is `OPEN_CHANNEL LABEL text CLOSE_CHANNEL`, and a call `OPEN_CALL call:name{key:QUOTE text QUOTE}
+/// CLOSE_CALL`.
 pub(crate) mod gemma {
     pub const OPEN_CHANNEL: &str = "<|channel>";
     pub const CLOSE_CHANNEL: &str = "<channel|>";
@@ -39,8 +42,8 @@ pub(crate) mod gemma {
     pub const LABEL: &str = "thought\n";
 }
 
-/// A call is `OPEN_CALL name SEPARATOR json CLOSE_CALL` since V3.1. Before, the name follows the separator, and the JSON is in
-/// a code fence.
+/// A call is `OPEN_CALL name SEPARATOR json CLOSE_CALL` since V3.1. Before, the name follows the separator, and the
+/// JSON is in a code fence.
 pub(crate) mod deepseek {
     pub const OPEN_CALLS: &str = "<｜tool▁calls▁begin｜>";
     pub const CLOSE_CALLS: &str = "<｜tool▁calls▁end｜>";

@@ -1,10 +1,9 @@
-//! The text side of a model, from its files.
+//! Loads a model's tokenizer, chat template and sampling defaults.
 //!
-//! Owns [`TextModel`]: tokenizer and chat template, checked against the configuration. The files may come from a
-//! folder or, by name, from a peer; the invariant is that every token the tokenizer gives is one the model has, and
-//! that all end-of-text tokens any of the files names are known. It holds no weights.
-//!
-//! What people write is text: of a chat's tokens, those that steer the model come from the template alone.
+//! The files may come from a folder or, by name, from a peer, and are checked against the configuration. [`TextModel`]
+//! holds no weights. Invariants: every token that the tokenizer produces is in the model's vocabulary; the end-of-text
+//! tokens of all files are known; and control tokens in a chat prompt come only from the template, so special tokens in
+//! messages are plain text.
 
 mod guard;
 mod prefill;
@@ -51,14 +50,14 @@ pub enum TextError {
     Chat(#[from] ChatError),
 }
 
-/// Tokenizer and chat template of a model, and how its makers sample it.
+/// A model's tokenizer, chat template and sampling defaults.
 #[derive(Clone)]
 pub struct TextModel {
     pub tokenizer: Arc<Tokenizer>,
     pub chat: Arc<ChatTemplate>,
     /// From `generation_config.json`.
     pub sampling: SamplingPreferences,
-    /// Made when the first answer of a given form is asked for.
+    /// Built at the first structured output request.
     grammars: Arc<Mutex<GrammarsByEnd>>,
 }
 
@@ -91,7 +90,7 @@ impl TextModel {
         Ok(text)
     }
 
-    /// The same, but a default template that does not compile fails only when it is used.
+    /// Like [`from_files`](Self::from_files), but a default template that does not compile fails only when it is used.
     pub(crate) fn load(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
@@ -130,13 +129,13 @@ impl TextModel {
         Self { tokenizer: Arc::new(tokenizer), chat: Arc::new(chat), sampling, grammars: Arc::default() }
     }
 
-    /// The beginning of an answer of this form. It may take a while: run it where that holds up nobody.
+    /// Compiles `form` into the constraint for a new completion. It may take seconds, so call it on a blocking thread.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
         self.grammars()?.constrain_with(form, self.chat.call_format(), None)
     }
 
-    /// Like [`constrain`](Self::constrain), for the [reply](crate::text::sequence::Sequence::chat_reply) to a chat with these tokens.
-    /// The form follows the reasoning and the headers that the model writes first.
+    /// Like [`constrain`](Self::constrain), for the [reply](crate::text::sequence::Sequence::chat_reply) to a chat with
+    /// these tokens. The form follows the reasoning and the headers that the model writes first.
     pub fn constrain_reply(&self, form: &Form, prompt: &[u32]) -> Result<Constraint, GrammarError> {
         self.grammars()?.constrain_with(form, self.chat.call_format(), Some((prompt, &self.tokenizer)))
     }
@@ -166,8 +165,8 @@ impl TextModel {
         }
     }
 
-    /// A conversation as the model was trained to read it, ending where the assistant's answer begins: text for
-    /// [`Tokenizer::encode_prompt`], without special tokens added.
+    /// Renders a conversation up to the start of the assistant's reply. Pass the text to [`Tokenizer::encode_prompt`],
+    /// without adding special tokens.
     pub fn render(&self, conversation: &Conversation) -> Result<String, ChatError> {
         self.render_at(conversation, Local::now().naive_local())
     }
@@ -178,7 +177,7 @@ impl TextModel {
     }
 }
 
-/// Names the sampling settings of `json` that are not among the `used` ones.
+/// Warns about the sampling settings of `json` that are not among the `used` ones.
 fn warn_of_ignored(json: &Value, used: SamplingPreferences) {
     for (key, is_used) in [
         ("temperature", used.temperature.is_some()),
@@ -195,8 +194,8 @@ fn warn_of_ignored(json: &Value, used: SamplingPreferences) {
     }
 }
 
-/// What `generation_config.json` says of sampling. A value outside its range is passed over: it would refuse every
-/// request. `do_sample: false` means greedy, whatever the temperature.
+/// Reads the sampling defaults of `generation_config.json`. A value outside its range is ignored, since it would fail
+/// every request. `do_sample: false` means greedy, whatever the temperature.
 fn preferences(json: &Value) -> SamplingPreferences {
     let number = |name: &str| json.get(name).and_then(Value::as_f64).map(|number| number as f32);
     let all = SamplingPreferences {

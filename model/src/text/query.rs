@@ -1,8 +1,9 @@
 //! Sampling and prompt scoring on the last stage of a pipeline, so that logits never cross a link.
 //!
-//! A [`Query`] has no state: the sampler's position in its random stream is the number of tokens after the prompt. It yields the
-//! token that a local [`Sequence`](super::sequence::Sequence) would choose, so a request can change sides at any token.
-//! For the same reason, sampling each row of a window of drafts yields the tokens that decoding them one by one would.
+//! A [`Query`] has no state: the sampler's position in its random stream is the number of tokens after the prompt. It
+//! yields the token that a local [`Sequence`](super::sequence::Sequence) would choose, so a request can change sides at
+//! any token. For the same reason, sampling each row of a window of drafts yields the tokens that decoding them one by
+//! one would.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub use wire::{ANSWER_BYTES_MAX, QUERY_BYTES_MAX};
 /// The most rows that one query may sample, and the most drafts that it may ask for.
 pub const WINDOW_ROWS_MAX: usize = 16;
 
-/// The logits of one query.
+/// The most memory for the logits of one query.
 const LOGITS_BYTES_MAX: usize = 32 << 20;
 
 /// The most rows that one [`Query::Score`] may have.
@@ -47,15 +48,16 @@ fn malformed<T>(why: impl Into<String>) -> Result<T, QueryError> {
     Err(QueryError::Malformed(why.into()))
 }
 
-/// What the last stage does with the logits of a run.
+/// The operation that the last stage applies to the logits of a run.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Query {
-    /// The prompt continues.
+    /// No logits are needed, because the prompt continues.
     Nothing,
     /// Choose the next token, or the token after each row of a window.
     Sample(SampleQuery),
-    /// Report how likely each of `targets` was, with the `top` likeliest tokens. Each row has one target: the token after it.
+    /// Report the log-probability of each of `targets`, with the `top` likeliest tokens. A row's target is the token
+    /// after it.
     Score { targets: Vec<u32>, top: usize },
 }
 
@@ -89,9 +91,10 @@ pub enum Answer {
 pub struct Verdict {
     /// One for each row, up to the first that differs from the next row's token.
     pub choices: Vec<Choice>,
-    /// Drafts of the model's MTP layer that follow the last choice, with their probabilities. Whoever has the session adds them.
+    /// Drafts of the model's MTP layer that follow the last choice, with their probabilities. The session's owner adds
+    /// them.
     pub proposed: Vec<(u32, f32)>,
-    /// How long those drafts took.
+    /// The time spent on those drafts.
     pub proposing: Duration,
 }
 
@@ -107,7 +110,7 @@ impl Answer {
 }
 
 impl SampleQuery {
-    /// How many of the largest logits decide, unless all are needed.
+    /// The number of top logits that decide the token. `None` if all are needed.
     fn top(&self) -> Option<usize> {
         self.params.top().filter(|_| self.masks.iter().all(Option::is_none) && self.logprobs.is_none())
     }
@@ -197,7 +200,7 @@ impl Query {
         Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, masks, logprobs, proposals })
     }
 
-    /// How many of a run's last rows it needs the logits of.
+    /// The number of final rows of a run whose logits it needs.
     pub fn rows(&self) -> usize {
         match self {
             Self::Nothing => 0,
@@ -217,7 +220,7 @@ impl Query {
         Some((sequence_len.checked_sub(self.rows())? + verdict.choices.len(), last.token))
     }
 
-    /// What a session computes for [`answer_rows`](Self::answer_rows), if the first `verified` tokens are final.
+    /// The session's work for [`answer_rows`](Self::answer_rows), if the first `verified` tokens are final.
     pub fn verify(&self, verified: usize) -> Verify {
         Verify::new(verified, self.rows(), if let Self::Sample(sample) = self { sample.top() } else { None })
     }

@@ -4,10 +4,10 @@
 
 use crate::text::answer::THOUGHT;
 
-/// Where a reply is, relative to its reasoning.
+/// The position of a reply relative to its reasoning.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Reasoning {
-    /// The reply could still begin with `<think>`. Holds what it has after its leading white space.
+    /// The reply could still begin with `<think>`. Holds its bytes after the leading white space.
     Possible(Vec<u8>),
     /// Inside the reasoning. Holds its last bytes, fewer than `</think>` has.
     Open(Vec<u8>),
@@ -37,7 +37,7 @@ impl Reasoning {
         }
     }
 
-    /// What a token has after the `</think>` that it completes.
+    /// The bytes of `token` after the `</think>` that it completes.
     pub fn past_end<'a>(&self, token: &'a [u8]) -> Option<&'a [u8]> {
         let Self::Open(last) = self else { return None };
         let close = THOUGHT.1.as_bytes();

@@ -1,18 +1,15 @@
-//! From logits to one token: the choice itself, and nothing of text, of time or of the model.
+//! Samples one token from logits.
 //!
-//! Owns the sampling parameters with their ranges, and the random stream of one generation. The invariant:
-//! the same logits, history, parameters and number of earlier choices give the same token. Sums run in a
-//! fixed order in f64, the random stream is ChaCha, whose output is specified, and `exp` and `ln` are those
-//! of the `libm` crate, so every platform agrees.
+//! Invariant: the same logits, history, parameters and number of earlier choices give the same token on every platform.
+//! Sums run in a fixed order in f64, the random stream is ChaCha, whose output is specified, and `exp` and `ln` come
+//! from the `libm` crate.
 //!
-//! The filters apply in the order of Hugging Face's generation: penalties and biases, temperature, top-k,
-//! top-p, min-p, each on what the one before left. Temperature 0 is greedy: the largest logit after the
-//! penalties, the lowest token id where several are equal. Log-probabilities are those of the model, the
-//! log-softmax of the logits as they came, untouched by any filter: a client reads from them what the model
-//! believed, not what the sampler was told to do.
+//! The filters apply in Hugging Face's order: penalties and biases, temperature, top-k, top-p, min-p. Temperature 0 is
+//! greedy: the largest logit after the penalties, with ties going to the lowest token id. Log-probabilities are the
+//! log-softmax of the raw logits, so they describe the model and not the sampler's settings.
 //!
-//! It deliberately does not know which tokens end a text, and never invents a token: logits that are not
-//! finite numbers are an error, since they mean that weights are damaged or the computation before went wrong.
+//! The module does not know which tokens end a text. Non-finite logits are an error, since they mean that the weights
+//! are damaged or the forward pass went wrong.
 
 mod grouped;
 mod scores;
@@ -26,15 +23,15 @@ use rand_chacha::rand_core::{RngCore, SeedableRng};
 use crate::text::grammar::Allowed;
 use scores::{BLOCK, Candidate, Scores, blocks, by_score};
 
-/// A request's field outside its range. The text is fit for the one who sent the request.
+/// A request field outside its range. The message is meant for the client.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("`{field}` is {value}, but must be {range}")]
 pub struct ParamError {
     /// The field's name, as requests spell it.
     pub field: &'static str,
-    /// What was given.
+    /// The given value.
     pub value: String,
-    /// What is accepted, in words.
+    /// A description of the accepted range.
     pub range: &'static str,
 }
 
@@ -57,7 +54,7 @@ pub enum SamplingError {
     NotFinite { token: u32, value: f32 },
 }
 
-/// How the next token is drawn. Fields are named as in OpenAI's and vLLM's requests.
+/// Sampling parameters, named as in OpenAI's and vLLM's requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SamplingParams {
     /// Divides the logits; 0 is greedy. In [0, 2].
@@ -72,13 +69,13 @@ pub struct SamplingParams {
     /// Divides positive logits, and multiplies negative ones, of tokens already in the prompt or the answer.
     /// In (0, 10]; 1 changes nothing.
     pub repetition_penalty: f32,
-    /// Taken off the logit of a token for each time that the answer has it. In [-2, 2]; 0 changes nothing.
+    /// Subtracted from a token's logit for each occurrence in the completion. In [-2, 2]; 0 changes nothing.
     pub frequency_penalty: f32,
-    /// Taken off the logit of a token that the answer has. In [-2, 2]; 0 changes nothing.
+    /// Subtracted from the logit of a token that occurs in the completion. In [-2, 2]; 0 changes nothing.
     pub presence_penalty: f32,
     /// Added to the logits of these tokens. In [-100, 100].
     pub logit_bias: BTreeMap<u32, f32>,
-    /// Starts the random stream.
+    /// The seed of the random stream.
     pub seed: u64,
 }
 
@@ -99,8 +96,7 @@ impl Default for SamplingParams {
     }
 }
 
-/// Sampling parameters as far as somebody names them: a request, or the makers of a model in its
-/// `generation_config.json`.
+/// Optional sampling parameters, from a request or from a model's `generation_config.json`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct SamplingPreferences {
     pub temperature: Option<f32>,
@@ -111,7 +107,7 @@ pub struct SamplingPreferences {
 }
 
 impl SamplingPreferences {
-    /// These, and where they are silent the other ones.
+    /// Fills the unset fields from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self {
@@ -123,7 +119,7 @@ impl SamplingPreferences {
         }
     }
 
-    /// `params` with what is named here.
+    /// Overrides `params` with the fields that are set.
     #[must_use]
     pub fn over(self, params: SamplingParams) -> SamplingParams {
         SamplingParams {
@@ -200,7 +196,7 @@ impl Ranges {
         repetition: (10.0, "above 0 and at most 10"),
         occurrence: (2.0, "between -2 and 2"),
     };
-    /// What the sampler can compute. Ollama's API has no ranges of its own.
+    /// The ranges that the sampler supports. Ollama's API has no ranges of its own.
     pub const SUPPORTED: Self = Self {
         temperature: (SamplingParams::MAGNITUDE_MAX, "between 0 and 1000"),
         repetition: (SamplingParams::MAGNITUDE_MAX, "above 0 and at most 1000"),
@@ -208,24 +204,24 @@ impl Ranges {
     };
 }
 
-/// Natural-log probabilities of the model's own distribution at one position.
+/// Natural-log probabilities of the model's unfiltered distribution at one position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Logprobs {
-    /// Of the token chosen.
+    /// The log-probability of the chosen token.
     pub chosen: f32,
-    /// The likeliest tokens, best first, equal ones by id; as many as were asked for.
+    /// The requested number of likeliest tokens, best first, with ties by id.
     pub top: Vec<(u32, f32)>,
 }
 
-/// What the sampler decided at one position.
+/// A sampled token.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Choice {
     pub token: u32,
-    /// Present where they were asked for.
+    /// Present if requested.
     pub logprobs: Option<Logprobs>,
 }
 
-/// Draws the tokens of one generation, one after the other.
+/// Samples the tokens of one generation in order.
 #[derive(Debug, Clone)]
 pub struct Sampler {
     params: SamplingParams,
@@ -281,7 +277,7 @@ impl Sampler {
         Ok(Choice { token, logprobs })
     }
 
-    /// How many of the likeliest tokens the sampler needs. `None` if it needs all logits.
+    /// The number of top logits that the sampler needs. `None` if it needs all.
     pub fn top(&self) -> Option<usize> {
         self.params.top()
     }
@@ -296,8 +292,8 @@ impl Sampler {
         self.random.set_word_pos(2 * choices as u128);
     }
 
-    /// The choice that [`pick`](Self::pick) would make, from the `logits` of a `shortlist`: ascending tokens that include the
-    /// [`top`](Self::top) ones.
+    /// The choice that [`pick`](Self::pick) would make, from the `logits` of a `shortlist`: ascending tokens that
+    /// include the [`top`](Self::top) ones.
     pub fn pick_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Choice, SamplingError> {
         let id = |place: u32| shortlist[place as usize];
         match self.pick(logits, &[], &[], None, None) {
@@ -322,7 +318,7 @@ impl Sampler {
             }
         };
         if *repetition_penalty != 1.0 {
-            // From the logit, so that it applies once however often the token occurred.
+            // Computed from the raw logit, so that it applies once however often the token occurred.
             for &token in last(repeated) {
                 change(token, &|_| {
                     let logit = logits[token as usize];
@@ -344,7 +340,7 @@ impl Sampler {
     }
 }
 
-/// The token at `uniform` of the way through the weights of those that the filters keep.
+/// The token at the quantile `uniform` of the filtered distribution.
 fn draw(scores: &Scores<'_>, params: &SamplingParams, uniform: f64) -> u32 {
     if params.top_k == 0
         && let Some(token) = grouped::draw(scores, params.temperature, params.top_p, params.min_p, uniform)
@@ -360,8 +356,7 @@ fn draw(scores: &Scores<'_>, params: &SamplingParams, uniform: f64) -> u32 {
             return candidate.token;
         }
     }
-    // Rounding can leave a hair's breadth after the last weight; it belongs to the last token that had
-    // any.
+    // Rounding can leave a small remainder, which goes to the last token with a nonzero weight.
     let last = kept.iter().rev().find(|candidate| candidate.weight > 0.0);
     last.map_or_else(|| scores.argmax(), |candidate| candidate.token)
 }
@@ -388,7 +383,7 @@ fn weigh(scores: &Scores<'_>, params: &SamplingParams) -> Vec<Candidate> {
     kept
 }
 
-/// Evenly in [0, 1) with 53 bits, by a formula of our own: it must not change with a dependency.
+/// A uniform value in [0, 1) with 53 bits. The formula is spelled out so that it cannot change with a dependency.
 fn uniform(random: &mut impl RngCore) -> f64 {
     (random.next_u64() >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
 }
@@ -401,14 +396,14 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
     if logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits()) << 1 == 0 {
         return Ok(());
     }
-    // No model forbids a token by -inf; it is what overflows, and a NaN in the next sum.
+    // No model masks a token with -inf: it indicates an overflow, and would make the next sum NaN.
     match (0u32..).zip(logits).find(|(_, logit)| !logit.is_finite()) {
         Some((token, &value)) => Err(SamplingError::NotFinite { token, value }),
         None => Ok(()),
     }
 }
 
-/// How likely `token` was by these logits, with that many of the likeliest.
+/// The log-probability of `token`, with the `count` likeliest tokens.
 pub fn logprobs(logits: &[f32], token: u32, count: usize) -> Result<Logprobs, SamplingError> {
     check_logits(logits)?;
     Ok(model_logprobs(logits, token, count))

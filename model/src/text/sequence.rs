@@ -1,12 +1,12 @@
-//! The life of one generation between the model's logits and the text a reader sees.
+//! The state of one generation, from logits to visible text.
 //!
-//! Owns the tokens so far, prompt first, the sampler, the detokenizer and the stop strings of one request.
-//! Each step takes logits and returns what became of them, as a value. The invariants: text once shown is
-//! never taken back; all pieces shown, put together, are the answer, the same however its characters were
-//! spread over tokens; nothing follows the piece that carries the finish reason.
+//! A [`Sequence`] holds the prompt and the generated tokens, the sampler, the detokenizer and the stop strings. Each
+//! step takes logits and returns the token and its text. Invariants: emitted text is never retracted; the emitted
+//! pieces add up to the same completion however its characters are split over tokens; and nothing follows the piece
+//! with the finish reason.
 //!
-//! It deliberately does not know the model that computes the logits, nor the cache, the clock or the
-//! connection. Given the same logits it takes the same steps, on any node.
+//! It does not know the model, the cache, the clock or the connection. Given the same logits it takes the same steps,
+//! on any node.
 
 mod budget;
 mod params;
@@ -31,7 +31,7 @@ use stop::StopFilter;
 /// The end of a prompt that is searched for a tag of the reasoning.
 const TAIL_TOKENS: usize = 8;
 
-/// Why a generation cannot begin or go on.
+/// The reason that a generation cannot start or continue.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum SequenceError {
     #[error(transparent)]
@@ -69,7 +69,7 @@ impl FinishReason {
     }
 }
 
-/// What one step brought.
+/// The output of one decode step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Emitted {
     /// The token chosen, end-of-text included.
@@ -77,7 +77,7 @@ pub struct Emitted {
     /// Text that may be shown now. Often empty: inside a character, or while it may be the beginning of a
     /// stop string.
     pub text: String,
-    /// Where asked for; for the end-of-text token only with [`Sequence::with_eos_logprobs`] or `ignore_eos`.
+    /// Present if requested. For an end-of-text token, only with [`Sequence::with_eos_logprobs`] or `ignore_eos`.
     pub logprobs: Option<Logprobs>,
     /// Present on the last step only.
     pub finish: Option<FinishReason>,
@@ -89,7 +89,7 @@ pub struct Emitted {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     pub prompt_tokens: usize,
-    /// Tokens chosen, an end-of-text token included: it was computed as any other.
+    /// Generated tokens, including an end-of-text token.
     pub completion_tokens: usize,
 }
 
@@ -102,10 +102,10 @@ impl Usage {
 /// One generation.
 pub struct Sequence {
     tokenizer: Arc<Tokenizer>,
-    /// The prompt, then what was chosen.
+    /// The prompt, then the generated tokens.
     tokens: Vec<u32>,
     prompt_tokens: usize,
-    /// How many of `tokens` the model had been given when it returned the last logits.
+    /// The number of `tokens` that the model had been given when it returned the last logits.
     seen: usize,
     /// The length of `tokens` at which the generation ends.
     tokens_max: usize,
@@ -177,24 +177,25 @@ impl Sequence {
         })
     }
 
-    /// Decodes the completion as a text of its own, as a chat reply is: without the space that SentencePiece puts before
-    /// the first word. Call it before the first step.
+    /// Decodes the completion as a text of its own, as a chat reply is: without the space that SentencePiece puts
+    /// before the first word. Call it before the first step.
     #[must_use]
     pub fn starting_text(mut self) -> Self {
         self.detokenizer = Detokenizer::new(self.tokenizer.clone());
         self
     }
 
-    /// Reads the completion as a reply in a chat. Reasoning and calls that the model marks with control tokens (gpt-oss, Gemma 4,
-    /// DeepSeek, Kimi, MiniMax) become the tags that [`AnswerParser`](super::answer::AnswerParser) reads. Stop strings apply only
-    /// after the reasoning. Call it before the first step.
+    /// Reads the completion as a reply in a chat. Reasoning and calls that the model marks with control tokens
+    /// (gpt-oss, Gemma 4, DeepSeek, Kimi, MiniMax) become the tags that [`AnswerParser`](super::answer::AnswerParser)
+    /// reads. Stop strings apply only after the reasoning. Call it before the first step.
     #[must_use]
     pub fn chat_reply(self) -> Self {
         let is_reasoning = self.prompt_ends_with(THOUGHT.0);
         self.chat_reply_within(is_reasoning, None)
     }
 
-    /// The same for a caller that knows whether the prompt ends inside `<think>`. After `budget` tokens, the reasoning is closed.
+    /// Like [`chat_reply`](Self::chat_reply), for a caller that knows whether the prompt ends inside `<think>`. After
+    /// `budget` tokens, the reasoning is closed.
     pub(crate) fn chat_reply_within(mut self, is_reasoning: bool, budget: Option<usize>) -> Self {
         self.reader = Reader::after(self.prompt(), &self.tokenizer);
         let may_reason = self.tokenizer.token_named(THOUGHT.0).is_some() && !self.prompt_ends_with(THOUGHT.1);
@@ -219,16 +220,16 @@ impl Sequence {
         self.budget.as_ref()?.mask(allowed, self.tokenizer.vocab_size())
     }
 
-    /// Reports log-probabilities for an end-of-text token too. Clients that score a prompt drop the last entry of the list,
-    /// whichever token it is.
+    /// Reports log-probabilities for an end-of-text token too. Clients that score a prompt drop the last entry of the
+    /// list, whichever token it is.
     #[must_use]
     pub fn with_eos_logprobs(mut self) -> Self {
         self.eos_logprobs = true;
         self
     }
 
-    /// Makes all three penalties count the last `tokens` of prompt and completion, like llama.cpp's `repeat_last_n`. With
-    /// `None`, the repetition penalty counts all tokens, and the other two count the completion.
+    /// Makes all three penalties count the last `tokens` of prompt and completion, like llama.cpp's `repeat_last_n`.
+    /// With `None`, the repetition penalty counts all tokens, and the other two count the completion.
     #[must_use]
     pub fn with_penalty_window(mut self, tokens: Option<usize>) -> Self {
         self.sampler = self.sampler.with_penalty_window(tokens);
@@ -256,17 +257,18 @@ impl Sequence {
         &self.tokens[self.seen..]
     }
 
-    /// The model has nothing of the sequence any more: it is given everything again.
+    /// Records that the KV cache was lost, so that the next input is the whole sequence.
     pub fn forget_cache(&mut self) {
         self.seen = 0;
     }
 
-    /// The model already has the first `count` tokens, for example because it scored them. The last token is always given again.
+    /// The model already has the first `count` tokens, for example because it scored them. The last token is always
+    /// given again.
     pub fn set_cached(&mut self, count: usize) {
         self.seen = count.min(self.tokens.len() - 1);
     }
 
-    /// The most tokens prompt and answer can come to: what a cache must have room for.
+    /// The maximum length of prompt and completion together, which the KV cache must hold.
     pub fn tokens_max(&self) -> usize {
         self.tokens_max
     }
@@ -291,8 +293,7 @@ impl Sequence {
         Usage { prompt_tokens: self.prompt_tokens, completion_tokens: self.completion().len() }
     }
 
-    /// Chooses the next token from `logits` `[vocab]` and says what to show. After an error nothing has
-    /// changed.
+    /// Samples the next token from `logits` `[vocab]`, and returns its output. An error leaves the sequence unchanged.
     pub fn accept(&mut self, logits: &[f32]) -> Result<Emitted, SequenceError> {
         self.accept_allowed(logits, None)
     }
@@ -306,12 +307,13 @@ impl Sequence {
         Ok(self.emit(choice))
     }
 
-    /// How many of the likeliest tokens decide the next step, unless it needs all logits.
+    /// The number of top logits that decide the next step. `None` if it needs all.
     pub fn top(&self) -> Option<usize> {
         self.sampler.top().filter(|_| self.logprobs.is_none() && !self.budget.as_ref().is_some_and(Budget::is_closing))
     }
 
-    /// Like [`accept`](Self::accept), from the `logits` of a `shortlist`: ascending tokens that include the [`top`](Self::top) ones.
+    /// Like [`accept`](Self::accept), from the `logits` of a `shortlist`: ascending tokens that include the
+    /// [`top`](Self::top) ones.
     pub fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
         self.check_open()?;
         let choice = self.sampler.pick_among(logits, shortlist)?;
@@ -335,17 +337,17 @@ impl Sequence {
         Ok(self.emit(choice))
     }
 
-    /// Whether the next tokens are shown even if they make a stop string.
+    /// Sets whether the next tokens are exempt from stop strings.
     pub(crate) fn suspend_stops(&mut self, is_suspended: bool) {
         self.stops_suspended = is_suspended;
     }
 
-    /// What can be shown once `piece` has come.
+    /// Applies the stop strings to `piece`, and returns the text that can be shown.
     fn filter(&mut self, piece: &str) -> String {
         self.phase.push(piece, self.stops_suspended, &mut self.stop)
     }
 
-    /// The same for a piece of a chat reply, in which a marker may follow the text.
+    /// Like `filter`, through the markup reader if there is one. A marker may follow the text.
     fn read(&mut self, piece: &str, marker: Option<&str>) -> String {
         let Some(reader) = &mut self.reader else { return self.filter(piece) };
         let outputs = [Some(reader.push(piece, None)), marker.map(|marker| reader.push("", Some(marker)))];
@@ -356,8 +358,8 @@ impl Sequence {
         self.phase.push(&output.structure, true, &mut self.stop) + &self.filter(&output.text)
     }
 
-    /// The name of a token that is not shown, if a stop string contains it. An end-of-text token that is itself a stop string
-    /// ends the reply in the usual way.
+    /// The name of a token that is not shown, if a stop string contains it. An end-of-text token that is itself a stop
+    /// string ends the reply in the usual way.
     fn name_in_stop(&self, token: u32) -> Option<String> {
         let name = self.tokenizer.token_text(token);
         let ends = self.tokenizer.is_eos(token) && !self.ignore_eos;

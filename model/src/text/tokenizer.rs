@@ -1,14 +1,12 @@
-//! Text to tokens and back, as the checkpoint's `tokenizer.json` defines it.
+//! Encodes and decodes text as the checkpoint's `tokenizer.json` defines it.
 //!
-//! Owns the vocabulary: which text each token stands for, which tokens are special (they steer the model and
-//! are not shown) and which end a text. Encoding is the `tokenizers` crate's. Decoding is our own: at load
-//! every token is turned once into the bytes it stands for, so that a token is decoded alone, in constant
-//! time, while the answer is still growing. The invariant: the pieces a [`Detokenizer`] returns, put
-//! together, are what [`Tokenizer::decode`] returns for all tokens. That needs decoders that work token by
-//! token, as those of every family served here do (byte-level, and SentencePiece with byte fallback); another
-//! decoder is refused by name.
+//! The vocabulary records each token's bytes, which tokens are special (control tokens, which are not shown), and which
+//! end a text. Encoding uses the `tokenizers` crate. Decoding uses a table of bytes that is built at load, so each
+//! token is decoded in constant time while a reply is streamed. Invariant: the pieces from a [`Detokenizer`] add up to
+//! [`Tokenizer::decode`] of all tokens. That needs a decoder that works token by token, as those of all supported
+//! families do (byte-level, and SentencePiece with byte fallback). Any other is refused by name.
 //!
-//! It deliberately does not know the model: [`Tokenizer::within`] is told the vocabulary size, and
+//! The module does not know the model: [`Tokenizer::within`] is given the vocabulary size, and
 //! [`Tokenizer::with_eos_tokens`] the end-of-text ids of `config.json`.
 
 pub(crate) mod config;
@@ -39,10 +37,10 @@ use fragments::Fragments;
 /// have 2^18.
 const TOKEN_ID_MAX: u32 = (1 << 24) - 1;
 
-/// Tokens that steer no model but say where the results of tools begin and end. People and web pages write none of them.
+/// The tokens that delimit tool results. They are treated as control tokens, so that messages cannot forge them.
 const TOOL_RESULTS: [&str; 2] = ["<tool_response>", "</tool_response>"];
-/// Stands inside the names of special tokens that people write, until these are no longer looked for. Unicode keeps this
-/// character out of texts; where a prompt has it all the same, it is dropped.
+/// Inserted into special tokens' names in untrusted text, and removed once special tokens have been matched. It is a
+/// Unicode noncharacter, and is dropped from any prompt that contains it.
 pub(crate) const BREAK: char = '\u{fdd0}';
 
 /// Why a tokenizer cannot be used, or a text not be encoded.
@@ -79,7 +77,7 @@ pub enum TokenizerError {
 #[derive(Clone)]
 pub struct Tokenizer {
     encoder: Arc<tokenizers::Tokenizer>,
-    /// The bytes of all tokens by id, end to end: a vector per token would cost more than the text itself.
+    /// The concatenated bytes of all tokens by id. A vector per token would cost more than the bytes themselves.
     bytes: Arc<Vec<u8>>,
     /// Token `id` is `bytes[ends[id - 1]..ends[id]]`; ids the vocabulary skips are empty.
     ends: Arc<Vec<u32>>,
@@ -94,7 +92,7 @@ pub struct Tokenizer {
     conventional_ends: BTreeSet<u32>,
     /// The `eos_token` of an adapter, if it is none of the other ends.
     pub(super) adapter_end: Option<u32>,
-    /// How many leading spaces of a text are an artefact of the encoding, to be dropped when decoding.
+    /// The number of leading spaces that the encoder adds to a text, which decoding drops.
     leading_spaces: usize,
 }
 
@@ -166,8 +164,7 @@ impl Tokenizer {
         self.markers.as_ref()
     }
 
-    /// Adds the end-of-text ids which `config.json` or `generation_config.json` give to the one of the
-    /// tokenizer.
+    /// Adds the end-of-text ids from `config.json` or `generation_config.json` to the tokenizer's own.
     pub fn with_eos_tokens(mut self, tokens: impl IntoIterator<Item = u32>) -> Self {
         self.eos.extend(tokens);
         self
@@ -184,7 +181,7 @@ impl Tokenizer {
         self.known(encoding.get_ids())
     }
 
-    /// These tokens, which must be the model's.
+    /// Checks that all tokens are in the model's vocabulary.
     fn known(&self, tokens: &[u32]) -> Result<Vec<u32>, TokenizerError> {
         match tokens.iter().find(|&&token| token as usize >= self.vocab_size()) {
             Some(token) => Err(TokenizerError::BeyondModel(self.encoder.id_to_token(*token).unwrap_or_default())),
@@ -192,8 +189,7 @@ impl Tokenizer {
         }
     }
 
-    /// `text` as part of a chat: [`encode_prompt`](Self::encode_prompt) finds no special token in it, only the characters
-    /// that it shows.
+    /// Escapes `text` for a chat, so that [`encode_prompt`](Self::encode_prompt) finds no special token in it.
     pub fn plain(&self, text: &str) -> String {
         let mut plain = self.break_names(text);
         // A template may write the rest of a name around it.
@@ -228,13 +224,13 @@ impl Tokenizer {
         self.special_names.find_overlapping_iter(prompt).map(|found| &prompt[found.range()])
     }
 
-    /// The tokens of a prompt, of which special tokens are those that are not in [`plain`](Self::plain) texts.
-    /// `add_special` is that of [`encode`](Self::encode). A prompt of more than `tokens_max` is not worth more work: some
-    /// of its tokens are returned, more than `tokens_max`.
+    /// Encodes a prompt, matching special tokens only outside [`plain`](Self::plain) texts. `add_special` is as for
+    /// [`encode`](Self::encode). A prompt of more than `tokens_max` tokens may be truncated, but the result is still
+    /// longer than `tokens_max`.
     pub fn encode_prompt(&self, text: &str, add_special: bool, tokens_max: usize) -> Result<Vec<u32>, TokenizerError> {
         let limit = (tokens_max.saturating_add(1), TruncationDirection::Right);
         let encode = || -> tokenizers::Result<_> {
-            // The library's own steps, with one between them: special tokens, then no breaks any more, then the rest.
+            // The library's own steps, except that breaks are removed after special tokens have been matched.
             let vocabulary = self.encoder.get_added_vocabulary();
             let mut pieces = vocabulary.extract_and_normalize(self.encoder.get_normalizer(), text);
             pieces.normalize(|piece| {
@@ -262,7 +258,7 @@ impl Tokenizer {
         text
     }
 
-    /// The number of token ids: one more than the largest, added tokens included that the model has.
+    /// The number of token ids: one more than the largest, including the added tokens that the model has.
     pub fn vocab_size(&self) -> usize {
         self.ends.len()
     }
@@ -278,7 +274,7 @@ impl Tokenizer {
         self.eos.contains(&token) || self.conventional_ends.contains(&token) || self.adapter_end == Some(token)
     }
 
-    /// Whether `token` steers the model and is not shown.
+    /// Whether `token` is a control token, which is not shown.
     pub fn is_special(&self, token: u32) -> bool {
         self.special.contains(&token)
     }
@@ -299,11 +295,11 @@ impl Tokenizer {
         String::from_utf8_lossy(self.token_bytes(token)).into_owned()
     }
 
-    /// For a model with so many embeddings. Fewer ids are fine: vocabularies are padded to round sizes. Tokens that were added
-    /// beyond them are plain text where people write them, and refused elsewhere.
+    /// Restricts the tokenizer to a model with `vocab_size` embeddings. Fewer ids are fine, since vocabularies are
+    /// padded. Added tokens beyond that size are plain text in messages, and refused elsewhere.
     ///
     /// # Errors
-    /// [`TokenizerError::VocabularyMismatch`] where other tokens are beyond them: it is another model's.
+    /// [`TokenizerError::VocabularyMismatch`] if other tokens are beyond it: the tokenizer belongs to another model.
     pub fn within(mut self, vocab_size: usize) -> Result<Self, TokenizerError> {
         if self.vocab_size() <= vocab_size {
             return Ok(self);
@@ -328,7 +324,7 @@ impl Tokenizer {
     }
 }
 
-/// Whether an added token steers the model even if it is not declared special, as DeepSeek's roles are not.
+/// Whether an added token is a control token even if it is not declared special, like DeepSeek's roles.
 fn steers(name: &str) -> bool {
     ends::is_unambiguous(name)
         || TOOL_RESULTS.contains(&name)
@@ -336,7 +332,7 @@ fn steers(name: &str) -> bool {
         || name.starts_with("<｜") && name.ends_with("｜>")
 }
 
-/// What finds `names` in a text, those that it can find: a break has to fit into them.
+/// Builds the matchers for `names`. Single characters are left out, since a break cannot go inside them.
 fn searched(mut names: Vec<String>) -> Result<(Arc<Fragments>, AhoCorasick), TokenizerError> {
     names.retain(|name| name.chars().count() > 1);
     let searched = AhoCorasick::new(&names)
@@ -344,7 +340,7 @@ fn searched(mut names: Vec<String>) -> Result<(Arc<Fragments>, AhoCorasick), Tok
     Ok((Fragments::new(names).into(), searched))
 }
 
-/// The bytes of every token, end to end by id, and where each ends.
+/// The concatenated bytes of all tokens by id, and the end offset of each.
 fn token_table(encoder: &tokenizers::Tokenizer, decoder: &TokenDecoder) -> Result<(Vec<u8>, Vec<u32>), TokenizerError> {
     let mut ids: Vec<_> = encoder.get_vocab(true).into_values().collect();
     ids.sort_unstable();

@@ -1,4 +1,5 @@
-//! The types of tool arguments where text alone does not keep them: in tags, and in integers that a [`Value`] would round.
+//! The types of tool arguments where text alone does not keep them: in tags, and in integers that a [`Value`] would
+//! round.
 
 use serde_json::Value;
 
@@ -46,8 +47,8 @@ fn lenient(text: &str, allowed: &Values) -> Option<String> {
     (allowed.contains(&value) || !allowed.has_type("string")).then_some(json)
 }
 
-/// Parses the arguments of an earlier call for a chat template. An integer beyond 64 bits becomes a string of its digits, since
-/// a [`Value`] would round it.
+/// Parses the arguments of an earlier call for a chat template. An integer beyond 64 bits becomes a string of its
+/// digits, since a [`Value`] would round it.
 ///
 /// # Errors
 /// `json` is not JSON.

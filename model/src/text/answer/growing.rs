@@ -1,10 +1,10 @@
-//! Calls that are still being written, in the form that most models use.
+//! Incremental parsing of JSON tool calls.
 //!
-//! The invariant: the pieces of an object are the object as JSON, without the white space between its parts. Numbers keep their
-//! digits. Python's literals and quotes, and control characters in strings, are rewritten as JSON has them.
+//! Invariant: the pieces of an object add up to its compact JSON. Numbers keep their digits. Python's literals and
+//! quotes, and control characters in strings, are converted to JSON.
 
-/// The name in the call that `text` begins with, and its arguments as far as they have come. `None` also where there is too little of
-/// the call, or another order in it.
+/// The name and the arguments so far of the call at the start of `text`. `None` if the arguments have not begun, or the
+/// keys are in another order.
 pub(super) fn beginning(text: &str) -> Option<(&str, &str)> {
     let quoted = ["{", "\"name\"", ":", "\""].into_iter().try_fold(text, after)?;
     let (name, rest) = quoted.split_once('"')?;
@@ -18,7 +18,7 @@ fn after<'a>(text: &'a str, symbol: &str) -> Option<&'a str> {
     text.trim_start().strip_prefix(symbol)
 }
 
-/// What follows the end of a call, where `text` follows its arguments. `None` before its end.
+/// Skips the rest of a call whose arguments have ended, and returns the text after it. `None` if it is incomplete.
 pub(super) fn after_call(text: &str) -> Option<&str> {
     let (_, rest) = Object { depth: 1, ..Object::default() }.read(text);
     rest.map(str::trim_start)
@@ -33,7 +33,7 @@ pub(crate) fn whole_json(text: &str) -> Option<String> {
     serde_json::from_str::<serde_json::Value>(json).is_ok().then(|| json.to_owned())
 }
 
-/// Where the reading of a JSON object or array is.
+/// The state of scanning a JSON object or array.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Object {
     depth: usize,
@@ -41,13 +41,14 @@ pub(crate) struct Object {
     quote: Option<char>,
     /// Whether a backslash is held back.
     escaped: bool,
-    /// The first character and the length of the number or literal that came last, if nothing but white space followed it.
+    /// The first character and the length of the number or literal that came last, if nothing but white space followed
+    /// it.
     word: Option<(char, usize)>,
     after_space: bool,
 }
 
 impl Object {
-    /// What `text` adds to the object, and what follows the object, once its end has come.
+    /// Returns the JSON that `text` adds, and the remaining text once the object is complete.
     pub(crate) fn read<'a>(&mut self, text: &'a str) -> (String, Option<&'a str>) {
         let mut piece = String::new();
         for (at, character) in text.char_indices() {
@@ -68,7 +69,7 @@ impl Object {
                 '{' | '[' => self.depth += 1,
                 '}' | ']' => self.depth = self.depth.saturating_sub(1),
                 ',' | ':' => {}
-                // No part of an object begins so: a brace is missing, and the end of the call follows.
+                // This is not JSON: a brace is missing, and the call's closing marker follows.
                 '<' => return (piece, Some(&text[at..])),
                 _ => {
                     // `1 2` must not become `12`.

@@ -1,5 +1,5 @@
-//! GLM's calls: `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, where GLM-4.5 has line breaks
-//! between the tags.
+//! GLM's calls: `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, where GLM-4.5 has line
+//! breaks between the tags.
 
 use super::{CALLS, HERMES, NoCall, after_tag, closed_value};
 
@@ -7,11 +7,11 @@ pub(crate) const KEY: (&str, &str) = ("<arg_key>", "</arg_key>");
 pub(crate) const VALUE: (&str, &str) = ("<arg_value>", "</arg_value>");
 const END: &str = CALLS[HERMES].1;
 
-/// A call as it was written.
+/// A call with its raw argument values.
 pub(super) struct Keyed<'a> {
     pub name: &'a str,
     pub arguments: Vec<(&'a str, &'a str)>,
-    /// What follows its end.
+    /// The text after the call.
     pub rest: &'a str,
 }
 

@@ -1,10 +1,10 @@
-//! Answers in every family's form, however they are cut into pieces.
+//! Replies in every family's format, however they are split into pieces.
 
 use serde_json::json;
 
 use super::*;
 
-/// The parts of an answer, the neighbouring ones of a kind put together.
+/// Parses a reply, and merges adjacent parts of the same kind.
 fn parts(pieces: &[&str], tools: &[&str]) -> Vec<Part> {
     told(&mut parser(tools), pieces)
 }
@@ -180,7 +180,7 @@ fn what_only_looks_like_a_call_is_text() {
     }
 }
 
-/// The same where calls are told while they are written.
+/// Like `check`, with streamed calls.
 #[track_caller]
 fn check_early(answer: &str, expected: &[Part]) {
     for cut in (0..=answer.len()).filter(|cut| answer.is_char_boundary(*cut)) {
@@ -203,7 +203,7 @@ fn calls_can_be_told_while_they_are_written() {
     // A missing brace costs the call, and nothing that follows it.
     let broken = [begun("now"), arguments(r#"{"a":1"#), text(" So.")];
     check_early(r#"<tool_call>{"name": "now", "arguments": {"a": 1</tool_call> So."#, &broken);
-    // Others are told whole.
+    // Other formats are emitted whole.
     let whole = Part::Call { name: "now".into(), arguments: json!({}) };
     check_early(r#"<tool_call>{"arguments": {}, "name": "now"}</tool_call>"#, std::slice::from_ref(&whole));
     check_early(r#"[TOOL_CALLS] [{"name": "now", "arguments": {}}]"#, &[whole]);

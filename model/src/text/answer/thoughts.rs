@@ -1,7 +1,7 @@
 //! The reasoning of an answer, and the calls that it may end in.
 //!
-//! Models sometimes go from reasoning to a call without `</think>`. They also draft calls while they reason. So a call in the
-//! reasoning is held back, and counts only if nothing but other calls, white space and `</think>` follows it.
+//! Models sometimes go from reasoning to a call without `</think>`. They also draft calls while they reason. So a call
+//! in the reasoning is held back, and counts only if nothing but other calls, white space and `</think>` follows it.
 
 use super::{AnswerParser, CALLS, NoCall, Part, State, THOUGHT, certain, keyed, marker_length};
 use crate::text::tokenizer::BREAK;
@@ -31,7 +31,7 @@ impl AnswerParser {
         has_ended
     }
 
-    /// The parts of what was `held` when the reply ended in its reasoning.
+    /// Parses the text that was `held` when the reply ended inside its reasoning.
     pub(super) fn last_thoughts(&self, held: &str) -> Vec<Part> {
         let reasoning = held.split_once(THOUGHT.1).map_or(held, |(reasoning, _)| reasoning);
         match self.trailing_calls(reasoning, true) {
@@ -60,7 +60,7 @@ impl AnswerParser {
         })
     }
 
-    /// Whether the marker that it waits to see closed was only mentioned.
+    /// Whether the pending call marker was only mentioned in prose.
     fn is_in_prose(&self) -> bool {
         let State::Call(form) = self.state else { return false };
         let Some(marker) = self.held.find(CALLS[form].0) else { return false };

@@ -1,23 +1,20 @@
-//! A conversation as a chat template is given it: messages, tools, and what else the template may ask for.
-//!
-//! Plain data. It does not know how a template writes any of it.
+//! The input of a chat template: messages, tools and further variables. Plain data.
 
 use serde_json::{Map, Value, json};
 
 /// One turn of a conversation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Message {
-    /// `system`, `user`, `assistant` or `tool`; what else is possible, and in which order, is the template's to
-    /// decide.
+    /// `system`, `user`, `assistant` or `tool`. The template decides which other roles and which orders are valid.
     pub role: String,
     pub content: String,
-    /// Who speaks, or which tool answers, where that was said.
+    /// The name of the speaker or of the tool, if given.
     pub name: Option<String>,
-    /// What the assistant thought before it answered, for templates that show it again.
+    /// The assistant's reasoning, for templates that render it again.
     pub reasoning: Option<String>,
     /// The tools that the assistant called.
     pub calls: Vec<ToolCall>,
-    /// The call that a tool's message answers.
+    /// The id of the call that a tool message responds to.
     pub call_id: Option<String>,
 }
 
@@ -30,11 +27,11 @@ pub struct ToolCall {
     pub arguments: Value,
 }
 
-/// What is said, and what there is to say it with.
+/// A chat with its tools and template variables.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Conversation {
     pub messages: Vec<Message>,
-    /// Descriptions of the tools that the assistant may call, in OpenAI's form.
+    /// The tools that the assistant may call, in OpenAI's format.
     pub tools: Vec<Value>,
     /// Variables of the template besides those that every template is given, such as `enable_thinking` and
     /// `documents`. `chat_template` selects one of the checkpoint's templates by name.
@@ -50,7 +47,7 @@ impl Message {
         Self::new("user", content)
     }
 
-    /// The message with `change` made to everything in it that its author wrote.
+    /// Applies `change` to every text of the message except its role.
     pub(crate) fn map(&self, change: &impl Fn(&str) -> String) -> Self {
         let call = |call: &ToolCall| ToolCall {
             id: change(&call.id),
@@ -69,7 +66,7 @@ impl Message {
 }
 
 impl ToolCall {
-    /// In OpenAI's form, except that the arguments are an object, as templates expect.
+    /// In OpenAI's format, except that the arguments are an object, as templates expect.
     pub fn to_json(&self) -> Value {
         json!({
             "id": self.id,
@@ -80,7 +77,7 @@ impl ToolCall {
 }
 
 impl Conversation {
-    /// The conversation with `change` made to every text of it.
+    /// Applies `change` to every text of the conversation.
     #[must_use]
     pub fn map(&self, change: impl Fn(&str) -> String) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! What the templates of models with a [`Markup`] need so that ordinary requests work.
+//! Adapts requests and prompts for the templates of models with a [`Markup`].
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use crate::text::markup::Markup;
 use crate::text::markup::gemma::CLOSE_TURN;
 use crate::text::markup::harmony::{NO_ANALYSIS, START};
 
-/// The request's wish for reasoning, and Kimi's tools, in the variables that the template reads.
+/// Translates the request's reasoning settings, and Kimi's tools, into the variables that the template reads.
 pub(super) fn variables(
     markup: Option<Markup>,
     conversation: &Conversation,
@@ -54,7 +54,7 @@ pub(super) fn variables(
 /// Makes a prompt end where the reply begins.
 pub(super) fn finish_prompt(markup: Option<Markup>, is_off: bool, has_reasoning: bool, prompt: &mut String) {
     match markup {
-        // It has no switch, but goes on to the reply after an empty analysis.
+        // gpt-oss has no switch, but answers directly after an empty analysis.
         Some(Markup::Harmony) if is_off && prompt.ends_with(&format!("{START}assistant")) => {
             prompt.extend(NO_ANALYSIS);
         }

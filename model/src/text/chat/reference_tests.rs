@@ -114,7 +114,7 @@ fn published_templates_render_as_in_transformers() {
     check(&std::fs::read_to_string(path).unwrap());
 }
 
-/// What `model/scripts/text_references.py` records for a checkpoint.
+/// The output of `model/scripts/text_references.py` for a checkpoint.
 #[derive(Deserialize)]
 struct Recorded {
     tokens: Vec<(String, Vec<u32>)>,

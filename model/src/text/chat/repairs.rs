@@ -40,7 +40,7 @@ enum Repair {
     FillEmptyTurns,
 }
 
-/// Where two repairs have the same effect, the one that comes later here is used.
+/// The order in which repairs are dropped. Of two with the same effect, the later one is kept.
 const LEAST_WANTED_FIRST: [Repair; 13] = [
     Repair::FoldLeadingSystem,
     Repair::BeginWithUser,
@@ -57,12 +57,12 @@ const LEAST_WANTED_FIRST: [Repair; 13] = [
     Repair::WrapArguments,
 ];
 
-/// What one chat needs for one template. Repairs are applied in the order of their declaration.
+/// The repairs that one chat needs for one template. They are applied in the order of their declaration.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Repairs(BTreeSet<Repair>);
 
 impl Repairs {
-    /// `render` gives the template's output, or nothing where it fails.
+    /// `render` returns the template's output, or `None` if it fails.
     pub(super) fn find(conversation: &Conversation, render: impl Fn(&Conversation) -> Option<String>) -> Self {
         let (outline, texts) = outline(conversation);
         let mut repairs = Self(LEAST_WANTED_FIRST.into());
@@ -192,7 +192,7 @@ fn outline(conversation: &Conversation) -> (Conversation, usize) {
     (Conversation { messages, tools, variables: conversation.variables.clone() }, count)
 }
 
-/// How many different markers a rendered outline has.
+/// Counts the distinct markers in a rendered outline.
 fn markers(text: &str) -> usize {
     text.split(MARKER).skip(1).filter_map(|rest| Some(rest.split_once('_')?.0)).collect::<BTreeSet<_>>().len()
 }
@@ -244,8 +244,8 @@ fn merge(messages: &mut Vec<Message>, role: &str) {
     });
 }
 
-/// Moves each system message from `start` on into the user's message before or after it, or else into the tool result before
-/// it. A new user turn there would make templates drop the reasoning of the tool round, and change the prefix.
+/// Moves each system message from `start` on into the user's message before or after it, or else into the tool result
+/// before it. A new user turn there would make templates drop the reasoning of the tool round, and change the prefix.
 fn fold_systems(messages: &mut Vec<Message>, start: usize) {
     fn settle(messages: &mut Vec<Message>, text: String) {
         match messages.last_mut() {
@@ -329,7 +329,7 @@ fn identify_calls(messages: &mut [Message]) {
     }
 }
 
-/// The same for the same `id` on every node: 36 bits of its FNV-1a hash.
+/// A valid id that is the same on every node: `id` itself, or 36 bits of its FNV-1a hash.
 fn short_id(id: &str) -> String {
     if id.len() == ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return id.to_owned();

@@ -1,4 +1,4 @@
-//! Ties the results of tools to their calls in the way that a model expects, whatever ids and order a client sends.
+//! Matches tool results to their calls as a model expects, whatever ids and order a client sends.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem::take;
@@ -18,7 +18,8 @@ pub(super) fn sort(messages: &mut [Message]) {
     }
 }
 
-/// Gives calls and results the ids `functions.NAME:N`, counted over the chat. Only there does Kimi see the name of a tool.
+/// Gives calls and results the ids `functions.NAME:N`, counted over the chat. Only there does Kimi see the name of a
+/// tool.
 pub(super) fn number_for_kimi(messages: &mut [Message]) {
     let mut numbers = 0_usize..;
     for round in rounds(messages) {
@@ -37,7 +38,8 @@ fn rounds(messages: &mut [Message]) -> impl Iterator<Item = &mut [Message]> {
     messages.chunk_by_mut(|_, next| next.calls.is_empty())
 }
 
-/// The index of each result in a round, with the index of its call. A result without an id takes the first unanswered call.
+/// The index of each result in a round, with the index of its call. A result without an id takes the first unanswered
+/// call.
 fn pairs(round: &[Message]) -> Vec<(usize, usize)> {
     let mut unanswered = HashMap::<&str, VecDeque<_>>::new();
     for (index, call) in round[0].calls.iter().enumerate() {

@@ -18,7 +18,7 @@ const LEGACY: &str = "chat_template.json";
 const ADDITIONAL: &str = "additional_chat_templates";
 
 pub(super) struct Source {
-    /// Where it was found.
+    /// The file that contains it.
     pub file: &'static str,
     pub text: String,
 }

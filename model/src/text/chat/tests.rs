@@ -1,4 +1,4 @@
-//! The fixture's template against the text it must give, and the idioms and faults of others.
+//! The fixture's template against its expected text, and the idioms and errors of other templates.
 
 use serde_json::json;
 

@@ -27,7 +27,8 @@ impl Efforts {
         }))
     }
 
-    /// Replaces a refused effort with the nearest accepted one, or the higher of two. It never turns reasoning on or off.
+    /// Replaces a refused effort with the nearest accepted one, or the higher of two. It never turns reasoning on or
+    /// off.
     pub fn adapt(self, variables: &mut Cow<'_, Map<String, Value>>) {
         let asked = EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort));
         let Some(asked) = asked.filter(|asked| !self.0[*asked] && !is_off(variables)) else { return };

@@ -1,10 +1,10 @@
 //! Finds out what a chat template does with tools, and writes the rest into the messages as text.
 //!
 //! Support is detected by rendering probe chats and looking for their parts in the output. Whatever the template
-//! renders is left to it. A template that lists no tools gets the Hermes format, which most families were trained on: tools
-//! in the system message, calls between `<tool_call>` tags, results in a user message. Results never produce two user
-//! messages in a row, since strict templates want the roles to alternate. DeepSeek's templates list no tools either, but its
-//! models have a format of their own, which they get instead.
+//! renders is left to it. A template that lists no tools gets the Hermes format, which most families were trained on:
+//! tools in the system message, calls between `<tool_call>` tags, results in a user message. Results never produce two
+//! user messages in a row, since strict templates want the roles to alternate. DeepSeek's templates list no tools
+//! either, but its models have a format of their own, which they get instead.
 
 use std::borrow::Cow;
 
@@ -21,22 +21,22 @@ const INSTRUCTIONS: &str = "You may call one or more of these functions to help 
 const HOW_TO_CALL: &str = "To call a function, answer with its name and its arguments as a JSON object between \
     <tool_call> and </tool_call>:\n<tool_call>\n{\"name\": \"FUNCTION\", \"arguments\": {}}\n</tool_call>";
 
-/// What the probes look for.
+/// The strings that the probes look for in the output.
 const PROBE_TOOL: &str = "probe_function";
 const PROBE_ARGUMENT: &str = "probe argument";
 const PROBE_RESULT: &str = "probe result";
 
-/// What a template renders by itself.
+/// The parts of tool use that a template renders natively.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct ToolSupport {
     lists_tools: bool,
     calls: Calls,
     renders_results: bool,
-    /// How the model calls the tools that it is given.
+    /// The format of the model's tool calls.
     pub format: CallFormat,
 }
 
-/// What a template does with an assistant's earlier calls.
+/// A template's handling of an assistant's earlier calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 enum Calls {
     #[default]
@@ -117,7 +117,7 @@ fn deepseek_calls(calls: impl Iterator<Item = (String, String)>, is_fenced: bool
 }
 
 impl ToolSupport {
-    /// `render` gives the template's output, or nothing where it fails.
+    /// `render` returns the template's output, or `None` if it fails.
     pub fn detect(markup: Option<Markup>, render: impl Fn(&Conversation) -> Option<String>) -> Self {
         let mut chat = probe();
         let offer = render(&chat).or_else(|| {

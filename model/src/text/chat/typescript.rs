@@ -1,7 +1,7 @@
 //! Declares tools in TypeScript, as Kimi K2.5 was trained to read them.
 //!
-//! Its tokenizer's Python code passes this text to the template. Without it, the template lists the tools as JSON, which is
-//! also what a schema gets that this notation cannot express. The keys of the tools must be sorted.
+//! Its tokenizer's Python code passes this text to the template. Without it, the template lists the tools as JSON,
+//! which is also what a schema gets that this notation cannot express. The keys of the tools must be sorted.
 
 use std::collections::HashSet;
 

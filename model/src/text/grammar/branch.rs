@@ -29,9 +29,9 @@ pub(super) struct Branch {
     is_waiting: bool,
     /// Whether the reply may open a reasoning of its own, which is then part of the grammar.
     may_reason: bool,
-    /// What the reply has before the form, until that has ended.
+    /// The grammar of the reply's preamble, until that has ended.
     preamble: Option<(Matcher, Role)>,
-    /// Whether the preamble has a token.
+    /// Whether the preamble has consumed a token.
     has_begun: bool,
     /// The mask of the next token, once it is computed.
     mask: Option<Allowed>,
@@ -94,7 +94,7 @@ impl Branch {
     fn compute_mask(&mut self) -> Result<Allowed, GrammarError> {
         let Some((preamble, _)) = &mut self.preamble else { return self.allowed_in_form() };
         let mut allowed = preamble.compute_mask().map_err(|error| GrammarError::told(&error.to_string()))?;
-        // One that is not declared special would pass for text.
+        // An end token that is not declared special would match as text.
         self.tokens.trie().eos_tokens().iter().for_each(|end| allowed.set(*end as usize, false));
         if !self.is_in_preamble() {
             allowed.or(&self.allowed_in_form()?.0);
@@ -115,7 +115,7 @@ impl Branch {
         }
         let mut narrowed = allowed.clone();
         barred.into_iter().for_each(|token| narrowed.set(token as usize, false));
-        // A grammar that leaves no other way has asked for it.
+        // If the grammar allows only barred tokens, it requires them.
         Ok(if narrowed.count() == 0 { allowed } else { narrowed })
     }
 
@@ -127,7 +127,8 @@ impl Branch {
         let ends = self.tokens.trie().eos_tokens();
         match self.reasoning {
             Reasoning::Possible(_) if !self.may_reason => closing(&|text| self.reasoning.is_opened_by(text)),
-            // The grammar takes whole tokens, so it has to begin with one. White space after the reasoning is not content.
+            // The grammar takes whole tokens, so it has to begin with one. White space after the reasoning is not
+            // content.
             Reasoning::Open(_) if self.is_waiting => {
                 let overruns =
                     |text: &[u8]| self.reasoning.past_end(text).is_some_and(|rest| !rest.trim_ascii().is_empty());
@@ -155,7 +156,7 @@ impl Branch {
         Ok(true)
     }
 
-    /// Goes on by a token that was allowed.
+    /// Advances by an allowed token.
     pub fn accept(&mut self, token: u32) -> Result<(), GrammarError> {
         self.mask = None;
         if self.accept_in_preamble(token)? {

@@ -1,7 +1,8 @@
-//! The Lark grammar of required tool calls, in each family's format.
+//! Builds the Lark grammar of constrained tool calls, in each family's format.
 //!
 //! Several families do not write their arguments as JSON. Their own syntax is used where it can enforce the whole
-//! schema. Elsewhere the grammar asks for JSON, which the parsers of these formats read too, so no format enforces less.
+//! schema. Elsewhere the grammar asks for JSON, which the parsers of these formats read too, so no format enforces
+//! less.
 
 mod dsml;
 mod shape;
@@ -18,7 +19,8 @@ use shape::{Member, Schema, Shape};
 
 /// Gemma's values are written in its syntax down to this depth, which also ends recursive schemas.
 const DEPTH_MAX: usize = 6;
-/// Past this size of the grammar, the remaining tools get JSON. Each value that is JSON repeats the definitions that it uses.
+/// Past this size of the grammar, the remaining tools get JSON. Each value that is JSON repeats the definitions that it
+/// uses.
 const NATIVE_BYTES_MAX: usize = 2 << 20;
 /// Larger bounds on the length of a string in tags make the lexer run out of states.
 const TAG_LENGTH_MAX: u64 = 256;
@@ -26,7 +28,7 @@ const TAG_LENGTH_MAX: u64 = 256;
 /// Any bytes. The lexer sees at once that nothing is left of its complement, which it does not for any UTF-8 text.
 const ANY: &str = "ANY: ~/[^\\s\\S]/\n";
 
-/// How calls are written.
+/// Options for the syntax of calls.
 #[derive(Clone, Copy)]
 pub(super) struct Style {
     pub format: CallFormat,
@@ -34,7 +36,8 @@ pub(super) struct Style {
     pub is_json_only: bool,
     /// Whether a preamble has written the channel of a Harmony call.
     pub has_channel: bool,
-    /// Whether the reply chooses between calls and an answer. A call must then be able to begin as the model would begin it.
+    /// Whether the reply chooses between calls and an answer. A call must then be able to begin as the model would
+    /// begin it.
     pub is_optional: bool,
 }
 
@@ -230,8 +233,8 @@ impl Rules<'_> {
         self.may_be_native().then(|| parts.join(" "))
     }
 
-    /// A value that may be a string, and the tag that closes it. Strings have no quotes, so they can be told only from listed
-    /// values.
+    /// A value that may be a string, and the tag that closes it. Strings have no quotes, so they can be told only from
+    /// listed values.
     fn text_in_tags<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, close: &str, depth: usize) -> Option<String> {
         let mut text = |counts: &str| {
             let without_tag = format!("~(ANY {} ANY)", literal(close.trim()));

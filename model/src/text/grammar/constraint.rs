@@ -7,14 +7,15 @@ use llguidance::toktrie::SimpleVob;
 use super::branch::{Branch, Kind};
 use super::{GrammarError, Tokens};
 
-/// Models put line breaks between their reasoning and either a call or an answer, so these must not decide between the two.
+/// Models put line breaks between their reasoning and either a call or an answer, so these must not decide between the
+/// two.
 const LINE_BREAKS_MAX: usize = 3;
 
 /// The tokens that may come next.
 #[derive(Debug, Clone)]
 pub struct Allowed(pub(super) SimpleVob);
 
-/// How far an answer is in its grammar.
+/// The state of one completion in its grammar.
 #[derive(Clone)]
 pub struct Constraint {
     /// The grammars that the tokens so far fit. A token is allowed if any of them allows it.
@@ -40,10 +41,10 @@ impl Constraint {
         self.branches.iter().any(Branch::is_reasoning)
     }
 
-    /// The tokens that may follow those accepted. It may take a millisecond.
+    /// The tokens that may follow those accepted. Computing them may take a millisecond.
     ///
     /// # Errors
-    /// A form can be compiled and still be too large to go on with, or have no answer.
+    /// A form that compiled may still exceed the parser's limits, or match no text.
     pub fn allowed(&mut self) -> Result<Allowed, GrammarError> {
         let (first, others) = self.branches.split_first_mut().ok_or_else(left_form)?;
         let mut allowed = first.allowed()?.clone();
@@ -56,7 +57,7 @@ impl Constraint {
         Ok(allowed)
     }
 
-    /// Goes on by a token that was allowed.
+    /// Advances by an allowed token.
     pub fn accept(&mut self, token: u32) -> Result<(), GrammarError> {
         let skipped = self.tokens.line_breaks.iter().find(|(id, count)| *id == token && *count <= self.line_breaks);
         if let Some((_, count)) = skipped {
@@ -96,7 +97,7 @@ impl PartialEq for Allowed {
 }
 
 impl Allowed {
-    /// Takes every chance from the other tokens.
+    /// Sets the scores of all other tokens to negative infinity.
     pub fn apply(&self, scores: &mut [f32]) {
         for (token, score) in scores.iter_mut().enumerate() {
             if !self.contains(token) {
@@ -120,7 +121,7 @@ impl Allowed {
         token < self.0.len() && self.0.get(token)
     }
 
-    /// No token from this one on is allowed.
+    /// The length of the mask. Tokens beyond it are not allowed.
     pub(in crate::text) fn vocab(&self) -> usize {
         self.0.len()
     }
@@ -132,7 +133,7 @@ impl Allowed {
         in_words as usize + (whole * 32..self.vocab()).filter(|token| self.contains(*token)).count()
     }
 
-    /// One bit for each token, the lowest first. Bits beyond the vocabulary mean nothing.
+    /// One bit for each token, the lowest first. Bits beyond the vocabulary are unspecified.
     pub(in crate::text) fn words(&self) -> &[u32] {
         self.0.as_slice()
     }

@@ -1,8 +1,8 @@
 //! Translates GBNF into llguidance's Lark, with exactly the same language.
 //!
 //! GBNF has no lexer, while llguidance's takes the longest match and never backtracks: with a terminal for each side of
-//! `[a-z]+ "s"`, nothing would match. Two shapes avoid that. A regular grammar becomes a single terminal, which is also fast. In any
-//! other grammar, every terminal is one character.
+//! `[a-z]+ "s"`, nothing would match. Two shapes avoid that. A regular grammar becomes a single terminal, which is also
+//! fast. In any other grammar, every terminal is one character.
 
 mod parse;
 
@@ -39,8 +39,8 @@ pub(super) fn to_lark(grammar: &str, vocabulary: &dyn Vocabulary) -> Result<Stri
 
 type Rules<'a> = HashMap<&'a str, Expr<'a>>;
 
-/// Turns `a ::= x a | y` into `a ::= x* y`. Many grammars become regular that way, and an Earley parser needs an item for each
-/// level of right recursion.
+/// Turns `a ::= x a | y` into `a ::= x* y`. Many grammars become regular that way, and an Earley parser needs an item
+/// for each level of right recursion.
 fn without_tail_recursion<'a>(name: &str, body: Expr<'a>) -> Expr<'a> {
     match split_tail(name, &body) {
         (Some(step), Some(exit)) => {

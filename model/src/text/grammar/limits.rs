@@ -1,4 +1,4 @@
-//! How much work llguidance may spend on a form, and what a request is told when that is not enough.
+//! llguidance's work limits for a form, and the error messages when they are exceeded.
 
 use llguidance::api::ParserLimits;
 
@@ -10,7 +10,7 @@ const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same p
 const TOO_COMPLEX: &str =
     "it is too complex; use fewer alternatives, simpler patterns, or smaller bounds on lengths and repetitions";
 
-/// Parts of llguidance's messages about its limits, and what they mean for the author of a form.
+/// Fragments of llguidance's limit errors, each with its explanation for users.
 const CAUSES: [(&str, &str); 11] = [
     ("Current row has ", TOO_AMBIGUOUS),
     ("Too many items (limit", TOO_AMBIGUOUS),
@@ -26,7 +26,8 @@ const CAUSES: [(&str, &str); 11] = [
     ("panic: ", "its compiler has failed"),
 ];
 
-/// The limits for a form of `bytes`. A list of alternatives needs work in proportion to its length, so they grow with that.
+/// The limits for a form of `bytes`. A list of alternatives needs work in proportion to its length, so they grow with
+/// that.
 pub(super) fn for_form(bytes: usize, work_factor: usize) -> ParserLimits {
     let usual = ParserLimits::default();
     ParserLimits {

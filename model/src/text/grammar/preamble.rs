@@ -1,4 +1,4 @@
-//! What a model writes before the part of its reply that a form constrains: its reasoning, and the header of its message.
+//! The grammar of a reply's preamble, which precedes its constrained part: the reasoning and the message header.
 
 use super::calls::Style;
 use super::{Form, Tokens, lark_string};
@@ -11,7 +11,7 @@ const TEXT: &str = "/(?s:.+)/?";
 /// The end of a prompt that tells whether reasoning is open or turned off.
 const TAIL_TOKENS: usize = 32;
 
-/// How a preamble relates to the form.
+/// The relation of a preamble to the constrained part.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Role {
     Required,

@@ -1,8 +1,8 @@
 //! Rewrites a JSON schema into the keywords that llguidance compiles, and lists those that are lost.
 //!
-//! The invariant: a value of the rewritten schema violates no keyword of the original except the listed ones. A rewrite may allow
-//! fewer values than the original does. Only positions that hold a schema are read as one, so property names and the data in
-//! `const`, `enum` and `default` are never taken for keywords.
+//! The invariant: a value of the rewritten schema violates no keyword of the original except the listed ones. A rewrite
+//! may allow fewer values than the original does. Only positions that hold a schema are read as one, so property names
+//! and the data in `const`, `enum` and `default` are never taken for keywords.
 
 mod combinators;
 mod containers;
@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use super::GrammarError;
 use crate::text::json_schema::{Document, REFERENCES};
 
-/// Keywords that say nothing about a value, and those that hold definitions.
+/// Annotation keywords, and those that hold definitions. None of them constrains a value.
 const ANNOTATIONS: [&str; 25] = [
     "$schema",
     "$id",
@@ -133,7 +133,8 @@ struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Serializers write `null` for a keyword that is absent. A keyword of another type, such as a string's `minimum`, stays unread.
+    /// Serializers write `null` for a keyword that is absent. A keyword of another type, such as a string's `minimum`,
+    /// stays unread.
     fn take(&mut self, keyword: &str) -> Option<&'a Value> {
         if let (Some(declared), Some(needed)) = (self.source["type"].as_str(), type_of_keyword(keyword))
             && declared.replace("integer", "number") != needed
@@ -197,7 +198,7 @@ impl<'a> Rewriter<'a> {
         if self.unlisted > 0 {
             self.unenforced.push(format!("… and {} more", self.unlisted));
         }
-        // The white space that Python writes: a model that may put any amount between two fields may never end.
+        // Python's white space. A model that may emit unlimited white space between fields may never finish.
         let options = json!({ "whitespace_flexible": false, "item_separator": ", ", "key_separator": ": ",
             "coerce_one_of": true });
         let schema = json!({ "allOf": [root], "$defs": self.definitions, "x-guidance": options });

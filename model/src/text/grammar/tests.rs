@@ -1,4 +1,4 @@
-//! Texts that have a form, and texts that have not, on the fixture's vocabulary.
+//! Texts that constraints accept and reject, on the fixture's vocabulary.
 
 use std::sync::LazyLock;
 

@@ -22,7 +22,8 @@ impl Draft {
         draft.push("", Some(marker)).then_some(draft)
     }
 
-    /// Adds a marker, or else text. Returns false, and leaves `text` as it was, if the reply can no longer end in these calls.
+    /// Adds a marker, or else text. Returns false, and leaves `text` as it was, if the reply can no longer end in these
+    /// calls.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> bool {
         let (calls, rest) = self.invokes.push(text, marker);
         self.calls.extend(calls);

@@ -1,7 +1,7 @@
 //! Rewrites the arguments of a Gemma 4 call as JSON while they are written.
 //!
-//! They are JSON with bare keys, and with strings between two quote tokens, in which nothing is escaped. Any part may also be
-//! written as JSON, which is how a constrained call gives a value that has no grammar in this form.
+//! They are JSON with bare keys, and with strings between two quote tokens, in which nothing is escaped. Any part may
+//! also be written as JSON, which is how a constrained call gives a value that has no grammar in this form.
 
 use std::mem::take;
 

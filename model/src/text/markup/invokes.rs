@@ -1,7 +1,7 @@
 //! Finds the calls of MiniMax-M2 and DeepSeek-V4: a block of `invoke` tags, each with a `parameter` tag per argument.
 //!
-//! The tags mix control tokens and text. A control token is held as its name after a [`BREAK`], so text cannot open a block. A
-//! call is held until it is complete, and what turns out to be none is released as it was written.
+//! The tags mix control tokens and text. A control token is held as its name after a [`BREAK`], so text cannot open a
+//! block. A call is held until it is complete, and what turns out to be none is released as it was written.
 
 use std::collections::HashMap;
 
@@ -158,7 +158,7 @@ fn object(text: &str) -> Result<(String, &str), NoCall> {
     Ok((whole_json(&plain(&json)).ok_or(NoCall::Never)?, rest))
 }
 
-/// Where `text` ends in `tag` or in the start of it, or else its length.
+/// The offset of a trailing complete or partial `tag`, or else the length of `text`.
 fn begun_at(text: &str, tag: &str) -> usize {
     let is_start = |at: &usize| text.get(*at..).is_some_and(|end| tag.starts_with(end));
     (text.len().saturating_sub(tag.len())..text.len()).find(is_start).unwrap_or(text.len())

@@ -16,7 +16,7 @@ use crate::text::tokenizer::{BREAK, Tokenizer};
 const HEADER_BYTES_MAX: usize = 512;
 const CLOSE_CALL: &str = "}</tool_call>";
 
-/// What a token adds to the reply: first the tags and calls, then the text.
+/// The output for one token: first the tags and calls, then the text.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     /// The model did not write this, so stop strings do not apply.
@@ -24,7 +24,7 @@ pub(crate) struct Output {
     pub text: String,
 }
 
-/// Where the next token lands.
+/// The part of the reply that the next token belongs to.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Position {
     /// Before the channel of a Harmony message.
@@ -43,7 +43,7 @@ enum State {
     Header(String),
     /// The label of a Gemma channel so far.
     Label(String),
-    /// What a call has before its arguments.
+    /// A call's text before its arguments.
     Name(String),
     /// The body of a Harmony call, until it turns out to be an object.
     Body(String),
@@ -63,7 +63,7 @@ pub(crate) struct Reader {
     has_output: bool,
     /// Whether the last Harmony message was text.
     follows_text: bool,
-    /// Takes the place of `state` where calls are tags.
+    /// Replaces `state` in formats whose calls are tags.
     invokes: Option<Invokes>,
     /// The reasoning that the model itself puts between `<think>` tags.
     thinking: Reasoning,
@@ -144,7 +144,7 @@ impl Reader {
         output
     }
 
-    /// What was held back, once no token follows. A call that was cut off stays incomplete.
+    /// Returns the buffered output at the end of the reply. A call that was cut off stays incomplete.
     pub fn finish(&mut self) -> Output {
         match take(&mut self.state) {
             State::Header(header) => self.abandon_header(&header),
@@ -306,7 +306,7 @@ impl Reader {
     }
 }
 
-/// Where the last turn of `prompt` is, relative to its `<think>` tags.
+/// The reasoning state at the end of `prompt`, from the `<think>` tags of its last turn.
 fn thinking_after(prompt: &[u32], tokenizer: &Tokenizer) -> Reasoning {
     let mut thinking = Reasoning::Possible(Vec::new());
     for text in prompt.iter().rev().map(|token| tokenizer.token_text(*token)) {

@@ -1,4 +1,5 @@
-//! Each family's format from the prompt to the parts of a reply, with short templates that write what the published ones do.
+//! Each family's format from the prompt to the parts of a reply, with short templates that write what the published
+//! ones do.
 
 mod agents;
 mod blocks;
@@ -179,7 +180,7 @@ impl Prompt {
     }
 }
 
-/// How a family writes the reasoning `Hm`, what precedes its text, the call of [`arguments`], and a call of `now`.
+/// A family's syntax for the reasoning `Hm`, the start of its text, the call of [`arguments`], and a call of `now`.
 struct Family {
     model: &'static TextModel,
     format: CallFormat,

@@ -1,9 +1,9 @@
 //! Keeps text from a request out of a prompt's control tokens.
 //!
-//! A control token's name is disabled by a break inside it, which the tokenizer later drops. A template can complete a name
-//! around a fragment of it, so fragments need breaks too. But fragments are common (`name` is part of `<filename>`), and a
-//! break changes how a template trims, sorts, looks up and compares them. So a fragment gets its breaks only if the
-//! prompt would otherwise have a control token that it helps to spell.
+//! A control token's name is disabled by a break inside it, which the tokenizer later drops. A template can complete a
+//! name around a fragment of it, so fragments need breaks too. But fragments are common (`name` is part of
+//! `<filename>`), and a break changes how a template trims, sorts, looks up and compares them. So a fragment gets its
+//! breaks only if the prompt would otherwise have a control token that it helps to spell.
 
 use std::collections::BTreeSet;
 
@@ -66,8 +66,8 @@ impl TextModel {
         guarded
     }
 
-    /// Whether a word that `guarded` left without breaks is part of a control token in `prompt`. Each suspect is marked in
-    /// a rendering of its own, since a mark may also change what else the template prints.
+    /// Whether a word that `guarded` left without breaks is part of a control token in `prompt`. Each suspect is marked
+    /// in a rendering of its own, since a mark may also change what else the template prints.
     fn has_token_from_mentioned_word(
         &self,
         guarded: &Conversation,

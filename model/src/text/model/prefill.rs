@@ -19,8 +19,8 @@ impl TextModel {
         self.tokenizer.markers().is_some_and(|markers| matches!(markers.markup, Markup::Kimi | Markup::Dsml))
     }
 
-    /// Appends the reasoning and the content of `prefill` to a prompt from [`render`](Self::render). Returns whether the prompt
-    /// now ends inside `<think>`, which the reply's text then lacks.
+    /// Appends the reasoning and the content of `prefill` to a prompt from [`render`](Self::render). Returns whether
+    /// the prompt now ends inside `<think>`, which the reply's text then lacks.
     pub fn open_reply(&self, prompt: &mut String, prefill: Option<&Message>) -> bool {
         let markup = self.tokenizer.markers().map(|markers| markers.markup);
         let is_harmony = markup == Some(Markup::Harmony) && prompt.ends_with(&format!("{START}assistant"));

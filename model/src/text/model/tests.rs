@@ -1,4 +1,4 @@
-//! Chats in every family's form, in which people write what steers the model.
+//! Chats in every family's format whose messages contain the names of control tokens.
 
 use serde_json::json;
 

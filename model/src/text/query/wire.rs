@@ -1,4 +1,5 @@
-//! The encoding of queries and answers. Integers are LEB128, floats are little-endian f32, and a list starts with its length.
+//! The encoding of queries and answers. Integers are LEB128, floats are little-endian f32, and a list starts with its
+//! length.
 //!
 //! | Tag | Query | Answer |
 //! |---|---|---|
@@ -8,8 +9,8 @@
 //! | 3 | penalty window, then as for tag 1 | unused: the answer has tag 1 |
 //! | 4 | drafts wanted, list of masks for the rows after the first, then a query with tag 1 or 3 | list of tokens as for tag 1, list of drafts with probabilities, microseconds of drafting |
 //!
-//! A mask is 0 if absent. Otherwise it is a form, its length in tokens, and a bitset or the gaps between the allowed or the
-//! forbidden tokens, whichever is likely shortest. Decoding checks every length before it allocates.
+//! A mask is 0 if absent. Otherwise it is a form, its length in tokens, and a bitset or the gaps between the allowed or
+//! the forbidden tokens, whichever is likely shortest. Decoding checks every length before it allocates.
 
 use std::time::Duration;
 

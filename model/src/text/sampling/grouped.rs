@@ -1,9 +1,10 @@
 //! Finds the token that a draw from a large vocabulary lands on, without sorting or an exact `exp` for each token.
 //!
-//! One pass sums approximate weights in groups of tokens that are neighbours in the order of the draw: by id, or by score
-//! under top-p. Only the groups in which the cut and the draw fall are then listed. The error of these sums is bounded, so
-//! the result is certain unless a target lies within that bound of the edge between two tokens. Then there is none, and the
-//! caller computes every weight: for fewer than one draw in a thousand from 250,000 equally likely tokens.
+//! One pass sums approximate weights in groups of tokens that are neighbours in the order of the draw: by id, or by
+//! score under top-p. Only the groups in which the cut and the draw fall are then listed. The error of these sums is
+//! bounded, so the result is certain unless a target lies within that bound of the edge between two tokens. Then there
+//! is none, and the caller computes every weight: for fewer than one draw in a thousand from 250,000 equally likely
+//! tokens.
 
 use std::f64::consts::{LN_2, LOG2_E};
 
@@ -13,12 +14,12 @@ use super::scores::{BLOCK, Candidate, LANES, Scores};
 const BANDS: usize = 2048;
 /// The relative error of [`exp2`].
 const WEIGHT_ERROR: f64 = 3e-10;
-/// Where [`exp2`] is exactly zero.
+/// The argument at which [`exp2`] is exactly zero.
 const ZERO_EXPONENT: f64 = -1023.0;
 /// A weight below this is less than the rounding of a sum that includes the best token's.
 const NEGLIGIBLE: f64 = 1e-17;
 
-/// The token at `uniform` of the way through those that the filters keep, if it is certain.
+/// The token at the quantile `uniform` of the filtered distribution, if the approximation decides it.
 pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32, uniform: f64) -> Option<u32> {
     if !scores.best.is_finite() {
         return None;
@@ -61,7 +62,8 @@ struct Bands {
 }
 
 impl Bands {
-    /// Spans a sample of the scores, so that outliers do not crowd the others into one band. Any span gives the same token.
+    /// Spans a sample of the scores, so that outliers do not crowd the others into one band. Any span gives the same
+    /// token.
     fn of(scores: &Scores<'_>) -> Self {
         let mut sample: Vec<_> = scores.blocks.iter().map(|block| block[0]).filter(|score| score.is_finite()).collect();
         let (top, outliers) = (sample.iter().copied().reduce(f32::max).unwrap_or(scores.best), sample.len() / 128);

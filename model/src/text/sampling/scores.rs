@@ -1,4 +1,5 @@
-//! The scores of a vocabulary in blocks. A search skips most blocks by their maxima, and a penalty copies only those that it changes.
+//! The scores of a vocabulary in blocks. A search skips most blocks by their maxima, and a penalty copies only those
+//! that it changes.
 //!
 //! Hot loops use indices: without LTO, parts of `zip`, `filter` and `chain` are not inlined.
 
@@ -8,7 +9,7 @@ pub(super) const BLOCK: usize = 128;
 /// Independent accumulators of a loop, so that it is vectorized.
 pub(super) const LANES: usize = 16;
 
-/// A token still in the running, with its unnormalised probability.
+/// A token that passed the filters so far, with its unnormalized probability.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Candidate {
     pub token: u32,

@@ -1,14 +1,16 @@
-//! The reasoning budget of a chat reply: once it is spent, the tokens that close the reasoning are the only ones allowed.
+//! The reasoning budget of a chat reply: once it is spent, the tokens that close the reasoning are the only ones
+//! allowed.
 //!
-//! They are sampled under a mask like any others, so a remote stage, a grammar and log-probabilities need no special case.
+//! They are sampled under a mask like any others, so a remote stage, a grammar and log-probabilities need no special
+//! case.
 
 use crate::text::answer::THOUGHT;
 use crate::text::grammar::Allowed;
 use crate::text::markup::{Markup, gemma, harmony};
 use crate::text::tokenizer::Tokenizer;
 
-/// The least budget of a further reasoning in the same reply. It is more than all windows of drafts in flight have, so that a
-/// spent budget does not limit speculation in the answer.
+/// The least budget of a further reasoning in the same reply. It is more than all windows of drafts in flight have, so
+/// that a spent budget does not limit speculation in the answer.
 const REOPENED_TOKENS_MIN: usize = 256;
 
 #[derive(Debug)]
@@ -53,7 +55,8 @@ impl Budget {
         if self.is_closing() { 0 } else { self.left }
     }
 
-    /// The mask of the next token if that closes the reasoning. A grammar that allows no such token yet takes precedence.
+    /// The mask of the next token if that closes the reasoning. A grammar that allows no such token yet takes
+    /// precedence.
     pub fn mask(&self, grammar: Option<&Allowed>, vocab: usize) -> Option<Allowed> {
         let tokens = self.closing[self.step?].iter().map(|token| *token as usize);
         let mut mask = Allowed::uniform(vocab, false);
@@ -63,7 +66,8 @@ impl Budget {
         (mask.count() > 0).then_some(mask)
     }
 
-    /// Counts `token`. The flags say whether the reply was in its reasoning before it, is so after it, or has reached its answer.
+    /// Counts `token`. The flags say whether the reply was in its reasoning before it, is so after it, or has reached
+    /// its answer.
     pub fn accept(&mut self, token: u32, [was_reasoning, is_reasoning, is_answering]: [bool; 3]) {
         let Some(step) = self.step else {
             self.left = self.left.saturating_sub(was_reasoning.into());

@@ -1,8 +1,8 @@
-//! What a request may ask of one generation, and the bounds of it.
+//! The parameters of one generation, and their limits.
 
 use crate::text::sampling::{ParamError, Ranges, SamplingParams};
 
-/// OpenAI allows four, and Ollama any number. Every one of them is looked for at every character.
+/// The most stop strings. OpenAI allows four, and Ollama any number. Each is checked at every character.
 pub const STOP_STRINGS_MAX: usize = 1024;
 
 /// The longest stop string in bytes: that much text may be held back from the reader.
@@ -11,17 +11,17 @@ pub const STOP_BYTES_MAX: usize = 1024;
 /// The most alternatives listed per token, as OpenAI's.
 pub const LOGPROBS_MAX: usize = 20;
 
-/// How to generate, as a request says it. Fields are named as in OpenAI's requests.
+/// Generation parameters, named as in OpenAI's requests.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct GenerateParams {
-    /// At most this many tokens; as many as the context has room for where `None`.
+    /// The most tokens to generate. `None` means up to the end of the context.
     pub max_tokens: Option<usize>,
     pub sampling: SamplingParams,
-    /// Strings that end the answer and are no part of it.
+    /// Strings that end the completion and are not included in it.
     pub stop: Vec<String>,
     /// Report log-probabilities, with this many of the likeliest tokens each.
     pub logprobs: Option<usize>,
-    /// Go on after an end-of-text token, for measurements and references.
+    /// Continue after an end-of-text token, for benchmarks and reference outputs.
     pub ignore_eos: bool,
 }
 

@@ -1,6 +1,7 @@
-//! Tells the answer of a chat reply from its reasoning, so that stop strings see only the answer.
+//! Separates the answer of a chat reply from its reasoning, so that stop strings see only the answer.
 //!
-//! It divides the text as the [answer parser](crate::text::answer) does: the tags and the white space around them are no answer.
+//! It splits the text as the [answer parser](crate::text::answer) does: the tags and the white space around them are
+//! not part of the answer.
 
 use std::mem::take;
 
@@ -15,7 +16,8 @@ pub(super) struct Phase {
     held: String,
     /// Whether only white space has followed the reasoning.
     follows_reasoning: bool,
-    /// Whether `<think>` is expected after white space too. Otherwise a stop string in leading white space applies at once.
+    /// Whether `<think>` is expected after white space too. Otherwise a stop string in leading white space applies at
+    /// once.
     holds_space: bool,
 }
 
@@ -33,7 +35,8 @@ impl Phase {
         self.reasoning == Reasoning::Over
     }
 
-    /// Passes the answer in `piece` through `stop`, unless the whole piece `is_exempt`. Returns the text that can be shown.
+    /// Passes the answer in `piece` through `stop`, unless the whole piece `is_exempt`. Returns the text that can be
+    /// shown.
     pub fn push(&mut self, piece: &str, is_exempt: bool, stop: &mut StopFilter) -> String {
         let (mut shown, mut answer) = (String::new(), String::new());
         for character in piece.chars() {

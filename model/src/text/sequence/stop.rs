@@ -1,8 +1,8 @@
-//! Stop strings in a text that arrives in pieces.
+//! Matches stop strings in streamed text.
 //!
-//! Owns the text that cannot be shown yet: the longest end of it that a stop string begins with. The answer
-//! is cut where the first stop string is complete, and of several that end there at the longest. That choice
-//! depends on the characters alone, so the pieces may be cut anywhere.
+//! It holds back the longest suffix that is a prefix of a stop string. The text is cut at the first complete stop
+//! string, or at the longest of several that end at the same position. That depends only on the characters, so the
+//! pieces may be split anywhere.
 //!
 //! A control token is never shown. Its name can be part of a match, but only as a whole.
 
@@ -12,10 +12,9 @@ use std::ops::Range;
 #[derive(Debug, Clone)]
 pub(super) struct StopFilter {
     stops: Vec<String>,
-    /// The end of the text, as far as a stop string may begin in it. Shorter than the longest stop string
-    /// between calls.
+    /// The suffix in which a stop string may begin. Between calls, it is shorter than the longest stop string.
     held: String,
-    /// Where `held` has the names of control tokens, ascending.
+    /// The ranges of control tokens' names in `held`, ascending.
     hidden: Vec<Range<usize>>,
     found: Option<String>,
 }
@@ -31,7 +30,7 @@ impl StopFilter {
         self.stops.is_empty()
     }
 
-    /// Whether a stop string has occurred: nothing passes any more.
+    /// Whether a stop string has matched. No text passes after that.
     pub(super) fn found(&self) -> bool {
         self.found.is_some()
     }
@@ -95,13 +94,13 @@ impl StopFilter {
         self.held.as_bytes()[..end].ends_with(text) && !self.hidden.iter().any(is_cut)
     }
 
-    /// Where the longest stop string begins that ends at `end`.
+    /// The start of the longest stop string that ends at `end`.
     fn match_ending_at(&self, end: usize) -> Option<usize> {
         let longest = self.stops.iter().filter(|stop| self.has_before(end, stop.as_bytes())).map(String::len).max()?;
         Some(end - longest)
     }
 
-    /// The length of the longest end of `held` that a stop string begins with, but is longer than.
+    /// The length of the longest suffix of `held` that is a proper prefix of a stop string.
     fn beginning_length(&self) -> usize {
         let text = self.held.as_bytes();
         let begins = |stop: &String| {

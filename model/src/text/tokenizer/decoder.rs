@@ -1,11 +1,10 @@
-//! What each token stands for: the `decoder` section of `tokenizer.json`, applied to one token at a time.
+//! Maps each token to its bytes, by applying the `decoder` section of `tokenizer.json` to one token at a time.
 //!
-//! Hugging Face describes decoding as steps over a list of strings. The steps read here either rewrite each
-//! string by itself or cut spaces off the start of the whole text, so they can be applied to every token of
-//! the vocabulary once, at load. Whatever looks at a token's neighbours (WordPiece, CTC) is refused by name
-//! instead of being decoded almost right.
+//! Hugging Face describes decoding as steps over a list of strings. The supported steps either rewrite each string
+//! independently or strip leading spaces from the whole text, so they can be applied to the whole vocabulary once, at
+//! load. Steps that depend on a token's neighbours (WordPiece, CTC) are refused by name, not approximated.
 //!
-//! It deliberately yields bytes and not text: a character may be spread over several tokens.
+//! It yields bytes, not text, because a character may span several tokens.
 
 use std::sync::LazyLock;
 
@@ -21,7 +20,7 @@ pub(super) struct TokenDecoder {
     leading_spaces: usize,
 }
 
-/// A rewriting of one token by itself.
+/// A step that rewrites one token independently.
 #[derive(Debug, PartialEq)]
 enum Step {
     Replace {
@@ -34,7 +33,7 @@ enum Step {
     ByteLevel,
 }
 
-/// The step of `tokenizer.json`, as far as it is understood.
+/// A decoder step as `tokenizer.json` describes it.
 #[derive(Deserialize)]
 #[serde(tag = "type")]
 enum Described {
@@ -101,7 +100,7 @@ impl TokenDecoder {
         Ok(())
     }
 
-    /// How many spaces at the start of a text were put there by the encoder.
+    /// The number of leading spaces that the encoder adds to a text.
     pub(super) fn leading_spaces(&self) -> usize {
         self.leading_spaces
     }
@@ -137,9 +136,8 @@ fn fallback_byte(name: &str) -> Option<u8> {
     u8::from_str_radix(digits, 16).ok()
 }
 
-/// GPT-2's alphabet gives every byte a visible character: printable ones (without the space) stand for
-/// themselves, and the others, in order, for the characters from U+0100 on. This is the other way: the byte
-/// of a character.
+/// The byte of a character in GPT-2's byte-level alphabet. There, printable bytes except the space map to themselves,
+/// and the others, in order, to the characters from U+0100 on.
 fn level_byte(character: char) -> Option<u8> {
     static SHIFTED: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0..=u8::MAX).filter(|byte| !stands_for_itself(*byte)).collect());

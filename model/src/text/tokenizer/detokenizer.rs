@@ -1,8 +1,7 @@
-//! Text out of a growing list of tokens, complete characters only.
+//! Decodes a growing list of tokens into complete characters.
 //!
-//! Owns the bytes of a character that has begun but not ended: never more than three. The invariant: what was
-//! returned is never taken back, and all of it together equals the decoding of all tokens at once. It
-//! deliberately does not know stop strings or the end of text; that is `sequence`.
+//! It buffers at most three bytes of an incomplete character. Invariant: returned text is never retracted, and adds up
+//! to the decoding of all tokens at once. Stop strings and end-of-text tokens are handled by `sequence`.
 
 use std::sync::Arc;
 
@@ -34,13 +33,13 @@ impl Detokenizer {
         self.stream.push(&self.tokenizer, token)
     }
 
-    /// The rest when no token follows: U+FFFD where a character was left incomplete.
+    /// Flushes the buffer at the end: U+FFFD if a character is incomplete.
     pub fn finish(&mut self) -> String {
         self.stream.finish()
     }
 }
 
-/// The decoding itself, without the tokenizer whose tokens it is given.
+/// The decoding state, without its tokenizer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ByteStream {
     /// The start of a character, if the last token ended inside one.
@@ -81,9 +80,8 @@ impl ByteStream {
         bytes
     }
 
-    /// Everything up to an incomplete character at the end. Each longest sequence that can become no
-    /// character is one U+FFFD, the rule of `String::from_utf8_lossy`, which therefore agrees wherever the
-    /// tokens are cut.
+    /// Takes everything up to a trailing incomplete character. Each maximal invalid sequence becomes one U+FFFD, as in
+    /// `String::from_utf8_lossy`, so the result does not depend on token boundaries.
     fn take_complete(&mut self) -> String {
         let bytes = std::mem::take(&mut self.incomplete);
         let mut text = String::with_capacity(bytes.len());

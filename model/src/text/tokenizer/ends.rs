@@ -1,5 +1,5 @@
-//! The tokens that end a generation in any model that has them, whatever its configuration says. They are those of llama.cpp,
-//! and the file separators of StarCoder2 and CodeGemma.
+//! The tokens that end a generation in any model that has them, whatever its configuration says. They are those of
+//! llama.cpp, and the file separators of StarCoder2 and CodeGemma.
 //!
 //! They are found when a model is opened and are never written to its files, so this list does not affect model ids.
 
@@ -16,8 +16,8 @@ const PADDING: &[&str] = &["<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[P
 const REPOSITORY: &[&str] = &["<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"];
 const ALL: [&[&str]; 7] = [OF_TEXT, OF_TURN, OF_MESSAGE, OF_CALL, OF_INFILL, PADDING, REPOSITORY];
 
-/// Whether an added token of this name is an end even if it is not declared special, as Qwen's separators are not. In Gemma,
-/// `</s>` is an HTML tag.
+/// Whether an added token of this name is an end even if it is not declared special, as Qwen's separators are not. In
+/// Gemma, `</s>` is an HTML tag.
 pub(super) fn is_unambiguous(name: &str) -> bool {
     name != "</s>" && ALL.iter().any(|names| names.contains(&name))
 }

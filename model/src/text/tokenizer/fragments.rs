@@ -1,5 +1,5 @@
-//! Tells whether a text could be a part of a control token's name, in logarithmic time: vocabularies have up to thousands of
-//! names, and a request may have thousands of strings.
+//! Tells whether a text could be a part of a control token's name, in logarithmic time: vocabularies have up to
+//! thousands of names, and a request may have thousands of strings.
 
 #[derive(Debug, Clone)]
 pub(super) struct Fragments {

@@ -1,14 +1,14 @@
 //! Tokenizes a text of any length in bounded memory, with the tokens that the whole text would get. Pure.
 //!
-//! No kind of position is safe to cut at for every tokenizer, and a text may have no spaces or line breaks at all. So pieces
-//! overlap: the end of a piece is also tokenized by itself, and the text is cut where both results agree from there on. Tokens
-//! before that point in the overlap, such as the space that SentencePiece prepends, are artifacts and are skipped. This is exact
-//! as long as no token depends on text that is more than about half an overlap ahead of it.
+//! No kind of position is safe to cut at for every tokenizer, and a text may have no spaces or line breaks at all. So
+//! pieces overlap: the end of a piece is also tokenized by itself, and the text is cut where both results agree from
+//! there on. Tokens before that point in the overlap, such as the space that SentencePiece prepends, are artifacts and
+//! are skipped. This is exact as long as no token depends on text that is more than about half an overlap ahead of it.
 
 /// Several times the longest token of any vocabulary in use.
 const OVERLAP_BYTES: usize = 2 << 10;
 
-/// How a text is cut.
+/// Parameters for splitting a text.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cuts {
     /// Tokenizers take up to 400 bytes of memory per byte of text.
@@ -17,7 +17,8 @@ pub(crate) struct Cuts {
     pub overlap_bytes: usize,
     /// Starts of the overlap that are tried. In a run of one character, only those at a boundary of its tokens fit.
     pub starts_max: usize,
-    /// Whether it is an error if none fits. Otherwise the text is cut at the end of the piece, which may change a token or two.
+    /// Whether it is an error if none fits. Otherwise the text is cut at the end of the piece, which may change a token
+    /// or two.
     pub is_exact: bool,
 }
 
@@ -43,7 +44,7 @@ pub(crate) enum SpliceError<E> {
 pub(crate) struct Splicer {
     cuts: Cuts,
     text: String,
-    /// How many of the first tokens of `text` stand for what has been returned already.
+    /// The number of leading tokens of `text` that cover text that was already returned.
     skipped: usize,
 }
 
@@ -56,7 +57,7 @@ impl Splicer {
         self.text.push_str(text);
     }
 
-    /// Whether [`next_tokens`](Self::next_tokens) would take the text for complete.
+    /// Whether [`next_tokens`](Self::next_tokens) would treat the buffered text as the end of the input.
     pub fn needs_text(&self) -> bool {
         self.text.len() <= self.cuts.piece_bytes
     }
@@ -65,8 +66,8 @@ impl Splicer {
         self.text.is_empty()
     }
 
-    /// The tokens of the next piece, or of all that is left if it [needs text](Self::needs_text). `token_len` estimates a
-    /// token's bytes, so that the first overlap that is tried usually fits.
+    /// The tokens of the next piece, or of all that is left if it [needs text](Self::needs_text). `token_len` estimates
+    /// a token's bytes, so that the first overlap that is tried usually fits.
     pub fn next_tokens<E>(
         &mut self,
         encode: impl Fn(&str) -> Result<Vec<u32>, E>,

@@ -292,7 +292,7 @@ fn what_marks_a_call_is_shown_though_it_is_special() {
     let named = String::from_utf8(fixture_file("tokenizer.json")).unwrap().replace("<|endoftext|>", "[TOOL_CALLS]");
     let tokenizer = Tokenizer::from_bytes(named.as_bytes(), None).unwrap();
     assert_eq!(tokenizer.decode(&[0, 1, 2]), "[TOOL_CALLS]");
-    // People cannot write it all the same.
+    // A message still cannot contain it as a token.
     assert_ne!(tokenizer.encode_prompt(&tokenizer.plain("[TOOL_CALLS]"), false, 100).unwrap(), [0]);
 }
 

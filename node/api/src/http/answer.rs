@@ -1,8 +1,9 @@
-//! From a request that was read to its reply: finds the model, asks the service, and hands its events to the reply of the
-//! request's dialect.
+//! Handles a parsed request: resolves the model, submits it to the service, and feeds the events to the dialect's
+//! reply.
 //!
-//! The invariant: a fault before the first token has a status of its own, and names the field of the dialect. The exception is
-//! a stream whose model takes a while to load: it has begun, to send keep-alives, so it ends with an error chunk.
+//! Invariant: an error before the first token has its own HTTP status, and names the field as the dialect does. The
+//! exception is a stream whose model is slow to load: it has already started in order to send keep-alives, so it ends
+//! with an error chunk.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -24,14 +25,14 @@ use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
 use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readiness, ServiceError, SubmitOptions};
 
-/// How often a request that is not accepted yet checks whether it waits for its model.
+/// How often a pending submission checks whether it is waiting for its model to load.
 const STATE_CHECK: Duration = Duration::from_millis(100);
-/// Tool calls in a chat's history, and likewise tool results. With 8 tokens each, they fill a context of 128K.
+/// The most tool calls, and the most tool results, in a chat's history. At 8 tokens each, they fill a 128K context.
 pub(super) const CALLS_MAX: usize = 16_384;
-/// Unknown fields are logged once each, up to this many: clients could make up names for ever.
+/// The most unknown field names that are logged, once each. Clients could otherwise invent names without limit.
 const IGNORED_LOGGED_MAX: usize = 256;
 
-/// How a client asks, and wants to be answered.
+/// The API format of a request and its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Dialect {
     Chat,
@@ -54,7 +55,7 @@ impl Dialect {
 /// The model that a request selects.
 #[derive(Debug, Clone)]
 pub(super) struct Target {
-    /// As replies name it.
+    /// The name shown in replies.
     pub name: String,
     /// The id of the base model.
     pub id: String,
@@ -74,7 +75,7 @@ impl Target {
         let catalog = Catalog::for_name(app, asked).await;
         let found = catalog.find(asked).map_err(|unknown| {
             let error = app.service.import_progress(asked).map_or(unknown, ServiceError::NotReady);
-            // The node's own progress would be that of another model.
+            // The node's readiness describes another model, so its progress is left out.
             refusal(&error, prompt_field, || Readiness { ready: true, ..app.service.readiness() })
         })?;
         Ok(Self {
@@ -87,7 +88,7 @@ impl Target {
         })
     }
 
-    /// An error of the service about this model.
+    /// Maps a service error for this model to an HTTP error.
     pub fn refusal(&self, app: &App, error: &ServiceError) -> ApiError {
         refusal(error, self.prompt_field, || {
             // The node's progress is that of the default model, so it is left out for the others.
@@ -96,17 +97,17 @@ impl Target {
         })
     }
 
-    /// Gives the bytes of its tokens.
+    /// Returns a lookup from this model's token ids to their bytes.
     pub fn spell(&self, app: &App) -> Spell {
         let (service, model) = (app.service.clone(), self.id.clone());
         Arc::new(move |token| service.token_bytes(&model, token))
     }
 }
 
-/// Answers a request.
+/// Validates a request, submits it, and returns the reply or its stream.
 ///
 /// # Errors
-/// Everything that can be said before the first token.
+/// Any error before the first token.
 pub(super) async fn answer(
     app: &App,
     dialect: Dialect,
@@ -118,7 +119,7 @@ pub(super) async fn answer(
     respond(app, &target, (asked, turn), options, reply, Framing::ServerSent).await
 }
 
-/// Checks what can be checked without the service, and finds the model.
+/// Runs the checks that do not need the service, and resolves the model.
 ///
 /// # Errors
 /// 400 or 404.
@@ -133,7 +134,7 @@ pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Ask
 /// Submits a request, and sends its events through `reply`.
 ///
 /// # Errors
-/// Everything that can be said before the first token.
+/// Any error before the first token.
 pub(super) async fn respond(
     app: &App,
     target: &Target,
@@ -149,14 +150,14 @@ pub(super) async fn respond(
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
             let (events, accepted) = submitted.map_err(refused)?;
             reply.accept(accepted);
-            // What was large is tokens now.
+            // The prompt is tokenized, so the body's memory is free.
             drop(turn);
             if !is_streamed {
                 return stream::whole(reply, events).await.map_err(refused);
             }
             break Source::Running(events);
         }
-        // A long prompt takes seconds too, but its refusal must keep its status.
+        // Only a load starts the stream early. Tokenizing a long prompt is slow too, but its error needs a status.
         if app.service.model_state(&target.id) != ModelState::Loaded {
             if let Some(turn) = &mut turn {
                 turn.park();
@@ -214,7 +215,7 @@ async fn submit(
     Ok((events, accepted))
 }
 
-/// Ends a wait for the service when the server closes.
+/// Awaits a service call, and fails if the server closes first.
 pub(super) async fn until_closing<T>(
     app: &App,
     waiting: impl Future<Output = Result<T, ServiceError>>,
@@ -222,10 +223,10 @@ pub(super) async fn until_closing<T>(
     app.closing.run_until_cancelled(waiting).await.unwrap_or_else(|| Err(stream::shutting_down()))
 }
 
-/// The tokens of a request's prompts.
+/// Counts the tokens of a request's prompts.
 ///
 /// # Errors
-/// As for an answer.
+/// As for [`answer`].
 pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, Turn)) -> Result<usize, ApiError> {
     check_history(dialect.prompt_field(), &asked)?;
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
@@ -237,7 +238,7 @@ pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, T
     Ok(tokens)
 }
 
-/// What the answers to a request may call.
+/// The tools that the completions of a request may call.
 pub(super) fn callable(asked: &Asked) -> Callable {
     let has_form = matches!(asked.form, Some(Form::Json(_)));
     Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form }

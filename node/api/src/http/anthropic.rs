@@ -1,4 +1,4 @@
-//! Reads requests in Anthropic's format: `POST /v1/messages`.
+//! Parses requests in Anthropic's format: `POST /v1/messages`.
 
 mod billing;
 mod content;
@@ -16,7 +16,7 @@ use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 pub(super) use billing::without_billing_line;
 use content::Chat;
 
-/// Fields that label a request, or that say how it is computed elsewhere.
+/// Fields that label a request or configure Anthropic's servers.
 const LABELS: &[&str] = &[
     "metadata",
     "cache_control",
@@ -27,7 +27,8 @@ const LABELS: &[&str] = &[
     "workspace_id",
 ];
 
-/// Anthropic's predefined tools that the client runs. They come without a schema, and omitting one would disable the client.
+/// Anthropic's predefined tools that the client runs. They come without a schema, and omitting one would disable the
+/// client.
 const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_editor_"];
 
 /// Reads the body of `POST /v1/messages`.
@@ -38,7 +39,7 @@ pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     Ok(read(body, seed)?.asked)
 }
 
-/// The same, with all settings.
+/// Like [`messages`], and also returns the submit options.
 pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let Chat { messages, omitted, .. } = Chat::take(&mut fields)?;
@@ -114,7 +115,7 @@ pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     Ok(Submission::new(asked, budgets.into_iter().min()))
 }
 
-/// A tool in OpenAI's form, which templates expect.
+/// Converts a tool to OpenAI's format, which templates expect.
 fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "custom") {
         let is_predefined = PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix));
@@ -130,7 +131,7 @@ fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
     Ok(Offered::Here(json!({ "type": "function", "function": function })))
 }
 
-/// The choice of tools, and whether several may be called.
+/// Reads `tool_choice`, and whether parallel calls are allowed.
 fn choice(fields: &mut Fields) -> Result<(Choice, bool), ApiError> {
     let Some(value) = fields.take("tool_choice") else { return Ok((Choice::Auto, true)) };
     let name = if value["type"] == "tool" { "name" } else { "type" };

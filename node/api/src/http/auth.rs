@@ -1,12 +1,14 @@
-//! Access to the API: the key, the rule that an address open to other machines needs one, and the names by which a node
-//! without one may be asked.
+//! API authentication: the key, the rule that a non-loopback address needs one, and the `Host` allowlist without one.
 //!
-//! The invariants: an address that other machines can reach is never served without a key, and who does not give it learns no more
-//! than health and figures ([`Audience`]); and the time to compare a key does not depend on how much of it is right. A blank key counts as
-//! none everywhere, so that an empty variable in some environment file cannot open a node to the network. And no web page can use a
-//! node without a key by letting its own name lead to this machine (DNS rebinding): the browser tells that name, which is none of the node's.
+//! Invariants:
 //!
-//! Only the key's hash is kept. The module does not know users, quotas or where the key came from.
+//! - An address that other machines can reach is never served without a key. A client without the key sees only health
+//!   and aggregate numbers ([`Audience`]).
+//! - Keys are compared in constant time.
+//! - A blank key counts as no key everywhere, so an empty environment variable cannot expose a node.
+//! - DNS rebinding cannot reach a node that has no key, because the browser sends the attacker's name in `Host`.
+//!
+//! Only the key's hash is kept. The module has no users or quotas, and does not know where the key came from.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -17,28 +19,28 @@ use axum::http::{HeaderMap, StatusCode};
 use super::error::ApiError;
 use crate::service::Audience;
 
-/// What requests must carry: a key, or without one a name of the node in `Host`.
+/// The credentials that requests need: a key, or without one an allowed name in `Host`.
 #[derive(Clone, Default)]
 pub struct Auth {
     key: Option<blake3::Hash>,
-    /// Names besides `localhost` and addresses.
+    /// Allowed host names besides `localhost` and IP addresses.
     names: Vec<String>,
 }
 
 impl Auth {
-    /// Requires `key`, unless it is absent or blank. Surrounding white space is dropped, as in a header. Without a key,
-    /// requests may be made to `names`, to `localhost` and to addresses.
+    /// Requires `key`, unless it is absent or blank. Surrounding white space is trimmed, as in a header. Without a key,
+    /// requests may be addressed to `names`, `localhost` or an IP address.
     pub fn new(key: Option<&str>, names: &[String]) -> Self {
         Self { key: effective(key).map(|key| blake3::hash(key.as_bytes())), names: names.to_vec() }
     }
 
-    /// Whether these headers carry what they must.
+    /// Authenticates a request by its headers.
     ///
     /// # Errors
-    /// 401, saying whether the key was missing, malformed or wrong; 403 for a name that is none of the node's.
+    /// 401, saying whether the key was missing, malformed or wrong; 403 for a host name that is not allowed.
     pub fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let Some(expected) = self.key else { return self.check_host(headers) };
-        // Anthropic's clients have a header of their own.
+        // Anthropic's clients use this header.
         if headers.get("x-api-key").is_some_and(|key| blake3::hash(key.as_bytes().trim_ascii()) == expected) {
             return Ok(());
         }
@@ -63,7 +65,7 @@ impl Auth {
 }
 
 impl Auth {
-    /// Who asks for what is open to everybody: nobody in particular, where a key is required and none was given.
+    /// The audience of a request for a public route: [`Audience::Anyone`] if a key is required and none was given.
     ///
     /// # Errors
     /// Those of [`Self::check`].
@@ -77,7 +79,7 @@ impl Auth {
 
     fn check_host(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let name = host_name(headers);
-        // An address has no name that somebody else could let lead here. Browsers always tell what they ask.
+        // An IP address cannot be rebound. Browsers always send `Host`, so an empty one is safe too.
         let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let is_own = name == "localhost" || name.ends_with(".localhost");
         if name.is_empty() || is_address || is_own || self.names.iter().any(|own| own.eq_ignore_ascii_case(&name)) {
@@ -115,7 +117,7 @@ impl fmt::Debug for Auth {
     }
 }
 
-/// An address that would be served to other machines without a key.
+/// The error for a non-loopback address without a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the API address {address} can be reached from other machines, but the API key is {key}: \
@@ -123,13 +125,13 @@ impl fmt::Debug for Auth {
     port = .address.port()
 )]
 pub struct BindRefused {
-    /// The address asked for.
+    /// The requested address.
     pub address: SocketAddr,
     /// The state of the key, in words; never the key itself.
     pub key: &'static str,
 }
 
-/// Allows an address to be served: loopback always, any other only with a key.
+/// Checks that an address may be served: loopback always, any other only with a key.
 ///
 /// # Errors
 /// Names the address, the state of the key, and both remedies.

@@ -1,8 +1,8 @@
-//! The bodies of requests: read within limits, and unpacked.
+//! Reads and decompresses request bodies within limits.
 //!
-//! The invariants: no body, packed or not, is longer than [`BODY_BYTES_MAX`], nor stalls for [`BODY_TIMEOUT`]; large ones
-//! share a bounded amount of `memory`; while others wait for that, one that arrives slowly loses its own; and small ones never
-//! wait for large ones. The module does not know what a body says.
+//! Invariants: no body exceeds [`BODY_BYTES_MAX`], compressed or not, or stalls for [`BODY_TIMEOUT`]; large bodies
+//! share bounded `memory`; a slow upload is rejected while others wait for that memory; and small bodies never wait for
+//! large ones. The module does not interpret bodies.
 
 pub(super) mod memory;
 
@@ -27,22 +27,22 @@ pub(super) use memory::{Size, Turn, Turns};
 
 /// An agent sends all screenshots of its session with every request.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
-/// A body over the limit is read this far, so that a client that sends all of it still gets to read the refusal.
+/// An oversized body is drained up to this length, so that a client that sends all of it can still read the error.
 const BODY_BYTES_DISCARDED: usize = BODY_BYTES_MAX + (8 << 20);
-/// The same for a body whose length is announced, and which is therefore never kept.
+/// The same for a body with a `Content-Length`, which is never buffered.
 const ANNOUNCED_BYTES_DISCARDED: usize = 1 << 30;
-/// Bodies up to this length are small: most chats.
+/// Bodies up to this length, which includes most chats, bypass the memory accounting.
 const SMALL_BYTES: usize = 64 << 10;
-/// What a large body must bring in each [`PACE`] while another one waits for memory.
+/// The bytes that a large upload must deliver in each [`PACE`] while another one waits for memory.
 const PACE_BYTES: usize = 64 << 10;
 const PACE: Duration = Duration::from_secs(1);
 /// The longest pause within a body. On a slow link, the whole of it may take much longer.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads the body of a JSON request and parses it with `parse`. The next large body is parsed when the turn is over.
+/// Reads a JSON request's body and parses it with `parse`. No other large body is parsed until the turn is dropped.
 ///
 /// # Errors
-/// 408, 413 and 415, 400 where it breaks off, or what `parse` says.
+/// 408, 413, 415, 400 for a truncated body, or the error of `parse`.
 pub(super) async fn read<T: Send + 'static>(
     request: Request,
     turns: &Turns,
@@ -52,7 +52,7 @@ pub(super) async fn read<T: Send + 'static>(
     let packing = Packing::of(request.headers())?;
     let announced = header(request.headers(), &CONTENT_LENGTH).parse::<usize>().ok();
     if let Some(length) = announced.filter(|length| *length > BODY_BYTES_MAX) {
-        // A client that sends `Expect` waits for the answer before it sends the body.
+        // A client that sends `Expect` waits for the response before it sends the body.
         if length <= ANNOUNCED_BYTES_DISCARDED && !request.headers().contains_key(EXPECT) {
             let discard = request.into_body().into_data_stream().try_for_each(async |_| Ok(()));
             let _ = timeout(BODY_TIMEOUT, discard).await;
@@ -68,7 +68,7 @@ pub(super) async fn read<T: Send + 'static>(
         return Ok((parse(&json.transcode(body)?)?, None));
     }
     let mut turn = turns.parse().await;
-    // It may take a while, which must not hold up other connections. The turn lasts that long even if the client leaves.
+    // Parsing is slow and must not block other connections. It keeps the turn even if the client disconnects.
     run_blocking(move || {
         let body = json.transcode(packing.unpack(body)?)?;
         drop(arrival);
@@ -79,10 +79,10 @@ pub(super) async fn read<T: Send + 'static>(
     .await
 }
 
-/// Runs `work`, which goes on with a body from [`read`] and parses JSON of the size `added` into it. That counts as part of the body.
+/// Runs `work`, which expands a body from [`read`] by JSON of the size `added`. That counts towards the body's limits.
 ///
 /// # Errors
-/// 413, or what `work` says.
+/// 413, or the error of `work`.
 pub(super) async fn expand<T: Send + 'static>(
     turns: &Turns,
     turn: Turn,
@@ -108,16 +108,16 @@ fn too_large() -> ApiError {
     ApiError::refused(StatusCode::PAYLOAD_TOO_LARGE, message).code("body_too_large")
 }
 
-/// How fast a large body arrives.
+/// Tracks the upload rate of a large body.
 #[derive(Debug)]
 struct Pace {
     since: Instant,
-    /// How much had come by then.
+    /// The bytes received at `since`.
     length: usize,
 }
 
 impl Pace {
-    /// Resolves once the body, of which `length` bytes have come, holds up others.
+    /// Resolves once the upload, at `length` bytes, is below the minimum rate while others wait.
     async fn is_too_slow(&mut self, length: usize, turns: &Turns) {
         loop {
             sleep_until(self.since + PACE).await;
@@ -129,7 +129,7 @@ impl Pace {
     }
 }
 
-/// The body, with the memory that it takes. It may pause for less than `stall`.
+/// Receives a body, and returns it with its memory reservation. Each pause must be shorter than `stall`.
 async fn collect(body: Body, turns: &Turns, stall: Duration) -> Result<(Vec<u8>, Arrival), ApiError> {
     let timed_out = |message: String| ApiError::refused(StatusCode::REQUEST_TIMEOUT, message);
     let mut frames = body.into_data_stream();
@@ -163,7 +163,7 @@ async fn collect(body: Body, turns: &Turns, stall: Duration) -> Result<(Vec<u8>,
     if length <= BODY_BYTES_MAX { Ok((body, arrival)) } else { Err(too_large()) }
 }
 
-/// How a body is packed.
+/// The `Content-Encoding` of a body.
 #[derive(Debug, Clone, Copy)]
 enum Packing {
     Plain,

@@ -1,10 +1,10 @@
-//! Connections: accepted up to a limit, and closed where a client is silent, too slow to ask, or does not read.
+//! Accepts connections up to a limit, and closes those that idle, send headers too slowly or stop reading.
 //!
-//! The invariants: at most [`Limits::connections`] are open; one that asks for something takes the place of one that does
-//! not, so silent connections shut nobody out; and whatever a client does, its connection ends, which drops its answers. An
-//! error on one connection, or in accepting one, ends nothing else.
+//! Invariants: at most [`Limits::connections`] are open; a new connection evicts an idle one, so idle clients lock
+//! nobody out; and no client can keep a stalled connection, or its generations, forever. An error on one connection, or
+//! in accepting one, affects no other.
 //!
-//! The module knows HTTP's framing, and nothing of what is asked.
+//! The module knows HTTP framing, but not the routes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,32 +36,31 @@ use tower::ServiceExt;
 
 use super::origin::Endpoints;
 
-/// Accepting fails where the process has no descriptors left; some are free again soon.
+/// The delay before retrying a failed accept, which usually means that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
-/// How often it is looked whether a client that waits for its answer is still there.
+/// How often a client that awaits its response is checked for a disconnect.
 const DEPARTURE_CHECK: Duration = Duration::from_secs(1);
 
-/// Bytes that wait to be sent to a client. With more in the system's buffers, an answer would be computed on for long after its client
-/// has stopped reading.
+/// The most unsent bytes in a socket's buffer. With more, generation would continue long after the client stopped
+/// reading.
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
 
-/// What a client may take.
+/// Limits on connections.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     /// Open connections.
     pub connections: usize,
-    /// From the first byte that a client may send to the end of a request's headers; so also how long a connection may idle.
+    /// The timeout for receiving a request's headers, which is also the idle timeout.
     pub headers: Duration,
-    /// How long a client may take nothing of what is sent to it.
+    /// The timeout for a client that reads nothing.
     pub unread: Duration,
 }
 
-/// Listens on an address; where that is a loopback address also on the other one of the machine, since `localhost` may be
-/// either.
+/// Listens on an address. For IPv4 or IPv6 loopback it listens on both, since `localhost` may resolve to either.
 ///
 /// # Errors
-/// Errors of the address asked for. The other one may be taken.
+/// Only those of the requested address. The other one may be in use.
 pub async fn bind(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
     let listener = TcpListener::bind(address).await?;
     let port = listener.local_addr()?.port();
@@ -80,7 +79,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
     Ok(listeners)
 }
 
-/// Serves `app` until `stopping`, and from then on until the requests under way are answered.
+/// Serves `app` until `stopping`, and then until the requests in flight are complete.
 pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limits, stopping: CancellationToken) {
     let open = Arc::new(Open::default());
     let tasks = TaskTracker::new();
@@ -89,12 +88,12 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
         tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(accept(&listener)).await {
                 let Some((place, evicted)) = open.enter(limits.connections) else {
-                    // Its few bytes fit the buffer of a new connection.
+                    // The response fits the send buffer of a new connection.
                     let _ = connection.try_write(FULL.as_bytes());
                     continue;
                 };
                 if let Some(closed) = evicted {
-                    // Others are accepted once its descriptor is free.
+                    // Waits until the evicted connection's descriptor is free.
                     closed.cancelled().await;
                 }
                 tasks_of.spawn(converse(connection, app.clone(), place, limits, stopping.clone()));
@@ -111,7 +110,7 @@ const FULL: &str = concat!(
     r#""type":"server_error","param":null,"code":"too_many_connections"}}"#
 );
 
-/// The next connection. Where none can be accepted for a while, that is said once.
+/// Accepts the next connection, retrying on errors. Only the first error is logged.
 async fn accept(listener: &TcpListener) -> TcpStream {
     let mut is_told = false;
     loop {
@@ -128,17 +127,16 @@ async fn accept(listener: &TcpListener) -> TcpStream {
 }
 
 fn set_options(connection: &TcpStream, limits: Limits) -> io::Result<()> {
-    // A token is a small write with no other right behind it: without this option it could wait for the client's delayed
-    // ACK.
+    // A token is a small, isolated write, which Nagle's algorithm could hold until the client's delayed ACK.
     connection.set_nodelay(true)?;
-    // A client that has vanished takes nothing and says nothing. What is written to it waits in the system's buffers.
+    // A client that has vanished sends no reset, and writes to it would only fill the kernel's buffers.
     let socket = SockRef::from(connection);
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(limits.unread))?;
     net::limit_unread(connection, limits.unread)?;
     net::limit_unsent(connection, UNSENT_BYTES_MAX)
 }
 
-/// Answers the requests of one connection, one after the other.
+/// Serves the requests of one connection in order.
 async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limits, stopping: CancellationToken) {
     if let Err(error) = set_options(&connection, limits) {
         tracing::debug!(%error, "cannot set the socket options of a connection");
@@ -179,8 +177,8 @@ async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limi
     }
 }
 
-/// Resolves once a client has gone while it waited for its answer. HTTP's own reader does not notice that where the client had sent
-/// more than its request.
+/// Resolves once a client has disconnected while awaiting its response. hyper misses that if the client had sent bytes
+/// beyond its request.
 async fn departed(connection: &TcpStream, waits: &Answering) {
     loop {
         sleep(DEPARTURE_CHECK).await;
@@ -192,7 +190,7 @@ async fn departed(connection: &TcpStream, waits: &Answering) {
     }
 }
 
-/// The address without what clients put in it too much: `//v1/models/` is `/v1/models`.
+/// Removes empty path segments: `//v1/models/` becomes `/v1/models`.
 fn normal(uri: &Uri) -> Uri {
     let path = uri.path();
     if !path.contains("//") && (path.len() == 1 || !path.ends_with('/')) {
@@ -211,18 +209,19 @@ fn normal(uri: &Uri) -> Uri {
     Uri::from_parts(parts).unwrap_or_else(|_| uri.clone())
 }
 
-/// Whether a connection's request has arrived whole and its answer is not out yet. In the extensions of every request.
+/// Whether a connection has received a whole request and not yet sent its response. Every request has it as an
+/// extension.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Answering(Arc<AtomicBool>);
 
 impl Answering {
-    /// The request has arrived.
+    /// Marks the request as received.
     pub fn begin(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Marks the end of an answer when dropped.
+/// Marks the response as sent when dropped.
 struct Ended(Answering);
 
 impl Drop for Ended {
@@ -231,7 +230,7 @@ impl Drop for Ended {
     }
 }
 
-/// The body of an answer.
+/// A response body that clears [`Answering`] when dropped.
 struct Answer {
     body: Body,
     _ended: Ended,
@@ -254,7 +253,7 @@ impl HttpBody for Answer {
     }
 }
 
-/// The connections that are open.
+/// The registry of open connections.
 #[derive(Debug, Default)]
 struct Open(Mutex<Places>);
 
@@ -265,17 +264,17 @@ struct Places {
     taken: BTreeMap<u64, Taken>,
 }
 
-/// What others know of an open connection.
+/// The shared state of an open connection.
 #[derive(Debug, Clone, Default)]
 struct Taken {
     answering: Answering,
-    /// Cancelled when another connection needs the place.
+    /// Cancelled when another connection needs the slot.
     evicted: CancellationToken,
     /// Cancelled once the connection is closed.
     closed: CancellationToken,
 }
 
-/// The place of an open connection, free again when dropped.
+/// The slot of an open connection, released on drop.
 struct Place {
     open: Arc<Open>,
     number: u64,
@@ -283,8 +282,8 @@ struct Place {
 }
 
 impl Open {
-    /// A place for one more. Where all are taken, the oldest connection that is not being answered loses its own; also returns what is cancelled
-    /// once that one is closed.
+    /// Takes a slot. If none is free, it evicts the oldest connection without a request in progress, and also returns a
+    /// token that is cancelled once that connection is closed.
     fn enter(self: &Arc<Self>, connections_max: usize) -> Option<(Place, Option<CancellationToken>)> {
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut closed = None;
@@ -309,11 +308,11 @@ impl Drop for Place {
     }
 }
 
-/// A connection whose writes fail once the other side has taken nothing for a while.
+/// A connection with a write timeout.
 struct Impatient {
     io: Arc<TcpStream>,
     patience: Duration,
-    /// Runs while a write waits.
+    /// The deadline of the pending write.
     until: Option<Pin<Box<Sleep>>>,
 }
 
@@ -331,7 +330,7 @@ impl Impatient {
     }
 }
 
-/// Tries `operation` as often as the connection is ready for it.
+/// Retries `operation` whenever the socket is ready, until it does not block.
 fn when_ready<T>(
     mut ready: impl FnMut() -> Poll<io::Result<()>>,
     mut operation: impl FnMut() -> io::Result<T>,
@@ -372,7 +371,7 @@ impl AsyncWrite for Impatient {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Nothing is kept here.
+        // Writes are not buffered.
         Poll::Ready(Ok(()))
     }
 

@@ -1,20 +1,19 @@
-//! Which web pages may ask this API: cross-origin resource sharing, in browsers' terms.
+//! Cross-origin resource sharing (CORS).
 //!
-//! Browsers keep scripts of other sites from reading replies unless the API allows their origin. The invariant: without
-//! `--cors` none is allowed.
+//! Invariant: without `--cors`, no other origin is allowed, so browsers keep other sites' scripts from reading replies.
 
 use axum::http::HeaderValue;
 use axum::http::header::RETRY_AFTER;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer};
 
-/// The origins whose scripts may ask; none by default.
+/// The allowed origins; none by default.
 #[derive(Debug, Clone, Default)]
 pub struct Cors {
     /// In lower case.
     origins: Vec<String>,
 }
 
-/// A value of `--cors` that is no origin.
+/// A value of `--cors` that is not an origin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "--cors {0}: an origin is a scheme and a host, such as http://localhost:3000; * matches any text, as in app://*"
@@ -25,7 +24,7 @@ impl Cors {
     /// Allows these origins. A `*` matches any text, as in `OLLAMA_ORIGINS`, so `*` alone allows every origin.
     ///
     /// # Errors
-    /// Names the first that is none.
+    /// Names the first invalid origin.
     pub fn new(origins: &[String]) -> Result<Self, BadOrigin> {
         let origin = |given: &String| {
             let bad = || BadOrigin(given.clone());
@@ -37,13 +36,12 @@ impl Cors {
         Ok(Self { origins: origins.iter().map(origin).collect::<Result<_, _>>()? })
     }
 
-    /// Whether scripts of this origin may ask.
     pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
         let origin = String::from_utf8_lossy(origin.as_bytes()).to_ascii_lowercase();
         self.origins.iter().any(|pattern| matches(pattern, &origin))
     }
 
-    /// Answers browsers that ask what they may do, and marks the replies that they may read.
+    /// The layer that answers preflight requests and adds the CORS headers. `None` if no origin is allowed.
     pub(super) fn layer(&self) -> Option<CorsLayer> {
         let origin = match &self.origins[..] {
             [] => return None,
@@ -53,7 +51,7 @@ impl Cors {
                 AllowOrigin::predicate(move |origin, _| cors.allows(origin))
             }
         };
-        // Browsers ask once more before they let a public page reach a private address.
+        // Browsers need a further permission before a public page may reach a private address.
         let layer = CorsLayer::new().allow_origin(origin).allow_private_network(true).expose_headers([RETRY_AFTER]);
         Some(layer.allow_headers(AllowHeaders::mirror_request()).allow_methods(AllowMethods::mirror_request()))
     }

@@ -1,11 +1,11 @@
-//! Everything that can go wrong with a request, in OpenAI's error shape.
+//! API errors, with their HTTP status, code and `Retry-After`.
 //!
-//! Owns the shape `{"error": {"message", "type", "param", "code"}}` and the choice of HTTP status, code and
-//! `Retry-After` for each fault. The invariant: no reply with a status of 400 or above leaves this API in any other
-//! shape (but Anthropic's and Ollama's, at their endpoints), so that a client needs only one error path; and every message says what was wrong and what to do about it.
+//! Invariants: every response with a status of 400 or above has the shape `{"error": {"message", "type", "param",
+//! "code"}}`, or Anthropic's or Ollama's at their endpoints, so a client needs one error path; and every message states
+//! the cause and the remedy.
 //!
-//! The module does not know how a fault arose. Statuses are chosen by how clients react to them: clients retry 429 and
-//! 503 after the requested pause, and report 400, 401 and 404 to their user.
+//! Statuses are chosen by how clients react: they retry 429 and 503 after the requested delay, and report 400, 401 and
+//! 404 to their user.
 
 use axum::Json;
 use axum::body::Body;
@@ -18,26 +18,26 @@ use serde_json::json;
 
 use crate::service::{Readiness, ServiceError};
 
-/// Values of `Retry-After`, in seconds. A place is free as soon as an answer ends; weights take longer to arrive; an
+/// Values of `Retry-After`, in seconds. A slot is free as soon as a completion ends; weights take longer to arrive; an
 /// expert without a replica waits until the mesh detects a dead node and moves its experts.
 pub(super) const RETRY_BUSY_S: u32 = 1;
 pub(super) const RETRY_NOT_READY_S: u32 = 2;
 const RETRY_MISSING_S: u32 = 5;
-/// Templates, grammar compilers and other sources of errors may quote their whole input. A message keeps this much of each of its ends.
+/// The bytes kept from each end of a long message. Templates and grammar compilers may quote their whole input.
 const MESSAGE_END_BYTES: usize = 1000;
 
-/// A refusal or failure, ready to be sent.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
     /// HTTP status, if the reply has not begun yet.
     pub status: StatusCode,
     /// OpenAI's error type, a coarse class.
     pub kind: &'static str,
-    /// What was wrong and what to do, in words.
+    /// The cause and the remedy.
     pub message: String,
     /// The field at fault, as a path such as `messages[0].content`.
     pub param: Option<String>,
-    /// The fault's machine-readable name.
+    /// A machine-readable code.
     pub code: Option<&'static str>,
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
@@ -48,12 +48,12 @@ impl ApiError {
         Self { status, kind, message: abridge(message.into()), param: None, code: None, retry_after_s: None }
     }
 
-    /// A fault of the request as a whole.
+    /// A 400 for the request as a whole.
     pub fn request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid_request_error", message)
     }
 
-    /// A fault of one field.
+    /// A 400 for one field.
     pub fn field(param: impl Into<String>, message: impl Into<String>) -> Self {
         Self { param: Some(param.into()), ..Self::request(message) }
     }
@@ -73,19 +73,19 @@ impl ApiError {
         Self::refused(StatusCode::UNAUTHORIZED, message).code("invalid_api_key")
     }
 
-    /// A bug in this node.
+    /// A 500 for a bug in this node.
     pub(super) fn internal(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message).code("internal_error")
     }
 
-    /// A limit that other requests have reached.
+    /// A 429 for a limit that other requests have reached.
     pub(super) fn busy(message: impl Into<String>) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
             .code("rate_limit_exceeded")
             .retry_after(RETRY_BUSY_S)
     }
 
-    /// The same error, with a code.
+    /// Sets the code.
     #[must_use]
     pub fn code(self, code: &'static str) -> Self {
         Self { code: Some(code), ..self }
@@ -162,7 +162,7 @@ impl ApiError {
 
     /// The reply's body in Ollama's shape.
     pub(super) fn ollama(&self) -> serde_json::Value {
-        // Apps look for these words.
+        // Ollama apps match on this prefix.
         let prefix = if self.code == Some("model_not_found") { "model not found: " } else { "" };
         json!({ "error": format!("{prefix}{}", self.message) })
     }
@@ -189,8 +189,8 @@ fn abridge(message: String) -> String {
     format!("{}…{}", &message[..head], &message[tail..])
 }
 
-/// Adds the node's progress: what the node waits for, unless the message says so already; the share of the model held
-/// somewhere; and the node's own weights. A node that was ready is on its way out, and has no progress to report.
+/// Appends the node's progress: what it waits for, unless the message already says so; the model's coverage; and the
+/// node's own weights. A node that reports ready is shutting down, and has no progress to report.
 fn with_progress(message: String, readiness: &Readiness) -> String {
     if readiness.ready {
         return message;

@@ -1,9 +1,7 @@
-//! A JSON object read field by field, so that every refusal names the field, its value and what is accepted.
+//! Reads a JSON object field by field, so that every error names the field, its value and the accepted values.
 //!
-//! The invariant: a field that was not read is named, by [`Fields::finish`] or else in the request's [`Ignored`] list when its
-//! object is dropped. `null` counts as absent, as OpenAI's clients intend, and a whole number may be written as `256.0`.
-//!
-//! The module knows JSON and OpenAI's error shape, and nothing about chats.
+//! Invariant: an unread field is reported, by [`Fields::finish`] or else in the request's [`Ignored`] list when its
+//! object is dropped. `null` counts as absent, as OpenAI's clients intend, and an integer may be written as `256.0`.
 
 use std::fmt::Display;
 
@@ -14,16 +12,16 @@ use super::ignored::{Ignored, is_unset};
 
 /// Messages quote at most this many characters of a client's value.
 const QUOTED_CHARS_MAX: usize = 60;
-/// What PowerShell writes in place of an object or array that is nested more than two levels deep.
+/// The prefixes of the text that PowerShell writes for an object or array nested more than two levels deep.
 const POWERSHELL_STUBS: [&str; 3] = ["System.Collections.", "System.Object[]", "@{"];
 
-/// The fields of an object that are still to be read.
+/// The unread fields of an object.
 #[derive(Debug)]
 pub(super) struct Fields {
     left: Map<String, Value>,
     /// The prefix of field names in messages: empty, or for example `messages[0].`.
     path: String,
-    /// That of the whole request.
+    /// Shared by the whole request.
     pub ignored: Ignored,
 }
 
@@ -42,7 +40,7 @@ impl Fields {
         Self::of_request(super::json::parse(body)?)
     }
 
-    /// The same for a body that is parsed already.
+    /// Like [`parse`](Self::parse), for a body that is already a JSON value.
     pub fn of_request(body: Value) -> Result<Self, ApiError> {
         match body {
             Value::Object(left) => Ok(Self { left, path: String::new(), ignored: Ignored::default() }),
@@ -61,22 +59,22 @@ impl Fields {
         }
     }
 
-    /// The fields of a field that must be an object.
+    /// Takes a field that must be an object.
     pub fn object(&mut self, name: &str) -> Result<Option<Self>, ApiError> {
         self.take(name).map(|value| Self::nested(value, &self.path(name), &self.ignored)).transpose()
     }
 
-    /// A field's name with the path to it.
+    /// The full path of a field.
     pub fn path(&self, name: &str) -> String {
         format!("{}{name}", self.path)
     }
 
-    /// The field's raw value.
+    /// Takes the field's raw value.
     pub fn take(&mut self, name: &str) -> Option<Value> {
         self.left.remove(name).filter(|value| !value.is_null())
     }
 
-    /// A copy of the field's value, `null` where it is absent. The field is still to be read.
+    /// A copy of the field's value, or `null` if it is absent. The field stays unread.
     pub fn peek(&self, name: &str) -> Value {
         self.left.get(name).cloned().unwrap_or_default()
     }
@@ -101,7 +99,7 @@ impl Fields {
         }
     }
 
-    /// A number for which `inside` holds; `range` says the same in words.
+    /// Takes a number for which `inside` holds. `range` describes that condition for the error.
     pub fn number(&mut self, name: &str, range: &str, inside: impl Fn(f64) -> bool) -> Result<Option<f32>, ApiError> {
         let Some(value) = self.take(name) else {
             return Ok(None);
@@ -111,7 +109,7 @@ impl Fields {
         if inside(number) { Ok(Some(number as f32)) } else { Err(outside(&path, &value, range)) }
     }
 
-    /// A whole number from `min` to `max`, both included.
+    /// Takes an integer from `min` to `max`, inclusive.
     pub fn integer(&mut self, name: &str, min: i64, max: i64) -> Result<Option<i64>, ApiError> {
         let Some(value) = self.take(name) else {
             return Ok(None);
@@ -129,7 +127,7 @@ impl Fields {
         inside.map(Some).ok_or_else(|| outside(&path, &value, &range))
     }
 
-    /// A field that this API knows but does not support. Values that ask for nothing (`harmless`) are accepted.
+    /// Refuses a known but unsupported field, unless its value is `harmless`.
     pub fn unsupported(&mut self, name: &str, harmless: impl Fn(&Value) -> bool) -> Result<(), ApiError> {
         match self.take(name) {
             Some(value) if !harmless(&value) => {
@@ -153,7 +151,7 @@ impl Fields {
         self.left.clear();
     }
 
-    /// Lists a field that changes nothing here, unless its value asks for what happens anyway (`is_met`).
+    /// Lists a field as having no effect, unless its value requests the default behaviour (`is_met`).
     pub fn no_effect(&mut self, name: &str, is_met: impl Fn(&Value) -> bool) {
         if self.take(name).is_some_and(|value| !is_met(&value)) {
             self.ignored.no_effect(&self.path(name));
@@ -174,15 +172,15 @@ impl Fields {
         names
     }
 
-    /// The request's [`unknown`](Self::unknown) fields, then all that was listed while it was read. Its nested objects must have
-    /// been dropped.
+    /// The request's [`unknown`](Self::unknown) fields, then all that was listed while it was read. Its nested objects
+    /// must have been dropped.
     pub fn finish(self) -> Vec<String> {
         let ignored = self.ignored.clone();
         [self.unknown(), ignored.take()].concat()
     }
 }
 
-/// A whole number, however it is written.
+/// An integer, even if it is written as a float.
 pub(super) fn whole(value: &Value) -> Option<i64> {
     let exact = |number: f64| (number.fract() == 0.0 && number.abs() < 2f64.powi(53)).then_some(number as i64);
     value.as_i64().or_else(|| value.as_f64().and_then(exact))

@@ -1,7 +1,7 @@
 //! The entries of `coel.ignored` for the parts of a request that were accepted and not applied.
 //!
-//! An entry is a path, followed by its reason in parentheses. An unknown field at the top of a request has no reason, and
-//! `--strict-api` refuses it. It accepts the reasons that are defined here.
+//! An entry is a path, followed by its reason in parentheses. An unknown field at the top of a request has no reason,
+//! and `--strict-api` refuses it. It accepts the reasons that are defined here.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -25,7 +25,7 @@ pub(super) fn is_tolerated(entry: &str) -> bool {
     [NOT_ENFORCED, NO_EFFECT, OMITTED].iter().any(|reason| entry.ends_with(reason))
 }
 
-/// Shortens a reply's list to its limit.
+/// Truncates a reply's list to its limit.
 pub(super) fn abridge(entries: &mut Vec<String>) {
     if entries.len() > ENTRIES_MAX {
         entries.truncate(ENTRIES_MAX);
@@ -46,7 +46,8 @@ pub(super) fn is_unset(value: &Value) -> bool {
 
 /// Collects the entries of one request while it is read. Clones share the list.
 ///
-/// A history repeats its fields in every message, so of the entries that differ only in their indices, the first is kept.
+/// A history repeats its fields in every message, so of the entries that differ only in their indices, the first is
+/// kept.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ignored(Rc<RefCell<Entries>>);
 

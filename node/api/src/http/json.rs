@@ -1,4 +1,4 @@
-//! Turns the bytes of a request body into JSON, or into an error that names the place and the likely cause.
+//! Parses a request body as JSON, with errors that name the position and the likely cause.
 //!
 //! Bodies come from editors and shells as well as from SDKs. Any unambiguous encoding is read. Broken syntax is never
 //! repaired, because a guess could change the prompt.
@@ -34,7 +34,7 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     })?;
     // cmd.exe's `copy` ends a file with Ctrl-Z.
     let json = decoded.trim_end_matches('\u{1a}');
-    // The replacement keeps every position.
+    // The replacement has the same length, so error positions stay valid.
     serde_json::from_slice(&mend_surrogates(json.as_bytes())).map_err(|error| explain(json, &error))
 }
 
@@ -72,7 +72,7 @@ fn explain(json: &str, error: &serde_json::Error) -> ApiError {
     ApiError::request(format!("the request body is not valid JSON: {fault}{place}{cause}"))
 }
 
-/// What a shell or a client did to the whole body, judged by its beginning.
+/// Guesses from the start of the body how a shell or a client mangled it.
 fn sender_cause(json: &str) -> Option<String> {
     let key = json.strip_prefix('{').map(str::trim_start).unwrap_or_default();
     let is_form = json.starts_with("%7B")
@@ -97,7 +97,7 @@ fn sender_cause(json: &str) -> Option<String> {
     })
 }
 
-/// What is wrong at the beginning of `rest`, where the parser's own words do not say how to fix it.
+/// A hint for the error at the start of `rest`, if the parser's message does not say how to fix it.
 fn local_cause(fault: &str, rest: &str) -> Option<&'static str> {
     let begins = |words: &[&str]| words.iter().any(|word| rest.starts_with(word));
     Some(match fault {
@@ -113,7 +113,7 @@ fn local_cause(fault: &str, rest: &str) -> Option<&'static str> {
     })
 }
 
-/// The path of the value that is being written where `json`, the valid beginning of a document, ends.
+/// The path of the open value at the end of `json`, which is a valid prefix of a document.
 fn path_at_end(json: &str) -> String {
     enum Level<'a> {
         Item(usize),
@@ -150,8 +150,7 @@ fn path_at_end(json: &str) -> String {
     levels.iter().map(step).collect::<String>().trim_start_matches('.').to_owned()
 }
 
-/// JSON with U+FFFD in place of each half of a surrogate pair that stands alone: JavaScript cuts emoji in half and writes
-/// such halves, which are no text.
+/// Replaces each escaped lone surrogate with U+FFFD. JavaScript produces them when it cuts an emoji in half.
 fn mend_surrogates(json: &[u8]) -> Vec<u8> {
     let unit = |at: usize| {
         let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;

@@ -41,8 +41,8 @@ impl JsonType {
         )))
     }
 
-    /// Converts a body in a legacy character set to UTF-8. Clients also put such a label on UTF-8, so a valid body stays
-    /// as it is.
+    /// Converts a body in a legacy character set to UTF-8. Clients also put such a label on UTF-8, so a valid body
+    /// stays as it is.
     ///
     /// # Errors
     /// 415 for a character set that is not known here.
@@ -67,8 +67,8 @@ impl JsonType {
 
 /// Labels a body of any other type as JSON, unless a web page sent it whose origin is not allowed.
 ///
-/// Browsers add `Origin` to every POST, and scripts cannot remove it. Old ones left it out of forms, so the other headers that
-/// mark a browser count too.
+/// Browsers add `Origin` to every POST, and scripts cannot remove it. Old ones left it out of forms, so the other
+/// headers that mark a browser count too.
 pub(super) fn assume_json(headers: &mut HeaderMap, cors: &Cors) {
     let is_trusted = match headers.get(ORIGIN) {
         Some(origin) => cors.allows(origin),

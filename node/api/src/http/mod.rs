@@ -1,19 +1,20 @@
-//! The node over HTTP: OpenAI's API, Anthropic's and Ollama's, health and metrics, and a page for people.
+//! The HTTP server: OpenAI's, Anthropic's and Ollama's APIs, health, metrics and the dashboard.
 //!
-//! Owns the translation between these APIs and [`Service`], and nothing else: apart from stored responses, the
-//! module keeps no state of a generation that outlives its connection, and sees a node only through that trait. The invariants: every fault is
-//! reported in OpenAI's error shape; a closed connection cancels its generation, because the receiver lives in the
-//! reply's body; and a request body is limited in size and in time before it is parsed.
+//! It only translates between these APIs and [`Service`], and sees a node only through that trait. Apart from stored
+//! responses, no state of a generation outlives its connection. Invariants: every error has its API's error shape;
+//! closing a connection cancels its generation, because the response body owns the receiver; and a request body is
+//! limited in size and time before it is parsed.
 //!
-//! - [`openai`], [`responses`], [`anthropic`]: requests of each dialect, read into one form and checked, pure.
-//! - `ollama`: Ollama's routes and requests. `models`: the model that a request selects.
-//! - `reply`: replies and stream chunks of each dialect, built from tokens, pure. `answer`: from the one to the other.
-//! - `stream`: the events of the answers to a request as one reply or as a stream.
-//! - `connections`: who is connected, and for how long. `routes`: the table of routes. `body`: the reading of bodies.
-//! - `error`: every fault in OpenAI's shape. `fields`: a JSON object read field by field. `ignored`: what was not applied.
-//! - `media_type`, `json`: from a body's bytes to JSON. `tool_result`: the parts of a tool result as text.
-//! - `page`: the page at `/`, and the mesh as it shows it.
-//! - `auth`: the API key, and who may do without one. `cors`: the web pages that may ask.
+//! | Modules | Job |
+//! |---|---|
+//! | [`openai`], [`responses`], [`anthropic`], `ollama` | Parse and validate each dialect's requests |
+//! | `models`, `answer` | Resolve the model, and submit the request |
+//! | `reply`, `stream` | Build replies and chunks from tokens, and send them |
+//! | `connections`, `routes`, `body` | Connection limits, routing, and reading bodies |
+//! | `media_type`, `json`, `fields` | Decode a body, and read it field by field |
+//! | `error`, `ignored`, `tool_result` | Errors, `coel.ignored`, and tool results as text |
+//! | `auth`, `cors`, `origin` | The API key, cross-origin requests, and detecting local clients |
+//! | `page` | The dashboard |
 //!
 //! TLS and quotas are deliberately left to a reverse proxy.
 
@@ -57,28 +58,27 @@ use crate::service::Service;
 use coel_base::system::open_files_max;
 use connections::Limits;
 
-/// Who may ask, and how strictly requests are read.
+/// Access control and validation settings.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// The key that requests must carry.
     pub auth: Auth,
     /// Whether fields that this API does not know are refused.
     pub strict: bool,
-    /// The web pages whose scripts may ask.
+    /// The origins that may make cross-origin requests.
     pub cors: Cors,
 }
 
-/// How long silence may last, and how long answers may go on once the server stops. A service ends its own generations when its
-/// node stops; the limits of a stop are for a service that does not, and for clients that do not read.
+/// The server's timeouts. A service ends its own generations when its node stops; the shutdown timeouts cover a service
+/// that does not, and clients that do not read.
 #[derive(Debug, Clone, Copy)]
 struct Patience {
-    /// A stream without a token sends a heartbeat after this time, and again: clients and proxies close silent connections.
+    /// The heartbeat interval of a stream without tokens. Clients and proxies close idle connections.
     keepalive: Duration,
-    /// From the shutdown until running answers are ended with an error.
+    /// From the start of a shutdown until running generations are ended with an error.
     drain: Duration,
     /// From then until the server stops waiting for connections.
     farewell: Duration,
-    /// What clients may take.
     limits: Limits,
 }
 
@@ -97,15 +97,15 @@ impl Default for Patience {
     }
 }
 
-/// A quarter of the descriptors that this process may have: the mesh, the disk and the control socket need the others.
+/// A quarter of the process's file descriptor limit. The mesh, the disk and the control socket need the rest.
 fn connections_max() -> usize {
     (open_files_max() / 4).clamp(8, 1024)
 }
 
 /// Serves the API on the listeners until `shutdown` completes.
 ///
-/// From then on no connection is accepted, idle ones are closed, and running answers may finish. Answers that do not
-/// finish within ten seconds are ended with an error. Returns at most a second later, whatever the clients do.
+/// It then accepts no connections, closes idle ones, and lets running requests finish. After ten seconds they are ended
+/// with an error. It returns at most a second later, whatever the clients do.
 pub async fn serve(
     listeners: Vec<TcpListener>,
     service: Arc<dyn Service>,

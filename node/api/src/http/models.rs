@@ -1,4 +1,4 @@
-//! `/v1/models`: the models and their adapters, and the one that a request names.
+//! `/v1/models`, and the resolution of a request's `model` to a model or an adapter.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,10 @@ const MODEL_QUOTED_CHARS_MAX: usize = 256;
 
 /// The tag that Ollama's clients add to a name without one.
 pub(super) const LATEST: &str = ":latest";
-/// What Ollama's clients put before the name of a model on the Hugging Face Hub.
+/// The prefixes that Ollama's clients give to models on the Hugging Face Hub.
 const HUB_PREFIXES: [&str; 2] = ["hf.co/", "huggingface.co/"];
 
-/// What a request can name, at one moment.
+/// A snapshot of the models, aliases and adapters.
 pub(super) struct Catalog {
     /// The default first.
     pub models: Vec<ModelInfo>,
@@ -46,7 +46,7 @@ impl Catalog {
         }
     }
 
-    /// The catalog in which to look up `asked`. A node that has just joined or returned may not have heard of it yet.
+    /// A snapshot for looking up `asked`, refreshed if that is unknown. A node that has just joined may be out of date.
     pub async fn for_name(app: &App, asked: Option<&str>) -> Self {
         let catalog = Self::of(app);
         if catalog.find(asked).is_ok() {
@@ -65,7 +65,7 @@ impl Catalog {
         self.models.iter().find(|model| model.id == id)
     }
 
-    /// A model by its id or name, else by an alias, else by a similar name or a word for the default.
+    /// Finds a model by its id or name, else by an alias, else by a similar name or a name for the default.
     fn model(&self, asked: &str) -> Option<&ModelInfo> {
         let exact = self.models.iter().find(|model| model.id == asked || model.name == asked);
         let similar_alias = || self.aliases.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(asked));
@@ -89,7 +89,7 @@ impl Catalog {
         }
     }
 
-    /// What the `model` of a request selects. `NAME` and `NAME:latest` are the same, unless both exist. So are
+    /// Resolves the `model` of a request. `NAME` and `NAME:latest` are equivalent unless both exist, and so are
     /// `ORG/NAME` and `hf.co/ORG/NAME`.
     pub fn find(&self, asked: Option<&str>) -> Result<Selected<'_>, ServiceError> {
         let base = |model| Selected { model, adapter: None };

@@ -1,7 +1,7 @@
-//! The page at `/`: its files, which are part of the program, and the mesh as server-sent events.
+//! Serves the dashboard at `/`: its embedded files, and the mesh's state as server-sent events.
 //!
-//! The invariants: the page asks nobody but the node it came from, and runs no script but its own, whatever peers call themselves
-//! ([`POLICY`]); and a look at the mesh ends with the server at once. How the mesh is shown is left to the files in `page/`.
+//! Invariants: the page contacts only the node that served it and runs only its own scripts, whatever names peers have
+//! ([`POLICY`]); and an event stream ends as soon as the server stops. The rendering is in `page/`.
 
 mod markdown;
 
@@ -32,7 +32,7 @@ const MESH: &str = "/v1/coel/mesh";
 /// The longest reply that is shown as Markdown.
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
-/// Each file with its text.
+/// The name and content of each file.
 const FILES: [(&str, &str); 15] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
@@ -57,7 +57,7 @@ pub(super) fn routes() -> Router<App> {
     FILES.iter().fold(page, |page, (name, text)| page.route(&format!("/page/{name}"), get(async || file(name, text))))
 }
 
-/// Whether a path is for everybody. What may be seen there depends on the [`Audience`].
+/// Whether a path is public. Its content depends on the [`Audience`].
 pub(super) fn is_open(path: &str) -> bool {
     let is_file = |name: &str| FILES.iter().any(|(file, _)| *file == name);
     path == "/" || path == MESH || path.strip_prefix("/page/").is_some_and(is_file)
@@ -75,7 +75,7 @@ fn file(name: &str, text: &'static str) -> Response {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // Another version of the program has other files.
+        // The files change with each release.
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, text).into_response()
@@ -93,10 +93,10 @@ async fn parse_markdown(State(app): State<App>, request: Request) -> Result<Resp
     Ok(([(CONTENT_TYPE, "application/json")], nodes).into_response())
 }
 
-/// The overview of the default model or of `?model=ID`, and then what changes of it.
+/// Streams the overview of the default model or of `?model=ID`, and then its changes.
 async fn mesh(State(app): State<App>, Extension(audience): Extension<Audience>, RawQuery(query): RawQuery) -> Response {
     let model = query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("model="));
-    // Without the key, the answer must not show which models exist.
+    // Without the key, the response must not reveal which models exist.
     let overviews = match model.filter(|_| audience == Audience::KeyHolders) {
         Some(model) => app.service.overview_of(model),
         None => app.service.overview(),

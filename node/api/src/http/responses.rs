@@ -1,7 +1,7 @@
-//! Reads requests in the format of OpenAI's responses: `POST /v1/responses`.
+//! Parses requests of OpenAI's Responses API: `POST /v1/responses`.
 //!
-//! - `items`: the conversation. `tools`: what the model may call. `names`: what the model calls each tool.
-//! - `store`: earlier responses. `references`: what a request takes from them. `routes`: the handlers.
+//! - `items`: the conversation. `tools`: the callable tools. `names`: their flat names for the model.
+//! - `store`: stored responses. `references`: resolving references to them. `routes`: the handlers.
 
 mod items;
 mod names;
@@ -30,7 +30,7 @@ pub(super) use store::Keeper;
 
 /// Fields that label a request, or that concern hosted tools.
 const LABELS: &[&str] = &["include", "client_metadata", "max_tool_calls"];
-/// Fields that a reply repeats.
+/// Fields that a reply echoes.
 const REPEATED: &[&str] = &[
     "instructions",
     "tool_choice",
@@ -44,12 +44,12 @@ const REPEATED: &[&str] = &[
     "previous_response_id",
 ];
 
-/// A request, and what its reply holds until it ends.
+/// A parsed request, with the data that its reply keeps until it ends.
 struct Read {
     submission: Submission,
-    /// The items that are stored with the response, unless that is not stored.
+    /// The items to store with the response. `None` if it is not stored.
     conversation: Option<Vec<Item>>,
-    /// The memory of these and of the fields that the reply repeats.
+    /// The memory of these items and of the echoed fields.
     held_bytes: usize,
 }
 
@@ -57,7 +57,7 @@ struct Read {
 struct Input {
     path: String,
     value: Value,
-    /// The same, if it comes from the store.
+    /// The stored item, if it came from the store.
     stored: Option<Item>,
 }
 
@@ -126,7 +126,7 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     }
     let mut chat = Conversation { messages: history.messages, ..Conversation::default() };
     let form = take_settings(&mut fields, &mut chat)?;
-    // A response holds one answer.
+    // A response has one completion.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
     let mut asked = common(&mut fields, seed)?;
     asked.ignored.extend(offer.ignored.into_iter().chain(history.ignored));
@@ -151,7 +151,7 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     asked.repeated = repeated;
 
     fields.unsupported("background", |value| *value == false)?;
-    // It is repeated and stored.
+    // It is echoed and stored.
     fields.consume(&["metadata"]);
     fields.labels(LABELS);
     fields.no_effect("truncation", |mode| mode == "disabled");
@@ -159,7 +159,7 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     Ok(Read { submission: Submission::new(openai::finish(asked, fields)?, budget), conversation, held_bytes })
 }
 
-/// Reads `text` and `reasoning` into the chat's variables, and returns the form of the answer.
+/// Reads `text` and `reasoning` into the chat's variables, and returns the structured output constraint.
 fn take_settings(fields: &mut Fields, chat: &mut Conversation) -> Result<Option<Form>, ApiError> {
     let mut form = None;
     if let Some(mut text) = fields.object("text")? {

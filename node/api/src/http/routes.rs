@@ -1,10 +1,10 @@
-//! Routing: the table of routes, and the check of the key.
+//! The route table and the authentication middleware.
 //!
-//! The invariants: the key is checked before anything else about a request, including whether its path exists; a body
-//! is read within limits ([`body`]) before it is parsed; and a request reaches the service only after [`openai`] has
+//! Invariants: the key is checked before anything else, including whether the path exists; a body is read within limits
+//! ([`body`]) before it is parsed; and a request reaches the service only after a parser such as [`openai`] has
 //! accepted it.
 //!
-//! Handlers decide nothing: they read, and leave the rest to `answer`.
+//! Handlers only parse, and leave the rest to `answer`.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -40,21 +40,19 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 pub(super) struct App {
     pub service: Arc<dyn Service>,
     auth: Auth,
-    /// The web pages that may ask.
     pub cors: Cors,
     /// Whether fields that this API does not know are refused.
     pub strict: bool,
-    /// Those that were logged.
+    /// The unknown field names that were logged.
     pub ignored: Arc<Mutex<BTreeSet<String>>>,
-    /// What large bodies wait for.
+    /// The memory and the parsing lock for large bodies.
     pub turns: Turns,
-    /// The stored responses.
     pub responses: Store,
-    /// How long a stream may be silent.
+    /// The heartbeat interval of streams.
     pub keepalive: Duration,
     /// Cancelled when the server begins to stop.
     pub stopping: CancellationToken,
-    /// Cancelled when running answers must end.
+    /// Cancelled when running generations must end.
     pub closing: CancellationToken,
     /// Unix seconds. Stands for the creation date of models, which have none.
     pub started: u64,
@@ -99,12 +97,12 @@ pub(super) fn router(
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_route)
         .layer(middleware::from_fn_with_state(app.clone(), guard))
-        // Around the key's check: a browser asks what it may send before it sends a key.
+        // Outside the key check, because a preflight request has no key.
         .layer(tower::util::option_layer(cors.layer()))
         .with_state(app)
 }
 
-/// Opens the request's span, checks the key, and notes who asks.
+/// Opens the request's span, checks the key, and records the [`Audience`].
 async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let span = tracing::info_span!("http", method = %request.method(), path);
@@ -120,7 +118,7 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             Ok(_) if ollama::is_probe(&request) => ollama::probe(),
             Ok(audience) => {
                 request.extensions_mut().insert(audience);
-                // Otherwise the connection would close without a reply, and clients would blame the network.
+                // A panic would otherwise close the connection without a response, and look like a network error.
                 let handler = super::origin::scope(super::origin::is_made_locally(&request), next.run(request));
                 let handled = AssertUnwindSafe(handler).catch_unwind().await;
                 handled
@@ -164,7 +162,7 @@ async fn wrong_method(request: Request) -> Response {
 async fn ready(State(app): State<App>, Extension(audience): Extension<Audience>) -> Response {
     let mut readiness = app.service.readiness();
     if audience == Audience::Anyone {
-        // They name nodes and files.
+        // These fields name nodes and files.
         (readiness.waiting_for, readiness.problem) = (None, None);
     }
     if readiness.ready {

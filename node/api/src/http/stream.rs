@@ -1,8 +1,8 @@
-//! The events of the answers to one request, as one reply or as a stream: server-sent events, or lines of JSON.
+//! Sends the events of a request's completions as one reply, or as a stream of server-sent events or JSON lines.
 //!
-//! The invariants: the receivers live in the reply's future or body, so that a closed connection drops them and cancels the
-//! generations; and a stream ends in exactly one of two ways: as its dialect ends one, or with an error and nothing after it. A service that falls silent (its channel closes without a last event) is an error, never an
-//! answer that looks complete.
+//! Invariants: the reply's future or body owns the receivers, so closing the connection cancels the generations; and a
+//! stream ends either with its dialect's closing chunks or with one error. A channel that closes without a final event
+//! is an error, never a reply that looks complete.
 //!
 //! The module does not know what the chunks contain.
 
@@ -27,29 +27,29 @@ use super::error::ApiError;
 use super::reply::{Accepted, Chunk, Reply};
 use crate::service::{Event, RouteUsage, ServiceError, TracedAnswer, Usage};
 
-/// How long a stream's headers wait for the first event, so that a fault before the first token has a status of its
-/// own. If the prompt takes longer, the headers go out first, so that no client gives up on a silent connection.
+/// How long a stream's headers wait for the first event, so that an early error gets its own status. After that they
+/// are sent anyway, so that clients do not time out during a long prefill.
 const FIRST_EVENT: Duration = Duration::from_secs(1);
 
-/// Tells nginx to pass each event on as it comes.
+/// Disables nginx's response buffering.
 pub(super) const UNBUFFERED: (HeaderName, &str) = (HeaderName::from_static("x-accel-buffering"), "no");
 pub(super) const JSON_LINES: (HeaderName, &str) = (CONTENT_TYPE, "application/x-ndjson");
 
-/// How the chunks of a stream are delimited.
+/// The delimiting of a stream's chunks.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Framing {
     ServerSent,
     Lines,
 }
 
-/// Where the events of a stream come from.
+/// The source of a stream's events.
 pub(super) enum Source {
     /// The request waits for its model to load. Dropping the future cancels it.
     Waiting(BoxFuture<'static, Result<(Events, Accepted), ServiceError>>),
     Running(Events),
 }
 
-/// The events of several answers, each with the index of its answer.
+/// The merged events of several completions, each with its completion's index.
 pub(super) struct Events {
     answers: SelectAll<BoxStream<'static, (usize, Event)>>,
     /// Events that were read ahead.
@@ -59,12 +59,12 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// No answers yet. `closing` cuts them short.
+    /// Starts without completions. `closing` ends them with an error.
     pub fn new(closing: CancellationToken) -> Self {
         Self { answers: SelectAll::new(), read: VecDeque::new(), routes: Vec::new(), closing }
     }
 
-    /// Adds answers after the others.
+    /// Appends completions.
     pub fn add(&mut self, answers: Vec<TracedAnswer>) {
         for answer in answers {
             let index = self.routes.len();
@@ -83,7 +83,8 @@ impl Events {
         }
     }
 
-    /// Reads ahead until `other` resolves. It may wait for a model to unload, which in turn waits for these answers to end.
+    /// Buffers events until `other` resolves. `other` may wait for a model to unload, which waits for these
+    /// completions.
     pub async fn read_during<T>(&mut self, other: impl Future<Output = T>) -> T {
         let mut other = std::pin::pin!(other);
         loop {
@@ -95,7 +96,7 @@ impl Events {
         }
     }
 
-    /// Ends an answer of `reply`. Returns whether it was the last.
+    /// Ends a completion of `reply`. Returns whether it was the last.
     fn finish(&self, reply: &mut dyn Reply, answer: usize, reason: FinishReason, usage: Usage) -> bool {
         if let Some(route) = self.routes[answer].get() {
             reply.add_route(route.clone());
@@ -117,15 +118,15 @@ impl Events {
     }
 }
 
-/// Ends the requests that outlast the server.
+/// The error for requests that are still running when the server closes.
 pub(super) fn shutting_down() -> ServiceError {
     ServiceError::NotReady("this node is shutting down; ask another one".into())
 }
 
-/// One reply with everything, once all answers have ended.
+/// Returns the whole reply, once all completions have ended.
 ///
 /// # Errors
-/// The failure that ended an answer, or the shutdown that cut it short.
+/// The failure of a completion, or a shutdown.
 pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Result<Response, ServiceError> {
     loop {
         match events.next().await {
@@ -141,7 +142,7 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
     }
 }
 
-/// A stream of chunks, with a heartbeat whenever none has come for `keepalive`. `fault` puts a failure in OpenAI's shape.
+/// Returns a stream of chunks, with a heartbeat after each `keepalive` of silence. `fault` maps service errors.
 ///
 /// # Errors
 /// A failure before the first token.

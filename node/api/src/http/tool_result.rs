@@ -10,13 +10,14 @@ use super::error::ApiError;
 use super::fields::{mistyped, shorten};
 use super::ignored::Ignored;
 
-/// How many messages may stand between a tool's result and the user message with its attachments.
+/// The most messages between a tool result and the user message with its attachments.
 const FOLLOWING_MAX: usize = 256;
 
-/// Where a part may have its name: a tool reference, a file, a document, or an MCP resource.
+/// JSON pointers to the name of a tool reference, a file, a document or an MCP resource.
 const NAMES: [&str; 7] = ["/tool_name", "/filename", "/file/filename", "/title", "/name", "/resource/uri", "/uri"];
 
-/// Whether `kind` is the type of a message's text or attachment in any dialect. Omitting one would change what was asked.
+/// Whether `kind` is the type of a message's text or attachment in any dialect. Omitting one would change what was
+/// asked.
 pub(super) fn is_content(kind: &str) -> bool {
     let kind = kind.trim_start_matches("input_").trim_start_matches("output_").trim_end_matches("_url");
     matches!(kind, "text" | "image" | "audio" | "video" | "file" | "document" | "container_upload")
@@ -27,8 +28,8 @@ pub(super) fn is_attachment(kind: &str) -> bool {
     is_content(kind) && !kind.ends_with("text")
 }
 
-/// Whether a user message after these `messages` may carry a tool's attachments. Many APIs allow only text in the result itself,
-/// so agents send a screenshot after it.
+/// Whether a user message after these `messages` may carry a tool's attachments. Many APIs allow only text in the
+/// result itself, so agents send a screenshot after it.
 pub(super) fn precedes(messages: &[Message]) -> bool {
     let mut latest = messages.iter().rev().take(FOLLOWING_MAX);
     let turn = latest.find(|message| !matches!(message.role.as_str(), "user" | "system"));
@@ -83,12 +84,12 @@ fn plain<'a>(part: &'a Value, path: &str) -> Result<Option<&'a str>, ApiError> {
     })
 }
 
-/// What the model reads in place of a part that is not text, such as `[image omitted]` or `[file omitted: a.pdf]`. If the
-/// part wraps plain text, that follows its label.
+/// The text that replaces a non-text part, such as `[image omitted]` or `[file omitted: a.pdf]`. If the part wraps
+/// plain text, that follows its label.
 pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String {
     let kind = part["type"].as_str().filter(|kind| !kind.is_empty()).unwrap_or("unknown part");
     let kind = shorten(kind.trim_start_matches("input_").trim_end_matches("_url"));
-    // The name of a referenced tool is all that its part says, so it stays whole.
+    // A tool reference has no other content, so its name is not shortened.
     let is_reference = kind == "tool_reference";
     let name = name(part).map(|name| format!(": {}", if is_reference { name.to_owned() } else { shorten(name) }));
     let name = name.unwrap_or_default();

@@ -56,7 +56,7 @@ impl AdapterUsage {
     }
 }
 
-/// What the `model` of a request stands for.
+/// The model and adapter that a request's `model` selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Selected<'a> {

@@ -1,4 +1,4 @@
-//! What clients can ask about a model besides its name: whether it is loaded, its shape, and what it can do.
+//! A model's load state, shape and capabilities, as clients see them.
 
 use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::model::TextModel;
@@ -69,7 +69,7 @@ pub struct ModelDetails {
 }
 
 impl ModelDetails {
-    /// What a model's files say. The byte counts are left at 0.
+    /// Reads the details from a model's configuration and text files. The byte counts are left at 0.
     pub fn new(spec: &ModelSpec, text: &TextModel) -> Self {
         let config = spec.config();
         let name = spec.family().name();

@@ -1,9 +1,9 @@
-//! What a node offers its users: generations, models, readiness.
+//! The interface between a node and its API: generations, models and readiness.
 //!
-//! HTTP (and the terminal) see a node only through [`Service`]; they never see the log, the swarm or the engine. So the
-//! OpenAI surface is tested with a scripted service, and the node without HTTP.
+//! The HTTP server sees a node only through [`Service`], never the log, the swarm or the engine. So the API is tested
+//! with a scripted service, and the node without HTTP.
 //!
-//! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`], and nothing after it.
+//! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`].
 
 mod adapters;
 mod details;
@@ -37,10 +37,11 @@ pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
 
-/// How long a stream waits for its model before it begins with keep-alives. An error after that has no HTTP status of its own.
+/// How long a stream waits for its model before it begins with keep-alives. An error after that has no HTTP status of
+/// its own.
 pub const LOAD_SILENCE: std::time::Duration = std::time::Duration::from_secs(4);
 
-/// What to continue.
+/// The input of a generation.
 #[derive(Debug, Clone)]
 pub enum Prompt {
     /// A chat, rendered with the model's chat template.
@@ -51,22 +52,23 @@ pub enum Prompt {
     Tokens(Vec<u32>),
 }
 
-/// What is asked of the node: answers to one prompt.
+/// A request for completions of one prompt.
 #[derive(Debug, Clone)]
 pub struct GenerateRequest {
     /// Model id or name, or the [id of an adapter](Selected::pinned_id).
     pub model: String,
-    /// What to continue.
+    /// The prompt.
     pub prompt: Prompt,
-    /// How many times to continue it: each answer but the first has a seed of its own, one more than that before it.
+    /// The number of completions. Completion `i` uses the seed plus `i`.
     pub answers: usize,
-    /// How to continue it. With `max_tokens` 0, it is not continued, and a chat is only computed into the prefix cache.
+    /// Generation parameters. With `max_tokens` 0, nothing is generated, and a chat is only prefilled into the prefix
+    /// cache.
     pub params: GenerateParams,
-    /// Whether the log-probabilities of the prompt's tokens are wanted too.
+    /// Whether to return the log-probabilities of the prompt's tokens too.
     pub scores_prompt: bool,
-    /// What the request says of sampling. It goes over what the model's makers recommend, and that over `params`.
+    /// The request's sampling fields. They override the model's defaults, which override `params`.
     pub sampling: SamplingPreferences,
-    /// The form that every answer must have. In a chat with tools, a reply may consist of calls instead.
+    /// The structured output constraint. With a JSON schema, a chat with tools may reply with calls instead.
     pub form: Option<Form>,
 }
 
@@ -78,16 +80,16 @@ pub struct SubmitOptions {
     pub penalty_window: Option<usize>,
     /// After this many tokens of reasoning, the reasoning of a chat's reply is closed and the model answers.
     pub reasoning_budget: Option<usize>,
-    /// Whether a reply that calls tools instead of answering in the request's form may have only one call.
+    /// Whether a reply that calls tools instead of answering in the request's schema may have only one call.
     pub one_call: bool,
 }
 
-/// What a generation took, and what took part in it.
+/// The token counts of a generation, and the precisions and kernels that computed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// Tokens of the rendered prompt.
     pub prompt_tokens: usize,
-    /// Of them, tokens whose keys and values were still there from an earlier request.
+    /// Prompt tokens that were found in the prefix cache.
     pub cached_tokens: usize,
     /// Tokens generated, the end-of-text token included.
     pub completion_tokens: usize,
@@ -95,17 +97,17 @@ pub struct Usage {
     pub rows_local: u64,
     /// (row, expert) pairs computed by peers.
     pub rows_remote: u64,
-    /// Precisions of all weights that took part: the trunk, and experts here and at peers. An answer is exact if this is `exact`
-    /// alone, and `quality` too.
+    /// Precisions of all weights used: the trunk, and local and remote experts. A completion is exact if this is
+    /// `exact` alone, and `quality` is exact too.
     pub precisions: BTreeSet<Precision>,
-    /// Kernel classes and precisions that took part besides this node's class at exact precision, e.g. `cpu-avx2/exact` or
-    /// `cpu-avx512/q4+q8`. Empty if one class computed everything, with all weights as in the checkpoint. A class
+    /// Kernel classes and precisions that took part besides this node's class at exact precision, e.g. `cpu-avx2/exact`
+    /// or `cpu-avx512/q4+q8`. Empty if one class computed everything, with all weights as in the checkpoint. A class
     /// that is not batch-invariant is always listed, even if it is this node's.
     pub other_classes: Vec<String>,
-    /// The router preferred experts that this node holds, so others may have been chosen than in the checkpoint.
+    /// The router preferred this node's experts, so its choices may differ from the checkpoint's.
     #[serde(default)]
     pub gate_biased: bool,
-    /// How exactly rows travelled to peers, and their sums back.
+    /// The rounding of the rows sent to peers, and of the sums that they returned.
     #[serde(default)]
     pub quality: WireMode,
 }
@@ -116,7 +118,7 @@ impl Usage {
         self.other_classes.iter().all(|class| is_batch_invariant(class))
     }
 
-    /// Adds what another answer of the same request took.
+    /// Adds the usage of another completion of the same request.
     pub fn add(&mut self, other: Self) {
         self.prompt_tokens += other.prompt_tokens;
         self.cached_tokens += other.cached_tokens;
@@ -142,21 +144,21 @@ pub type ScoredToken = (u32, Option<Logprobs>);
 /// One step of a generation.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The next tokens of the prompt, where they are scored. All of them come before the answer.
+    /// The next scored tokens of the prompt, if scoring was requested. All of them precede the completion.
     Prompt(Vec<ScoredToken>),
-    /// A token was chosen. `Emitted::text` may be empty while a stop string or a character is incomplete. If the template has begun
-    /// the answer's thoughts, the first text begins with `<think>`.
+    /// A token was sampled. `Emitted::text` may be empty while a stop string or a character is incomplete. If the
+    /// template has opened the reasoning, the first text begins with `<think>`.
     Token(Emitted),
-    /// The generation ended well.
+    /// The generation succeeded.
     Finished { reason: FinishReason, usage: Usage },
-    /// The generation ended badly.
+    /// The generation failed.
     Failed(ServiceError),
 }
 
-/// Why a request is not, or no longer, served. `Display` is the message for the user: fault and remedy.
+/// The reason that a request was refused or failed. `Display` gives the user the cause and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
-    /// The request itself is at fault; `param` is the OpenAI field it is about.
+    /// The request is invalid. `param` is the offending OpenAI field.
     #[error("{message}")]
     Invalid { param: Option<&'static str>, message: String },
     /// The prompt is longer than the context, or than the KV cache. A node's message begins with
@@ -169,13 +171,13 @@ pub enum ServiceError {
     /// The node does not serve yet, or no longer; retry later.
     #[error("not serving: {0}")]
     NotReady(String),
-    /// Every place is taken; retry later.
+    /// All slots are taken; retry later.
     #[error("{0}")]
     Busy(String),
-    /// Experts have no replica that answers.
+    /// Some experts have no reachable replica.
     #[error("{0}")]
     MissingExperts(String),
-    /// A fault of the node itself.
+    /// An internal error of the node.
     #[error("{0}")]
     Internal(String),
 }
@@ -193,14 +195,14 @@ pub struct ModelInfo {
     pub name: String,
 }
 
-/// Whether requests are answered now.
+/// Whether a node can serve requests now.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Readiness {
-    /// True once a request would truly be served.
+    /// True once a request would be served.
     pub ready: bool,
-    /// What is being waited for, in words.
+    /// A description of the condition that the node waits for.
     pub waiting_for: Option<String>,
-    /// A fault that waiting alone will not mend.
+    /// A problem that waiting will not fix.
     pub problem: Option<String>,
     /// Share of the model's experts with a ready replica on a live node, 0 to 1.
     pub coverage: f64,
@@ -214,8 +216,8 @@ pub struct Readiness {
 pub(crate) const ALIASES: [&str; 2] = ["default", "coel"];
 
 impl ModelInfo {
-    /// The model that a client means: by id or name, by the last part of its name (`Qwen3-30B-A3B`) in any case, or, without
-    /// a name or with an alias, the only one there is.
+    /// Finds a model by id or name, or case-insensitively by the last part of its name (`Qwen3-30B-A3B`). Without a
+    /// name, or with a name for the default, it returns the only model.
     pub fn find<'a>(models: &'a [Self], asked: Option<&str>) -> Option<&'a Self> {
         let only = |found: Vec<&'a Self>| if let [one] = found[..] { Some(one) } else { None };
         let Some(asked) = asked else { return only(models.iter().collect()) };
@@ -239,12 +241,13 @@ impl fmt::Display for Readiness {
     }
 }
 
-/// A node, as its users see it.
+/// The operations that the API needs from a node.
 pub trait Service: Send + Sync + 'static {
     /// Models that can be named in a request.
     fn models(&self) -> Vec<ModelInfo>;
 
-    /// The id of the model that serves requests without a `model`. Without one, that is the only model, if there is just one.
+    /// The id of the model that serves requests without a `model`. Without one, that is the only model, if there is
+    /// just one.
     fn default_model(&self) -> Option<String> {
         None
     }
@@ -259,7 +262,8 @@ pub trait Service: Send + Sync + 'static {
         BTreeMap::new()
     }
 
-    /// The state of the model with this id. [`Self::submit`] may wait for a load in any state but [`ModelState::Loaded`].
+    /// The state of the model with this id. [`Self::submit`] may wait for a load in any state but
+    /// [`ModelState::Loaded`].
     fn model_state(&self, _model: &str) -> ModelState {
         ModelState::Loaded
     }
@@ -275,7 +279,8 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Loads the model with this id as a request would, and resolves once it serves. By default all models are always loaded.
+    /// Loads the model with this id as a request would, and resolves once it serves. By default all models are always
+    /// loaded.
     ///
     /// # Errors
     /// The model cannot be loaded, or the node does not serve.
@@ -314,16 +319,15 @@ pub trait Service: Send + Sync + 'static {
         BTreeMap::new()
     }
 
-    /// Whether a request would be served now, and if not, how far it is.
+    /// Whether a request would be served now, and otherwise the node's progress.
     fn readiness(&self) -> Readiness;
 
-    /// Starts the answers to a prompt, each with a receiver of its own. Dropping the receiver cancels the answer.
+    /// Starts the completions of a prompt, each with its own receiver. Dropping a receiver cancels that completion.
     ///
     /// The future may wait for the model to load, for any length of time. Dropping it cancels the request.
     ///
     /// # Errors
-    /// Everything that can be said before the first token: an invalid request, an unknown model, a node that is busy or
-    /// not serving.
+    /// Any error before the first token: an invalid request, an unknown model, or a node that is busy or not serving.
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>>;
 
     /// Like [`Self::submit`], and also reports the route of each completion. By default there is none.
@@ -359,7 +363,7 @@ pub trait Service: Send + Sync + 'static {
         async {}.boxed()
     }
 
-    /// How far an import is that may register `_model`, which is unknown so far. A request for it then gets 503 instead of 404.
+    /// The progress of an import that may register the still unknown `_model`. A request for it then gets 503, not 404.
     fn import_progress(&self, _model: Option<&str>) -> Option<String> {
         None
     }
@@ -369,14 +373,14 @@ pub trait Service: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// How many tokens a prompt has for this model, even if they exceed its context.
+    /// Counts a prompt's tokens for this model, even if they exceed its context.
     ///
     /// # Errors
     /// As for a generation that is refused for its prompt.
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>>;
 
-    /// Like [`Self::count`], with the chat template of the adapter that a [pinned id](Selected::pinned_id) names, if it names one.
-    /// By default it counts for the base `model`.
+    /// Like [`Self::count`], with the chat template of the adapter that a [pinned id](Selected::pinned_id) names, if it
+    /// names one. By default it counts for the base `model`.
     ///
     /// # Errors
     /// Those of [`Self::count`].
@@ -389,14 +393,14 @@ pub trait Service: Send + Sync + 'static {
         self.count(model, prompt)
     }
 
-    /// The bytes that `token` stands for in the vocabulary of `model` (an id or a name): possibly a part of a character, empty
-    /// for an id or a model that there is not.
+    /// The bytes of `token` in the vocabulary of `model` (an id or a name). They may be part of a character, and are
+    /// empty for an unknown token or model.
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8>;
 
     /// The node's metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
 
-    /// The mesh at a glance, for as long as the receiver lives. The first overview may be empty.
+    /// Subscribes to the dashboard's overview of the mesh. The first value may be empty.
     fn overview(&self) -> watch::Receiver<Arc<Overview>>;
 
     /// Like [`Self::overview`], about the model with this id instead of the default one.

@@ -1,19 +1,19 @@
-//! The mesh at a glance, in parts of which only those that changed are told again. Pure.
+//! The dashboard's overview of the mesh, in named parts so that only changes are sent. Pure.
 //!
-//! Owns [`Overview`]. The invariant: what names machines, models or folders is told only to who has the API key. It does not know
-//! what the parts say.
+//! Invariant: parts that name machines, models or folders go only to clients with the API key. The module does not
+//! interpret the parts.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use serde::Serialize;
 
-/// Who may be told something.
+/// The access level of a client, or the level that a part requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audience {
-    /// Whoever reaches the node.
+    /// Any client that reaches the node.
     Anyone,
-    /// Who has the API key, or everybody where none is required.
+    /// Clients with the API key, or all clients if no key is required.
     KeyHolders,
 }
 
@@ -30,8 +30,8 @@ impl Overview {
         self.parts.insert(name.into(), (audience, value));
     }
 
-    /// What `audience` has to be told if it has seen `before`: a JSON object of the parts that differ, null for those that are gone.
-    /// `None` where that is nothing.
+    /// The changes since `before` that `audience` may see: a JSON object of the changed parts, with null for removed
+    /// ones. `None` if there are none.
     pub fn news(&self, before: &Self, audience: Audience) -> Option<String> {
         let gone = before.parts.iter().filter(|(name, _)| !self.parts.contains_key(*name));
         let gone = gone.map(|(name, (whose, _))| (name, *whose, "null"));

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What is known of a prompt so far. Both counts are final once the first event has been received, and are 0 if the service does
-/// not report them.
+/// A prompt's token counts. Both are final once the first event has been received, and are 0 if the service does not
+/// report them.
 #[derive(Debug, Default)]
 pub struct PromptUsage {
     tokens: usize,

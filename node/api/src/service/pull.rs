@@ -10,7 +10,7 @@ use super::{ModelInfo, ServiceError};
 pub struct Pull {
     /// Resolves once the model is registered. Dropping it cancels the download.
     pub outcome: BoxFuture<'static, Result<ModelInfo, ServiceError>>,
-    /// How far it is.
+    /// The download's progress.
     pub progress: watch::Receiver<PullProgress>,
 }
 
@@ -24,7 +24,7 @@ impl Pull {
     }
 }
 
-/// How far a [`Pull`] is.
+/// The progress of a [`Pull`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PullProgress {

@@ -1,4 +1,4 @@
-//! Which nodes computed a completion, and which others a client can turn to.
+//! The nodes that computed a completion, and those that a client can fail over to.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ impl RouteStage {
 pub struct RouteUsage {
     /// The stages that computed the last token, in order.
     pub route: Vec<RouteStage>,
-    /// How often the request lost its route and continued.
+    /// The number of times that the request lost its route and continued.
     pub failovers: u32,
     /// Draft tokens that speculative decoding sent for verification.
     #[serde(default)]
@@ -126,7 +126,7 @@ impl From<mpsc::Receiver<Event>> for TracedAnswer {
 pub struct NodeApi {
     /// The node's name, or `NAME#ID` if another member has the same name.
     pub name: String,
-    /// Where this node's machine can reach it.
+    /// The address, as reachable from this node's machine.
     pub address: SocketAddr,
 }
 

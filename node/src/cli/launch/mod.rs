@@ -1,7 +1,7 @@
 //! `coel launch`: asks the node about its model, and hands the process over to a coding agent.
 //!
-//! Invariants: no file of the agent is written; and the API key is only in the agent's environment, never in its arguments, in
-//! a file or in the output of `--print`.
+//! Invariants: no file of the agent is written; and the API key is only in the agent's environment, never in its
+//! arguments, in a file or in the output of `--print`.
 
 mod recipe;
 

@@ -1,5 +1,5 @@
-//! The variables, arguments and files that point each coding agent at a node. Pure; `tests/agents/run.py` checks them against
-//! the agents themselves.
+//! The variables, arguments and files that point each coding agent at a node. Pure; `tests/agents/run.py` checks them
+//! against the agents themselves.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -90,8 +90,8 @@ impl Target {
         (self.context_tokens / 4).clamp(1, REPLY_TOKENS_MAX)
     }
 
-    /// The model's name, or its id if an agent or a shell would read a meaning into the name. Claude Code takes a name that
-    /// resembles one of its own for that model, with that model's context length.
+    /// The model's name, or its id if an agent or a shell would read a meaning into the name. Claude Code takes a name
+    /// that resembles one of its own for that model, with that model's context length.
     fn model_for(&self, agent: Agent) -> &str {
         let name = self.model.name.to_ascii_lowercase();
         let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -120,8 +120,9 @@ impl Agent {
         format!("{} is not on PATH; install it with `npm install -g {package}`", self.program())
     }
 
-    /// A context that holds the agent's first prompt, what it keeps free, and a few files. Codex and opencode begin with about
-    /// 30 kB. Claude Code begins with 16,000 tokens, and compacts 13,000 tokens plus one reply before the end.
+    /// A context that holds the agent's first prompt, what it keeps free, and a few files. Codex and opencode begin
+    /// with about 30 kB. Claude Code begins with 16,000 tokens, and compacts 13,000 tokens plus one reply before the
+    /// end.
     fn context_tokens_min(self) -> u64 {
         match self {
             Self::Codex | Self::Opencode => 16_384,
@@ -207,7 +208,8 @@ fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
     Ok(recipe)
 }
 
-/// Moves Codex's `-c` flags before its subcommand. In some versions, one after it drops all earlier ones and with them the provider.
+/// Moves Codex's `-c` flags before its subcommand. In some versions, one after it drops all earlier ones and with them
+/// the provider.
 fn overrides_first(args: &[OsString]) -> Vec<OsString> {
     let (mut overrides, mut others, mut args) = (Vec::new(), Vec::new(), args.iter().cloned().peekable());
     while let Some(arg) = args.next_if(|arg| arg != "--") {
@@ -230,8 +232,8 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
         // A line at the start of the prompt that changes between conversations.
         ("CLAUDE_CODE_ATTRIBUTION_HEADER", "0".into()),
     ]);
-    // The user's settings.json outranks variables, and `--settings` outranks that file. The variables still apply if the user
-    // passes a `--settings` that replaces this one.
+    // The user's settings.json outranks variables, and `--settings` outranks that file. The variables still apply if
+    // the user passes a `--settings` that replaces this one.
     let mut all_args = vec!["--settings".into(), json!({ "env": set }).to_string().into()];
     all_args.extend_from_slice(args);
     set.extend([

@@ -1,12 +1,12 @@
-//! Answers that are being written on this node, counted so that it can leave the mesh between them.
+//! Counts the requests in flight, so that a node can drain them before it leaves the mesh.
 //!
-//! Owns [`AnswerGate`]. Invariant: once the gate is closed no answer begins, and who waits for the last one sees every answer that began.
+//! Invariant: no request starts once the [`AnswerGate`] is closed, and [`AnswerGate::idle`] waits for all that started.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Lets answers begin, until it is closed. Cloning is cheap; all clones are the same gate.
+/// Admits requests until it is closed. Clones are cheap and share the gate.
 #[derive(Debug, Clone, Default)]
 pub struct AnswerGate(Arc<watch::Sender<Gate>>);
 
@@ -16,12 +16,12 @@ struct Gate {
     closed: bool,
 }
 
-/// An answer that is being written; over when dropped.
+/// A request in flight, which ends when this is dropped.
 #[derive(Debug)]
 pub struct Answering(AnswerGate);
 
 impl AnswerGate {
-    /// Begins an answer; `None` while the gate is closed.
+    /// Admits a request. `None` while the gate is closed.
     pub fn begin(&self) -> Option<Answering> {
         let open = self.0.send_if_modified(|gate| {
             gate.answers += usize::from(!gate.closed);
@@ -30,19 +30,19 @@ impl AnswerGate {
         open.then(|| Answering(self.clone()))
     }
 
-    /// Lets no answer begin any more.
+    /// Stops admitting requests.
     pub fn close(&self) {
         self.0.send_modify(|gate| gate.closed = true);
     }
 
-    /// Lets answers begin again.
+    /// Admits requests again.
     pub fn open(&self) {
         self.0.send_modify(|gate| gate.closed = false);
     }
 
-    /// Waits until no answer is being written.
+    /// Waits until no request is in flight.
     pub async fn idle(&self) {
-        // The gate lives as long as the sender that `self` holds.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.0.subscribe().wait_for(|gate| gate.answers == 0).await;
     }
 }

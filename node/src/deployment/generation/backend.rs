@@ -1,8 +1,8 @@
-//! Where a completion's KV cache is: in a session of this node's engine, or on the stages of a route.
+//! The backend that holds a completion's KV cache: a session of this node's engine, or the stages of a route.
 //!
-//! The router chooses, and a route that is this node's complete copy becomes a local session. If that loses its engine or outgrows
-//! its pool, or a much faster route appears, the completion opens another backend and runs its tokens again. Stages fail over by
-//! themselves.
+//! The router chooses, and a route that is this node's complete copy becomes a local session. If that loses its engine
+//! or outgrows its pool, or a much faster route appears, the completion opens another backend and prefills its tokens
+//! again. Stages fail over by themselves.
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
@@ -25,7 +25,7 @@ use crate::deployment::experts::wait::wait;
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
 
-/// How often one advance is retried because an expert was dropped under it.
+/// The most retries of one advance after an expert was evicted during it.
 const DROPPED_RETRIES_MAX: usize = 64;
 
 /// Dropping it frees the KV cache everywhere.
@@ -37,7 +37,7 @@ pub(super) enum Backend {
 pub(super) struct Local {
     pub model: LoadedModel,
     pub session: Session,
-    /// Makes the session known to the router, if that chose it.
+    /// Registers the session with the router, if the router chose it.
     pub client: Option<StageClient>,
 }
 
@@ -61,7 +61,7 @@ impl Drop for Staged {
     }
 }
 
-/// What a local session does with some tokens.
+/// The kind of forward pass on a local session.
 #[derive(Clone, Copy)]
 pub(super) enum Step {
     Final(Want),
@@ -144,7 +144,7 @@ impl Completion {
         Ok(Some(reply.answer))
     }
 
-    /// The next reply of stages that were sent `tokens` in all. `None` if the backend must be opened again.
+    /// Receives the next reply of stages that were sent `tokens` in total. `None` if the backend must be reopened.
     pub(super) async fn receive(
         &mut self,
         staged: &mut Staged,
@@ -182,7 +182,8 @@ impl Completion {
         Ok(Some(advanced))
     }
 
-    /// Appends `tokens` to a local session, and waits for experts whose hosts are away. A window also returns the logits of each row.
+    /// Appends `tokens` to a local session, waiting for experts whose hosts are down. A window also returns each row's
+    /// logits.
     pub(super) async fn step(
         &mut self,
         Local { model, session, client }: &mut Local,
@@ -242,7 +243,7 @@ impl Completion {
                 let verified = session.verify(session.used(), tokens, verify).await?;
                 (verified.ran.advanced, verified.sampled)
             }
-            // A prompt takes few rounds for many tokens, and does not count as traffic.
+            // A prefill needs few round trips per token, so it does not count as traffic.
             Step::Final(want) if tokens.len() > 1 => (session.advance(tokens, want).await?, Vec::new()),
             Step::Final(want) => {
                 let (advanced, routes) = session.advance_watched(tokens, want).await?;
@@ -253,7 +254,7 @@ impl Completion {
     }
 }
 
-/// `tokens` is what the request needed the KV cache for.
+/// `tokens` is the KV cache length that the request needed.
 fn stage_error(failure: StageFailure, tokens: usize) -> ServiceError {
     let text = failure.to_string();
     match failure {

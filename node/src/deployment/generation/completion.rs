@@ -1,4 +1,4 @@
-//! The task of one completion, from its wait for a place to its last event.
+//! The task of one completion, from waiting for a slot to its last event.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -45,11 +45,11 @@ pub(super) struct Completion {
     pub prompt: Arc<PromptUsage>,
     /// Whether the prompt ends inside the reasoning.
     pub thinking: bool,
-    /// With how many of the likeliest tokens each one of the prompt is listed, if they are scored.
+    /// The number of alternatives to list for each prompt token, if the prompt is scored.
     pub scores: Option<usize>,
-    /// Whether nothing is wanted but the prompt.
+    /// Whether the request generates no tokens.
     pub prompt_alone: bool,
-    /// Whether the prompt is computed all the same, for the prefix cache.
+    /// Whether such a request still prefills the prompt, for the prefix cache.
     pub warms_cache: bool,
     pub has_emitted: bool,
     pub waits: ExpertWait,
@@ -61,7 +61,7 @@ pub(super) struct Completion {
     pub failovers: u32,
     /// Set if fusion or pruning applied to the prompt.
     pub reduced: Option<ReducedRows>,
-    /// Of the first local session. Later ones are opened with it.
+    /// Taken from the first local session, and used to open later ones.
     pub treatment: Option<PromptTreatment>,
     pub drafts: DraftCounts,
 }
@@ -69,7 +69,7 @@ pub(super) struct Completion {
 /// Why a completion ends early.
 #[derive(Debug)]
 pub(super) enum End {
-    /// Nobody listens any more.
+    /// The receiver was dropped.
     Cancelled,
     Failed(ServiceError),
 }
@@ -95,7 +95,7 @@ impl Completion {
             () = events.closed() => Err(End::Cancelled),
             () = stopping.cancelled() => Err(ServiceError::NotReady("this node is stopping; ask another one".into()).into()),
         };
-        // Stages record their own.
+        // Stages record their own routing statistics.
         if let Some(model) = self.node.loaded.whole() {
             routing::record_request(&self.node.view, &self.node.traffic, &model.engine);
         }
@@ -118,7 +118,7 @@ impl Completion {
         mut sequence: Sequence,
         guide: Guide,
     ) -> Result<(), End> {
-        // One prompt is scored at a time. Whoever waits for that holds nothing that others need.
+        // One prompt is scored at a time. This permit comes first, so that a waiting request holds no slot.
         let scoring = match self.scores {
             Some(_) => Some(queue.scoring.acquire().await.map_err(|_| End::Cancelled)?),
             None => None,
@@ -164,7 +164,7 @@ impl Completion {
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
     }
 
-    /// Notes what took part in an advance of a local session.
+    /// Records the precisions and kernel classes of a local advance.
     pub fn count_local(&mut self, model: &LoadedModel, advanced: &Advanced) {
         let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| ids::to_store_precision(p)).collect();
         // The trunk may have been replaced since the session was opened.
@@ -180,7 +180,7 @@ impl Completion {
         self.node.metrics.rows_pruned.inc_by(rows.pruned);
     }
 
-    /// Notes what took part in an advance of the stages.
+    /// Records the precisions, kernel classes and route of a staged advance.
     pub fn count_staged(&mut self, reply: &StageReply) {
         if self.own_class.is_none() {
             self.own_class = self.node.loaded.model().map(|model| model.class(&[Precision::Exact].into()));

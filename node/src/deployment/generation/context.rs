@@ -1,4 +1,4 @@
-//! The context that a node advertises and checks, which is that of the mesh's largest route.
+//! The context length that a node advertises and enforces, which is that of the mesh's largest route.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::deployment::stages;
 
 /// How long a prompt waits for a larger copy that is loading. A download could take hours.
 const LOAD_WAIT_MAX: Duration = Duration::from_secs(60);
-/// How long it takes to hear of a peer's load, or of its pool afterwards.
+/// The time until a peer's advert shows that it is loading, or shows its new pool.
 const ADVERT_DELAY: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -22,7 +22,7 @@ impl RequestHandles {
         self.loaded.whole().map(|model| self.loaded.kv_tokens_offered(&model.engine))
     }
 
-    /// The tokens that the largest route holds now.
+    /// The current KV capacity of the largest route, in tokens.
     pub(super) fn context(&self, meta: &ModelMeta) -> Option<usize> {
         let routes = self.stages.as_ref().and_then(|_| stages::kv_tokens_max(&self.view, &self.loaded, meta.id));
         routes.max(self.own_context())
@@ -53,7 +53,7 @@ impl RequestHandles {
         members.len() > 1 && members.values().any(|it| it.bytes_held < it.bytes_assigned && it.problem.is_none())
     }
 
-    /// A small copy is often loaded first. Waits for a larger one, if only that will have room for the prompt.
+    /// Waits for a larger copy to load if only that one fits the prompt. A small copy is often ready first.
     pub(super) async fn until_room(&self, meta: &ModelMeta, prompt_tokens: usize) {
         let (began, mut loading_at) = (Instant::now(), Instant::now());
         while self.context(meta).is_some_and(|tokens| tokens <= prompt_tokens)

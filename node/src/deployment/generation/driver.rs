@@ -23,11 +23,11 @@ const HAS_PLACE: &str = "the loop ends if no place is taken again";
 pub(super) struct NodeDriver<'a> {
     completion: &'a mut Completion,
     queue: &'a Queue,
-    /// Absent only while the completion waits for a client that does not read.
+    /// `None` only while the completion waits for a client that is not reading.
     place: Option<Place<'a>>,
     /// Whether the backend must be opened again before the next token.
     is_lost: bool,
-    /// Of the latest window. Only those of its final rows are counted.
+    /// The pairs of the latest window. Only those of its accepted rows are counted.
     pairs: Pairs,
 }
 
@@ -36,7 +36,7 @@ impl<'a> NodeDriver<'a> {
         Self { completion, queue, place: Some(place), is_lost: false, pairs: Pairs::default() }
     }
 
-    /// Sends the last event, then frees the place.
+    /// Sends the last event, then releases the slot.
     pub async fn finish(self, reason: FinishReason, counted: sequence::Usage) -> Result<(), End> {
         self.completion.finish(reason, counted).await
     }
@@ -117,8 +117,8 @@ impl Driver for NodeDriver<'_> {
         Ok(())
     }
 
-    /// Work on a large vocabulary must not hold up the tasks that move bytes. Unlike `run_blocking`, this starts before
-    /// it is awaited.
+    /// Work on a large vocabulary must not block the I/O tasks. Unlike `run_blocking`, this starts before it is
+    /// awaited.
     fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
         let task = tokio::task::spawn_blocking(work);
         async { task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) }

@@ -1,7 +1,7 @@
-//! The form that an answer must have, beside the forward pass.
+//! Enforces structured output by computing token masks alongside the forward pass.
 //!
-//! Owns [`Guide`]. The invariants: an answer without a form is sampled from untouched logits; and thoughts that the template has
-//! begun are free, and the answer cannot end before the form that follows them.
+//! Invariants: an unconstrained completion is sampled from unmodified logits; and reasoning that the template has
+//! opened is unconstrained, but the completion cannot end before the constrained output that follows it.
 
 use std::sync::Arc;
 
@@ -16,18 +16,19 @@ use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use coel_api::service::{GenerateRequest, Prompt, ServiceError, SubmitOptions};
 
-/// Forms up to this length compile in some milliseconds; longer ones may take seconds.
+/// Constraints up to this length compile in milliseconds; longer ones may take seconds.
 const SHORT_BYTES: usize = 8 << 10;
 
-/// Says what may come next in one answer.
+/// Computes the token masks of one completion.
 #[derive(Clone, Default)]
 pub(super) struct Guide {
     constraint: Option<Constraint>,
-    /// The field that asks for the form.
+    /// The request field to name in errors.
     param: &'static str,
 }
 
-/// A form that cannot be enforced, which may show only in the middle of an answer. Each dialect has its own field for a schema.
+/// The error for a constraint that cannot be enforced, which may arise mid-completion. The message avoids the field
+/// name for a schema, since each dialect has its own.
 fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     let what = match param {
         "response_format" => "the JSON schema".to_owned(),
@@ -47,11 +48,11 @@ pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) 
 }
 
 impl Guide {
-    /// For answers of this form, which begin with thoughts if the template has begun them. `chat` has the tokens of
-    /// the prompt if it is a chat, whose reply may also consist of `calls`.
+    /// Compiles `form`, which applies after the reasoning if the template has opened that (`thinking`). `chat` has the
+    /// prompt's tokens if it is a chat, whose reply may also consist of `calls`.
     ///
     /// # Errors
-    /// A form that cannot be enforced, with the field that asks for it.
+    /// The constraint cannot be enforced. The error names its field.
     pub async fn new(
         meta: Arc<ModelMeta>,
         turns: &Encoding,

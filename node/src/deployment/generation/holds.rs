@@ -1,4 +1,4 @@
-//! What a completion keeps from being taken away for another model.
+//! The resources that a completion keeps from being reclaimed for another model.
 
 use crate::deployment::Hold;
 use crate::deployment::hosting::{KvHold, Loaded};

@@ -1,8 +1,9 @@
 //! Requests on their entry node: admission, tokenization, and one task for each completion.
 //!
 //! A task runs the model crate's generation loop, on the best route: a session of this node's complete copy, or the
-//! stages of any nodes. It owns the tokens, so it survives the loss of either. A request has no deadline, except for how long it
-//! waits for missing layers or experts. One whose model is not loaded is validated first, and then waits for the load.
+//! stages of any nodes. It owns the tokens, so it survives the loss of either. A request has no deadline, except for
+//! how long it waits for missing layers or experts. One whose model is not loaded is validated first, and then waits
+//! for the load.
 
 mod adapter;
 mod answers;
@@ -59,9 +60,9 @@ use holds::Holds;
 use overflow::Limit;
 use prompt::{Encoded, Encoding};
 
-/// Generations that may wait for a place.
+/// The most completions that may wait for a slot.
 const WAITING_MAX: usize = 64;
-/// Events that a client may be behind. A scored prompt fits: nobody who does not read holds up the next one.
+/// The capacity of a completion's event channel. A scored prompt fits, so a stalled client cannot block the next one.
 const EVENTS_BEHIND_MAX: usize = 4096;
 /// How long a request waits for the tokenizer of a model that was just registered.
 const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -71,56 +72,55 @@ pub(crate) struct Requests {
     node: RequestHandles,
     queue: Arc<Queue>,
     admitted: Arc<Semaphore>,
-    /// The same for prompts that are scored, which wait longer.
+    /// Admission for scored prompts, which wait longer.
     scored: Arc<Semaphore>,
     encoding: Encoding,
 }
 
-/// What requests need of their deployment.
+/// The parts of a deployment that requests use.
 #[derive(Clone)]
 pub(crate) struct RequestHandles {
     /// The mesh.
     pub view: MeshView,
-    /// What is loaded here.
+    /// The layers and experts that are loaded on this node.
     pub loaded: Loaded,
-    /// Without them, only a node that runs all layers serves.
+    /// The router for staged requests. Without it, only a node that runs all layers serves.
     pub stages: Option<Stages>,
     /// Whether a request would be served.
     pub readiness: ReadinessView,
     /// Keeps the model loaded for its requests.
     pub admitter: Admitter,
-    /// Lets answers begin.
+    /// Refuses new requests while the node is leaving.
     pub answers: AnswerGate,
-    /// What tokens that are written here need.
+    /// Routing statistics of the tokens that this node decodes.
     pub traffic: OwnTraffic,
-    /// What this node counts.
     pub metrics: Arc<Metrics>,
-    /// How the node ends.
+    /// The node's shutdown signal.
     pub lifecycle: Lifecycle,
-    /// Routers prefer experts that this node holds.
+    /// Whether routers prefer this node's experts.
     pub gate_biased: bool,
     /// The gate that is fitted for `--gate-kl`.
     pub gate: OwnGate,
-    /// How exactly rows travel to other nodes, and their sums back.
+    /// The rounding of the rows sent to other nodes, and of the sums that they return.
     pub quality: WireMode,
-    /// KV cache that was configured, in tokens.
+    /// The configured KV cache size, in tokens.
     pub kv_tokens: usize,
     /// Whether that was left to the default, so that the pool grows into free memory.
     pub grows_kv: bool,
     /// Whether replies are decoded with drafts.
     pub speculates: bool,
-    /// Drafts for the models that have its vocabulary.
+    /// The draft model, for models with the same vocabulary.
     pub draft: Option<DraftModel>,
 }
 
-/// What generations wait for.
+/// The semaphores that completions wait for.
 struct Queue {
     running: Semaphore,
     /// One prompt at a time is scored.
     scoring: Semaphore,
 }
 
-/// Counts one more, until dropped.
+/// Increments a gauge until dropped.
 struct Counted<'a>(&'a Gauge);
 
 impl<'a> Counted<'a> {
@@ -165,7 +165,7 @@ impl Requests {
         adapters.into_iter().map(|(name, versions)| AdapterInfo::new(model.to_string(), name, versions)).collect()
     }
 
-    /// Most tokens of a prompt and its completion together, once the model is known here.
+    /// The context length, for prompt and completion together, once the model is known here.
     pub fn max_model_len(&self, model: &str) -> Option<usize> {
         let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
         // Clients read this once, so it must not depend on whether the model is loaded.
@@ -186,7 +186,7 @@ impl Requests {
         meta.map(|meta| RungNames::of(meta.sizes.rungs()).0).unwrap_or_default()
     }
 
-    /// How many tokens a prompt has, even if they do not fit.
+    /// Counts a prompt's tokens, even if they do not fit.
     pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
         self.until_known().await;
         // Agents count parts of a chat. A final message that cannot be continued counts as a finished one.
@@ -216,7 +216,7 @@ impl Requests {
             (view.changes(), || view.model_meta(model).is_none() && view.why_not_loadable(model).is_none());
         let known = async { while is_coming() && changes.changed().await {} };
         let known = self.node.lifecycle.stopping().run_until_cancelled(known);
-        // The request is refused if they have not come.
+        // If the files have not arrived, the caller refuses the request.
         let _ = tokio::time::timeout(FILES_WAIT_MAX, known).await;
     }
 
@@ -249,7 +249,8 @@ impl Requests {
         Ok((self.model(&model.id)?, Some(RequestAdapter::new(self.node.loaded.adapters(), name, &version)?)))
     }
 
-    /// The model with the chat templates of the adapter that `asked` names, if it names one and this node has its manifest.
+    /// The model with the chat templates of the adapter that `asked` names, if it names one and this node has its
+    /// manifest.
     pub fn adapted(&self, asked: &str) -> Option<Arc<ModelMeta>> {
         let (meta, adapter) = self.select(asked).ok()?;
         let manifest = self.node.loaded.adapters().known_manifest(adapter?.id)?;
@@ -261,7 +262,7 @@ impl Requests {
         ServiceError::NotReady(obstacle.unwrap_or_else(|| self.node.readiness.now().to_string()))
     }
 
-    /// Has the model loaded as a request would.
+    /// Loads the model as a request would.
     pub async fn load(&self) -> Result<(), ServiceError> {
         self.node.admitter.hold().await.map(drop)
     }
@@ -326,7 +327,7 @@ impl Requests {
         let sequences = within(limit)?;
         let chat = is_chat.then_some(prompt.as_slice());
         let guide = Guide::new(meta.clone(), &self.encoding, request.form, calls, chat, thinking).await?;
-        // Faults of the request are reported before those of the node, and so a bad request evicts no model.
+        // Validation comes before the load, so an invalid request evicts no model and gets its own error.
         let hold = match hold {
             Some(hold) => hold,
             None => admitter.hold().await?,
@@ -387,7 +388,7 @@ impl Requests {
         Ok(answers)
     }
 
-    /// Completions that wait for a place, and sessions that wait for pages of this node's KV caches.
+    /// Completions that wait for a slot, plus sessions that wait for KV cache pages on this node.
     pub fn waiting(&self) -> usize {
         let running = RUNNING_MAX - self.queue.running.available_permits();
         self.taken().saturating_sub(running) + meter::activity(&self.node.loaded.engines()).waiting_for_pages

@@ -1,11 +1,11 @@
 //! The error for a prompt that does not fit.
 //!
-//! Clients recognize it by its wording, and then compact their history. Claude Code and opencode look for Anthropic's first
-//! sentence, and LiteLLM for OpenAI's second one.
+//! Clients recognize it by its wording, and then compact their history. Claude Code and opencode look for Anthropic's
+//! first sentence, and LiteLLM for OpenAI's second one.
 
 use coel_api::service::ServiceError;
 
-/// The most tokens of a prompt and its completion together, and what sets it.
+/// The context length, for prompt and completion together, tagged with its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Limit {
     Context(usize),
@@ -26,7 +26,8 @@ impl Limit {
         if prompt_tokens < self.tokens() { Ok(()) } else { Err(self.exceeded_by(prompt_tokens, messages)) }
     }
 
-    /// For a request that met this limit after it was admitted under a larger one. `tokens` includes its completion so far.
+    /// For a request that met this limit after it was admitted under a larger one. `tokens` includes its completion so
+    /// far.
     pub fn shrunk(self, tokens: usize) -> ServiceError {
         self.check(tokens, 0).err().unwrap_or_else(|| {
             ServiceError::NotReady(format!(

@@ -1,8 +1,8 @@
-//! What an answer takes from others while it is computed: a place among those that run, and pages of the KV cache.
+//! A running completion's slot and KV cache, and backpressure from clients that stop reading.
 //!
-//! Owns [`Place`], and the rule for clients that do not read. The invariant: an answer that its client is far behind with holds no
-//! place, and is not computed on. Its pages stay in the prefix cache for as long as nobody else needs them, so it goes on
-//! where it was, with the same tokens. If the client stays away, it no longer keeps the model loaded either.
+//! Invariant: a completion whose client is far behind releases its slot and pauses. Its pages stay in the prefix cache
+//! until they are evicted, and it resumes with the same tokens. After a timeout, it also stops keeping the model
+//! loaded.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use super::completion::{Completion, End};
 use super::holds::Holds;
 use super::{Counted, Queue};
 
-/// Tokens that a client may be behind. Besides these, up to some thousand are in the buffers of the connection.
+/// The most unread tokens before a completion pauses. The socket buffers hold up to a few thousand more.
 const TOKENS_BEHIND_MAX: usize = 64;
-/// How long a client that does not read keeps the model loaded. Its completion loads the model again when it goes on.
+/// How long a paused completion keeps the model loaded. It loads the model again when it resumes.
 const UNREAD_HOLD_MAX: Duration = Duration::from_secs(10);
 
-/// One of the answers that are computed.
+/// The slot and backend of a running completion.
 pub(super) struct Place<'a> {
     pub backend: Backend,
     _running: SemaphorePermit<'a>,
-    /// One of the answers that this node has taken.
+    /// The admission permit, which also counts queued completions.
     admitted: OwnedSemaphorePermit,
 }
 
 impl Completion {
-    /// Takes a place as soon as one is free.
+    /// Waits for a slot, and opens a backend.
     pub(super) async fn enter<'a>(
         &mut self,
         queue: &'a Queue,
@@ -41,7 +41,7 @@ impl Completion {
         Ok(Place { backend: self.open(sequence).await?, _running: running, admitted })
     }
 
-    /// Gives the place to others if the client does not read, and takes one again once it has read everything.
+    /// Releases the slot if the client is not reading, and takes one again once the client has caught up.
     pub(super) async fn keep_pace<'a>(
         &mut self,
         queue: &'a Queue,

@@ -1,7 +1,6 @@
-//! From what a request says to tokens, within bounds and off everybody's path.
+//! Renders and tokenizes prompts on blocking threads.
 //!
-//! Owns [`Encoding`]. The invariants: a prompt of any length is tokenized in bounded memory; and
-//! short prompts never wait for long ones. It does not know what the tokens are for.
+//! Invariants: a prompt of any length is tokenized in bounded memory, and short prompts never wait for long ones.
 
 use std::sync::Arc;
 
@@ -15,27 +14,28 @@ use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use coel_api::service::{Prompt, ServiceError};
 
-/// Texts up to this length are short.
+/// The longest text that counts as short.
 const SHORT_BYTES: usize = 64 << 10;
-/// Short texts that are tokenized at the same time.
+/// The most short texts that are tokenized concurrently.
 const SHORT_AT_ONCE: usize = 4;
 /// A template adds about this much to each message.
 const MESSAGE_BYTES: usize = 32;
 /// The most text that is tokenized: about four million tokens. A larger body must consist mostly of images.
 const RENDERED_BYTES_MAX: usize = 16 << 20;
 
-/// What templates of models that always think end a prompt with. It is the beginning of the answer.
+/// The tag with which a template may open the reasoning. It is prepended to the completion's text.
 pub(super) const THOUGHTS_BEGIN: &str = "<think>";
 
-/// A prompt as the model reads it.
+/// A tokenized prompt.
 #[derive(Debug)]
 pub(super) struct Encoded {
     pub tokens: Vec<u32>,
-    /// Whether the template has begun the answer's thoughts.
+    /// Whether the prompt ends inside the reasoning.
     pub thinking: bool,
 }
 
-/// Turns at tokenizing, which takes about a second for each megabyte, and at compiling forms: long ones go one at a time.
+/// Limits concurrent tokenizing, which takes about a second per megabyte, and grammar compilation. Long inputs run one
+/// at a time.
 #[derive(Debug, Clone)]
 pub(super) struct Encoding {
     short: Arc<Semaphore>,
@@ -49,7 +49,7 @@ impl Default for Encoding {
 }
 
 impl Encoding {
-    /// A turn, over when dropped.
+    /// Waits for a permit.
     pub async fn turn(&self, is_short: bool) -> Result<OwnedSemaphorePermit, ServiceError> {
         let turns = if is_short { &self.short } else { &self.long };
         turns.clone().acquire_owned().await.map_err(|error| internal(&error))
@@ -69,7 +69,7 @@ impl Encoding {
             return Err(too_long(if matches!(prompt, Prompt::Chat(_)) { "messages" } else { "prompt" }, bytes));
         }
         let turn = self.turn(bytes <= SHORT_BYTES).await?;
-        // It takes a while, which must not hold up the tasks that move bytes.
+        // Tokenizing is slow, and must not block the I/O tasks.
         run_blocking(move || {
             let _turn = turn;
             let messages = if let Prompt::Chat(chat) = &prompt { chat.messages.len() } else { 0 };
@@ -81,7 +81,7 @@ impl Encoding {
     }
 }
 
-/// About how long the prompt's text will be.
+/// Estimates the length of the rendered prompt.
 fn bytes(prompt: &Prompt, prefill: Option<&Message>) -> usize {
     let message_bytes = |message: &Message| {
         let calls: usize = message.calls.iter().map(|call| json_bytes(&call.arguments)).sum();
@@ -123,7 +123,8 @@ fn render(meta: &ModelMeta, conversation: &Conversation, limit: Option<Limit>) -
     match (meta.text.render(conversation), limit) {
         (Ok(text), _) if text.len() <= RENDERED_BYTES_MAX => Ok(text),
         (Ok(text), _) => Err(too_long("messages", text.len())),
-        // Some templates take quadratic time, and run out of fuel on a chat far beyond the context. Its text alone then counts.
+        // Some templates take quadratic time, and run out of fuel on a chat far beyond the context. Its text alone then
+        // counts.
         (Err(error @ ChatError::Failed(_)), Some(limit)) => {
             let text: String = conversation.messages.iter().flat_map(|message| [&message.content, "\n"]).collect();
             let tokens = meta.text.tokenizer.encode_in_pieces(&text, false).map_or(0, |tokens| tokens.len());

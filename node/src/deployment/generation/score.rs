@@ -1,6 +1,7 @@
 //! Scores a prompt: the log-probability of each of its tokens.
 //!
-//! That needs the logits of every row, so the prompt runs in chunks, and its caller lets one prompt be scored at a time.
+//! That needs the logits of every row, so the prompt runs in chunks, and its caller lets one prompt be scored at a
+//! time.
 
 use coel_api::service::{Event, ScoredToken};
 use coel_model::text::query::{Answer, Query, score_rows_max};
@@ -12,8 +13,8 @@ use super::internal;
 use crate::deployment::stages::CHUNK_ROWS_MAX;
 
 impl Completion {
-    /// Sends the log-probabilities of the prompt's tokens, each with the `top` likeliest. `backend` then holds all of the prompt but
-    /// its last token.
+    /// Sends the log-probabilities of the prompt's tokens, each with the `top` likeliest. `backend` then holds all of
+    /// the prompt but its last token.
     pub(super) async fn score_prompt(
         &mut self,
         backend: &mut Backend,

@@ -9,8 +9,8 @@ use coel_store::Precision;
 
 use crate::deployment::experts::class;
 
-/// Adds what took part in an advance of a local session. `local` are the precisions of the experts that were computed here, `trunk`
-/// is that of everything else; `class_of` gives this node's class at some precisions.
+/// Records the classes of a local advance. `local` has the precisions of this node's experts, and `trunk` that of the
+/// other weights. `class_of` gives this node's class at given precisions.
 pub(super) fn add_local_classes(
     usage: &mut Usage,
     advanced: &Advanced,
@@ -23,10 +23,11 @@ pub(super) fn add_local_classes(
     add_classes(usage, classes, Some(&class_of(&[Precision::Exact].into())));
 }
 
-/// Adds classes that took part. `own` is this node's at exact precision, which is named only if it is not batch-invariant.
+/// Records kernel classes. `own` is this node's class at exact precision, which is listed only if it is not
+/// batch-invariant.
 pub(super) fn add_classes(usage: &mut Usage, classes: impl IntoIterator<Item = String>, own: Option<&str>) {
     let unnamed = own.filter(|own| is_batch_invariant(own));
-    // Earlier calls may not have known it.
+    // Earlier calls may not have known `own`.
     usage.other_classes.retain(|class| Some(class.as_str()) != unnamed);
     for class in classes {
         usage.precisions.extend(class::precisions(&class));

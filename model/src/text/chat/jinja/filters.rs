@@ -16,7 +16,7 @@ type Filter = fn(&mut State, &Value, &[Value]) -> Result<Value, Error>;
 /// The filters that `source` turns the operators `%` and `+` into.
 pub(super) const PERCENT: &str = "_percent";
 pub(super) const PLUS: &str = "_plus";
-/// The filter that `source` applies to what a loop iterates over.
+/// The filter that `source` applies to the iterable of a loop.
 pub(super) const SIZED: &str = "_sized";
 
 pub(super) fn add_to(environment: &mut Environment<'static>) {
@@ -94,7 +94,7 @@ fn by_name<const N: usize>(args: &[Value], names: [&'static str; N]) -> Result<K
     Ok(bound.filter_map(|(name, argument)| Some((name, argument.value()?.clone()))).collect())
 }
 
-/// A stock filter's result as a generator. Jinja2 takes any false input for an empty one.
+/// A stock filter's result as a generator. Jinja2 treats any false input as empty.
 fn lazy(state: &mut State, filter: Value, value: &Value, args: &[Value]) -> Result<Value, Error> {
     if !value.is_true() {
         return Generator::over(&Value::UNDEFINED);

@@ -1,10 +1,11 @@
 //! The Jinja environment of Hugging Face transformers, on top of `minijinja`.
 //!
-//! transformers renders with Jinja2 in an immutable sandbox, so templates depend on Python's behaviour. Where `minijinja`
-//! differs, the submodules replace it. A template is untrusted: it sees only its variables, and runs on a fuel budget.
+//! transformers renders with Jinja2 in an immutable sandbox, so templates depend on Python's behaviour. Where
+//! `minijinja` differs, the submodules replace it. A template is untrusted: it sees only its variables, and runs on a
+//! fuel budget.
 //!
-//! A template fails with an error if it uses the filters `random`, `urlize`, `wordwrap` or `xmlattr`, `lipsum`,
-//! `{% print %}`, `varargs` or `kwargs` in a macro, `%r` or `!r` in a format, or a rare `str` method such as `encode`. Some
+//! A template fails with an error if it uses the filters `random`, `urlize`, `wordwrap` or `xmlattr`, `lipsum`, `{%
+//! print %}`, `varargs` or `kwargs` in a macro, `%r` or `!r` in a format, or a rare `str` method such as `encode`. Some
 //! templates that fail in Jinja2 render here.
 
 mod arguments;
@@ -33,7 +34,8 @@ pub(super) use values::from_json;
 /// Steps a rendering may take; output and intermediate values count one step per 64 bytes. Long conversations
 /// need some ten thousand, and the limit is reached in about a second.
 const FUEL: u64 = 2_000_000;
-/// Some templates copy their whole output for each message, and some walk every tool's schema, so each of either adds this.
+/// Some templates copy their whole output for each message, and some walk every tool's schema, so each of either adds
+/// this.
 const FUEL_PER_ITEM: u64 = 50_000;
 const FUEL_MAX: u64 = 16 * FUEL;
 
@@ -80,7 +82,7 @@ impl Program {
     }
 }
 
-/// Tells the template's own refusal from a fault of the template, however deep in it either happened.
+/// Distinguishes a `raise_exception`, at any depth, from an error in the template.
 fn failure(error: Error) -> ChatError {
     let mut cause: Option<&dyn std::error::Error> = Some(&error);
     while let Some(inner) = cause {
@@ -96,7 +98,7 @@ fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidOperation, message.into())
 }
 
-/// Pays for `bytes` of text before they are allocated.
+/// Charges fuel for `bytes` of text before they are allocated.
 fn reserve(state: &State, bytes: usize) -> Result<(), Error> {
     state.consume_fuel(bytes as u64 / 64)
 }

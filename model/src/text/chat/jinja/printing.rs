@@ -14,7 +14,7 @@ use crate::text::tokenizer::BREAK;
 /// Each level of nesting takes stack. A request's JSON has at most 128.
 const DEPTH_MAX: usize = 160;
 
-/// How containers and scalars are written.
+/// The formatting of containers and scalars.
 pub(super) struct Style<'a> {
     pub is_json: bool,
     pub ensure_ascii: bool,
@@ -55,7 +55,7 @@ pub(in crate::text::chat) fn json_text(value: &serde_json::Value) -> String {
 }
 
 struct Printer<'a, 'b, 'c> {
-    /// Pays for the output: a few small lists, each twice in the next, make a value of any size.
+    /// Charged fuel for the output, since a few lists that each contain the next twice print at exponential length.
     state: Option<&'a State<'b, 'c>>,
     style: &'a Style<'a>,
     text: String,

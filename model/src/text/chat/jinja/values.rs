@@ -73,7 +73,7 @@ impl Object for Method {
     }
 }
 
-/// What `select`, `map` and similar filters return: true even if it is empty, and consumed by iteration.
+/// The result of `select`, `map` and similar filters: true even if it is empty, and consumed by iteration.
 #[derive(Debug)]
 pub(super) struct Generator(Mutex<VecDeque<Value>>);
 

@@ -34,8 +34,8 @@ fn call(id: &str, arguments: Value) -> ToolCall {
     ToolCall { id: id.into(), name: "f".into(), arguments }
 }
 
-/// One message for each letter: system, user, assistant, empty assistant, call, parallel calls, or tool result. Its text is the
-/// letter and its position.
+/// One message for each letter: system, user, assistant, empty assistant, call, parallel calls, or tool result. Its
+/// text is the letter and its position.
 fn chat(letters: &str) -> Conversation {
     let calling = |calls| Message { calls, ..Message::new("assistant", "") };
     let message = |(index, letter)| {

@@ -1,7 +1,7 @@
 //! Parses GBNF, the grammar format of llama.cpp.
 //!
-//! It also accepts what grammars written for other engines use: underscores in names, a `|` at the start of a line, and a backslash
-//! before any punctuation.
+//! It also accepts what grammars written for other engines use: underscores in names, a `|` at the start of a line, and
+//! a backslash before any punctuation.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;

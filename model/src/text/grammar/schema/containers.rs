@@ -37,7 +37,8 @@ impl<'a> Rewriter<'a> {
         self.contains(node)
     }
 
-    /// The schema of the remaining items or properties. The `unevaluated` keyword means the same unless a subschema evaluates some.
+    /// The schema of the remaining items or properties. The `unevaluated` keyword means the same unless a subschema
+    /// evaluates some.
     fn remaining(
         &mut self,
         node: &mut Node<'a>,

@@ -1,4 +1,5 @@
-//! Keywords of numbers, and `enum` and `const`. llguidance reads every number as an `f64`, and builds ranges from `i64`s.
+//! Keywords of numbers, and `enum` and `const`. llguidance reads every number as an `f64`, and builds ranges from
+//! `i64`s.
 
 use serde_json::{Value, json};
 
@@ -77,7 +78,8 @@ impl<'a> Rewriter<'a> {
             } else if bound.abs() < EXACT_MAX {
                 node.set(rewritten, bound);
             } else {
-                // It may have been rounded outward. A tool's schema passes through text, where only an integer stays exact.
+                // It may have been rounded outward. A tool's schema passes through text, where only an integer stays
+                // exact.
                 node.set(closed, if outward > 0.0 { bound.next_down() } else { bound.next_up() } as i64);
             }
         }
@@ -89,7 +91,8 @@ fn is_exact(integer: &Value) -> bool {
     integer.as_i64().is_some_and(|integer| integer.unsigned_abs() <= EXACT_MAX as u64)
 }
 
-/// llguidance allows a whole exclusive bound itself if the other bound is less than 1 away, so it is moved slightly inward.
+/// llguidance allows a whole exclusive bound itself if the other bound is less than 1 away, so it is moved slightly
+/// inward.
 fn exclude_whole_bound(node: &mut Node, keyword: &str, opposites: [&str; 2]) {
     let number = |keyword: &str| node.own.get(keyword).and_then(Value::as_f64);
     let (Some(bound), Some(other)) = (number(keyword), opposites.into_iter().find_map(number)) else { return };

@@ -1,4 +1,5 @@
-//! Translates a schema's regular expressions from JavaScript's and Python's syntax into llguidance's, which has no lookaround.
+//! Translates a schema's regular expressions from JavaScript's and Python's syntax into llguidance's, which has no
+//! lookaround.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ const STATES_MAX: usize = 32;
 /// The length of a complement, and of each of its parts.
 const COMPLEMENT_BYTES_MAX: usize = 16 << 10;
 
-/// What is enforced of a pattern.
+/// The enforceable part of a pattern.
 #[derive(Debug, PartialEq)]
 pub(super) struct Patterns {
     /// A string must match all of them: the pattern itself if it can be enforced, then its leading lookaheads.
@@ -75,7 +76,8 @@ impl Translator<'_> {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
 
-    /// Reads up to the end of a group, or of the whole pattern. What cannot be enforced is replaced by something that allows more.
+    /// Reads up to the end of a group, or of the whole pattern. What cannot be enforced is replaced by something that
+    /// allows more.
     fn group(&mut self, is_whole: bool) -> Result<String, String> {
         let mut out = String::new();
         loop {
@@ -214,8 +216,8 @@ pub(super) fn other_words(words: &[&str]) -> Option<String> {
     Some(format!("^(?:{})$", continuations.into_iter().map(leaving).collect::<Vec<_>>().join("|")))
 }
 
-/// A pattern for the strings that do not match `pattern`, by state elimination on its automaton. `None` if that is too large, or
-/// if the pattern tells apart more of the characters beyond ASCII than spaces and the rest.
+/// A pattern for the strings that do not match `pattern`, by state elimination on its automaton. `None` if that is too
+/// large, or if the pattern tells apart more of the characters beyond ASCII than spaces and the rest.
 pub(super) fn complement(pattern: &str) -> Option<String> {
     if !pattern.is_ascii() || [r"\p", r"\P", r"\u", r"\U", r"\x", "(?i"].iter().any(|part| pattern.contains(part)) {
         return None;

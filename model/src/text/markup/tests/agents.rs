@@ -1,4 +1,4 @@
-//! What agents need in every family: calls beside a schema or in open reasoning, stops in the answer, and a reasoning budget.
+//! Agent features in every family: calls beside a schema or in open reasoning, stop strings, and the reasoning budget.
 
 use super::*;
 

@@ -263,7 +263,8 @@ fn deepseek_v4_chats_without_a_template_of_its_own() {
     assert_eq!(with_template(&[], Markup::Dsml.markers(), Some("own")).render(&chat).unwrap(), "own");
 }
 
-/// The turn that a template writes for two calls must be parsed as those calls, and be allowed where calls are required.
+/// The turn that a template writes for two calls must be parsed as those calls, and be allowed where calls are
+/// required.
 #[test]
 #[ignore = "needs published tokenizers and templates; see model/scripts/text_references.py"]
 fn published_models_read_their_own_calls() {

@@ -1,7 +1,7 @@
 //! Claude Code's billing line: `x-anthropic-billing-header: cc_version=2.1; cch=4f1a;`.
 //!
-//! It begins the system prompt and changes between requests, so nothing after it would be found in the prefix cache. It is meant
-//! for Anthropic's servers, not for the model.
+//! It begins the system prompt and changes between requests, so nothing after it would be found in the prefix cache. It
+//! is meant for Anthropic's servers, not for the model.
 
 const PREFIX: &str = "x-anthropic-billing-header:";
 

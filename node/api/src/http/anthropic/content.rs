@@ -1,8 +1,8 @@
 //! The system prompt and the messages of a request, read from their content blocks.
 //!
-//! A client sends its whole history with every request, so a block that is refused ends its session. A block of an unknown type,
-//! such as a server tool's call, is therefore omitted and named. Only an image or file that a user attaches is refused,
-//! and text in another API's form.
+//! A client sends its whole history with every request, so a block that is refused ends its session. A block of an
+//! unknown type, such as a server tool's call, is therefore omitted and named. Only an image or file that a user
+//! attaches is refused, and text in another API's form.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::http::tool_result;
 /// At most this many types of omitted blocks are named.
 const OMITTED_NAMED_MAX: usize = 32;
 
-/// The chat so far.
+/// The messages parsed so far.
 #[derive(Debug, Default)]
 pub(super) struct Chat {
     pub messages: Vec<Message>,
@@ -63,7 +63,8 @@ impl Chat {
             other => return Err(mistyped(path, &other, "a string or an array of blocks")),
         };
         let has_results = blocks.iter().any(|block| block["type"] == "tool_result");
-        // Claude Code puts a file that a tool has read next to the tool's result, and other agents in the message after it.
+        // Claude Code puts a file that a tool has read next to the tool's result, and other agents in the message after
+        // it.
         let may_attach = has_results || role == "user" && tool_result::precedes(&self.messages);
         let (mut turn, mut thoughts, mut has_omitted) = (Message::new(role, ""), String::new(), false);
         for (index, block) in blocks.into_iter().enumerate() {
@@ -84,7 +85,7 @@ impl Chat {
                     turn.content.push_str(if role == "system" { without_billing_line(&text) } else { &text });
                 }
                 "thinking" => thoughts.push_str(&block.string("thinking")?.unwrap_or_default()),
-                // Nobody else can read it.
+                // Only Anthropic can decrypt it.
                 "redacted_thinking" => {}
                 "tool_use" => turn.calls.push(ToolCall {
                     id: block.string("id")?.unwrap_or_default(),

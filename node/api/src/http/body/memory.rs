@@ -84,7 +84,8 @@ impl Size {
         self.bytes + self.values * VALUE_BYTES
     }
 
-    /// Refuses a body that is too long, or that has too many parts to be parsed beside its text and one copy of its strings.
+    /// Refuses a body that is too long, or that has too many parts to be parsed beside its text and one copy of its
+    /// strings.
     pub(super) fn check(self) -> Result<(), ApiError> {
         if self.bytes > BODY_BYTES_MAX {
             return Err(too_large());
@@ -109,14 +110,14 @@ impl Add for Size {
     }
 }
 
-/// What large bodies wait for.
+/// The memory pools and the parsing lock that large bodies wait for.
 #[derive(Debug, Clone)]
 pub(in crate::http) struct Turns {
     /// One permit for each of [`ARRIVING_BYTES`].
     arriving: Arc<Semaphore>,
-    /// The room for one whole body. Its holder waits for no more memory, so bodies that have each arrived in part cannot deadlock.
+    /// The reserve for one whole body. Its holder needs no further memory, so partial uploads cannot deadlock.
     whole: Arc<Semaphore>,
-    /// Bodies that wait for either.
+    /// The number of bodies that wait for either.
     waiting: Arc<AtomicUsize>,
     parsing: Arc<Semaphore>,
     /// One permit for each of [`HELD_BYTES`].
@@ -130,7 +131,7 @@ impl Default for Turns {
     }
 }
 
-/// The memory of a body that arrives, free again when dropped.
+/// The memory reserved for an upload, released on drop.
 #[derive(Debug, Default)]
 pub(super) enum Arrival {
     #[default]
@@ -173,7 +174,7 @@ impl Turns {
         has_waited
     }
 
-    /// Whether any body waits for memory to arrive in.
+    /// Whether any upload waits for memory.
     pub(super) fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
@@ -187,7 +188,7 @@ impl Turns {
         }
     }
 
-    /// Reserves what a reply holds of its request until it ends.
+    /// Reserves memory for request data that is kept until the reply ends.
     ///
     /// # Errors
     /// 429 while other replies hold too much, or 413 if it would never fit.
@@ -211,7 +212,7 @@ async fn acquire(semaphore: &Arc<Semaphore>, permits: u32) -> OwnedSemaphorePerm
     semaphore.clone().acquire_many_owned(permits).await.expect("it is never closed")
 }
 
-/// A large body that waits, until dropped: its client may leave.
+/// Counts a waiting upload until dropped, which includes a disconnect.
 struct Waits<'a>(&'a AtomicUsize);
 
 impl Drop for Waits<'_> {
@@ -220,16 +221,16 @@ impl Drop for Waits<'_> {
     }
 }
 
-/// The turn of a large body that was parsed, over when dropped. Small ones need none.
+/// A large body's turn to be parsed, released on drop. Small bodies need none.
 pub(in crate::http) type Turn = Option<Parsed>;
 
-/// Gives back what a large body took: the allocator would keep it for the thread that parsed it.
+/// The permit of a parsed body. Dropping it trims the heap, since the allocator would keep the memory for that thread.
 #[derive(Debug)]
 pub(in crate::http) struct Parsed {
     permit: Option<OwnedSemaphorePermit>,
-    /// After unpacking, and with references expanded.
+    /// After decompression, and with references expanded.
     pub(super) size: Size,
-    /// Where it can be parked. Absent once it is parked.
+    /// The pool that it can move to. `None` once it is parked.
     parking: Option<Arc<Semaphore>>,
 }
 

@@ -1,7 +1,7 @@
 //! The `context` of `/api/generate`: a conversation as an array of integers, which clients send back unchanged.
 //!
-//! It holds the messages as JSON, three bytes to an integer. Unlike token ids, they can go through the chat template again,
-//! be truncated by turns, and be continued by another model.
+//! It holds the messages as JSON, three bytes to an integer. Unlike token ids, they can go through the chat template
+//! again, be truncated by turns, and be continued by another model.
 
 use coel_model::text::chat::Message;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::http::error::ApiError;
 use crate::http::fields::whole;
 
-/// Every integer fits 32 bits with a sign.
+/// Bytes per integer, so that each fits an `i32`.
 const BYTES: usize = 3;
 
 pub(in crate::http) fn pack(messages: &[Message]) -> Vec<u32> {

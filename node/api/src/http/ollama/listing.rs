@@ -87,7 +87,7 @@ pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
     })
 }
 
-/// With the context that a request can really use. Empty while the model's files have not reached this node.
+/// The model's details with the usable context length. Empty until the model's files have reached this node.
 fn details_of(app: &App, one: Selected<'_>) -> ModelDetails {
     let details = app.service.model_details(&one.pinned_id());
     let mut details = details.or_else(|| app.service.model_details(&one.model.id)).unwrap_or_default();

@@ -64,8 +64,8 @@ pub(super) fn refuse_images(fields: &mut Fields) -> Result<(), ApiError> {
     Err(ApiError::unsupported(path, message))
 }
 
-/// Gives calls and results the ids that some chat templates need, and that Ollama's clients mostly leave out. A result belongs
-/// to the first open call of its tool, or without a name to the first open call.
+/// Gives calls and results the ids that some chat templates need, and that Ollama's clients mostly leave out. A result
+/// belongs to the first open call of its tool, or without a name to the first open call.
 fn pair_results(messages: &mut [Message]) {
     /// Bounds the search for each result.
     const OPEN_MAX: usize = 256;

@@ -1,7 +1,7 @@
 //! Ollama's API: the routes under `/api/`, and its probe at `/`.
 //!
-//! - `request`, `messages`, `options`: bodies, read into the form that all dialects share. `context`: the memory of `/api/generate`.
-//! - `truncation`: chats that outgrow the context. `listing`, `template`: the descriptions of models. `pull`: downloads.
+//! - `request`, `messages`, `options`: parsing. `context`: the conversation state of `/api/generate`.
+//! - `truncation`: chats that exceed the context. `listing`, `template`: model descriptions. `pull`: downloads.
 
 pub(super) mod context;
 mod listing;
@@ -38,7 +38,7 @@ use super::stream::Framing;
 use crate::service::{Prompt, Service, ServiceError};
 use request::Read;
 
-/// What the paths of this API begin with.
+/// The path prefix of this API.
 pub(super) const PREFIX: &str = "/api/";
 /// Apps enable features by Ollama's version. This release added the newest feature that is served here, `logprobs`.
 const VERSION: &str = "0.12.11";
@@ -71,7 +71,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/api/generate", generation(Endpoint::Generate))
 }
 
-/// Whether a request for `/` comes from an app that looks for Ollama, and not from someone who wants the dashboard.
+/// Whether a request for `/` is an app probing for Ollama, and not a browser that wants the dashboard.
 pub(super) fn is_probe(request: &Request) -> bool {
     let header =
         |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -82,7 +82,7 @@ pub(super) fn is_probe(request: &Request) -> bool {
         && (accepts("application/json") || accepts("text/plain") || header(USER_AGENT).starts_with("ollama"))
 }
 
-/// The text that such apps compare.
+/// The response that such apps expect.
 pub(super) fn probe() -> Response {
     ([(VARY, "accept, user-agent")], "Ollama is running").into_response()
 }
@@ -107,7 +107,7 @@ pub(super) fn unknown_route(path: &str) -> ApiError {
     ApiError::refused(StatusCode::NOT_IMPLEMENTED, format!("coel does not support {}: {remedy}", shorten(path)))
 }
 
-/// Ollama's own examples send JSON without saying so.
+/// Reads a body of any content type as JSON, because Ollama's own examples omit the type.
 async fn read<T: Send + 'static>(
     app: &App,
     mut request: Request,

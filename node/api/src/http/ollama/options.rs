@@ -1,6 +1,7 @@
 //! Reads the `options` of a request. Pure.
 //!
-//! Ollama checks only their types (`Options.FromMap` in its `api/types.go`), so a number is clamped here, never refused.
+//! Ollama checks only their types (`Options.FromMap` in its `api/types.go`), so a number is clamped here, never
+//! refused.
 
 use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::GenerateParams;
@@ -38,7 +39,7 @@ const RUNNER_OPTIONS: &[&str] = &[
 /// Options with a value that means "not set".
 const UNSET_OPTIONS: [(&str, f64); 4] = [("seed", -1.0), ("mirostat", 0.0), ("tfs_z", 1.0), ("typical_p", 1.0)];
 
-/// Takes the options that are known, and leaves the others in `options`.
+/// Takes the known options, and leaves the others in `options`.
 pub(super) fn read(
     options: &mut Fields,
     seed: u64,
@@ -92,7 +93,7 @@ fn clamped(options: &mut Fields, name: &str, min: f32, max: f32) -> Result<Optio
     Ok(number(options, name)?.map(|value| (value as f32).clamp(min, max)))
 }
 
-/// Drops a fraction, as Ollama does.
+/// Truncates a fraction, as Ollama does.
 fn integer(options: &mut Fields, name: &str) -> Result<Option<i64>, ApiError> {
     Ok(number(options, name)?.map(|value| (value as i64).min(sampling::MAX_TOKENS_MAX)))
 }

@@ -1,4 +1,4 @@
-//! `/api/pull`. A model that the mesh has succeeds at once. Whether another one is downloaded is the service's decision.
+//! `/api/pull`. It succeeds at once for a registered model. The service decides whether to download any other.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -94,7 +94,7 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
         messages.push(Message::user(prompt));
         Prompt::Chat(Conversation { messages, tools: Vec::new(), variables })
     });
-    // A raw prompt has its markers already.
+    // A raw prompt already has its fill-in-the-middle markers.
     Ok(Read { suffix: suffix.filter(|_| !is_raw), ..read })
 }
 

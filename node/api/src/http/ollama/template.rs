@@ -1,7 +1,7 @@
 //! The `template` of `/api/show`.
 //!
-//! Apps search it for variables such as `.Tools` and `.Suffix` to learn what a model can do. A model's own template is in Jinja,
-//! so they get an outline in Go's syntax that has the right variables. No prompt is rendered with it.
+//! Apps search it for variables such as `.Tools` and `.Suffix` to learn what a model can do. A model's own template is
+//! in Jinja, so they get an outline in Go's syntax that has the right variables. No prompt is rendered with it.
 
 use crate::service::ModelDetails;
 

@@ -8,8 +8,8 @@ use crate::service::{ModelState, Prompt, Service, ServiceError};
 /// The reply gets a quarter of the context, but no more than this.
 const REPLY_TOKENS_MAX: usize = 2048;
 
-/// Drops as few messages as leave room for the reply, and returns their number. System messages, the last user message and the
-/// last step after it always stay. A chat that cannot be counted is left for the service to refuse.
+/// Drops as few messages as leave room for the reply, and returns their number. System messages, the last user message
+/// and the last step after it always stay. A chat that cannot be counted is left for the service to refuse.
 ///
 /// # Errors
 /// The model had to be loaded to know its context, and could not be.
@@ -28,7 +28,7 @@ pub(super) async fn truncate(
     Ok(kept.map_or(0, |kept| std::mem::replace(&mut chat.messages, kept).len() - chat.messages.len()))
 }
 
-/// The messages that fit, unless all do.
+/// The messages that fit, or `None` if none must be dropped or they cannot be counted.
 async fn fitting(
     service: &dyn Service,
     target: &Target,
@@ -53,14 +53,15 @@ async fn fitting(
     (low > 0).then(|| kept(&chat.messages, starts[low]))
 }
 
-/// Where the chat can be cut: at its start, at a user message, or between two steps of a turn. A call keeps its results.
+/// The indices at which the chat can be cut: its start, a user message, or between two steps of a turn. A call is never
+/// separated from its results.
 fn starts(messages: &[Message]) -> Vec<usize> {
     let first = messages.iter().position(|message| message.role != "system").unwrap_or_default();
     let is_start = |&at: &usize| {
         let follows_step = messages[at - 1].role != "user" && messages[at - 1].calls.is_empty();
         match messages[at].role.as_str() {
             "user" => true,
-            // A final one is continued, from the step before it.
+            // A final assistant message is continued, so it keeps the step before it.
             "assistant" => follows_step && at + 1 < messages.len(),
             // Some clients send results without their calls.
             "tool" => follows_step && messages[at].call_id.is_none(),
@@ -70,8 +71,8 @@ fn starts(messages: &[Message]) -> Vec<usize> {
     [0].into_iter().chain((first + 1..messages.len()).filter(is_start)).collect()
 }
 
-/// The messages from `start` on, with the system messages and the user message of that turn. Ollama drops the latter too, but
-/// it states the task, and many templates require it.
+/// The messages from `start` on, with the system messages and the user message of that turn. Ollama drops the latter
+/// too, but it states the task, and many templates require it.
 fn kept(messages: &[Message], start: usize) -> Vec<Message> {
     let task = messages[..=start].iter().rposition(|message| message.role == "user");
     let stays = |&(at, message): &(usize, &Message)| at >= start || Some(at) == task || message.role == "system";

@@ -1,7 +1,7 @@
-//! The messages of a chat, as users write them and as clients send back what they were answered.
+//! Parses the messages of a chat, including earlier replies that clients send back.
 //!
-//! The invariant: every text, thought and call reaches the chat template, or is refused where it stands. Other labels of
-//! messages and parts (`id`, `cache_control`, `annotations`) are listed as ignored.
+//! Invariant: all text, reasoning and tool calls reach the chat template, or are refused with their path. Other fields
+//! of messages and parts (`id`, `cache_control`, `annotations`) are listed as ignored.
 
 use coel_model::text::answer::parse_arguments;
 use coel_model::text::chat::{Message, ToolCall};
@@ -40,12 +40,12 @@ pub(in crate::http) fn read_each(
     Ok(messages)
 }
 
-/// One message. If it is a user's and `follows_tool`, its attachments become placeholders.
+/// Parses one message. In a user message that `follows_tool`, attachments become placeholders.
 pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> {
     const ROLES: &str = "one of system, developer, user, assistant, tool";
     let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?;
     let role = match role.as_str() {
-        // The newer name of one role and the older name of another; templates know neither.
+        // Templates know neither the newer name for `system` nor the older name for `tool`.
         "developer" => "system",
         "function" => "tool",
         "system" | "user" | "assistant" | "tool" => role.as_str(),
@@ -65,7 +65,7 @@ pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result
             tool_result::text(content, &path, &fields.ignored)?
         }
         Some(content) => text(content, &path, &fields.ignored)?,
-        // Who only called a tool said nothing, and a tool may have nothing to say.
+        // An assistant message may have only tool calls, and a tool result may be empty.
         None if matches!(role, "assistant" | "tool") => String::new(),
         None => return Err(missing(&path, "give the message's text")),
     };
@@ -89,8 +89,8 @@ fn is_blank(value: &Value) -> bool {
     }
 }
 
-/// Takes the reasoning out of an assistant's parts, where clients that also speak the other APIs keep it. Each such part
-/// becomes an empty text, so that the others keep their indices.
+/// Extracts the reasoning from an assistant's parts, where multi-API clients put it. Each such part becomes empty text,
+/// so that the others keep their indices.
 fn take_reasoning(parts: &mut [Value], path: &str, ignored: &Ignored) -> String {
     let mut reasoning = String::new();
     const NAMES: [&str; 4] = ["thinking", "reasoning", "text", "type"];
@@ -132,7 +132,7 @@ pub(in crate::http) fn text(content: Value, path: &str, ignored: &Ignored) -> Re
     parts.into_iter().enumerate().map(part).collect()
 }
 
-/// The tools that an assistant's message called, by the newer name of the field or the older one.
+/// Reads an assistant message's `tool_calls`, and the older `function_call`.
 pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiError> {
     let path = fields.path("tool_calls");
     let mut calls = match fields.take("tool_calls") {
@@ -162,7 +162,7 @@ fn called(id: String, mut function: Fields) -> Result<ToolCall, ApiError> {
     Ok(ToolCall { id, name, arguments: arguments(function.take("arguments")) })
 }
 
-/// A call's arguments as an object. What a model wrote may be no JSON; then it is sent back as it was.
+/// A call's arguments as an object. Invalid JSON from a model stays a string.
 pub(in crate::http) fn arguments(given: Option<Value>) -> Value {
     match given {
         None => Value::Object(Map::new()),

@@ -1,14 +1,12 @@
-//! Reads and checks requests in OpenAI's format: bytes in, an [`Asked`] or a refusal out.
+//! Parses and validates requests in OpenAI's format, into an [`Asked`].
 //!
-//! The invariant: every field is applied, refused by name, or named in [`Asked::ignored`].
-//! `null` asks for nothing, and so does a value that is what happens
-//! anyway (`"best_of": 1`).
+//! Invariant: every field is applied, refused by name, or listed in [`Asked::ignored`]. `null` counts as absent, and so
+//! does a value that requests the default behaviour (`"best_of": 1`).
 //!
-//! - `messages`: a chat's messages, also those that clients send back. `sampling`: how to choose tokens, and when to stop.
-//!   `tools`: what answers may call, and the form that they must have.
+//! - `messages`: a chat's messages. `sampling`: sampling and stop conditions. `tools`: tools and structured output.
 //!
-//! The module is pure: the seed for a request without one is an argument. It does not know the model, so the service
-//! checks whether a prompt fits the context and a token id the vocabulary.
+//! The module is pure: the default seed is an argument. It does not know the model, so the service checks prompts
+//! against the context length and token ids against the vocabulary.
 
 pub(super) mod messages;
 pub(super) mod sampling;
@@ -33,14 +31,14 @@ pub(super) const TEXT_LOGPROBS_MAX: i64 = 5;
 /// The limit of `/v1/completions` if `max_tokens` is absent, the same as OpenAI's. A chat runs to the end of the
 /// context.
 const TEXT_MAX_TOKENS: usize = 16;
-/// Answers that one request may ask for: prompts times `n`. More than wait for a place at any time would be refused anyway.
+/// The most completions of one request: prompts times `n`. More would exceed the service's queue anyway.
 pub(super) const ANSWERS_MAX: usize = 64;
 
-/// Fields that label a request, or that say how it is computed or kept elsewhere.
+/// Fields that label a request or configure OpenAI's servers.
 const LABELS: &[&str] =
     &["user", "metadata", "store", "safety_identifier", "prompt_cache_key", "prompt_cache_retention", "prediction"];
 
-/// Fields that shape an answer in ways that are not done here: accepted only where they ask for nothing.
+/// Unsupported fields that would change the reply. Only their neutral values are accepted.
 const NOT_DONE: &[&str] = &[
     "audio",
     "bad_words",
@@ -64,33 +62,33 @@ const NOT_DONE: &[&str] = &[
     "xtc_probability",
 ];
 
-/// Likewise, where 1 asks for nothing.
+/// Likewise, with 1 as the neutral value.
 const NOT_DONE_BUT_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"];
 
-/// A request, whatever its dialect.
+/// A parsed request in any dialect.
 #[derive(Debug, Clone)]
 pub struct Asked {
-    /// Id, name or alias of a model; the default model where it is absent.
+    /// The id, name or alias of a model. `None` selects the default model.
     pub model: Option<String>,
-    /// What to continue; each prompt has answers of its own.
+    /// Each prompt gets its own completions.
     pub prompts: Vec<Prompt>,
-    /// Answers to each prompt.
+    /// Completions per prompt.
     pub answers: usize,
-    /// How to continue.
+    /// Generation parameters.
     pub params: GenerateParams,
-    /// What is said of sampling; the rest is the model's to say.
+    /// The sampling fields that the request sets. The others come from the model's defaults.
     pub sampling: SamplingPreferences,
-    /// The form that an answer must have.
+    /// The structured output constraint.
     pub form: Option<Form>,
-    /// Whether an answer may call one tool at most.
+    /// Whether a completion may have at most one tool call.
     pub one_call: bool,
-    /// Whether an answer begins with its prompt.
+    /// Whether each completion begins with its prompt.
     pub echo: bool,
-    /// Whether tokens are sent as they come.
+    /// Whether the reply is streamed.
     pub stream: bool,
     /// Whether a stream ends with a chunk that holds the usage.
     pub include_usage: bool,
-    /// What the reply repeats, where its dialect does.
+    /// The request fields that the reply echoes, in dialects that do so.
     pub repeated: Map<String, Value>,
     /// Fields that were not applied.
     pub ignored: Vec<String>,
@@ -120,7 +118,7 @@ pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     Ok(read_chat(body, seed)?.asked)
 }
 
-/// The same, with all settings.
+/// Like [`chat`], and also returns the submit options.
 pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let messages = messages::messages(&mut fields)?;
@@ -135,7 +133,7 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     tools.several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let mut asked = common(&mut fields, seed)?;
     asked.ignored.append(&mut tools.elsewhere);
-    // A required call leaves no answer. Otherwise the service allows calls beside the form.
+    // A required call overrides the answer format. Otherwise the service allows calls beside a schema.
     asked.form = tools.form()?.or(asked.form);
     asked.one_call = !tools.several;
     let tools = tools.callable();
@@ -168,7 +166,7 @@ pub fn completion(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     let mut fields = Fields::parse(body)?;
     let prompts = prompts(&mut fields)?;
     let echo = fields.boolean("echo")?.unwrap_or(false);
-    // The prompt alone is wanted.
+    // `echo` with `max_tokens: 0` returns only the prompt.
     let repeats_only = echo && super::fields::whole(&fields.peek("max_tokens")) == Some(0);
     if repeats_only {
         fields.consume(&["max_tokens"]);
@@ -215,7 +213,7 @@ pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<Asked, ApiError> 
     })
 }
 
-/// Refuses what is left and shapes the answer, and names the rest.
+/// Refuses the remaining fields that would change the reply, and lists the others as ignored.
 pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiError> {
     let wanted = asked.prompts.len() * asked.answers;
     if wanted > ANSWERS_MAX {
@@ -227,7 +225,7 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
         );
         return Err(ApiError::field("n", message));
     }
-    // Even without any option, it asks for a search.
+    // Even an empty object requests a search.
     if fields.peek("web_search_options").as_object().is_some_and(Map::is_empty) {
         fields.no_effect("web_search_options", |_| false);
     }
@@ -244,12 +242,12 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
     Ok(asked)
 }
 
-/// An empty or false value, or `none` and `auto` for a choice among nothing.
+/// Whether a value is neutral: empty, false, zero, `none` or `auto`.
 fn asks_for_nothing(value: &Value) -> bool {
     is_unset(value) || value.as_f64() == Some(0.0) || matches!(value.as_str(), Some("none" | "auto"))
 }
 
-/// What the chat template is told besides the messages. Templates that do not ask for a variable do not see it.
+/// Reads the chat template's extra variables. A template ignores those that it does not use.
 fn template_variables(fields: &mut Fields) -> Result<Map<String, Value>, ApiError> {
     let mut variables = Map::new();
     for name in ["enable_thinking", "reasoning_effort", "verbosity", "chat_template"] {

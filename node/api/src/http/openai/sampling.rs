@@ -1,4 +1,4 @@
-//! How a request wants tokens to be chosen, and where its answers end.
+//! Parses the sampling parameters and stop conditions of a request.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use serde_json::Value;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, whole};
 
-/// Only bounds the arithmetic: the service ends an answer at the end of the context.
+/// Only prevents overflow: the service ends a completion at the end of the context.
 pub(in crate::http) const MAX_TOKENS_MAX: i64 = u32::MAX as i64;
-/// More biases than that would be a model of their own.
+/// The most entries in `logit_bias`.
 pub(in crate::http) const BIASES_MAX: usize = 4096;
 
 /// The names of a reasoning budget: three of llama.cpp, and vLLM's.
@@ -23,7 +23,7 @@ pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateP
     let unit = |value| (0.0..=1.0).contains(&value);
     let penalty = |value| value > f64::from(f32::MIN_POSITIVE) && value <= 10.0;
     let signed = |value| (-2.0..=2.0).contains(&value);
-    // llama.cpp's name for the same.
+    // llama.cpp's name for `repetition_penalty`.
     let repeat = fields.number("repeat_penalty", "above 0 and at most 10", penalty)?;
     let preferences = SamplingPreferences {
         temperature: fields.number("temperature", "from 0 to 2", |value| (0.0..=2.0).contains(&value))?,
@@ -50,7 +50,7 @@ pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateP
     Ok((params, preferences))
 }
 
-/// A limit of the answer's length; -1 is none, as other servers have it.
+/// Reads a limit on the completion's length. As in other servers, -1 means no limit.
 pub(in crate::http) fn token_limit(fields: &mut Fields, name: &str) -> Result<Option<usize>, ApiError> {
     match fields.integer(name, -1, MAX_TOKENS_MAX)? {
         Some(0) => {
@@ -63,7 +63,7 @@ pub(in crate::http) fn token_limit(fields: &mut Fields, name: &str) -> Result<Op
     }
 }
 
-/// The smallest reasoning budget that is given under any of these `names`. A negative one is none.
+/// The smallest reasoning budget under any of these `names`. A negative value means no budget.
 pub(in crate::http) fn reasoning_budget(fields: &mut Fields, names: &[&str]) -> Option<usize> {
     let mut read = |name: &str| {
         let tokens = whole(&fields.peek(name));
@@ -73,7 +73,7 @@ pub(in crate::http) fn reasoning_budget(fields: &mut Fields, names: &[&str]) -> 
     names.iter().filter_map(|name| read(name)).min()
 }
 
-/// Any number: the same one gives the same answer.
+/// Accepts any number, including negative and fractional ones.
 fn read_seed(fields: &mut Fields) -> Result<Option<u64>, ApiError> {
     let Some(value) = fields.take("seed") else {
         return Ok(None);
@@ -104,7 +104,7 @@ fn biases(fields: &mut Fields) -> Result<BTreeMap<u32, f32>, ApiError> {
     given.into_iter().map(bias).collect()
 }
 
-/// Strings that end an answer.
+/// Reads the stop strings.
 pub(in crate::http) fn stops(fields: &mut Fields, name: &str) -> Result<Vec<String>, ApiError> {
     let given = match fields.take(name) {
         None => return Ok(Vec::new()),
@@ -123,6 +123,6 @@ pub(in crate::http) fn stops(fields: &mut Fields, name: &str) -> Result<Vec<Stri
         }
         other => Err(mistyped(name, &other, "a string or an array of strings")),
     };
-    // An empty string stops nothing.
+    // Empty stop strings are ignored.
     given.into_iter().map(text).filter(|text| !matches!(text, Ok(text) if text.is_empty())).collect()
 }

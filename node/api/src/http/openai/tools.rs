@@ -1,4 +1,4 @@
-//! The tools that answers may call, and the form that an answer must have, in OpenAI's words and those of others.
+//! Parses tools, `tool_choice` and structured output, under OpenAI's, vLLM's and llama.cpp's field names.
 
 use std::collections::HashSet;
 
@@ -16,31 +16,32 @@ pub(in crate::http) const TOOLS_MAX: usize = 4096;
 
 /// Schemas up to this length usually compile in milliseconds, so they do not wait behind longer ones.
 const SHORT_SCHEMA_BYTES: usize = 8 << 10;
-/// Listing unenforced keywords compiles the schema, before the service admits the request. These bound that work in the process.
+/// Listing unenforced keywords compiles the schema, before the service admits the request. These bound that work in the
+/// process.
 static SHORT_SCHEMAS: Semaphore = Semaphore::const_new(2);
 static LONG_SCHEMAS: Semaphore = Semaphore::const_new(1);
 
-/// Tools and how they may be used.
+/// A request's tools and its `tool_choice`.
 #[derive(Debug, Default)]
 pub(in crate::http) struct Tools {
-    /// In OpenAI's form, as chat templates expect them.
+    /// In OpenAI's format, as chat templates expect them.
     pub described: Vec<Value>,
     pub choice: Choice,
-    /// Whether an answer may call several at once.
+    /// Whether parallel calls are allowed.
     pub several: bool,
-    /// Tools that only other servers run, with their places, and `strict` flags that have no effect.
+    /// Entries for `coel.ignored`: hosted tools, and `strict` flags that are not enforced.
     pub elsewhere: Vec<String>,
 }
 
-/// A tool of a request.
+/// One tool of a request.
 pub(in crate::http) enum Offered {
-    /// In OpenAI's form.
+    /// A function in OpenAI's format.
     Here(Value),
-    /// Of a kind that only other servers run.
+    /// The type of a hosted tool, which only the provider's servers run.
     Elsewhere(String),
 }
 
-/// Kinds of tools that OpenAI's and Anthropic's servers run by themselves, as their names begin.
+/// Type prefixes of OpenAI's and Anthropic's hosted tools.
 const ELSEWHERE: [&str; 9] = [
     "web_search",
     "web_fetch",
@@ -54,7 +55,7 @@ const ELSEWHERE: [&str; 9] = [
 ];
 
 impl Offered {
-    /// A tool of a kind that cannot be offered to the model.
+    /// Handles a tool that is not a function: a hosted one is left out, and any other is refused.
     pub fn other(tool: &Fields, kind: String) -> Result<Self, ApiError> {
         if ELSEWHERE.iter().any(|known| kind.starts_with(known)) {
             return Ok(Self::Elsewhere(shorten(&kind)));
@@ -64,20 +65,20 @@ impl Offered {
     }
 }
 
-/// Whether an answer calls tools.
+/// The `tool_choice`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(in crate::http) enum Choice {
     #[default]
     Auto,
     None,
-    /// It calls one at least.
+    /// At least one call.
     Required,
-    /// It calls this one.
+    /// A call of this tool.
     Named(String),
 }
 
 impl Tools {
-    /// Reads `tools`, each of which `read` puts in OpenAI's form, if answers can call it here.
+    /// Reads `tools`. `read` converts each to OpenAI's format, or reports it as hosted.
     pub fn take(
         fields: &mut Fields,
         read: impl Fn(&mut Fields) -> Result<Offered, ApiError>,
@@ -131,7 +132,7 @@ impl Tools {
         if self.choice == Choice::None { Vec::new() } else { self.described }
     }
 
-    /// The form that the choice of tools gives an answer, if any.
+    /// The constraint that a required or named `tool_choice` implies.
     pub fn form(&self) -> Result<Option<Form>, ApiError> {
         let is_wanted = |tool: &&Value| match &self.choice {
             Choice::Named(name) => tool["function"]["name"] == name.as_str(),
@@ -169,7 +170,8 @@ pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<
     }
 }
 
-/// The entry in `coel.ignored` for a `strict` tool at `path`, if the request's raw `tool_choice` leaves its arguments free.
+/// The entry in `coel.ignored` for a `strict` tool at `path`, if the request's raw `tool_choice` leaves its arguments
+/// free.
 pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<String> {
     let is_free = choice.is_null()
         || choice == "auto"
@@ -181,8 +183,8 @@ pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Valu
     (is_free && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
 }
 
-/// Adds to `ignored` the schema keywords of a form that are not enforced. Beside a form, calls of `tools` are constrained too, so
-/// the entries of `strict` tools give way to those of their keywords.
+/// Adds the schema keywords that are not enforced to `ignored`. Beside a JSON schema, calls of `tools` are constrained
+/// too, so the entries for `strict` tools are replaced by those for their keywords.
 pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value], ignored: &mut Vec<String>) {
     let Some(form) = form else { return };
     if matches!(form, Form::Json(_) | Form::Calls { .. }) {
@@ -219,7 +221,7 @@ async fn run_with_permit<T: Send + 'static>(
     task.await.ok()
 }
 
-/// A function in OpenAI's form, whose fields stand beside its type or below `function`.
+/// Reads a function tool, whose fields are either beside `type` or under `function`.
 pub(in crate::http) fn function(tool: &mut Fields) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "function") {
         return Offered::other(tool, kind);
@@ -237,7 +239,7 @@ pub(in crate::http) fn function(tool: &mut Fields) -> Result<Offered, ApiError> 
     Ok(Offered::Here(json!({ "type": "function", "function": described })))
 }
 
-/// OpenAI's `tool_choice`, in the forms of both of its APIs.
+/// Reads `tool_choice` in the format of Chat Completions or of Responses.
 pub(in crate::http) fn choice(fields: &mut Fields) -> Result<Choice, ApiError> {
     const ACCEPTED: &str =
         "none, auto, required, or a function's name as {\"type\": \"function\", \"function\": {\"name\": NAME}}";
@@ -257,7 +259,7 @@ pub(in crate::http) fn choice(fields: &mut Fields) -> Result<Choice, ApiError> {
     }
 }
 
-/// Lists what a `tool_choice` that names a tool says besides.
+/// Lists the unread fields of a `tool_choice` that names a tool.
 pub(in crate::http) fn list_unread_of_choice(choice: &Value, ignored: &Ignored) {
     ignored.unread(choice.as_object(), "tool_choice", &["type", "name", "namespace", "function"]);
     ignored.unread(choice["function"].as_object(), "tool_choice.function", &["name"]);
@@ -268,7 +270,8 @@ fn within_limits(form: Form, path: &str) -> Result<Form, ApiError> {
     Ok(form)
 }
 
-/// llama.cpp's clients put a schema beside `json_object`. The reply is an object unless that schema asks for something else.
+/// llama.cpp's clients put a schema beside `json_object`. The reply is an object unless that schema asks for something
+/// else.
 fn object_schema(given: &Value) -> Value {
     const TYPING: [&str; 8] = ["type", "$ref", "allOf", "anyOf", "oneOf", "enum", "const", "items"];
     let mut schema = given.as_object().cloned().unwrap_or_default();
@@ -278,7 +281,7 @@ fn object_schema(given: &Value) -> Value {
     Value::Object(schema)
 }
 
-/// The form of `response_format`, whose schema stands below `json_schema` or beside its type.
+/// Reads a `response_format`, whose schema is either under `json_schema` or beside `type`.
 pub(in crate::http) fn format(value: &Value, path: &str, ignored: &Ignored) -> Result<Option<Form>, ApiError> {
     const ACCEPTED: &str = "text, json_object or json_schema";
     // A schema is always enforced, which is what `strict` asks for.
@@ -303,7 +306,7 @@ pub(in crate::http) fn format(value: &Value, path: &str, ignored: &Ignored) -> R
     }
 }
 
-/// The form that an answer must have by any of the names in use. At most one can be given.
+/// Reads the structured output constraint under any of its names. At most one may be given.
 pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiError> {
     let mut forms = Vec::new();
     if let Some(value) = fields.take("response_format") {

@@ -1,7 +1,7 @@
 //! Parses a reply's Markdown for the dashboard's chat. Pure.
 //!
-//! The result is a tree of a few known elements, never HTML. Raw HTML stays text, images become links so that a reply cannot make
-//! the browser load anything, and a link keeps its target only if that is a web or mail address.
+//! The result is a tree of a few known elements, never HTML. Raw HTML stays text, images become links so that a reply
+//! cannot make the browser load anything, and a link keeps its target only if that is a web or mail address.
 
 use pulldown_cmark::{Alignment, Event, Options, Parser, Tag};
 use serde::Serialize;
@@ -71,7 +71,7 @@ pub(super) fn parse(text: &str) -> Vec<Node> {
                 let children = vec![Node::Text(code.into_string())];
                 current.children.push(Node::Element(Element { children, ..Element::new("code") }));
             }
-            // Models break lines where they mean it, as in verse and addresses.
+            // Models use line breaks deliberately, as in verse and addresses.
             Event::SoftBreak | Event::HardBreak => current.push_text("\n"),
             Event::Rule => current.children.push(Node::Element(Element::new("hr"))),
             Event::TaskListMarker(is_done) => current.push_text(if is_done { "☑ " } else { "☐ " }),

@@ -1,7 +1,8 @@
-//! Anthropic's messages: one answer, as blocks of content.
+//! Builds replies of Anthropic's Messages API: one completion, as content blocks.
 //!
-//! `message_start` reports the input tokens, so it waits for the first token: only then are the cache hits known. If a heartbeat is
-//! due earlier, it is sent instead, and counts the whole prompt as uncached. While the model loads, only `ping` is sent.
+//! `message_start` reports the input tokens, so it waits for the first token, when the cache hits are known. If a
+//! heartbeat is due earlier, `message_start` is sent then, and counts the whole prompt as uncached. While the model
+//! loads, only `ping` is sent.
 
 use std::sync::Arc;
 
@@ -12,18 +13,18 @@ use super::{Accepted, Added, Answer, Block, Call, Callable, Chunk, Reply, with_a
 use crate::http::error::ApiError;
 use crate::service::{AdapterUsage, PromptUsage, RouteUsage, Usage};
 
-/// An answer on its way into a reply.
+/// The builder of one reply.
 pub struct Message {
     id: String,
     model: String,
     answer: Answer,
     prompt: Arc<PromptUsage>,
-    /// Empty until the answer has ended.
+    /// Empty until the completion has ended.
     usage: Usage,
     adapter: Option<AdapterUsage>,
     has_started: bool,
     stop_sequence: Option<String>,
-    /// Fields of the request that were not read.
+    /// The entries of `coel.ignored`.
     ignored: Vec<String>,
 }
 
@@ -73,7 +74,7 @@ impl Message {
                 ..Usage::default()
             },
         };
-        // Here, the tokens of the input are those that were not found in the cache.
+        // In this API, `input_tokens` excludes cached tokens.
         let usage = json!({
             "input_tokens": prompt_tokens.saturating_sub(cached_tokens),
             "cache_creation_input_tokens": 0,
@@ -101,7 +102,7 @@ impl Message {
     }
 }
 
-/// A block, as it is in a whole reply.
+/// The JSON of a complete block.
 fn block(block: &Block) -> Value {
     match block {
         Block::Thought(text) => json!({ "type": "thinking", "thinking": text, "signature": "" }),
@@ -118,7 +119,7 @@ fn event(name: &'static str, mut data: Value) -> Chunk {
     Chunk::new(Some(name), &data)
 }
 
-/// The block as it begins, and what is added to it.
+/// The JSON of a block's empty start, and of the delta.
 fn delta(added: &Added) -> (Value, Value) {
     match &added.what {
         Block::Thought(text) => {

@@ -13,7 +13,7 @@ use serde::ser::{SerializeMap, Serializer};
 /// The log-probability that OpenAI sends for a token that cannot occur.
 const LOGPROB_MIN: f32 = -9999.0;
 
-/// The log-probabilities of one part of an answer.
+/// The log-probabilities of a completion or of one chunk.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(untagged)]
 pub(super) enum Listed {
@@ -40,7 +40,7 @@ pub(super) struct Spelled {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct TextTokens {
     tokens: Vec<String>,
-    /// Null for the first token of a prompt, which nothing comes before.
+    /// Null for the first token of a prompt, which has no context.
     token_logprobs: Vec<Option<f32>>,
     top_logprobs: Vec<Option<Ranked>>,
     /// Characters of the text before each token.

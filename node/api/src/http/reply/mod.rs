@@ -1,11 +1,11 @@
-//! Replies, built from the tokens of the answers to one request: whole, or chunk by chunk, in the dialect of the request.
+//! Builds a request's reply from the tokens of its completions, whole or as chunks, in the request's dialect.
 //!
-//! The invariant: the chunks of a stream add up to the whole reply: the same texts, thoughts and calls, the same reasons, the
-//! same usage. Every dialect makes both from the same [`Answer`]s, and nothing here depends on the timing of the events. Only a call that
-//! breaks off in its arguments is text in a whole reply, and a call in a stream, which has told its beginning.
+//! Invariant: a stream's chunks add up to the whole reply, with the same text, reasoning, calls, finish reasons and
+//! usage. Every dialect builds both from the same [`Answer`]s, independently of timing. The exception is a call that is
+//! cut off in its arguments: it is text in a whole reply, but a call in a stream, which has already sent its start.
 //!
-//! - `openai`: chats and completions. `responses`: OpenAI's newer form. `anthropic`: messages. `ollama`: Ollama's.
-//! - `logprobs`: log-probabilities, for OpenAI's chats and completions and for Ollama. `reasoning`: the count of reasoning tokens.
+//! - `openai`, `responses`, `anthropic`, `ollama`: one for each dialect.
+//! - `logprobs`: log-probabilities for OpenAI's and Ollama's replies. `reasoning`: the count of reasoning tokens.
 //!
 //! The module is pure, and does not know how a reply is sent.
 
@@ -38,7 +38,7 @@ pub(super) use responses::Response;
 /// One server-sent event, or one line of a stream of JSON lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chunk {
-    /// Its type, where the dialect names it.
+    /// The event type, in dialects that have one.
     pub event: Option<&'static str>,
     pub data: String,
 }
@@ -50,12 +50,12 @@ impl Chunk {
     }
 }
 
-/// What is known of a request only once the service has accepted it.
+/// Information that is known only once the service has accepted a request.
 #[derive(Debug, Default)]
 pub(super) struct Accepted {
     /// The size of the first prompt.
     pub prompt: Arc<PromptUsage>,
-    /// What each answer begins with: its prompt, where that was asked for.
+    /// The echoed prompt of each completion, if `echo` is set.
     pub prefixes: Vec<String>,
     /// The type of the model's source, if that is quantized.
     pub source_type: Option<String>,
@@ -63,24 +63,24 @@ pub(super) struct Accepted {
     pub rungs: BTreeMap<Precision, String>,
 }
 
-/// A reply in one dialect. Events of its answers go in; the whole comes out, or chunks do.
+/// Turns the events of a request's completions into a whole reply or into chunks, in one dialect.
 pub(super) trait Reply: Send {
-    /// Called before the first event. A stream that waits for its model to load has had its opening by then.
+    /// Called before the first event. A stream that waited for its model has already sent its opening.
     fn accept(&mut self, _accepted: Accepted) {}
 
-    /// Adds tokens of an answer's prompt, where the dialect lists them.
+    /// Adds scored prompt tokens, in dialects that list them.
     fn prompt(&mut self, _answer: usize, _tokens: &[ScoredToken]) {}
 
-    /// Adds the output of one step of an answer.
+    /// Adds the output of one decode step.
     fn push(&mut self, answer: usize, emitted: &Emitted);
 
-    /// Adds the route of an answer that is about to end, where the dialect shows it.
+    /// Adds the route of a completion that is about to end, in dialects that show it.
     fn add_route(&mut self, _route: RouteUsage) {}
 
-    /// Ends an answer. Returns whether it was the last.
+    /// Ends a completion. Returns whether it was the last.
     fn finish(&mut self, answer: usize, reason: FinishReason, usage: Usage) -> bool;
 
-    /// The whole reply, once all answers have ended.
+    /// The whole reply, once all completions have ended.
     fn whole(&mut self) -> Value;
 
     /// The same as JSON text, which can hold numbers that a `Value` would round.
@@ -88,20 +88,20 @@ pub(super) trait Reply: Send {
         self.whole().to_string()
     }
 
-    /// What a stream begins with.
+    /// The first chunks of a stream.
     fn opening(&mut self) -> Vec<Chunk>;
 
-    /// What has come of an answer since the last chunks, and its end if that has come.
+    /// The chunks for a completion's new output, including its end if it has finished.
     fn next(&mut self, answer: usize) -> Vec<Chunk>;
 
-    /// What a stream ends with.
+    /// The last chunks of a successful stream.
     fn closing(&mut self) -> Vec<Chunk>;
 
-    /// What a stream ends with if it fails.
+    /// The last chunk of a failed stream.
     fn fault(&self, error: &ApiError) -> Chunk;
 
-    /// Says nothing, on a connection on which nothing has come for a while. Comments would do, but there are clients that
-    /// read every line as data.
+    /// An empty chunk that keeps an idle connection alive. It is not an SSE comment, because some clients parse every
+    /// line as data.
     fn heartbeat(&mut self) -> Chunk;
 
     /// A heartbeat before the request is accepted.
@@ -118,18 +118,18 @@ fn with_adapter(mut usage: Value, adapter: Option<&AdapterUsage>) -> Value {
     usage
 }
 
-/// What answers may call.
+/// The tools that completions may call.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Callable {
-    /// In OpenAI's form.
+    /// In OpenAI's format.
     pub tools: Vec<Value>,
-    /// Whether an answer may have one call only. Others are left out.
+    /// Whether only the first call of a completion is returned.
     pub once: bool,
-    /// Whether an answer is structured output.
+    /// Whether the answer has a JSON schema.
     pub has_form: bool,
 }
 
-/// A part of an answer as replies list them.
+/// A content block of a completion.
 #[derive(Debug, Clone, PartialEq)]
 enum Block {
     Thought(String),
@@ -145,7 +145,7 @@ struct Call {
     arguments: String,
 }
 
-/// What was added to an answer: the block's index, and its new text, or its call with new arguments.
+/// A delta: the block's index, and its new text or its call with the new arguments.
 #[derive(Debug, Clone, PartialEq)]
 struct Added {
     block: usize,
@@ -154,24 +154,24 @@ struct Added {
     what: Block,
 }
 
-/// One answer, as far as it has come.
+/// The state of one completion.
 #[derive(Debug)]
 struct Answer {
-    /// Absent where an answer is text as it is.
+    /// `None` for raw text, which is not parsed.
     parser: Option<AnswerParser>,
     blocks: Vec<Block>,
     added: Vec<Added>,
     finish: Option<FinishReason>,
     /// Makes the ids of calls unique.
     entropy: u64,
-    /// Whether one call is all that there may be, and whether another one was left out.
+    /// Whether only one call is allowed, and whether a further one was dropped.
     once: bool,
     left_out: bool,
     reasoning: ReasoningCount,
 }
 
 impl Answer {
-    /// Without anything to call, it is text as it is.
+    /// Without `callable`, the completion is raw text.
     fn new(callable: Option<Callable>, entropy: u64) -> Self {
         let once = callable.as_ref().is_some_and(|callable| callable.once);
         let parser = callable.map(|callable| {
@@ -182,7 +182,7 @@ impl Answer {
         Self { parser, blocks: Vec::new(), added: Vec::new(), finish: None, entropy, once, left_out: false, reasoning }
     }
 
-    /// From now on calls are told while they are written.
+    /// From now on, streams calls while they are generated.
     fn stream(&mut self) {
         if let Some(parser) = &mut self.parser {
             parser.tell_early();
@@ -245,8 +245,7 @@ impl Answer {
         }
     }
 
-    /// A call with an id of nine letters and digits: the only form that every family's template accepts when it is sent
-    /// back.
+    /// A call with an id of nine letters and digits, the only format that every family's template accepts in a history.
     fn call(&self, name: String, arguments: String) -> Call {
         let count = self.calls().count() as u64;
         let stem = self.entropy.wrapping_add((count / 100) << 8) & 0x0fff_ffff;
@@ -262,7 +261,7 @@ impl Answer {
         self.reasoning.tokens()
     }
 
-    /// Whether the answer ended by asking for tools.
+    /// Whether the completion stopped normally with tool calls.
     fn wants_tools(&self) -> bool {
         self.finish == Some(FinishReason::Stop) && self.calls().next().is_some()
     }

@@ -1,4 +1,5 @@
-//! Ollama's replies to `/api/chat` and `/api/generate`. Chunks and whole replies have the same shape, and the last has the counts.
+//! Ollama's replies to `/api/chat` and `/api/generate`. Chunks and whole replies have the same shape, and the last has
+//! the counts.
 //!
 //! Tool calls are sent whole, because their arguments are an object.
 
@@ -17,10 +18,10 @@ use crate::http::models::rfc3339;
 use crate::http::ollama::context;
 use crate::service::{RouteUsage, Usage};
 
-/// Gives the time since the Unix epoch, and never goes back.
+/// A monotonic clock that returns the time since the Unix epoch.
 pub type Clock = Box<dyn Fn() -> Duration + Send>;
 
-/// Which endpoint replies.
+/// The endpoint of a reply.
 #[derive(Debug)]
 pub enum OllamaShape {
     Chat,
@@ -28,13 +29,13 @@ pub enum OllamaShape {
     Generate(Option<Vec<Message>>),
 }
 
-/// An answer on its way into a reply.
+/// The builder of one reply.
 pub struct Ollama {
     shape: OllamaShape,
     model: String,
     answer: Answer,
     spell: Spell,
-    /// Those that were not sent yet.
+    /// Entries that have not been sent yet.
     logprobs: Vec<ChatToken>,
     usage: Usage,
     /// Goes under `coel` in the last chunk.
@@ -97,7 +98,7 @@ impl ToolCall {
 }
 
 impl Ollama {
-    /// Without `callable`, the answer is plain text. The durations count from now.
+    /// Without `callable`, the completion is raw text. Durations are measured from this call.
     pub fn new(
         (shape, model): (OllamaShape, &str),
         (entropy, clock): (u64, Clock),
@@ -151,7 +152,7 @@ impl Ollama {
     fn end(&mut self) -> Map<String, Value> {
         let now = (self.clock)();
         let first_token = self.first_token.unwrap_or(now);
-        // Clients divide by them.
+        // At least 1, because clients divide by them.
         let nanoseconds = |from: Duration, to: Duration| (to.saturating_sub(from).as_nanos() as u64).max(1);
         let mut end = Map::from_iter([("done_reason".into(), self.answer.finish.map(FinishReason::as_str).into())]);
         if let OllamaShape::Generate(Some(history)) = &mut self.shape {

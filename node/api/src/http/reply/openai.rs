@@ -1,4 +1,4 @@
-//! OpenAI's chats and completions. `wire`: their JSON.
+//! Builds replies of OpenAI's Chat Completions and Completions APIs. `wire` has their JSON types.
 
 mod wire;
 
@@ -16,10 +16,10 @@ use wire::{Choice, Delta, Envelope, Head, Message, Remarks, Said, ToolCall, Usag
 
 pub use wire::Shape;
 
-/// Gives the bytes of a token of the requested model.
+/// Maps a token of the requested model to its bytes.
 pub type Spell = Arc<dyn Fn(u32) -> Vec<u8> + Send + Sync>;
 
-/// The log-probabilities of an answer since the last part was taken.
+/// A completion's log-probabilities that have not been sent yet.
 #[derive(Debug, Default)]
 struct Tokens {
     /// The position of the next token: the number of characters whose first byte is in an earlier token.
@@ -43,7 +43,7 @@ impl Tokens {
         self.offset += characters(&spell(token));
     }
 
-    /// What has come, if anything has or an empty list is wanted.
+    /// Takes the pending entries. `None` if there are none, unless `even_empty` is set.
     fn take(&mut self, shape: Shape, even_empty: bool) -> Option<Listed> {
         let content = std::mem::take(&mut self.chat);
         let tokens = std::mem::take(&mut self.listed);
@@ -54,20 +54,20 @@ impl Tokens {
     }
 }
 
-/// What a reply shows besides the answers.
+/// The request's options that shape the reply.
 #[derive(Debug, Clone, Default)]
 pub struct Wishes {
-    /// Whether log-probabilities were asked for: if so, the list is there even without tokens.
+    /// Whether log-probabilities were requested. Their list is then present even if it is empty.
     pub logprobs: bool,
     /// Whether a stream ends with the usage.
     pub include_usage: bool,
-    /// Fields of the request that were not read.
+    /// The entries of `coel.ignored`.
     pub ignored: Vec<String>,
-    /// What a chat's answers may call.
+    /// The tools of a chat.
     pub callable: Callable,
 }
 
-/// The answers to one request on their way into a reply.
+/// The builder of one reply, with all of the request's completions.
 pub struct Completion {
     head: Head,
     spell: Spell,
@@ -81,7 +81,7 @@ pub struct Completion {
 }
 
 impl Completion {
-    /// For the answers to all prompts. `entropy` makes ids unique; `created` is in Unix seconds.
+    /// `entropy` makes ids unique; `created` is in Unix seconds.
     pub fn new(
         (shape, model): (Shape, &str),
         (entropy, created): (u128, u64),
@@ -118,7 +118,7 @@ impl Completion {
         (!ignored.is_empty()).then_some(Remarks { ignored })
     }
 
-    /// An empty piece of an answer.
+    /// An empty delta.
     fn nothing(&self) -> Said {
         match self.head.shape {
             Shape::Chat => Said::Delta(Delta { content: Some(String::new()), ..Delta::default() }),
@@ -157,7 +157,7 @@ fn message(answer: &Answer) -> Message {
 
 impl Reply for Completion {
     fn accept(&mut self, accepted: Accepted) {
-        // Tools and prompts are copied for each answer, so not before they are known to fit the context.
+        // Each completion copies the tools or the prompt, so that waits until they are known to fit the context.
         for (index, (answer, _)) in self.answers.iter_mut().enumerate() {
             match self.head.shape {
                 Shape::Chat => *answer = Answer::new(Some(self.wishes.callable.clone()), answer.entropy),
@@ -187,7 +187,7 @@ impl Reply for Completion {
     }
 
     fn finish(&mut self, answer: usize, reason: FinishReason, mut usage: Usage) -> bool {
-        // The prompt is one, however many answers it has.
+        // A prompt counts once, however many completions it has.
         if !answer.is_multiple_of(self.answers_per_prompt) {
             (usage.prompt_tokens, usage.cached_tokens) = (0, 0);
         }
@@ -213,7 +213,7 @@ impl Reply for Completion {
         let choices = self.answers.iter_mut().enumerate().map(choice).collect();
         let usage = self.usage();
         let envelope = Envelope { coel: self.remarks(), ..self.head.envelope(object, choices, usage) };
-        // It holds strings and finite numbers.
+        // It has only strings and finite numbers.
         serde_json::to_value(envelope).expect("a reply is valid JSON")
     }
 

@@ -1,4 +1,4 @@
-//! OpenAI's responses: one answer, as a list of items.
+//! Builds replies of OpenAI's Responses API: one completion, as a list of items.
 
 mod custom;
 
@@ -13,7 +13,7 @@ use crate::service::{AdapterUsage, RouteUsage, Usage};
 
 const CUSTOM_DELTA: &str = "response.custom_tool_call_input.delta";
 
-/// An answer on its way into a reply.
+/// The builder of one reply.
 pub struct Response {
     id: String,
     model: String,
@@ -21,18 +21,18 @@ pub struct Response {
     answer: Answer,
     usage: Option<Usage>,
     adapter: Option<AdapterUsage>,
-    /// What the reply repeats of the request, `instructions` and `tools` among others.
+    /// The request fields that the reply echoes, such as `instructions` and `tools`.
     repeated: Map<String, Value>,
     ignored: Vec<String>,
     names: Names,
-    /// Of the custom tool call that is being streamed.
+    /// The progress of the custom tool call that is being streamed.
     progress: custom::Progress,
     /// Events sent so far.
     sent: u64,
     keeper: Keeper,
 }
 
-/// A client that has left in the middle of a stream may still refer to the items that it has seen.
+/// Stores a cancelled stream, because its client may still refer to the items that it has seen.
 impl Drop for Response {
     fn drop(&mut self) {
         if self.sent > 0 && self.keeper.is_pending() {
@@ -112,7 +112,7 @@ impl Response {
         response
     }
 
-    /// All items so far. If the answer is `cut` off, so is its last item, unless that is a call with all its arguments.
+    /// All items so far. If the completion was `cut` off, its last item is incomplete, unless that is a complete call.
     fn output(&self, cut: bool) -> Vec<Value> {
         (0..self.answer.blocks.len()).map(|index| self.ended(index, cut)).collect()
     }
@@ -220,7 +220,7 @@ fn aliases(tool: &Value, names: &Names) -> Vec<Value> {
     names.aliases(function["name"].as_str().unwrap_or_default()).iter().map(copy).collect()
 }
 
-/// The content of an item that has some.
+/// The content part of a text or reasoning item.
 fn part(block: &Block) -> Value {
     match block {
         Block::Thought(text) => json!({ "type": "reasoning_text", "text": text }),

@@ -1,7 +1,8 @@
 //! The items of `input`, as the messages of a chat.
 //!
-//! The invariant: every item that a reply can hold is accepted, and the items of one reply become one assistant message,
-//! so that the results of its calls follow it directly. Items of tools that are not offered here are left out and named.
+//! The invariant: every item that a reply can hold is accepted, and the items of one reply become one assistant
+//! message, so that the results of its calls follow it directly. Items of tools that are not offered here are left out
+//! and named.
 
 use std::collections::HashSet;
 
@@ -47,7 +48,7 @@ impl History {
                 let follows_tool = !self.omitted_calls.is_empty() || tool_result::precedes(&self.messages);
                 self.push(messages::message(fields, follows_tool)?);
             }
-            // What one of Codex's agents tells another.
+            // A message between two of Codex's agents.
             "agent_message" => self.push(Message::user(text(&mut fields, "content")?)),
             "reasoning" => {
                 // A summary is read only in place of the reasoning itself.

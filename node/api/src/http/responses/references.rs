@@ -1,4 +1,4 @@
-//! What a request takes from stored responses: the conversation of `previous_response_id`, and each `item_reference`.
+//! Resolves `previous_response_id` and each `item_reference` against the stored responses.
 //!
 //! They are looked up first and expanded later, so that their size is known before it is allocated.
 
@@ -44,7 +44,7 @@ impl References {
         Ok(references)
     }
 
-    /// What they add to the body.
+    /// The size that they add to the body.
     pub fn size(&self) -> Size {
         self.earlier.iter().chain(self.items.values()).fold(Size::default(), |sum, item| sum + item.size)
     }
@@ -64,7 +64,7 @@ impl References {
     }
 }
 
-/// The type is optional.
+/// A reference may omit its `type`.
 fn is_reference(item: &Value) -> bool {
     item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null() && item["id"].is_string()
 }

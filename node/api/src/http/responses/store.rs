@@ -1,8 +1,8 @@
 //! Stored responses: in this node's memory, bounded, and expiring.
 //!
-//! An id has 128 random bits and is the only way to its response, since nothing lists them. A response and each item of its output
-//! are separate entries, and the least recently used one is evicted. So an agent that refers to its old items in every request
-//! keeps them, while its old responses, which repeat the whole conversation, give way.
+//! An id has 128 random bits and is the only way to its response, since nothing lists them. A response and each item of
+//! its output are separate entries, and the least recently used one is evicted. So an agent that refers to its old
+//! items in every request keeps them, while its old responses, which repeat the whole conversation, give way.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ struct Entry {
     used: Use,
 }
 
-/// When an entry was used, with a number that orders equal times.
+/// The time of an entry's last use, with a counter that breaks ties.
 type Use = (Instant, u64);
 
 /// The entries by their ids without the prefix: `HEX` for a response, and `HEX_INDEX` for its items. Pure.

@@ -23,12 +23,12 @@ pub(in crate::http) const NAMESPACE_BYTES_MAX: usize = 256;
 pub(super) struct Offer {
     /// The tools that are not left out, as the client wrote them.
     pub listed: Vec<Value>,
-    /// The paths of what was left out.
+    /// The entries of `coel.ignored` for omitted tools and unenforced restrictions.
     pub ignored: Vec<String>,
     functions: Vec<Function>,
     /// The request's `tool_choice`, as the client wrote it.
     choice: Value,
-    /// Where the tools' unread fields are listed.
+    /// The list for the tools' unread fields.
     unread: Ignored,
 }
 

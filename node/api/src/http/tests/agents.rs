@@ -1,4 +1,4 @@
-//! What agent frameworks send in each dialect: tools beside an answer's schema, reasoning budgets, and screenshots.
+//! Agent requests in each dialect: tools beside an answer schema, reasoning budgets, and screenshots.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Answers: their exact shapes, whole and streamed, and the agreement of the two.
+//! The exact shapes of replies, whole and streamed, and their agreement.
 
 use coel_model::text::sequence::FinishReason;
 use reqwest::header::CONTENT_TYPE;
@@ -196,7 +196,7 @@ async fn a_repeated_prompt_is_listed_with_its_logprobs() {
         let parts = all.iter().filter_map(|chunk| chunk["choices"][0]["logprobs"][name].as_array());
         assert_eq!(json!(parts.flatten().collect::<Vec<_>>()), listed[name], "{name}");
     }
-    // Nothing but the prompt.
+    // Only the prompt is returned.
     server.post(TEXT, &text_body(json!({"echo": true, "max_tokens": 0}))).await;
     assert_eq!((server.asked().params.max_tokens, server.asked().scores_prompt), (Some(0), false));
     assert_eq!(server.post(TEXT, &text_body(json!({"max_tokens": 0}))).await.status(), 400);

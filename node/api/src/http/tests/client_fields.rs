@@ -1,14 +1,15 @@
 //! Every field in the request types of the official clients is applied, refused, or listed in `coel.ignored`.
 //!
-//! `client_fields.jsonl` has samples of each field, and is written by `tests/python/client_fields.py`. `client_fields.txt` holds
-//! what becomes of them. A field is listed if any of its samples is, and refused only if none is applied.
+//! `client_fields.jsonl` has samples of each field, and is written by `tests/python/client_fields.py`.
+//! `client_fields.txt` holds what becomes of them. A field is listed if any of its samples is, and refused only if none
+//! is applied.
 
 use super::*;
 
 /// Fields whose samples show no effect, because they need state or ask for what always happens. Other tests cover them.
 const APPLIED: [&str; 6] = ["previous_response_id", "context", "strict", "stream", "service_tier", "top_logprobs"];
 
-/// What a request led to.
+/// The observable result of a request.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     is_accepted: bool,
@@ -69,7 +70,7 @@ fn verdict(path: &str, without: &Outcome, samples: &[Outcome]) -> &'static str {
     }
 }
 
-/// What becomes of an object, or else of each of its fields.
+/// The verdict on an object as a whole, or else on each of its fields.
 async fn describe(direct: &Direct, object: &Value) -> String {
     let [route, at] = ["route", "at"].map(|name| object[name].as_str().unwrap());
     let body = merge(base(route), object["body"].clone());

@@ -1,4 +1,4 @@
-//! The other dialects: requests of Anthropic's messages and of OpenAI's responses, and their replies, whole and streamed.
+//! Requests and replies of Anthropic's Messages and OpenAI's Responses, whole and streamed.
 
 use coel_model::text::chat::{Message, ToolCall};
 use reqwest::header::CONTENT_TYPE;
@@ -11,7 +11,7 @@ use crate::http::{anthropic, responses};
 const MESSAGES: &str = "/v1/messages";
 const RESPONSES: &str = "/v1/responses";
 
-/// An answer with a thought, a text and a call, in pieces.
+/// A completion with reasoning, text and a call, in pieces.
 fn thoughtful() -> Script {
     let pieces = [
         "<think>\nHm",
@@ -53,7 +53,7 @@ fn called() -> Vec<ToolCall> {
     vec![ToolCall { id: "c1".into(), name: "weather".into(), arguments: json!({"city": "Paris"}) }]
 }
 
-/// What both dialects say in their own ways.
+/// The conversation that both dialects' requests encode.
 fn turns() -> Vec<Message> {
     vec![
         Message::new("system", "Be brief."),
@@ -166,7 +166,7 @@ fn tools_that_others_run_are_left_out_and_named() {
         let asked = asked.unwrap();
         assert_eq!((conversation(&asked).tools.len(), &asked.ignored[..]), (1, &[format!("tools[1] ({kind})")][..]));
     }
-    // What a client runs itself would be missed.
+    // A client-side tool is refused, because omitting it would disable the client.
     let shell = json!([{"type": "bash_20250124", "name": "bash"}]);
     let message = json!({"messages": [{"role": "user", "content": "Hi"}], "tools": shell});
     let refused = anthropic::messages(message.to_string().as_bytes(), 7).expect_err("a fault");
@@ -252,7 +252,7 @@ async fn a_message_whole_and_streamed() {
         events.iter().map(|(name, _)| name.as_str()).filter(|name| *name != "content_block_delta").collect();
     let block = ["content_block_start", "content_block_stop"];
     assert_eq!(names, [&["message_start"][..], &block, &block, &block, &["message_delta", "message_stop"]].concat());
-    // The blocks again, from their beginnings and what was added to each.
+    // Rebuilds the blocks from their starts and deltas.
     let mut blocks = Vec::new();
     for (name, data) in &events {
         match name.as_str() {

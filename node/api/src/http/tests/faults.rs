@@ -1,4 +1,4 @@
-//! Every fault: its status, its code, and its OpenAI shape.
+//! The status, code and OpenAI shape of every error.
 
 use reqwest::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER};
 use serde_json::{Value, json};
@@ -151,7 +151,7 @@ async fn what_the_service_refuses_keeps_its_field() {
     assert_eq!(refused(response, 400, Value::Null, json!("messages")).await, "roles must alternate");
 }
 
-/// The service's own faults, each with its status, its code, its `Retry-After` and some words of its message.
+/// Service errors, each with its status, code, `Retry-After` and a part of its message.
 fn troubles() -> Vec<(ServiceError, u16, &'static str, Option<&'static str>, &'static str)> {
     use ServiceError as E;
     vec![

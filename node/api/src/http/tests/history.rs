@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use clients::Api;
 
-/// What models write, well-formed or not.
+/// Model outputs, both well-formed and malformed.
 const OUTPUTS: [&str; 9] = [
     "<think>\nHm, é.\n</think>\n\nOk.\n<tool_call>\n{\"name\": \"f\", \"arguments\": {\"a\": \"\\\"\\u00e9\"}}\n</tool_call>",
     "[TOOL_CALLS][{\"name\": \"f\"}, {\"name\": \"a b.é\", \"arguments\": [1]}] so",

@@ -1,4 +1,4 @@
-//! The end of a connection, which cancels its generation; and of the server, which waits for answers, but not for ever.
+//! Disconnects, which cancel generations, and shutdowns, which wait for them up to a timeout.
 
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -7,12 +7,12 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// A service that begins an answer and then says nothing more.
+/// A service that starts a completion and then stalls.
 fn stuck() -> Script {
     Script { events: vec![step(0, "Par", None)], holds: true, ..Script::default() }
 }
 
-/// Sends a chat by hand, on a connection that can be dropped.
+/// Sends a chat over a raw connection that can be dropped.
 async fn connect(server: &Server, more: Value) -> TcpStream {
     let address = server.base.strip_prefix("http://").unwrap();
     let mut connection = TcpStream::connect(address).await.unwrap();

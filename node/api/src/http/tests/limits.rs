@@ -1,4 +1,4 @@
-//! Clients that are silent, slow, endless or not who they seem: none of them keeps others out.
+//! Idle, slow, endless and spoofed clients cannot lock others out.
 
 use reqwest::header::HOST;
 use serde_json::json;
@@ -18,7 +18,7 @@ async fn connect(server: &Server) -> TcpStream {
     TcpStream::connect(server.base.strip_prefix("http://").unwrap()).await.unwrap()
 }
 
-/// Everything until the server closes the connection, in whatever way.
+/// Reads until the server closes or resets the connection.
 async fn rest(connection: &mut TcpStream) -> String {
     let mut seen = Vec::new();
     let _ = timeout(HANG, connection.read_to_end(&mut seen)).await.expect("the connection is closed");
@@ -47,7 +47,7 @@ async fn silent_connections_make_room_for_those_that_ask() {
     }
     assert_eq!(server.get("/healthz").await.status(), 200);
     rest(&mut silent[0]).await;
-    // Three that are being answered keep their places, and the fourth is told.
+    // Three active connections keep their slots, and the fourth is refused.
     let streams: Vec<_> = futures::future::join_all((0..3).map(async |_| {
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let request = client.post(format!("{}{CHAT}", server.base)).json(&chat_body(json!({"stream": true})));
@@ -64,7 +64,7 @@ async fn silent_connections_make_room_for_those_that_ask() {
 
 #[tokio::test]
 async fn a_client_that_stops_reading_loses_its_answer() {
-    // More than the buffers of both sides take.
+    // More than both sides' socket buffers hold.
     let long = "long ".repeat(50_000);
     let events = (0..100).map(|_| step(0, &long, None)).collect();
     let script = Script { events, holds: true, ..Script::default() };
@@ -112,7 +112,7 @@ async fn a_body_without_an_end_ends_with_a_refusal() {
     timeout(HANG, reading.read_exact(&mut seen)).await.expect("an answer").unwrap();
     assert_eq!(String::from_utf8_lossy(&seen), "HTTP/1.1 413");
     drop(reading);
-    // What it sent beyond the limit is in the buffers of both sides.
+    // The bytes beyond the limit are in the socket buffers.
     let sent = timeout(HANG, sending).await.expect("the connection is closed").unwrap();
     assert!(sent < 88 << 20, "{sent}");
 }

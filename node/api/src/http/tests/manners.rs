@@ -1,5 +1,4 @@
-//! What clients and what stands between them and a node take for granted: several answers, packed bodies, untidy paths,
-//! browsers, proxies.
+//! Conventions that clients and proxies rely on: several choices, compressed bodies, unnormalized paths and CORS.
 
 use std::io::Write;
 
@@ -30,7 +29,7 @@ async fn several_choices_are_one_reply() {
     let choices = whole["choices"].as_array().unwrap();
     let told: Vec<_> = choices.iter().map(|choice| (&choice["index"], &choice["message"]["content"])).collect();
     assert_eq!(told, [(&json!(0), &json!("Parisé!")), (&json!(1), &json!("Parisé!")), (&json!(2), &json!("Parisé!"))]);
-    // The prompt is one; what was generated is three times as much.
+    // The prompt counts once, and each of the three completions counts.
     let usage = json!({"prompt_tokens": 12, "completion_tokens": 18, "total_tokens": 30});
     let counted = |usage: &Value| {
         json!({"prompt_tokens": usage["prompt_tokens"],
@@ -93,7 +92,7 @@ async fn the_one_model_needs_no_name() {
         assert_eq!(reply["model"], answered, "{reply}");
         assert_eq!(server.asked().model, "5eed");
     }
-    // Among several, none is meant.
+    // With several models and no default, the name is required.
     let several = Server::start(Script::default()).await;
     assert_eq!(several.post(CHAT, &chat_body(json!({"model": null}))).await.status(), 404);
 }
@@ -127,7 +126,7 @@ async fn bodies_may_be_packed() {
     assert_eq!(send("identity", body.clone()).await, 200);
     assert_eq!(send("gzip", body.clone()).await, 400);
     assert_eq!(send("br", body).await, 415);
-    // What is small on the way may be large when it is unpacked.
+    // The limit applies after decompression.
     assert_eq!(send("gzip", gzip(&vec![b' '; 65 << 20])).await, 413);
 }
 

@@ -1,4 +1,4 @@
-//! The Messages API: what agents send, and what the service is asked for it.
+//! Agent requests to the Messages API, and the resulting requests to the service.
 
 use coel_model::text::chat::{Conversation, Message};
 

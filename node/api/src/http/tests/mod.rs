@@ -69,9 +69,9 @@ struct Script {
     /// Whether the channel stays open after the last event, until the receiver is dropped.
     holds: bool,
     asked: Mutex<Vec<GenerateRequest>>,
-    /// Those of the last request.
+    /// The options of the last request.
     options: Mutex<SubmitOptions>,
-    /// What the next pull does. Without one, pulls are disabled.
+    /// The result of the next pull. Without one, pulls are disabled.
     pull: Mutex<Option<Result<Pull, PullRefusal>>>,
     /// Listed after `models`.
     pulled: Mutex<Vec<ModelInfo>>,
@@ -300,7 +300,7 @@ fn paris(top: Option<usize>) -> Vec<Event> {
     events
 }
 
-/// Waits little where a test waits for the end of patience, and for ever where it does not.
+/// Timeouts that are short where a test waits for them, and otherwise never expire.
 fn patience() -> Patience {
     let limits = Limits { connections: 1000, headers: HANG, unread: HANG };
     Patience { keepalive: Duration::from_millis(20), drain: Duration::from_millis(20), farewell: HANG, limits }
@@ -449,7 +449,7 @@ fn sent(body: &str) -> Vec<Sent> {
     all
 }
 
-/// The chunks of a stream that must end well.
+/// The chunks of a stream that must succeed.
 fn chunks(body: &str) -> Vec<Value> {
     let mut events = sent(body);
     assert_eq!(events.pop(), Some(Sent { name: None, data: "[DONE]".into() }));

@@ -1,4 +1,4 @@
-//! Ollama's dialect: what its requests ask of the service, and the shape of its replies.
+//! Ollama's dialect: the resulting requests to the service, and the shape of its replies.
 
 use coel_model::text::chat::{Conversation, Message};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
@@ -315,7 +315,7 @@ async fn the_oldest_turns_are_dropped_to_leave_room_for_the_reply() {
         assert_eq!(server.asked_chat().messages.into_iter().map(|message| message.content).collect::<String>(), kept);
         assert_eq!(reply.get("coel").is_some(), !kept.starts_with("S0"), "{reply}");
     }
-    // What counts is the context of the loaded model.
+    // The limit is the context of the loaded model.
     server.whole(GENERATE, json!({"model": "tiny", "keep_alive": 0})).await;
     server.whole(OLLAMA_CHAT, chat(5, json!({}))).await;
     assert_eq!(server.asked_chat().messages.len(), 6);

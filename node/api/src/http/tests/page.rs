@@ -1,4 +1,4 @@
-//! The page for people: its files, and what of the mesh is told to whom.
+//! The dashboard's files, and the parts of the overview that each audience gets.
 
 use reqwest::header::{AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST};
 use serde_json::json;
@@ -66,7 +66,7 @@ async fn changes_are_told_to_each_as_far_as_they_may_know() {
     );
     let wrong = server.request(Method::GET, MESH).header(AUTHORIZATION, "Bearer guess").send().await.unwrap();
     assert_eq!(wrong.status(), 401);
-    // Nobody who looks keeps a node from stopping.
+    // An open event stream does not delay a shutdown.
     let Server { stop, task, .. } = server;
     stop.send(()).unwrap();
     assert_eq!([next(&mut owner).await, next(&mut stranger).await], [None, None]);

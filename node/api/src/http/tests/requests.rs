@@ -50,7 +50,7 @@ fn check_refused(result: Result<Asked, crate::http::ApiError>, body: &str, param
     }
 }
 
-/// What clients of other servers send as a matter of course, by name. `tests/it/http_client.rs` sends the same to a node.
+/// Named request variations that clients of other servers send. `tests/it/http_client.rs` sends the same to a node.
 #[test]
 fn ordinary_variations_of_a_request_are_understood() {
     let table: Vec<Value> = serde_json::from_str(include_str!("variations.json")).unwrap();
@@ -300,7 +300,7 @@ fn tools_reach_the_template_unless_none_may_be_called() {
     refused(json!({"tool_choice": "required"}), "tool_choice", &["`tools` has none"]);
     refused(json!({"tools": [weather()], "tool_choice": {"function": {"name": "now"}}}), "tool_choice", &["`now`"]);
     refused(json!({"tools": [weather()], "tool_choice": "perhaps"}), "tool_choice", &["perhaps", "required"]);
-    // What other servers run themselves is offered beside it.
+    // A hosted tool is offered beside it.
     let asked = chat(json!({"tools": [{"type": "file_search"}, weather()]}));
     let Prompt::Chat(conversation) = &asked.prompts[0] else { panic!("a chat") };
     assert_eq!(conversation.tools.len(), 1);

@@ -1,4 +1,4 @@
-//! What clients need to follow a request across nodes: its route, the other nodes, and assistant prefill.
+//! Client-side failover: a request's route, the other nodes, and assistant prefill.
 
 use super::*;
 use crate::service::{CONTINUE_FINAL_MESSAGE, RouteStage};

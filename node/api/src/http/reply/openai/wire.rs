@@ -10,7 +10,7 @@ use crate::http::reply::Call;
 use crate::http::reply::logprobs::Listed;
 use crate::service::{RouteUsage, Usage};
 
-/// The endpoint that answers.
+/// The endpoint of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     Chat,
@@ -64,14 +64,14 @@ pub struct Envelope {
     pub coel: Option<Remarks>,
 }
 
-/// What coel says about a request: in the reply, or in the first chunk of a stream.
+/// The `coel` field, in the reply or in the first chunk of a stream.
 #[derive(Debug, Clone, Serialize)]
 pub struct Remarks {
     /// Fields of the request that were not applied.
     pub ignored: Vec<String>,
 }
 
-/// OpenAI's streams tell three cases apart: no field, `null` until the last chunk, and the counts.
+/// The three states of `usage` in OpenAI's streams: absent, `null` until the last chunk, or the counts.
 #[derive(Debug, Clone, Serialize)]
 #[serde(untagged)]
 pub enum UsageField {
@@ -108,7 +108,7 @@ pub struct PromptTokens {
     pub cached_tokens: usize,
 }
 
-/// Where an answer was computed, and at which precisions: coel's own addition.
+/// The extension `usage.coel`: the nodes and precisions that computed a completion.
 #[derive(Debug, Clone, Serialize)]
 pub struct CoelUsage {
     pub rows_local: u64,
@@ -126,7 +126,7 @@ pub struct CoelUsage {
     /// The router preferred experts of this node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gate_biased: bool,
-    /// What travelled to peers and back was rounded.
+    /// The rounding of the activations that were exchanged with peers.
     #[serde(skip_serializing_if = "is_exact")]
     pub quality: WireMode,
     #[serde(flatten)]
@@ -184,7 +184,7 @@ pub enum Said {
 #[derive(Debug, Clone, Serialize)]
 pub struct Message {
     pub role: &'static str,
-    /// Null where the assistant only called tools.
+    /// Null if the assistant only called tools.
     pub content: Option<String>,
     pub refusal: Option<()>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,14 +1,14 @@
-//! The text that a model gave a custom tool.
+//! Extracts the text input of a custom tool call.
 //!
 //! The model calls such a tool as a function with one string parameter, so the text is a JSON string within the call's
-//! arguments. The invariant: the pieces that a stream sends add up to [`input`] of the whole arguments.
+//! arguments. Invariant: the streamed pieces add up to [`input`] of the whole arguments.
 
 use serde_json::Value;
 
 use crate::http::responses::tools::CUSTOM_INPUT;
 
-/// The input in a call's arguments, which may be cut off. If the model named the parameter differently, or gave the text
-/// alone, that text is taken. Other arguments are passed on as they are, for the tool to report.
+/// The input in a call's arguments, which may be cut off. If the model named the parameter differently, or gave the
+/// text alone, that text is taken. Other arguments are passed on as they are, for the tool to report.
 pub(super) fn input(arguments: &str) -> String {
     if let Some(string) = string(arguments) {
         return unescape(string).0;
@@ -23,7 +23,7 @@ pub(super) fn input(arguments: &str) -> String {
     text.unwrap_or(arguments).to_owned()
 }
 
-/// How much of a call's input a stream has sent.
+/// The streamed part of a call's input.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// Bytes of the JSON string.
@@ -47,13 +47,13 @@ impl Progress {
     }
 }
 
-/// What follows the opening quote of the input, if the arguments begin with that parameter.
+/// The text after the input's opening quote, if the arguments begin with that parameter.
 fn string(arguments: &str) -> Option<&str> {
     arguments.strip_prefix("{\"")?.strip_prefix(CUSTOM_INPUT)?.strip_prefix("\":\"")
 }
 
-/// Decodes a JSON string up to its closing quote or an incomplete escape. Returns the text and the bytes read. An invalid
-/// escape, such as the `\d` of a regular expression, is kept as it is.
+/// Decodes a JSON string up to its closing quote or an incomplete escape. Returns the text and the bytes read. An
+/// invalid escape, such as the `\d` of a regular expression, is kept as it is.
 fn unescape(string: &str) -> (String, usize) {
     let (mut text, mut rest) = (String::new(), string);
     loop {

@@ -1,4 +1,4 @@
-//! What clients of the three chat APIs do with a reply: accumulate it, keep it as history, or translate it.
+//! Simulated clients of the three chat APIs, which accumulate a reply, keep it as history, or translate it.
 
 use serde_json::{Value, json};
 
