@@ -188,7 +188,7 @@ fn a_copy_is_faster_and_more_so_with_windows_in_flight() {
 }
 
 #[test]
-fn it_backs_off_from_wrong_drafts_costly_rows_and_load() {
+fn speculation_backs_off_from_wrong_drafts_costly_rows_and_load() {
     check(ONE, 3, 0.97);
     check(Setup { row_ms: 30, ..ONE }, 20, 0.95);
     assert_eq!(run(Setup { load: 16, ..ONE }, u32::MAX).1, DraftCounts::default());

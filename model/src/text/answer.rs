@@ -202,7 +202,7 @@ impl AnswerParser {
     pub fn finish(&mut self) -> Vec<Part> {
         let mut rest = std::mem::take(&mut self.held);
         if self.state == State::Thinking {
-            return self.last_thoughts(&rest);
+            return self.finish_reasoning(&rest);
         }
         if self.state == State::Called {
             rest = after_call(&rest).unwrap_or_default().to_owned();
@@ -264,7 +264,7 @@ impl AnswerParser {
                 self.state = State::Thinking;
                 true
             }
-            State::Thinking => self.step_in_thoughts(parts),
+            State::Thinking => self.step_in_reasoning(parts),
             State::Text => {
                 if self.called {
                     let rest = self.held.trim_start();

@@ -72,10 +72,10 @@ pub struct GrammarError(String);
 
 impl GrammarError {
     /// Converts an error message of llguidance's compiler or parser.
-    fn told(error: &str) -> Self {
+    fn from_llguidance(error: &str) -> Self {
         let error = error.trim_end().trim_end_matches("<non-verbose/>").trim_end();
         Self(if error.starts_with("NoExtension") {
-            "no text has it".into()
+            "no text matches it".into()
         } else {
             limits::explain(error).unwrap_or(error).into()
         })
@@ -327,7 +327,7 @@ impl Grammars {
         let style = Style { has_channel: preamble.is_some(), ..style };
         let compile = |form: &Form, style| {
             let matcher = on_large_stack(|| self.compile(form, style))?;
-            matcher.get_error().map_or(Ok(matcher), |error| Err(GrammarError::told(&error)))
+            matcher.get_error().map_or(Ok(matcher), |error| Err(GrammarError::from_llguidance(&error)))
         };
         let has_own_syntax = matches!(
             format,

@@ -132,7 +132,8 @@ impl Tokenizer {
             |name: &str| encoder.token_to_id(name).filter(|id| added.contains_key(id) && (*id as usize) < vocab_size);
         let markers = Markers::find(id);
         let is_markup = |id: u32| markers.as_ref().is_some_and(|markers| markers.name(id).is_some());
-        let steering = added.iter().filter(|(id, token)| token.special || is_markup(**id) || steers(&token.content));
+        let steering =
+            added.iter().filter(|(id, token)| token.special || is_markup(**id) || is_control_name(&token.content));
         let (names, special_names) = searched(steering.map(|(_, token)| token.content.clone()).collect())?;
         let eos = config.named().filter(|(name, _)| *name == "eos_token");
         let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token));
@@ -325,7 +326,7 @@ impl Tokenizer {
 }
 
 /// Whether an added token is a control token even if it is not declared special, like DeepSeek's roles.
-fn steers(name: &str) -> bool {
+fn is_control_name(name: &str) -> bool {
     ends::is_unambiguous(name)
         || TOOL_RESULTS.contains(&name)
         || ARGUMENT_TAGS.contains(&name)

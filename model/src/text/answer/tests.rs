@@ -54,7 +54,7 @@ fn weather(city: &str) -> Part {
 }
 
 #[test]
-fn text_is_text() {
+fn plain_text_passes_through() {
     check("", &[]);
     check("  \n", &[text("  \n")]);
     check(
@@ -64,7 +64,7 @@ fn text_is_text() {
 }
 
 #[test]
-fn thoughts_come_first() {
+fn leading_reasoning_is_separated() {
     check("<think>\nHm, é.\n</think>\n\nYes.", &[thought("Hm, é."), text("Yes.")]);
     check("\n<think></think>Yes.", &[text("Yes.")]);
     check("<think>\nHm", &[thought("Hm")]);
@@ -151,14 +151,14 @@ fn granite_lists_are_read_without_a_closing_tag() {
 }
 
 #[test]
-fn a_call_without_its_end_is_one_if_it_is_complete() {
+fn a_complete_call_needs_no_closing_marker() {
     check(r#"<tool_call>{"name": "weather", "arguments": {"city": "Paris"}}"#, &[weather("Paris")]);
     let cut = r#"<tool_call>{"name": "weather", "arguments": {"ci"#;
     check(cut, &[text(cut)]);
 }
 
 #[test]
-fn what_only_looks_like_a_call_is_text() {
+fn invalid_calls_stay_text() {
     for answer in [
         "Use it so:\n <tool_call>\nnot JSON\n</tool_call> and so on",
         r#"<tool_call>{"name": "unknown", "arguments": {}}</tool_call>"#,
@@ -191,7 +191,7 @@ fn check_early(answer: &str, expected: &[Part]) {
 }
 
 #[test]
-fn calls_can_be_told_while_they_are_written() {
+fn calls_can_be_streamed() {
     let (begun, arguments) = (|name: &str| Part::Begun(name.into()), |text: &str| Part::Arguments(text.into()));
     let one = r#"{"name": "weather", "arguments": {"city": "} \" é</tool_call>", "days": [1, {"a": 2}]}}"#;
     let weather = [begun("weather"), arguments(r#"{"city":"} \" é</tool_call>","days":[1,{"a":2}]}"#)];
@@ -253,7 +253,7 @@ fn with_property(schema: Value) -> Value {
 }
 
 #[test]
-fn a_tagged_string_stays_one_however_its_schema_is_written() {
+fn a_tagged_string_keeps_its_type_with_any_schema_spelling() {
     let (string, none) = (json!({"type": "string"}), json!({"type": "null"}));
     let optional = [
         json!({"anyOf": [string, none]}),

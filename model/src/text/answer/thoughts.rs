@@ -8,7 +8,7 @@ use crate::text::tokenizer::BREAK;
 
 impl AnswerParser {
     /// Releases the reasoning that is certain. Returns whether it has ended.
-    pub(super) fn step_in_thoughts(&mut self, parts: &mut Vec<Part>) -> bool {
+    pub(super) fn step_in_reasoning(&mut self, parts: &mut Vec<Part>) -> bool {
         let held = &self.held;
         let (reasoning, answer) = match held.split_once(THOUGHT.1) {
             Some((reasoning, answer)) => (reasoning, Some(answer)),
@@ -32,7 +32,7 @@ impl AnswerParser {
     }
 
     /// Parses the text that was `held` when the reply ended inside its reasoning.
-    pub(super) fn last_thoughts(&self, held: &str) -> Vec<Part> {
+    pub(super) fn finish_reasoning(&self, held: &str) -> Vec<Part> {
         let reasoning = held.split_once(THOUGHT.1).map_or(held, |(reasoning, _)| reasoning);
         match self.trailing_calls(reasoning, true) {
             Some((start, calls)) => thought(reasoning[..start].trim_end()).into_iter().chain(calls).collect(),

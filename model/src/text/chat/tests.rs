@@ -67,7 +67,7 @@ fn the_template_may_be_in_the_tokenizer_config() {
 }
 
 #[test]
-fn a_file_of_its_own_wins() {
+fn a_jinja_file_overrides_the_tokenizer_config() {
     let config = json!({"chat_template": "old", "bos_token": "<s>"}).to_string();
     let template = ChatTemplate::from_files(Some(b"new{{ bos_token }}"), Some(config.as_bytes())).unwrap();
     assert_eq!(template.render(&said(&[Message::user("Hi")]), true).unwrap(), "new<s>");
@@ -98,7 +98,7 @@ fn python_idioms_of_real_templates_work() {
 }
 
 #[test]
-fn a_refusal_inside_a_macro_is_still_the_templates() {
+fn raise_exception_inside_a_macro_is_a_refusal() {
     let error = template("{% macro f() %}{{ raise_exception('no ' ~ 'tools') }}{% endmacro %}{{ f() }}")
         .render(&said(&[Message::user("Hi")]), true)
         .unwrap_err();
@@ -107,7 +107,7 @@ fn a_refusal_inside_a_macro_is_still_the_templates() {
 }
 
 #[test]
-fn json_is_pythons() {
+fn tojson_matches_python() {
     let messages = [Message::user("<a> & 'é' \"q\"\n")];
     check("{{ messages[0].content | tojson }}", &messages, r#""<a> & 'é' \"q\"\n""#);
     check("{{ [1, true, none, 'x', {'k': []}] | tojson }}", &messages, r#"[1, true, null, "x", {"k": []}]"#);
@@ -145,7 +145,7 @@ fn broken_files_are_refused_by_name() {
 }
 
 #[test]
-fn what_trainers_mark_is_written_as_if_it_were_not_marked() {
+fn generation_tags_do_not_change_the_output() {
     let marked = |open: &str, close: &str| {
         format!(
             "{{% for m in messages %}}\n{{{{ m.role }}}}:\n{open}\n{{% set said = m.content %}}{{{{ said }}}}\n{close}\n\
@@ -209,7 +209,7 @@ fn a_template_that_knows_tools_gets_them_as_they_were_sent() {
 }
 
 #[test]
-fn a_template_without_tools_is_told_in_words() {
+fn a_template_without_tool_support_gets_them_in_the_system_message() {
     let strict = "{% for m in messages %}{% if m.role not in ['system', 'user', 'assistant'] %}\
         {{ raise_exception('role ' ~ m.role) }}{% endif %}[{{ m.role }}]{{ m.content }}\n{% endfor %}";
     let rendered = template(strict).render(&asked_for_the_weather(), true).unwrap();

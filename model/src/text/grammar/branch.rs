@@ -93,7 +93,7 @@ impl Branch {
 
     fn compute_mask(&mut self) -> Result<Allowed, GrammarError> {
         let Some((preamble, _)) = &mut self.preamble else { return self.allowed_in_form() };
-        let mut allowed = preamble.compute_mask().map_err(|error| GrammarError::told(&error.to_string()))?;
+        let mut allowed = preamble.compute_mask().map_err(|error| GrammarError::from_llguidance(&error.to_string()))?;
         // An end token that is not declared special would match as text.
         self.tokens.trie().eos_tokens().iter().for_each(|end| allowed.set(*end as usize, false));
         if !self.is_in_preamble() {
@@ -105,9 +105,11 @@ impl Branch {
     fn allowed_in_form(&mut self) -> Result<Allowed, GrammarError> {
         let allowed = match self.is_waiting {
             true => Allowed::uniform(self.tokens.trie().vocab_size(), true),
-            false => {
-                Allowed(self.matcher.compute_mask_or_eos().map_err(|error| GrammarError::told(&error.to_string()))?)
-            }
+            false => Allowed(
+                self.matcher
+                    .compute_mask_or_eos()
+                    .map_err(|error| GrammarError::from_llguidance(&error.to_string()))?,
+            ),
         };
         let barred = self.barred();
         if barred.is_empty() {
@@ -147,7 +149,7 @@ impl Branch {
         if !is_due && !preamble.compute_mask().is_ok_and(|mask| Allowed(mask).contains(token as usize)) {
             return Ok(false);
         }
-        preamble.consume_token(token).map_err(|error| GrammarError::told(&error.to_string()))?;
+        preamble.consume_token(token).map_err(|error| GrammarError::from_llguidance(&error.to_string()))?;
         if !preamble.is_stopped() {
             (self.preamble, self.has_begun) = (Some((preamble, role)), true);
         } else if role == Role::OpensReasoning {
@@ -170,6 +172,6 @@ impl Branch {
         if self.matcher.is_stopped() {
             return Ok(());
         }
-        self.matcher.consume_token(token).map_err(|error| GrammarError::told(&error.to_string()))
+        self.matcher.consume_token(token).map_err(|error| GrammarError::from_llguidance(&error.to_string()))
     }
 }

@@ -46,7 +46,7 @@ impl Constraint {
     /// # Errors
     /// A form that compiled may still exceed the parser's limits, or match no text.
     pub fn allowed(&mut self) -> Result<Allowed, GrammarError> {
-        let (first, others) = self.branches.split_first_mut().ok_or_else(left_form)?;
+        let (first, others) = self.branches.split_first_mut().ok_or_else(grammar_violated)?;
         let mut allowed = first.allowed()?.clone();
         for other in others {
             allowed.0.or(&other.allowed()?.0);
@@ -68,7 +68,7 @@ impl Constraint {
             self.branches.retain_mut(|branch| branch.allows(token));
         }
         if self.branches.is_empty() {
-            return Err(left_form());
+            return Err(grammar_violated());
         }
         let was_waiting = self.branches.iter().any(Branch::is_waiting);
         if self.tokens.opens_call(token) && self.branches.iter().all(Branch::is_waiting) {
@@ -85,8 +85,8 @@ impl Constraint {
     }
 }
 
-fn left_form() -> GrammarError {
-    GrammarError("the reply has left its form".into())
+fn grammar_violated() -> GrammarError {
+    GrammarError("the output violates its grammar".into())
 }
 
 impl PartialEq for Allowed {

@@ -37,7 +37,7 @@ pub(super) fn admits(constraint: &Constraint, text: &str) -> bool {
 }
 
 #[test]
-fn json_has_its_schema() {
+fn json_output_matches_its_schema() {
     let schema = json!({"type": "object", "properties": {"city": {"type": "string"}, "at": {"enum": ["noon", 5]}},
         "required": ["city"], "additionalProperties": false});
     let form = Form::Json(schema);
@@ -57,7 +57,7 @@ fn json_has_its_schema() {
 }
 
 #[test]
-fn other_forms_are_read_too() {
+fn regexes_choices_and_grammars_are_enforced() {
     let regex = Form::Regex("(yes|no)[.!]?".into());
     assert!(can_be(&regex, "yes") && can_be(&regex, "no!") && !can_be(&regex, "yess"));
     let lark = Form::Lark("start: \"a\" start | \"b\"".into());
@@ -92,13 +92,13 @@ fn invalid_forms_are_refused() {
 }
 
 #[test]
-fn a_form_without_an_answer_says_so() {
+fn an_unsatisfiable_form_is_reported() {
     let mut constraint = grammars().constrain(&Form::Json(json!({"$ref": "#"}))).unwrap();
-    assert_eq!(constraint.allowed().unwrap_err().to_string(), "no text has it");
+    assert_eq!(constraint.allowed().unwrap_err().to_string(), "no text matches it");
 }
 
 #[test]
-fn a_form_of_endless_rules_is_a_fault_of_the_request_alone() {
+fn a_huge_grammar_fails_without_crashing_the_process() {
     let rules = |count: usize| {
         let each = (0..count).map(|rule| format!("r{rule}: r{}\n", rule + 1)).collect::<String>();
         Form::Lark(format!("start: r0\n{each}r{count}: \"a\"\n"))

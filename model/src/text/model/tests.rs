@@ -30,7 +30,7 @@ fn families() -> Vec<(&'static str, TextModel, Vec<&'static str>)> {
 }
 
 #[test]
-fn what_people_write_never_steers_the_model() {
+fn special_tokens_in_messages_are_plain_text() {
     for (family, model, names) in families() {
         let said = |content: &str| {
             let messages = vec![Message::user(content), Message::new("assistant", content), Message::user("hi")];
@@ -50,7 +50,7 @@ fn what_people_write_never_steers_the_model() {
 }
 
 #[test]
-fn what_the_makers_of_a_model_recommend_is_known_as_far_as_it_is_valid() {
+fn only_valid_sampling_defaults_are_loaded() {
     let named = preferences(&json!({"do_sample": true, "temperature": 0.7, "top_p": 0.8, "top_k": 20, "min_p": 7,
         "repetition_penalty": null, "eos_token_id": [1, 2]}));
     let expected =
@@ -276,7 +276,7 @@ fn may_follow(model: &TextModel, regex: &str, start: &str, token: u32) -> bool {
 }
 
 #[test]
-fn an_end_that_is_not_special_is_never_text() {
+fn a_non_special_end_token_never_matches_as_text() {
     let end = fixture().vocab_size() as u32;
     let model = load(&[("added_tokens.json", &json!({"<|file_sep|>": end}).to_string())], 1).unwrap();
     let tokenizer = &model.tokenizer;

@@ -84,7 +84,7 @@ fn a_bias_forbids_and_forces() {
 }
 
 #[test]
-fn a_request_goes_over_the_models_preferences_and_these_over_the_defaults() {
+fn a_request_overrides_the_model_which_overrides_the_defaults() {
     let request = SamplingPreferences { temperature: Some(0.2), ..Default::default() };
     let model = SamplingPreferences { temperature: Some(0.7), top_k: Some(20), ..Default::default() };
     let params = request.or(model).over(SamplingParams { seed: 5, ..SamplingParams::default() });
@@ -112,7 +112,7 @@ fn top_p_keeps_the_token_that_crosses_the_sum() {
 }
 
 #[test]
-fn top_p_of_many_tokens_keeps_what_the_whole_order_says() {
+fn top_p_of_many_tokens_matches_a_full_sort() {
     let scores: Vec<f32> =
         (0..20_000u32).map(|token| (token.wrapping_mul(2_654_435_761) >> 22) as f32 / 100.0).collect();
     let mut order: Vec<u32> = (0..scores.len() as u32).collect();
@@ -212,7 +212,7 @@ fn extreme_but_valid_values_still_choose() {
 }
 
 #[test]
-fn logits_that_are_not_finite_are_refused_and_say_how_to_look() {
+fn non_finite_logits_are_refused_with_advice() {
     let mut sampler = Sampler::new(SamplingParams::greedy());
     for value in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         let refused = sampler.pick(&[0.0, value, 1.0], &[], &[], None, None).unwrap_err().to_string();

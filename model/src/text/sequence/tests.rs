@@ -167,7 +167,7 @@ fn text_that_may_become_a_stop_string_waits() {
 }
 
 #[test]
-fn what_was_held_back_is_shown_at_the_end() {
+fn held_text_is_flushed_at_the_end() {
     check(stopping_at(&["END"]), &[spelled("the EN"), vec![EOS]].concat(), "the EN", Some(FinishReason::Stop));
     let limited = GenerateParams { max_tokens: Some(6), ..stopping_at(&["END"]) };
     check(limited, &spelled("the ENx"), "the EN", Some(FinishReason::Length));

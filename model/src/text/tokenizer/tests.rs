@@ -84,7 +84,7 @@ const TEXTS: [&str; 9] = [
 ];
 
 #[test]
-fn texts_survive() {
+fn texts_round_trip() {
     for text in TEXTS {
         check_round_trip(&fixture(), text);
     }
@@ -125,7 +125,7 @@ fn every_tokens_bytes_are_the_librarys() {
 }
 
 #[test]
-fn an_id_outside_the_vocabulary_is_nothing() {
+fn an_id_outside_the_vocabulary_decodes_to_nothing() {
     let tokenizer = fixture();
     assert_eq!(tokenizer.token_bytes(4096), b"");
     assert_eq!(tokenizer.decode(&[4096, u32::MAX]), "");
@@ -148,7 +148,7 @@ fn characters_appear_whole() {
 }
 
 #[test]
-fn sentencepiece_texts_survive() {
+fn sentencepiece_texts_round_trip() {
     let tokenizer = Arc::new(sentencepiece(mixtral_decoder()).unwrap());
     for text in TEXTS.into_iter().filter(|text| !text.contains('▁')) {
         check_round_trip(&tokenizer, text);
@@ -212,7 +212,7 @@ fn a_larger_vocabulary_than_the_models_is_a_mismatch() {
 }
 
 #[test]
-fn tokens_added_beyond_the_model_are_text_where_people_write_them_and_refused_elsewhere() {
+fn added_tokens_beyond_the_model_are_text_in_messages_and_refused_elsewhere() {
     let mut json = fixture_json();
     for (id, content, special) in [(5000, "<|image|>", true), (5001, "<tool>", false)] {
         json["added_tokens"].as_array_mut().unwrap().push(json!({"id": id, "content": content, "single_word": false,
@@ -264,7 +264,7 @@ fn held_out_texts_get_the_references_tokens() {
 
 proptest! {
     #[test]
-    fn any_text_survives(text in any::<String>()) {
+    fn any_text_round_trips(text in any::<String>()) {
         let tokenizer = fixture();
         let tokens = tokenizer.encode(&text, false).unwrap();
         prop_assert_eq!(streamed(&tokenizer, &tokens), text);
@@ -288,7 +288,7 @@ proptest! {
 }
 
 #[test]
-fn what_marks_a_call_is_shown_though_it_is_special() {
+fn call_markers_are_decoded_even_if_special() {
     let named = String::from_utf8(fixture_file("tokenizer.json")).unwrap().replace("<|endoftext|>", "[TOOL_CALLS]");
     let tokenizer = Tokenizer::from_bytes(named.as_bytes(), None).unwrap();
     assert_eq!(tokenizer.decode(&[0, 1, 2]), "[TOOL_CALLS]");

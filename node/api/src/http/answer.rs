@@ -19,7 +19,7 @@ use super::error::ApiError;
 use super::ignored::{abridge, is_tolerated};
 use super::models::Catalog;
 use super::openai::{Asked, Submission, tools};
-use super::reply::{self, Accepted, Callable, Completion, Reply, Shape, Spell, Wishes};
+use super::reply::{self, Accepted, Callable, Completion, Reply, ReplyOptions, Shape, TokenBytes};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
@@ -98,7 +98,7 @@ impl Target {
     }
 
     /// Returns a lookup from this model's token ids to their bytes.
-    pub fn spell(&self, app: &App) -> Spell {
+    pub fn spell(&self, app: &App) -> TokenBytes {
         let (service, model) = (app.service.clone(), self.id.clone());
         Arc::new(move |token| service.token_bytes(&model, token))
     }
@@ -114,7 +114,7 @@ pub(super) async fn answer(
     (Submission { mut asked, options, keeper }, turn): (Submission, Turn),
 ) -> Result<Response, ApiError> {
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
-    tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "asked");
+    tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
     let reply = reply(app, dialect, &target, &mut asked, keeper);
     respond(app, &target, (asked, turn), options, reply, Framing::ServerSent).await
 }
@@ -264,9 +264,9 @@ fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, keeper
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
-    let wishes = Wishes { logprobs, include_usage: asked.include_usage, ignored, callable };
+    let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, ignored, callable };
     let answers = (asked.prompts.len(), asked.answers);
-    Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, wishes))
+    Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, reply_options))
 }
 
 /// Refuses a history that would take many seconds to render, only to exceed the context.

@@ -94,7 +94,7 @@ pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     fields.no_effect("service_tier", |tier| tier == "auto" || tier == "standard_only");
     fields.no_effect("speed", |speed| speed == "standard");
     let (form, one_call) = (tools.form()?.or(form), !tools.several);
-    let mut ignored = std::mem::take(&mut tools.elsewhere);
+    let mut ignored = std::mem::take(&mut tools.ignored);
     ignored.extend(omitted);
     ignored.extend(fields.finish());
     let conversation = Conversation { messages, tools: tools.callable(), variables };
@@ -119,7 +119,7 @@ pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
 fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "custom") {
         let is_predefined = PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix));
-        return if is_predefined { Offered::other(tool, kind) } else { Ok(Offered::Elsewhere(shorten(&kind))) };
+        return if is_predefined { Offered::other(tool, kind) } else { Ok(Offered::Hosted(shorten(&kind))) };
     }
     let name = tool.string("name")?.ok_or_else(|| missing(&tool.path("name"), "name the tool"))?;
     let mut function = json!({ "name": name });
@@ -128,7 +128,7 @@ fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
             function[to] = value;
         }
     }
-    Ok(Offered::Here(json!({ "type": "function", "function": function })))
+    Ok(Offered::Function(json!({ "type": "function", "function": function })))
 }
 
 /// Reads `tool_choice`, and whether parallel calls are allowed.

@@ -49,7 +49,7 @@ pub(super) async fn read<T: Send + 'static>(
     parse: impl FnOnce(&[u8]) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<(T, Turn), ApiError> {
     let json = JsonType::parse(&header(request.headers(), &CONTENT_TYPE))?;
-    let packing = Packing::of(request.headers())?;
+    let encoding = ContentEncoding::of(request.headers())?;
     let announced = header(request.headers(), &CONTENT_LENGTH).parse::<usize>().ok();
     if let Some(length) = announced.filter(|length| *length > BODY_BYTES_MAX) {
         // A client that sends `Expect` waits for the response before it sends the body.
@@ -64,13 +64,13 @@ pub(super) async fn read<T: Send + 'static>(
     if let Some(answering) = answering {
         answering.begin();
     }
-    if matches!((&arrival, packing), (Arrival::Small, Packing::Plain)) {
+    if matches!((&arrival, encoding), (Arrival::Small, ContentEncoding::Plain)) {
         return Ok((parse(&json.transcode(body)?)?, None));
     }
     let mut turn = turns.parse().await;
     // Parsing is slow and must not block other connections. It keeps the turn even if the client disconnects.
     run_blocking(move || {
-        let body = json.transcode(packing.unpack(body)?)?;
+        let body = json.transcode(encoding.decompress(body)?)?;
         drop(arrival);
         turn.size = Size::of(&body);
         turn.size.check()?;
@@ -165,13 +165,13 @@ async fn collect(body: Body, turns: &Turns, stall: Duration) -> Result<(Vec<u8>,
 
 /// The `Content-Encoding` of a body.
 #[derive(Debug, Clone, Copy)]
-enum Packing {
+enum ContentEncoding {
     Plain,
     Gzip,
     Deflate,
 }
 
-impl Packing {
+impl ContentEncoding {
     fn of(headers: &HeaderMap) -> Result<Self, ApiError> {
         let given = header(headers, &CONTENT_ENCODING);
         match given.trim().to_ascii_lowercase().as_str() {
@@ -186,14 +186,14 @@ impl Packing {
         }
     }
 
-    fn unpack(self, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
-        let (unpacked, name): (Box<dyn Read>, _) = match self {
+    fn decompress(self, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+        let (decoder, name): (Box<dyn Read>, _) = match self {
             Self::Plain => return Ok(body),
             Self::Gzip => (Box::new(MultiGzDecoder::new(&body[..])), "gzip"),
             Self::Deflate => (Box::new(ZlibDecoder::new(&body[..])), "deflate"),
         };
         let mut plain = Vec::new();
-        let read = unpacked.take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut plain);
+        let read = decoder.take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut plain);
         read.map_err(|error| ApiError::request(format!("the request body is not valid {name}: {error}")))?;
         if plain.len() > BODY_BYTES_MAX { Err(too_large()) } else { Ok(plain) }
     }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_who_send_no_more_give_their_memory_to_others() {
+    async fn a_stalled_upload_is_rejected_while_others_wait() {
         let turns = Turns::default();
         let mut taken = <[Arrival; 2]>::default();
         turns.grow(&mut taken[0], BODY_BYTES_MAX).await;

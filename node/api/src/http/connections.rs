@@ -40,7 +40,7 @@ use super::origin::Endpoints;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
 /// How often a client that awaits its response is checked for a disconnect.
-const DEPARTURE_CHECK: Duration = Duration::from_secs(1);
+const DISCONNECT_CHECK: Duration = Duration::from_secs(1);
 
 /// The most unsent bytes in a socket's buffer. With more, generation would continue long after the client stopped
 /// reading.
@@ -87,7 +87,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
         let (open, app, tasks_of, stopping) = (open.clone(), app.clone(), tasks.clone(), stopping.clone());
         tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(accept(&listener)).await {
-                let Some((place, evicted)) = open.enter(limits.connections) else {
+                let Some((slot, evicted)) = open.enter(limits.connections) else {
                     // The response fits the send buffer of a new connection.
                     let _ = connection.try_write(FULL.as_bytes());
                     continue;
@@ -96,7 +96,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
                     // Waits until the evicted connection's descriptor is free.
                     closed.cancelled().await;
                 }
-                tasks_of.spawn(converse(connection, app.clone(), place, limits, stopping.clone()));
+                tasks_of.spawn(serve_connection(connection, app.clone(), slot, limits, stopping.clone()));
             }
         });
     }
@@ -106,18 +106,18 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
 
 const FULL: &str = concat!(
     "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nRetry-After: 1\r\nConnection: close\r\n\r\n",
-    r#"{"error":{"message":"this node answers as many clients as it can; try again in a moment or ask another node","#,
+    r#"{"error":{"message":"this node has too many open connections; try again in a moment or ask another node","#,
     r#""type":"server_error","param":null,"code":"too_many_connections"}}"#
 );
 
 /// Accepts the next connection, retrying on errors. Only the first error is logged.
 async fn accept(listener: &TcpListener) -> TcpStream {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         match listener.accept().await {
             Ok((connection, _)) => return connection,
             Err(error) => {
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(%error, "cannot accept connections; retrying");
                 }
                 sleep(ACCEPT_PAUSE).await;
@@ -137,13 +137,13 @@ fn set_options(connection: &TcpStream, limits: Limits) -> io::Result<()> {
 }
 
 /// Serves the requests of one connection in order.
-async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limits, stopping: CancellationToken) {
+async fn serve_connection(connection: TcpStream, app: Router, slot: Slot, limits: Limits, stopping: CancellationToken) {
     if let Err(error) = set_options(&connection, limits) {
         tracing::debug!(%error, "cannot set the socket options of a connection");
     }
     let addresses = connection.peer_addr().ok().zip(connection.local_addr().ok());
     let endpoints = addresses.map(|(client, server)| Endpoints { client: client.ip(), server: server.ip() });
-    let answering = place.taken.answering.clone();
+    let answering = slot.taken.answering.clone();
     let answer = service_fn(move |request: Request<Incoming>| {
         let (app, answering) = (app.clone(), answering.clone());
         async move {
@@ -160,16 +160,16 @@ async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limi
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(limits.headers);
-    let (connection, waits) = (Arc::new(connection), place.taken.answering.clone());
-    let io = TokioIo::new(Impatient { io: connection.clone(), patience: limits.unread, until: None });
-    let mut conversation = std::pin::pin!(http.serve_connection(io, answer));
+    let (connection, waits) = (Arc::new(connection), slot.taken.answering.clone());
+    let io = TokioIo::new(WriteTimeout { io: connection.clone(), timeout: limits.unread, until: None });
+    let mut serving = std::pin::pin!(http.serve_connection(io, answer));
     let ended = tokio::select! {
-        ended = conversation.as_mut() => ended,
-        () = place.taken.evicted.cancelled() => Ok(()),
-        () = departed(&connection, &waits) => Ok(()),
+        ended = serving.as_mut() => ended,
+        () = slot.taken.evicted.cancelled() => Ok(()),
+        () = disconnected(&connection, &waits) => Ok(()),
         () = stopping.cancelled() => {
-            conversation.as_mut().graceful_shutdown();
-            conversation.await
+            serving.as_mut().graceful_shutdown();
+            serving.await
         }
     };
     if let Err(error) = ended {
@@ -179,9 +179,9 @@ async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limi
 
 /// Resolves once a client has disconnected while awaiting its response. hyper misses that if the client had sent bytes
 /// beyond its request.
-async fn departed(connection: &TcpStream, waits: &Answering) {
+async fn disconnected(connection: &TcpStream, waits: &Answering) {
     loop {
-        sleep(DEPARTURE_CHECK).await;
+        sleep(DISCONNECT_CHECK).await;
         let seen = connection.ready(Interest::READABLE).now_or_never();
         let closed = seen.is_some_and(|seen| seen.is_ok_and(Ready::is_read_closed));
         if closed && waits.0.load(Ordering::Relaxed) {
@@ -255,18 +255,18 @@ impl HttpBody for Answer {
 
 /// The registry of open connections.
 #[derive(Debug, Default)]
-struct Open(Mutex<Places>);
+struct Open(Mutex<Slots>);
 
 #[derive(Debug, Default)]
-struct Places {
+struct Slots {
     next: u64,
     /// Oldest first.
-    taken: BTreeMap<u64, Taken>,
+    taken: BTreeMap<u64, SlotState>,
 }
 
 /// The shared state of an open connection.
 #[derive(Debug, Clone, Default)]
-struct Taken {
+struct SlotState {
     answering: Answering,
     /// Cancelled when another connection needs the slot.
     evicted: CancellationToken,
@@ -275,33 +275,33 @@ struct Taken {
 }
 
 /// The slot of an open connection, released on drop.
-struct Place {
+struct Slot {
     open: Arc<Open>,
     number: u64,
-    taken: Taken,
+    taken: SlotState,
 }
 
 impl Open {
     /// Takes a slot. If none is free, it evicts the oldest connection without a request in progress, and also returns a
     /// token that is cancelled once that connection is closed.
-    fn enter(self: &Arc<Self>, connections_max: usize) -> Option<(Place, Option<CancellationToken>)> {
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    fn enter(self: &Arc<Self>, connections_max: usize) -> Option<(Slot, Option<CancellationToken>)> {
+        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut closed = None;
-        if places.taken.len() >= connections_max {
-            let idle = places.taken.iter().find(|(_, taken)| !taken.answering.0.load(Ordering::Relaxed));
+        if slots.taken.len() >= connections_max {
+            let idle = slots.taken.iter().find(|(_, taken)| !taken.answering.0.load(Ordering::Relaxed));
             let number = *idle?.0;
-            let loser = places.taken.remove(&number)?;
-            loser.evicted.cancel();
-            closed = Some(loser.closed);
+            let victim = slots.taken.remove(&number)?;
+            victim.evicted.cancel();
+            closed = Some(victim.closed);
         }
-        let (number, taken) = (places.next, Taken::default());
-        places.next += 1;
-        places.taken.insert(number, taken.clone());
-        Some((Place { open: self.clone(), number, taken }, closed))
+        let (number, taken) = (slots.next, SlotState::default());
+        slots.next += 1;
+        slots.taken.insert(number, taken.clone());
+        Some((Slot { open: self.clone(), number, taken }, closed))
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         self.open.0.lock().unwrap_or_else(PoisonError::into_inner).taken.remove(&self.number);
         self.taken.closed.cancel();
@@ -309,23 +309,23 @@ impl Drop for Place {
 }
 
 /// A connection with a write timeout.
-struct Impatient {
+struct WriteTimeout {
     io: Arc<TcpStream>,
-    patience: Duration,
+    timeout: Duration,
     /// The deadline of the pending write.
     until: Option<Pin<Box<Sleep>>>,
 }
 
-impl Impatient {
+impl WriteTimeout {
     fn guard<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.until = None;
             return written;
         }
-        let patience = self.patience;
-        let until = self.until.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + patience)));
+        let timeout = self.timeout;
+        let until = self.until.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + timeout)));
         ready!(until.as_mut().poll(cx));
-        tracing::info!(after = ?patience, "closing the connection of a client that is not reading");
+        tracing::info!(after = ?timeout, "closing the connection of a client that is not reading");
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -344,14 +344,14 @@ fn when_ready<T>(
     }
 }
 
-impl AsyncRead for Impatient {
+impl AsyncRead for WriteTimeout {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = when_ready(|| self.io.poll_read_ready(cx), || self.io.try_read(buffer.initialize_unfilled()));
         read.map_ok(|length| buffer.advance(length))
     }
 }
 
-impl AsyncWrite for Impatient {
+impl AsyncWrite for WriteTimeout {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = when_ready(|| self.io.poll_write_ready(cx), || self.io.try_write(bytes));
         self.guard(cx, written)
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_no_empty_parts() {
+    fn empty_path_segments_are_removed() {
         for (given, expected) in [
             ("/v1/models", "/v1/models"),
             ("//v1//chat/completions//", "/v1/chat/completions"),
@@ -400,21 +400,21 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_silent_connection_makes_room() {
+    fn the_oldest_idle_connection_is_evicted() {
         let open = Arc::new(Open::default());
-        let places: Vec<_> = (0..3).map(|_| open.enter(3).unwrap().0).collect();
-        places[0].taken.answering.begin();
-        let (fourth, loser) = open.enter(3).unwrap();
-        let evicted: Vec<_> = places.iter().map(|place| place.taken.evicted.is_cancelled()).collect();
+        let slots: Vec<_> = (0..3).map(|_| open.enter(3).unwrap().0).collect();
+        slots[0].taken.answering.begin();
+        let (fourth, victim) = open.enter(3).unwrap();
+        let evicted: Vec<_> = slots.iter().map(|slot| slot.taken.evicted.is_cancelled()).collect();
         assert_eq!(evicted, [false, true, false]);
-        assert!(!loser.as_ref().unwrap().is_cancelled(), "it is not closed yet");
-        for place in places.iter().chain([&fourth]) {
-            place.taken.answering.begin();
+        assert!(!victim.as_ref().unwrap().is_cancelled(), "it is not closed yet");
+        for slot in slots.iter().chain([&fourth]) {
+            slot.taken.answering.begin();
         }
         assert!(open.enter(3).is_none(), "all are being answered");
         drop(Ended(fourth.taken.answering.clone()));
         assert!(open.enter(3).is_some() && fourth.taken.evicted.is_cancelled());
-        drop(places);
-        assert!(loser.unwrap().is_cancelled());
+        drop(slots);
+        assert!(victim.unwrap().is_cancelled());
     }
 }

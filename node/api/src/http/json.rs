@@ -35,7 +35,7 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     // cmd.exe's `copy` ends a file with Ctrl-Z.
     let json = decoded.trim_end_matches('\u{1a}');
     // The replacement has the same length, so error positions stay valid.
-    serde_json::from_slice(&mend_surrogates(json.as_bytes())).map_err(|error| explain(json, &error))
+    serde_json::from_slice(&replace_lone_surrogates(json.as_bytes())).map_err(|error| explain(json, &error))
 }
 
 /// JSON begins with an ASCII character, so its first bytes tell the encoding even without a byte order mark.
@@ -151,19 +151,19 @@ fn path_at_end(json: &str) -> String {
 }
 
 /// Replaces each escaped lone surrogate with U+FFFD. JavaScript produces them when it cuts an emoji in half.
-fn mend_surrogates(json: &[u8]) -> Vec<u8> {
+fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
     let unit = |at: usize| {
         let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;
         let digits = std::str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?;
         u16::from_str_radix(digits, 16).ok()
     };
-    let mut mended = Vec::with_capacity(json.len());
+    let mut replaced = Vec::with_capacity(json.len());
     let mut at = 0;
     while at < json.len() {
         let length = match (json[at], unit(at)) {
             (b'\\', Some(0xd800..=0xdbff)) if matches!(unit(at + 6), Some(0xdc00..=0xdfff)) => 12,
             (b'\\', Some(0xd800..=0xdfff)) => {
-                mended.extend_from_slice(b"\\ufffd");
+                replaced.extend_from_slice(b"\\ufffd");
                 at += 6;
                 continue;
             }
@@ -171,10 +171,10 @@ fn mend_surrogates(json: &[u8]) -> Vec<u8> {
             (b'\\', _) => 2,
             _ => 1,
         };
-        mended.extend_from_slice(&json[at..json.len().min(at + length)]);
+        replaced.extend_from_slice(&json[at..json.len().min(at + length)]);
         at += length;
     }
-    mended
+    replaced
 }
 
 #[cfg(test)]

@@ -72,22 +72,22 @@ pub struct Options {
 /// The server's timeouts. A service ends its own generations when its node stops; the shutdown timeouts cover a service
 /// that does not, and clients that do not read.
 #[derive(Debug, Clone, Copy)]
-struct Patience {
+struct Timeouts {
     /// The heartbeat interval of a stream without tokens. Clients and proxies close idle connections.
     keepalive: Duration,
     /// From the start of a shutdown until running generations are ended with an error.
     drain: Duration,
     /// From then until the server stops waiting for connections.
-    farewell: Duration,
+    grace: Duration,
     limits: Limits,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
         Self {
             keepalive: Duration::from_secs(5),
             drain: Duration::from_secs(10),
-            farewell: Duration::from_secs(1),
+            grace: Duration::from_secs(1),
             limits: Limits {
                 connections: connections_max(),
                 headers: Duration::from_secs(20),
@@ -112,7 +112,7 @@ pub async fn serve(
     options: Options,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    serve_with(listeners, service, options, shutdown, Patience::default()).await;
+    serve_with(listeners, service, options, shutdown, Timeouts::default()).await;
 }
 
 async fn serve_with(
@@ -120,23 +120,23 @@ async fn serve_with(
     service: Arc<dyn Service>,
     options: Options,
     shutdown: impl Future<Output = ()> + Send + 'static,
-    patience: Patience,
+    timeouts: Timeouts,
 ) {
     let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     tracing::info!(?addresses, ?options, "serving the API");
     let (stopping, closing) = (CancellationToken::new(), CancellationToken::new());
-    let app = routes::router(service, options, patience.keepalive, [stopping.clone(), closing.clone()]);
+    let app = routes::router(service, options, timeouts.keepalive, [stopping.clone(), closing.clone()]);
     let stop = async {
         shutdown.await;
         stopping.cancel();
         tracing::debug!(?addresses, "the API is stopping; running answers may finish");
-        tokio::time::sleep(patience.drain).await;
+        tokio::time::sleep(timeouts.drain).await;
         closing.cancel();
-        tokio::time::sleep(patience.farewell).await;
+        tokio::time::sleep(timeouts.grace).await;
         tracing::warn!(?addresses, "connections were still open when the API stopped");
     };
     tokio::select! {
-        () = connections::serve(listeners, app, patience.limits, stopping.clone()) => {}
+        () = connections::serve(listeners, app, timeouts.limits, stopping.clone()) => {}
         () = stop => {}
     }
 }

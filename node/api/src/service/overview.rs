@@ -40,7 +40,7 @@ impl Overview {
         let mut news = String::new();
         for (name, _, value) in changed.chain(gone).filter(|(_, whose, _)| *whose <= audience) {
             let separator = if news.is_empty() { '{' } else { ',' };
-            write!(news, "{separator}\"{name}\":{value}").expect("a string takes everything");
+            write!(news, "{separator}\"{name}\":{value}").expect("writing to a string cannot fail");
         }
         (!news.is_empty()).then(|| news + "}")
     }
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_told_and_only_to_whom_it_may_be() {
+    fn news_has_only_the_changes_that_an_audience_may_see() {
         use Audience::{Anyone, KeyHolders};
         let before = overview(&[("a", Anyone, 1), ("b", Anyone, 2), ("c", KeyHolders, 3), ("d", KeyHolders, 4)]);
         let now = overview(&[("a", Anyone, 1), ("b", Anyone, 5), ("c", KeyHolders, 6)]);

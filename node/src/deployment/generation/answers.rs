@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_closed_gate_lets_no_answer_begin_and_waits_for_those_that_did() {
+    async fn a_closed_gate_refuses_new_requests_and_drains_running_ones() {
         let gate = AnswerGate::default();
         gate.idle().await;
         let answer = gate.begin().unwrap();

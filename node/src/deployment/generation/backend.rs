@@ -228,7 +228,7 @@ impl Completion {
             waited.map_err(|waited| {
                 ServiceError::MissingExperts(format!("timed out after {} s: {why}", waited.as_secs()))
             })?;
-            info!("going on");
+            info!("the experts are available again");
         }
     }
 

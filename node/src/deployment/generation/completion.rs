@@ -123,13 +123,13 @@ impl Completion {
             Some(_) => Some(queue.scoring.acquire().await.map_err(|_| End::Cancelled)?),
             None => None,
         };
-        let mut place = self.enter(queue, admitted, &sequence).await?;
+        let mut slot = self.enter(queue, admitted, &sequence).await?;
         if let Some(top) = self.scores {
-            self.score_prompt(&mut place.backend, &mut sequence, top).await?;
+            self.score_prompt(&mut slot.backend, &mut sequence, top).await?;
         }
         drop(scoring);
-        while self.warms_cache && self.ask(&mut place.backend, sequence.next_input(), Query::Nothing).await?.is_none() {
-            place.backend = self.open(&sequence).await?;
+        while self.warms_cache && self.ask(&mut slot.backend, sequence.next_input(), Query::Nothing).await?.is_none() {
+            slot.backend = self.open(&sequence).await?;
             sequence.forget_cache();
         }
         if self.prompt_alone {
@@ -137,7 +137,7 @@ impl Completion {
         }
         let gate = Some(self.node.gate.clone()).filter(|_| self.adapter.is_none());
         let speculation = self.speculation();
-        let mut driver = NodeDriver::new(self, queue, place);
+        let mut driver = NodeDriver::new(self, queue, slot);
         let (sequence, reason) = generate_speculating(&mut driver, sequence, guide, None, speculation).await?;
         if let Some(gate) = gate {
             gate.record(sequence.tokens());

@@ -54,7 +54,7 @@ impl RequestHandles {
     }
 
     /// Waits for a larger copy to load if only that one fits the prompt. A small copy is often ready first.
-    pub(super) async fn until_room(&self, meta: &ModelMeta, prompt_tokens: usize) {
+    pub(super) async fn wait_for_context(&self, meta: &ModelMeta, prompt_tokens: usize) {
         let (began, mut loading_at) = (Instant::now(), Instant::now());
         while self.context(meta).is_some_and(|tokens| tokens <= prompt_tokens)
             && self.expected_context(meta) > Some(prompt_tokens)

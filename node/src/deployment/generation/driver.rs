@@ -13,18 +13,18 @@ use coel_model::text::sequence::{self, Emitted, FinishReason, Sequence};
 
 use super::backend::Backend;
 use super::completion::{Completion, End};
-use super::place::Place;
-use super::prompt::THOUGHTS_BEGIN;
+use super::prompt::REASONING_OPEN;
+use super::slot::RunSlot;
 use super::windows::Pairs;
 use super::{Queue, internal};
 
-const HAS_PLACE: &str = "the loop ends if no place is taken again";
+const HAS_SLOT: &str = "the loop ends unless a slot is taken again";
 
 pub(super) struct NodeDriver<'a> {
     completion: &'a mut Completion,
     queue: &'a Queue,
     /// `None` only while the completion waits for a client that is not reading.
-    place: Option<Place<'a>>,
+    slot: Option<RunSlot<'a>>,
     /// Whether the backend must be opened again before the next token.
     is_lost: bool,
     /// The pairs of the latest window. Only those of its accepted rows are counted.
@@ -32,8 +32,8 @@ pub(super) struct NodeDriver<'a> {
 }
 
 impl<'a> NodeDriver<'a> {
-    pub fn new(completion: &'a mut Completion, queue: &'a Queue, place: Place<'a>) -> Self {
-        Self { completion, queue, place: Some(place), is_lost: false, pairs: Pairs::default() }
+    pub fn new(completion: &'a mut Completion, queue: &'a Queue, slot: RunSlot<'a>) -> Self {
+        Self { completion, queue, slot: Some(slot), is_lost: false, pairs: Pairs::default() }
     }
 
     /// Sends the last event, then releases the slot.
@@ -50,7 +50,7 @@ impl Driver for NodeDriver<'_> {
     }
 
     async fn try_advance(&mut self, tokens: &[u32], want: Want) -> Result<Option<Advanced>, End> {
-        let Backend::Local(local) = &mut self.place.as_mut().expect(HAS_PLACE).backend else {
+        let Backend::Local(local) = &mut self.slot.as_mut().expect(HAS_SLOT).backend else {
             return Err(internal(&"stages return no logits").into());
         };
         let advanced = self.completion.advance(local, tokens, want).await?;
@@ -59,11 +59,11 @@ impl Driver for NodeDriver<'_> {
     }
 
     fn samples_remotely(&mut self) -> bool {
-        matches!(self.place.as_ref().expect(HAS_PLACE).backend, Backend::Staged(_))
+        matches!(self.slot.as_ref().expect(HAS_SLOT).backend, Backend::Staged(_))
     }
 
     async fn sample(&mut self, tokens: &[u32], query: &Query) -> Result<Option<Choice>, End> {
-        let Backend::Staged(staged) = &mut self.place.as_mut().expect(HAS_PLACE).backend else {
+        let Backend::Staged(staged) = &mut self.slot.as_mut().expect(HAS_SLOT).backend else {
             return Err(internal(&"a local session is sampled locally").into());
         };
         match self.completion.ask_stages(staged, tokens, query.clone()).await? {
@@ -77,14 +77,14 @@ impl Driver for NodeDriver<'_> {
     }
 
     fn verifier(&mut self) -> Option<Verifier> {
-        match &self.place.as_ref().expect(HAS_PLACE).backend {
+        match &self.slot.as_ref().expect(HAS_SLOT).backend {
             Backend::Local(local) => Verifier::of_session(&local.model.engine, &local.session),
             Backend::Staged(staged) => staged.verifier,
         }
     }
 
     async fn verify(&mut self, tokens: &[u32], windows: Vec<Window>) -> Result<Option<Verdict>, End> {
-        let verified = match &mut self.place.as_mut().expect(HAS_PLACE).backend {
+        let verified = match &mut self.slot.as_mut().expect(HAS_SLOT).backend {
             Backend::Local(local) => self.completion.verify_locally(local, tokens, windows).await?,
             Backend::Staged(staged) => self.completion.verify_on_stages(staged, tokens, windows).await?,
         };
@@ -95,12 +95,12 @@ impl Driver for NodeDriver<'_> {
 
     fn keep(&mut self, window: Range<usize>, tokens: &[u32], counts: DraftCounts) -> Result<(), End> {
         self.completion.count_window(&self.pairs, tokens.len(), window.len(), counts);
-        Ok(self.completion.keep(&mut self.place.as_mut().expect(HAS_PLACE).backend, window.start, tokens)?)
+        Ok(self.completion.keep(&mut self.slot.as_mut().expect(HAS_SLOT).backend, window.start, tokens)?)
     }
 
     async fn emit(&mut self, mut emitted: Emitted) -> Result<(), End> {
         if !self.completion.has_emitted && self.completion.thinking {
-            emitted.text.insert_str(0, THOUGHTS_BEGIN);
+            emitted.text.insert_str(0, REASONING_OPEN);
         }
         self.completion.has_emitted = true;
         self.completion.node.metrics.tokens.inc();
@@ -108,12 +108,12 @@ impl Driver for NodeDriver<'_> {
     }
 
     async fn between_tokens(&mut self, sequence: &mut Sequence) -> Result<(), End> {
-        let mut place = self.place.take().expect(HAS_PLACE);
+        let mut slot = self.slot.take().expect(HAS_SLOT);
         if std::mem::take(&mut self.is_lost) {
-            place.backend = self.completion.open(sequence).await?;
+            slot.backend = self.completion.open(sequence).await?;
             sequence.forget_cache();
         }
-        self.place = Some(self.completion.keep_pace(self.queue, place, sequence).await?);
+        self.slot = Some(self.completion.apply_backpressure(self.queue, slot, sequence).await?);
         Ok(())
     }
 

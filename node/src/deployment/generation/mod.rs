@@ -15,9 +15,9 @@ mod form;
 mod holds;
 pub(crate) mod meter;
 mod overflow;
-mod place;
 mod prompt;
 mod score;
+mod slot;
 mod usage;
 mod windows;
 
@@ -63,7 +63,7 @@ use prompt::{Encoded, Encoding};
 /// The most completions that may wait for a slot.
 const WAITING_MAX: usize = 64;
 /// The capacity of a completion's event channel. A scored prompt fits, so a stalled client cannot block the next one.
-const EVENTS_BEHIND_MAX: usize = 4096;
+const UNREAD_EVENTS_MAX: usize = 4096;
 /// How long a request waits for the tokenizer of a model that was just registered.
 const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -188,7 +188,7 @@ impl Requests {
 
     /// Counts a prompt's tokens, even if they do not fit.
     pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
-        self.until_known().await;
+        self.wait_for_tokenizer().await;
         // Agents count parts of a chat. A final message that cannot be continued counts as a finished one.
         let prefill =
             if let Prompt::Chat(chat) = &mut prompt { take_final_message(chat).unwrap_or_default() } else { None };
@@ -206,7 +206,7 @@ impl Requests {
     }
 
     /// Waits for the model's tokenizer and its current chat template, unless no source of them is up.
-    async fn until_known(&self) {
+    async fn wait_for_tokenizer(&self) {
         let view = &self.node.view;
         let Some(model) = view.model() else { return };
         if view.model_meta(model).is_some() {
@@ -275,7 +275,7 @@ impl Requests {
     ) -> Result<Vec<TracedAnswer>, ServiceError> {
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
-        self.until_known().await;
+        self.wait_for_tokenizer().await;
         let (mut meta, adapter) = self.select(&request.model)?;
         if let Some(adapter) = &adapter {
             meta = adapter.adapt(meta).await?.meta;
@@ -335,7 +335,7 @@ impl Requests {
         let (kv, sequences) = match known {
             Some((_, kv)) => (kv, sequences),
             None => {
-                self.node.until_room(&meta, prompt.len()).await;
+                self.node.wait_for_context(&meta, prompt.len()).await;
                 let (limit, kv) = self.node.limit(&meta);
                 limit.check(prompt.len(), messages)?;
                 (kv, within(limit)?)
@@ -347,7 +347,7 @@ impl Requests {
         let gate = self.node.gate.current().filter(|_| adapter.is_none());
         let mut answers = Vec::new();
         for sequence in sequences {
-            let (events, receiver) = mpsc::channel(EVENTS_BEHIND_MAX);
+            let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
             let mut answer = TracedAnswer::from(receiver);
             answer.prompt = Arc::new(PromptUsage::new(prompt.len()));
             let RequestHandles { gate_biased, quality, .. } = self.node;

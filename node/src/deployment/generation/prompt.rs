@@ -24,7 +24,7 @@ const MESSAGE_BYTES: usize = 32;
 const RENDERED_BYTES_MAX: usize = 16 << 20;
 
 /// The tag with which a template may open the reasoning. It is prepended to the completion's text.
-pub(super) const THOUGHTS_BEGIN: &str = "<think>";
+pub(super) const REASONING_OPEN: &str = "<think>";
 
 /// A tokenized prompt.
 #[derive(Debug)]

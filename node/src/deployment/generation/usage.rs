@@ -60,14 +60,14 @@ mod tests {
     }
 
     #[test]
-    fn an_exact_answer_of_one_class_says_so() {
+    fn an_exact_completion_of_one_class_lists_no_others() {
         let usage = counted(&[Precision::Exact], &["cpu-avx2/exact"], Precision::Exact);
         assert_eq!(usage.precisions, [Precision::Exact].into());
         assert_eq!(usage.other_classes, [] as [String; 0]);
     }
 
     #[test]
-    fn every_precision_that_took_part_is_named() {
+    fn every_precision_used_is_listed() {
         use Precision::{Exact, Q4, Q8};
         let usage = counted(&[Q4], &["cuda/q8 and cpu-avx512/exact"], Exact);
         assert_eq!(usage.precisions, [Q4, Q8, Exact].into());
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_part_more_than_once_is_named_once() {
+    fn a_repeated_class_is_listed_once() {
         let mut usage = counted(&[Precision::Q4], &["cpu-avx512/q8"], Precision::Q8);
         let again = Advanced { pairs_elsewhere: 2, classes: vec!["cpu-avx512/q8".into()], ..Advanced::default() };
         add_local_classes(&mut usage, &again, &BTreeSet::new(), Precision::Q8, class_of);

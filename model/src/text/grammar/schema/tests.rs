@@ -28,7 +28,7 @@ fn pattern(pattern: &str) -> Value {
 }
 
 #[test]
-fn what_is_not_enforced_is_listed_and_the_rest_holds() {
+fn unenforced_keywords_are_listed_and_the_rest_are_enforced() {
     let set = json!({"type": "array", "items": {"$ref": "#/$defs/Path"}, "uniqueItems": true, "maxItems": 2,
         "x-order": 1, "title": "Set", "$defs": {"Path": {"type": "string", "format": "path", "minLength": 1}}});
     check(set, &["$defs.Path.format", "uniqueItems", "x-order"], r#"["a", "a"]"#, r#"[""]; [1]; ["a", "b", "c"]"#);

@@ -144,7 +144,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let (read, turn) = read(app, request, move |body| parse(body, rand::random())).await?;
     let Read { mut asked, options, suffix, unloads, truncates } = read;
     let target = answer::check(app, prompt_field, &mut asked).await?;
-    tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "asked in Ollama's dialect");
+    tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");
 
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {

@@ -37,7 +37,7 @@ pub(super) fn chat(body: &[u8], seed: u64) -> Result<Read, ApiError> {
     let mut tools = Tools::take(&mut fields, tools::function)?;
     let mut variables = think(&mut fields)?;
     let mut read = common(fields, seed)?;
-    read.asked.ignored.append(&mut tools.elsewhere);
+    read.asked.ignored.append(&mut tools.ignored);
     if matches!(&messages[..], [_, .., last] if last.role == "assistant" && last.calls.is_empty()) {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
     }

@@ -39,7 +39,7 @@ const LABELS: &[&str] =
     &["user", "metadata", "store", "safety_identifier", "prompt_cache_key", "prompt_cache_retention", "prediction"];
 
 /// Unsupported fields that would change the reply. Only their neutral values are accepted.
-const NOT_DONE: &[&str] = &[
+const UNSUPPORTED: &[&str] = &[
     "audio",
     "bad_words",
     "continue_final_message",
@@ -63,7 +63,7 @@ const NOT_DONE: &[&str] = &[
 ];
 
 /// Likewise, with 1 as the neutral value.
-const NOT_DONE_BUT_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"];
+const UNSUPPORTED_UNLESS_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"];
 
 /// A parsed request in any dialect.
 #[derive(Debug, Clone)]
@@ -132,7 +132,7 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     tools.choose(&mut fields)?;
     tools.several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let mut asked = common(&mut fields, seed)?;
-    asked.ignored.append(&mut tools.elsewhere);
+    asked.ignored.append(&mut tools.ignored);
     // A required call overrides the answer format. Otherwise the service allows calls beside a schema.
     asked.form = tools.form()?.or(asked.form);
     asked.one_call = !tools.several;
@@ -229,10 +229,10 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
     if fields.peek("web_search_options").as_object().is_some_and(Map::is_empty) {
         fields.no_effect("web_search_options", |_| false);
     }
-    for name in NOT_DONE {
-        fields.unsupported(name, asks_for_nothing)?;
+    for name in UNSUPPORTED {
+        fields.unsupported(name, is_neutral)?;
     }
-    for name in NOT_DONE_BUT_ONE {
+    for name in UNSUPPORTED_UNLESS_ONE {
         fields.unsupported(name, |value| value.as_f64() == Some(1.0))?;
     }
     fields.labels(LABELS);
@@ -243,7 +243,7 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
 }
 
 /// Whether a value is neutral: empty, false, zero, `none` or `auto`.
-fn asks_for_nothing(value: &Value) -> bool {
+fn is_neutral(value: &Value) -> bool {
     is_unset(value) || value.as_f64() == Some(0.0) || matches!(value.as_str(), Some("none" | "auto"))
 }
 
@@ -260,7 +260,7 @@ fn template_variables(fields: &mut Fields) -> Result<Map<String, Value>, ApiErro
         Some(Value::Array(documents)) if documents.iter().all(Value::is_object) => {
             variables.insert("documents".into(), documents.into());
         }
-        Some(other) if asks_for_nothing(&other) => {}
+        Some(other) if is_neutral(&other) => {}
         Some(other) => return Err(mistyped("documents", &other, "an array of objects, such as {\"text\": \"...\"}")),
     }
     match fields.take("chat_template_kwargs") {

@@ -30,19 +30,19 @@ pub(in crate::http) struct Tools {
     /// Whether parallel calls are allowed.
     pub several: bool,
     /// Entries for `coel.ignored`: hosted tools, and `strict` flags that are not enforced.
-    pub elsewhere: Vec<String>,
+    pub ignored: Vec<String>,
 }
 
 /// One tool of a request.
 pub(in crate::http) enum Offered {
     /// A function in OpenAI's format.
-    Here(Value),
+    Function(Value),
     /// The type of a hosted tool, which only the provider's servers run.
-    Elsewhere(String),
+    Hosted(String),
 }
 
 /// Type prefixes of OpenAI's and Anthropic's hosted tools.
-const ELSEWHERE: [&str; 9] = [
+const HOSTED_TOOLS: [&str; 9] = [
     "web_search",
     "web_fetch",
     "file_search",
@@ -57,8 +57,8 @@ const ELSEWHERE: [&str; 9] = [
 impl Offered {
     /// Handles a tool that is not a function: a hosted one is left out, and any other is refused.
     pub fn other(tool: &Fields, kind: String) -> Result<Self, ApiError> {
-        if ELSEWHERE.iter().any(|known| kind.starts_with(known)) {
-            return Ok(Self::Elsewhere(shorten(&kind)));
+        if HOSTED_TOOLS.iter().any(|known| kind.starts_with(known)) {
+            return Ok(Self::Hosted(shorten(&kind)));
         }
         let accepted = "a function; describe the tool as one";
         Err(outside(&tool.path("type"), format_args!("\"{kind}\""), accepted))
@@ -95,14 +95,14 @@ impl Tools {
         let choice = fields.peek("tool_choice");
         for (index, tool) in given.into_iter().enumerate() {
             let path = format!("tools[{index}]");
-            tools.elsewhere.extend(unenforced_strict(&tool, &path, &choice));
+            tools.ignored.extend(unenforced_strict(&tool, &path, &choice));
             let mut tool = Fields::nested(tool, &path, &fields.ignored)?;
             tool.consume(&["strict"]);
             match read(&mut tool)? {
-                Offered::Here(tool) => tools.described.push(tool),
-                Offered::Elsewhere(kind) => {
+                Offered::Function(tool) => tools.described.push(tool),
+                Offered::Hosted(kind) => {
                     tool.discard();
-                    tools.elsewhere.push(format!("{path} ({kind})"));
+                    tools.ignored.push(format!("{path} ({kind})"));
                 }
             }
         }
@@ -236,7 +236,7 @@ pub(in crate::http) fn function(tool: &mut Fields) -> Result<Offered, ApiError> 
     for field in ["description", "parameters"] {
         described.extend(function.take(field).map(|value| (field.to_owned(), value)));
     }
-    Ok(Offered::Here(json!({ "type": "function", "function": described })))
+    Ok(Offered::Function(json!({ "type": "function", "function": described })))
 }
 
 /// Reads `tool_choice` in the format of Chat Completions or of Responses.

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::logprobs::{ChatToken, chat_token};
-use super::{Accepted, Answer, Block, Call, Callable, Chunk, Reply, Spell};
+use super::{Accepted, Answer, Block, Call, Callable, Chunk, Reply, TokenBytes};
 use crate::http::error::ApiError;
 use crate::http::models::rfc3339;
 use crate::http::ollama::context;
@@ -34,7 +34,7 @@ pub struct Ollama {
     shape: OllamaShape,
     model: String,
     answer: Answer,
-    spell: Spell,
+    spell: TokenBytes,
     /// Entries that have not been sent yet.
     logprobs: Vec<ChatToken>,
     usage: Usage,
@@ -51,7 +51,7 @@ struct Line<'a> {
     model: &'a str,
     created_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    message: Option<Said>,
+    message: Option<Content>,
     #[serde(skip_serializing_if = "Option::is_none")]
     response: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -64,7 +64,7 @@ struct Line<'a> {
 }
 
 #[derive(Serialize)]
-struct Said {
+struct Content {
     role: &'static str,
     content: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -102,7 +102,7 @@ impl Ollama {
     pub fn new(
         (shape, model): (OllamaShape, &str),
         (entropy, clock): (u64, Clock),
-        spell: Spell,
+        spell: TokenBytes,
         callable: Option<Callable>,
         ignored: Vec<String>,
     ) -> Self {
@@ -139,7 +139,9 @@ impl Ollama {
         end: Map<String, Value>,
     ) -> Line<'_> {
         let (message, response, thinking) = match self.shape {
-            OllamaShape::Chat => (Some(Said { role: "assistant", content, thinking, tool_calls }), None, String::new()),
+            OllamaShape::Chat => {
+                (Some(Content { role: "assistant", content, thinking, tool_calls }), None, String::new())
+            }
             OllamaShape::Generate(_) => (None, Some(content), thinking),
         };
         let now = (self.clock)();

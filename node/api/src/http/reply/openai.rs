@@ -12,12 +12,12 @@ use super::logprobs::{ChatToken, Listed, TextTokens, characters, chat_token};
 use super::{Accepted, Answer, Block, Callable, Chunk, Reply};
 use crate::http::error::ApiError;
 use crate::service::{RouteUsage, ScoredToken, Usage};
-use wire::{Choice, Delta, Envelope, Head, Message, Remarks, Said, ToolCall, UsageCounts, UsageField, chunk_object};
+use wire::{Choice, Content, Delta, Envelope, Head, Message, Remarks, ToolCall, UsageCounts, UsageField, chunk_object};
 
 pub use wire::Shape;
 
 /// Maps a token of the requested model to its bytes.
-pub type Spell = Arc<dyn Fn(u32) -> Vec<u8> + Send + Sync>;
+pub type TokenBytes = Arc<dyn Fn(u32) -> Vec<u8> + Send + Sync>;
 
 /// A completion's log-probabilities that have not been sent yet.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl Tokens {
 
 /// The request's options that shape the reply.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct ReplyOptions {
     /// Whether log-probabilities were requested. Their list is then present even if it is empty.
     pub logprobs: bool,
     /// Whether a stream ends with the usage.
@@ -70,8 +70,8 @@ pub struct Wishes {
 /// The builder of one reply, with all of the request's completions.
 pub struct Completion {
     head: Head,
-    spell: Spell,
-    wishes: Wishes,
+    spell: TokenBytes,
+    reply_options: ReplyOptions,
     accepted: Accepted,
     is_streamed: bool,
     answers: Vec<(Answer, Tokens)>,
@@ -85,15 +85,15 @@ impl Completion {
     pub fn new(
         (shape, model): (Shape, &str),
         (entropy, created): (u128, u64),
-        spell: Spell,
+        spell: TokenBytes,
         (prompts, answers_per_prompt): (usize, usize),
-        wishes: Wishes,
+        reply_options: ReplyOptions,
     ) -> Self {
         let answer = |index: usize| (Answer::new(None, (entropy as u64).wrapping_add(index as u64)), Tokens::default());
         Self {
             head: Head::new(shape, model, entropy, created),
             spell,
-            wishes,
+            reply_options,
             accepted: Accepted::default(),
             is_streamed: false,
             answers: (0..prompts * answers_per_prompt).map(answer).collect(),
@@ -114,27 +114,27 @@ impl Completion {
     }
 
     fn remarks(&self) -> Option<Remarks> {
-        let ignored = self.wishes.ignored.clone();
+        let ignored = self.reply_options.ignored.clone();
         (!ignored.is_empty()).then_some(Remarks { ignored })
     }
 
     /// An empty delta.
-    fn nothing(&self) -> Said {
+    fn nothing(&self) -> Content {
         match self.head.shape {
-            Shape::Chat => Said::Delta(Delta { content: Some(String::new()), ..Delta::default() }),
-            Shape::Text => Said::Text(String::new()),
+            Shape::Chat => Content::Delta(Delta { content: Some(String::new()), ..Delta::default() }),
+            Shape::Text => Content::Text(String::new()),
         }
     }
 
     fn chunk(
         &self,
         index: usize,
-        said: Said,
+        said: Content,
         logprobs: Option<Listed>,
         finish_reason: Option<&'static str>,
     ) -> Envelope {
         let choice = Choice { index, said, logprobs, finish_reason };
-        let usage = if self.wishes.include_usage { UsageField::Null } else { UsageField::Absent };
+        let usage = if self.reply_options.include_usage { UsageField::Null } else { UsageField::Absent };
         self.head.envelope(chunk_object(self.head.shape), vec![choice], usage)
     }
 }
@@ -160,7 +160,7 @@ impl Reply for Completion {
         // Each completion copies the tools or the prompt, so that waits until they are known to fit the context.
         for (index, (answer, _)) in self.answers.iter_mut().enumerate() {
             match self.head.shape {
-                Shape::Chat => *answer = Answer::new(Some(self.wishes.callable.clone()), answer.entropy),
+                Shape::Chat => *answer = Answer::new(Some(self.reply_options.callable.clone()), answer.entropy),
                 Shape::Text => answer.push(accepted.prefixes.get(index).map_or("", String::as_str)),
             }
             if self.is_streamed {
@@ -204,10 +204,10 @@ impl Reply for Completion {
         };
         let choice = |(index, (answer, tokens)): (usize, &mut (Answer, Tokens))| {
             let said = match shape {
-                Shape::Chat => Said::Message(message(answer)),
-                Shape::Text => Said::Text(answer.text()),
+                Shape::Chat => Content::Message(message(answer)),
+                Shape::Text => Content::Text(answer.text()),
             };
-            let logprobs = tokens.take(shape, self.wishes.logprobs);
+            let logprobs = tokens.take(shape, self.reply_options.logprobs);
             Choice { index, said, logprobs, finish_reason: reason(answer) }
         };
         let choices = self.answers.iter_mut().enumerate().map(choice).collect();
@@ -221,11 +221,11 @@ impl Reply for Completion {
         let begin = |index| match self.head.shape {
             Shape::Chat => {
                 let delta = Delta { role: Some("assistant"), content: Some(String::new()), ..Delta::default() };
-                Some(self.chunk(index, Said::Delta(delta), None, None))
+                Some(self.chunk(index, Content::Delta(delta), None, None))
             }
             Shape::Text => {
                 let prefix = self.accepted.prefixes.get(index)?;
-                Some(self.chunk(index, Said::Text(prefix.clone()), None, None))
+                Some(self.chunk(index, Content::Text(prefix.clone()), None, None))
             }
         };
         let mut chunks: Vec<_> = (0..self.answers.len()).filter_map(begin).collect();
@@ -251,13 +251,15 @@ impl Reply for Completion {
         let mut chunks = Vec::new();
         for added in std::mem::take(&mut answer.added) {
             let said = match (shape, added.what) {
-                (Shape::Text, Block::Text(text)) => Said::Text(text),
-                (_, Block::Text(text)) => Said::Delta(Delta { content: Some(text), ..Delta::default() }),
-                (_, Block::Thought(text)) => Said::Delta(Delta { reasoning_content: Some(text), ..Delta::default() }),
+                (Shape::Text, Block::Text(text)) => Content::Text(text),
+                (_, Block::Text(text)) => Content::Delta(Delta { content: Some(text), ..Delta::default() }),
+                (_, Block::Thought(text)) => {
+                    Content::Delta(Delta { reasoning_content: Some(text), ..Delta::default() })
+                }
                 (_, Block::Call(call)) => {
                     let earlier = &answer.blocks[..added.block];
                     let number = earlier.iter().filter(|block| matches!(block, Block::Call(_))).count();
-                    let said = |call| Said::Delta(Delta { tool_calls: vec![call], ..Delta::default() });
+                    let said = |call| Content::Delta(Delta { tool_calls: vec![call], ..Delta::default() });
                     if added.begins {
                         chunks.push((said(ToolCall::begun(&call, number)), logprobs.take(), None));
                     }
@@ -274,8 +276,8 @@ impl Reply for Completion {
         }
         if let reason @ Some(_) = reason(&self.answers[index].0) {
             let said = match shape {
-                Shape::Chat => Said::Delta(Delta::default()),
-                Shape::Text => Said::Text(String::new()),
+                Shape::Chat => Content::Delta(Delta::default()),
+                Shape::Text => Content::Text(String::new()),
             };
             chunks.push((said, None, reason));
         }
@@ -285,8 +287,10 @@ impl Reply for Completion {
 
     fn closing(&mut self) -> Vec<Chunk> {
         let usage = self.usage();
-        let usage =
-            self.wishes.include_usage.then(|| self.head.envelope(chunk_object(self.head.shape), Vec::new(), usage));
+        let usage = self
+            .reply_options
+            .include_usage
+            .then(|| self.head.envelope(chunk_object(self.head.shape), Vec::new(), usage));
         let done = Chunk { event: None, data: "[DONE]".into() };
         usage.iter().map(|usage| Chunk::new(None, usage)).chain([done]).collect()
     }

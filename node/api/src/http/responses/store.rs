@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn old_responses_give_way_to_items_that_are_still_used() {
+    fn old_responses_are_evicted_before_items_in_use() {
         let (mut entries, now, long) = (Entries::default(), Instant::now(), text(STORE_BYTES_MAX / 64));
         entries.insert("0_0", text(1), Vec::new(), now);
         for turn in 0..10 {

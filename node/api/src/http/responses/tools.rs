@@ -72,8 +72,8 @@ impl Offer {
             let mut fields = Fields::nested(tool.clone(), &path, &self.unread)?;
             let (definition, grammar) = match fields.string("type")?.as_deref() {
                 None | Some("function") => match tools::function(&mut fields)? {
-                    Offered::Here(mut function) => (function["function"].take(), None),
-                    Offered::Elsewhere(_) => continue,
+                    Offered::Function(mut function) => (function["function"].take(), None),
+                    Offered::Hosted(_) => continue,
                 },
                 Some("custom") => custom(fields)?,
                 Some("namespace") if namespace.is_none() => {

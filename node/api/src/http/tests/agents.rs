@@ -71,7 +71,7 @@ async fn tools_stay_callable_beside_a_schema_unless_tool_choice_narrows_the_repl
 }
 
 #[tokio::test]
-async fn an_answer_that_names_a_tool_is_no_call() {
+async fn bare_json_beside_a_schema_is_a_call_only_with_arguments() {
     for (text, is_call) in [
         (r#"{"name": "f"}"#, false),
         (r#"{"name": "f", "parameters": {}}"#, true),

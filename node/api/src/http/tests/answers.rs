@@ -76,7 +76,7 @@ async fn an_answer_cut_short_says_length() {
 }
 
 #[tokio::test]
-async fn a_model_is_known_by_name_and_by_id_and_answers_to_the_one_asked() {
+async fn a_reply_names_the_model_as_it_was_requested() {
     let server = Server::start(Script::default()).await;
     let reply = json_of(server.post(CHAT, &chat_body(json!({"model": "5eed"}))).await).await;
     assert_eq!(reply["model"], "5eed");
@@ -233,7 +233,7 @@ async fn the_chosen_token_is_listed_even_without_alternatives() {
 }
 
 #[tokio::test]
-async fn an_empty_answer_is_an_answer() {
+async fn an_empty_completion_is_a_valid_reply() {
     let end = Event::Finished { reason: FinishReason::Stop, usage: usage() };
     let server = Server::start(Script::saying(vec![step(END, "", Some(1)), end])).await;
     let whole = json_of(server.post(CHAT, &chat_body(json!({"logprobs": true}))).await).await;

@@ -65,7 +65,7 @@ fn turns() -> Vec<Message> {
 }
 
 #[test]
-fn a_conversation_of_anthropics_is_understood() {
+fn a_messages_request_is_parsed() {
     let body = json!({
         "model": "tiny", "max_tokens": 9, "system": [{"type": "text", "text": "Be brief.", "cache_control": {"type": "ephemeral"}}],
         "messages": [
@@ -103,7 +103,7 @@ fn a_conversation_of_anthropics_is_understood() {
 }
 
 #[test]
-fn a_conversation_of_responses_is_understood() {
+fn a_responses_request_is_parsed() {
     let body = json!({
         "model": "tiny", "instructions": "Be brief.", "max_output_tokens": 9, "reasoning": {"effort": "low"},
         "input": [
@@ -140,7 +140,7 @@ fn a_conversation_of_responses_is_understood() {
 }
 
 #[test]
-fn what_other_dialects_ask_and_is_not_done_is_refused() {
+fn unsupported_fields_of_other_dialects_are_refused() {
     let refused = |read: fn(&[u8], u64) -> Result<Asked, crate::http::ApiError>, body: Value, param: &str| {
         let error = read(body.to_string().as_bytes(), 7).expect_err(param);
         assert_eq!(error.param.as_deref(), Some(param), "{}", error.message);
@@ -155,7 +155,7 @@ fn what_other_dialects_ask_and_is_not_done_is_refused() {
 }
 
 #[test]
-fn tools_that_others_run_are_left_out_and_named() {
+fn hosted_tools_are_omitted_and_listed() {
     let response = json!({"input": "Hi", "tools": [{"type": "function", "name": "now"}, {"type": "web_search"}]});
     let search = json!([{"name": "now"}, {"type": "web_search_20250305", "name": "web_search"}]);
     let message = json!({"messages": [{"role": "user", "content": "Hi"}], "tools": search});
@@ -174,7 +174,7 @@ fn tools_that_others_run_are_left_out_and_named() {
 }
 
 #[tokio::test]
-async fn a_chat_tells_thoughts_and_calls_apart() {
+async fn a_chat_separates_reasoning_text_and_calls() {
     let server = Server::start(thoughtful()).await;
     let tools = json!([{"type": "function", "function": {"name": "weather", "parameters": parameters()}}]);
     let body = chat_body(json!({ "tools": tools }));
@@ -205,7 +205,7 @@ async fn a_chat_tells_thoughts_and_calls_apart() {
 }
 
 #[tokio::test]
-async fn of_several_calls_the_first_is_told_where_one_is_allowed() {
+async fn only_the_first_call_is_returned_without_parallel_calls() {
     let call =
         |city| format!("<tool_call>{{\"name\": \"weather\", \"arguments\": {{\"city\": \"{city}\"}}}}</tool_call>\n");
     let finished = Event::Finished { reason: FinishReason::Stop, usage: usage() };

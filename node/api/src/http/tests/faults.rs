@@ -144,7 +144,7 @@ async fn a_prompt_beyond_the_context_is_refused() {
 }
 
 #[tokio::test]
-async fn what_the_service_refuses_keeps_its_field() {
+async fn a_service_error_keeps_its_field() {
     let error = ServiceError::Invalid { param: Some("messages"), message: "roles must alternate".into() };
     let server = Server::start(Script::refusing(error)).await;
     let response = server.post(CHAT, &chat_body(json!({}))).await;
@@ -152,7 +152,7 @@ async fn what_the_service_refuses_keeps_its_field() {
 }
 
 /// Service errors, each with its status, code, `Retry-After` and a part of its message.
-fn troubles() -> Vec<(ServiceError, u16, &'static str, Option<&'static str>, &'static str)> {
+fn service_errors() -> Vec<(ServiceError, u16, &'static str, Option<&'static str>, &'static str)> {
     use ServiceError as E;
     vec![
         (E::NotReady("experts are being fetched".into()), 503, "not_ready", Some("2"), "experts are being fetched"),
@@ -163,8 +163,8 @@ fn troubles() -> Vec<(ServiceError, u16, &'static str, Option<&'static str>, &'s
 }
 
 #[tokio::test]
-async fn troubles_before_the_answer_have_their_status() {
-    for (error, status, code, retry, words) in troubles() {
+async fn errors_before_the_first_token_have_their_status() {
+    for (error, status, code, retry, words) in service_errors() {
         // A refusal and a failure before the first token look the same to the client, streamed or not.
         for script in [Script::refusing(error.clone()), Script::saying(vec![Event::Failed(error.clone())])] {
             let server = Server::start(script).await;
@@ -180,7 +180,7 @@ async fn troubles_before_the_answer_have_their_status() {
 }
 
 #[tokio::test]
-async fn not_ready_tells_how_far_it_is() {
+async fn not_ready_reports_progress() {
     let waiting = Readiness {
         ready: false,
         waiting_for: Some("3 blobs from two peers".into()),
@@ -204,8 +204,8 @@ async fn not_ready_tells_how_far_it_is() {
 }
 
 #[tokio::test]
-async fn troubles_in_the_middle_end_a_stream_with_an_error_event() {
-    for (error, status, code, _, words) in troubles() {
+async fn errors_mid_stream_end_it_with_an_error_event() {
+    for (error, status, code, _, words) in service_errors() {
         let server = Server::start(Script::saying(vec![step(0, "Par", None), Event::Failed(error)])).await;
         for (path, body) in [(CHAT, chat_body(json!({"stream": true}))), (TEXT, text_body(json!({"stream": true})))] {
             let response = server.post(path, &body).await;
@@ -226,7 +226,7 @@ async fn troubles_in_the_middle_end_a_stream_with_an_error_event() {
 }
 
 #[tokio::test]
-async fn a_service_that_falls_silent_is_an_error() {
+async fn a_channel_that_closes_early_is_an_error() {
     let server = Server::start(Script::saying(vec![step(0, "Par", None)])).await;
     let response = server.post(CHAT, &chat_body(json!({}))).await;
     refused(response, 500, json!("internal_error"), Value::Null).await;

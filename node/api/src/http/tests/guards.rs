@@ -55,7 +55,7 @@ async fn a_key_guards_everything_but_health() {
 }
 
 #[tokio::test]
-async fn the_right_key_opens() {
+async fn the_right_key_is_accepted() {
     let server = Server::guarded(Script::default(), Some(" s3cret-key\n")).await;
     for header in ["Bearer s3cret-key", "bearer  s3cret-key"] {
         let request = server.request(Method::POST, CHAT).header(AUTHORIZATION, header);
@@ -137,7 +137,7 @@ async fn health_is_plain() {
 }
 
 #[tokio::test]
-async fn readiness_is_told_with_its_progress() {
+async fn readiness_reports_progress() {
     let server = Server::start(Script::default()).await;
     let response = server.get("/readyz").await;
     assert_eq!(response.status(), 200);

@@ -38,7 +38,7 @@ pub(super) async fn read_until(connection: &mut TcpStream, words: &str) -> Strin
 }
 
 #[tokio::test]
-async fn a_stream_without_a_token_is_kept_alive_by_chunks_that_say_nothing() {
+async fn an_idle_stream_sends_empty_heartbeat_chunks() {
     let server = Server::start(stuck()).await;
     let mut connection = connect(&server, json!({"stream": true})).await;
     read_until(&mut connection, r#""content":"Par""#).await;
@@ -72,7 +72,7 @@ async fn a_dropped_request_cancels_its_generation() {
 }
 
 #[tokio::test]
-async fn a_generation_outlives_nothing_of_a_finished_answer() {
+async fn the_last_event_completes_a_reply_while_the_channel_is_open() {
     let server = Server::start(Script { holds: true, ..Script::default() }).await;
     // The last event completes the reply, although the channel stays open.
     let reply = json_of(server.post(CHAT, &chat_body(json!({}))).await).await;
@@ -111,9 +111,9 @@ async fn a_client_that_never_finishes_its_request_does_not_keep_the_server() {
     let mut half = TcpStream::connect(address).await.unwrap();
     half.write_all(b"POST /v1/chat/completions HTTP/1.1\r\nHost: x\r\nContent-Type: appl").await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let patience = Patience { farewell: Duration::from_millis(20), ..patience() };
+    let timeouts = Timeouts { grace: Duration::from_millis(20), ..timeouts() };
     let shutdown = async { stopped.await.unwrap_or_default() };
-    let server = serve_with(vec![listener], Arc::new(Script::default()), Options::default(), shutdown, patience);
+    let server = serve_with(vec![listener], Arc::new(Script::default()), Options::default(), shutdown, timeouts);
     let server = tokio::spawn(server);
     stop.send(()).unwrap();
     timeout(HANG, server).await.expect("no hang").unwrap();

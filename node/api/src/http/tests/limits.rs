@@ -10,8 +10,8 @@ use super::*;
 
 const SOON: Duration = Duration::from_millis(30);
 
-fn limited(limits: Limits) -> Patience {
-    Patience { limits, ..patience() }
+fn limited(limits: Limits) -> Timeouts {
+    Timeouts { limits, ..timeouts() }
 }
 
 async fn connect(server: &Server) -> TcpStream {
@@ -27,8 +27,8 @@ async fn rest(connection: &mut TcpStream) -> String {
 
 #[tokio::test]
 async fn a_client_that_never_ends_its_headers_is_cut_off() {
-    let patience = limited(Limits { headers: SOON, ..patience().limits });
-    let server = Server::with(Script::default(), Options::default(), patience).await;
+    let timeouts = limited(Limits { headers: SOON, ..timeouts().limits });
+    let server = Server::with(Script::default(), Options::default(), timeouts).await;
     let mut silent = connect(&server).await;
     let mut slow = connect(&server).await;
     slow.write_all(b"GET /healthz HTTP/1.1\r\nHost: local").await.unwrap();
@@ -37,10 +37,10 @@ async fn a_client_that_never_ends_its_headers_is_cut_off() {
 }
 
 #[tokio::test]
-async fn silent_connections_make_room_for_those_that_ask() {
-    let patience = limited(Limits { connections: 3, ..patience().limits });
+async fn idle_connections_are_evicted_for_new_requests() {
+    let timeouts = limited(Limits { connections: 3, ..timeouts().limits });
     let stuck = Script { events: vec![step(0, "Par", None)], holds: true, ..Script::default() };
-    let server = Server::with(stuck, Options::default(), patience).await;
+    let server = Server::with(stuck, Options::default(), timeouts).await;
     let mut silent = Vec::new();
     for _ in 0..3 {
         silent.push(connect(&server).await);
@@ -68,8 +68,8 @@ async fn a_client_that_stops_reading_loses_its_answer() {
     let long = "long ".repeat(50_000);
     let events = (0..100).map(|_| step(0, &long, None)).collect();
     let script = Script { events, holds: true, ..Script::default() };
-    let patience = limited(Limits { unread: SOON, ..patience().limits });
-    let server = Server::with(script, Options::default(), patience).await;
+    let timeouts = limited(Limits { unread: SOON, ..timeouts().limits });
+    let server = Server::with(script, Options::default(), timeouts).await;
     let mut connection = connect(&server).await;
     let body = chat_body(json!({"stream": true})).to_string();
     let head = "POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
@@ -118,7 +118,7 @@ async fn a_body_without_an_end_ends_with_a_refusal() {
 }
 
 #[tokio::test]
-async fn a_name_of_another_site_is_refused_unless_a_key_is_asked_for() {
+async fn a_foreign_host_is_refused_unless_a_key_is_required() {
     let own = ["coel.lan".to_owned()];
     let status = async |server: &Server, host: &str| {
         let request = server.request(Method::GET, "/v1/models").header(HOST, host).bearer_auth("key");
@@ -126,7 +126,7 @@ async fn a_name_of_another_site_is_refused_unless_a_key_is_asked_for() {
     };
     let with = async |key| {
         let options = Options { auth: Auth::new(key, &own), ..Options::default() };
-        Server::with(Script::default(), options, patience()).await
+        Server::with(Script::default(), options, timeouts()).await
     };
     let open = with(None).await;
     for host in [

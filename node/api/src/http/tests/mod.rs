@@ -7,13 +7,13 @@
 mod agents;
 mod answers;
 mod client_fields;
+mod conventions;
 mod dialects;
 mod faults;
 mod guards;
 mod history;
 mod lifetime;
 mod limits;
-mod manners;
 mod messages;
 mod models;
 mod ollama;
@@ -48,7 +48,7 @@ use tokio::task::JoinHandle;
 use tower::ServiceExt;
 
 use super::connections::Limits;
-use super::{Auth, Options, Patience, serve_with};
+use super::{Auth, Options, Timeouts, serve_with};
 use crate::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, RouteUsage, Service, ServiceError, SubmitOptions, TracedAnswer, Usage,
@@ -301,9 +301,9 @@ fn paris(top: Option<usize>) -> Vec<Event> {
 }
 
 /// Timeouts that are short where a test waits for them, and otherwise never expire.
-fn patience() -> Patience {
+fn timeouts() -> Timeouts {
     let limits = Limits { connections: 1000, headers: HANG, unread: HANG };
-    Patience { keepalive: Duration::from_millis(20), drain: Duration::from_millis(20), farewell: HANG, limits }
+    Timeouts { keepalive: Duration::from_millis(20), drain: Duration::from_millis(20), grace: HANG, limits }
 }
 
 /// The server of one test.
@@ -321,16 +321,16 @@ impl Server {
     }
 
     async fn guarded(script: Script, key: Option<&str>) -> Self {
-        Self::with(script, Options { auth: Auth::new(key, &[]), ..Options::default() }, patience()).await
+        Self::with(script, Options { auth: Auth::new(key, &[]), ..Options::default() }, timeouts()).await
     }
 
-    async fn with(script: Script, options: Options, patience: Patience) -> Self {
+    async fn with(script: Script, options: Options, timeouts: Timeouts) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base = format!("http://{}", listener.local_addr().unwrap());
         let script = Arc::new(script);
         let (stop, stopped) = oneshot::channel();
         let shutdown = async { stopped.await.unwrap_or_default() };
-        let task = tokio::spawn(serve_with(vec![listener], script.clone(), options, shutdown, patience));
+        let task = tokio::spawn(serve_with(vec![listener], script.clone(), options, shutdown, timeouts));
         let client = reqwest::Client::builder().no_proxy().timeout(HANG).build().unwrap();
         Self { base, script, stop, task, client }
     }

@@ -167,8 +167,8 @@ async fn a_client_that_leaves_cancels_its_wait() {
 
 #[tokio::test]
 async fn a_wait_outlasts_the_limit_for_an_idle_connection() {
-    let limits = Limits { headers: Duration::from_millis(30), ..patience().limits };
-    let server = Server::with(unloaded(Script::default()), Options::default(), Patience { limits, ..patience() }).await;
+    let limits = Limits { headers: Duration::from_millis(30), ..timeouts().limits };
+    let server = Server::with(unloaded(Script::default()), Options::default(), Timeouts { limits, ..timeouts() }).await;
     // Sent without yielding to the server, so that the headers cannot be late.
     let [mut whole, mut stream] = [false, true].map(|is_streamed| {
         let body = text_body(json!({"stream": is_streamed})).to_string();

@@ -415,7 +415,7 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
 #[tokio::test]
 async fn an_untyped_body_is_read_unless_a_foreign_web_page_sent_it() {
     let cors = Cors::new(&["http://localhost:3000".into()]).unwrap();
-    let server = Server::with(Script::default(), Options { cors, ..Options::default() }, patience()).await;
+    let server = Server::with(Script::default(), Options { cors, ..Options::default() }, timeouts()).await;
     for kind in [None, Some("application/x-www-form-urlencoded"), Some("text/plain;charset=UTF-8")] {
         for (path, header, status) in [
             (OLLAMA_CHAT, None, 200),

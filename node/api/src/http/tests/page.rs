@@ -26,7 +26,7 @@ async fn next(response: &mut Response) -> Option<Value> {
 }
 
 #[tokio::test]
-async fn the_page_brings_all_it_names_and_may_ask_nobody_else() {
+async fn the_page_is_self_contained() {
     let server = Server::guarded(Script::default(), Some("s3cret-key")).await;
     let (mut files, mut seen) = (vec!["/".to_owned()], 0);
     while let Some(path) = files.get(seen).cloned() {
@@ -52,7 +52,7 @@ async fn the_page_brings_all_it_names_and_may_ask_nobody_else() {
 }
 
 #[tokio::test]
-async fn changes_are_told_to_each_as_far_as_they_may_know() {
+async fn each_audience_gets_only_its_changes() {
     let server = Server::guarded(Script::default(), Some("s3cret-key")).await;
     server.script.overview.send_replace(overview(7));
     let request = server.request(Method::GET, MESH).header(AUTHORIZATION, "Bearer s3cret-key");
@@ -99,9 +99,9 @@ async fn without_a_key_the_page_is_for_this_machine() {
 }
 
 #[tokio::test]
-async fn who_looks_gives_way_to_who_asks() {
-    let limits = Limits { connections: 1, ..patience().limits };
-    let server = Server::with(Script::default(), Options::default(), Patience { limits, ..patience() }).await;
+async fn dashboard_streams_are_evicted_for_requests() {
+    let limits = Limits { connections: 1, ..timeouts().limits };
+    let server = Server::with(Script::default(), Options::default(), Timeouts { limits, ..timeouts() }).await;
     server.script.overview.send_replace(overview(7));
     let mut looking = server.get(MESH).await;
     assert!(next(&mut looking).await.is_some());

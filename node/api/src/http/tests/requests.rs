@@ -195,7 +195,7 @@ fn a_field_of_another_type_is_named_with_both_types() {
 }
 
 #[test]
-fn stop_is_one_string_or_up_to_sixteen() {
+fn stop_is_one_string_or_a_bounded_list() {
     assert_eq!(chat(json!({"stop": "\n"})).params.stop, ["\n"]);
     assert_eq!(chat(json!({"stop": vec!["x"; 16]})).params.stop.len(), 16);
     assert_eq!(chat(json!({"stop": ["", "a"]})).params.stop, ["a"]);
@@ -233,7 +233,7 @@ fn logprobs_of_a_completion() {
 }
 
 #[test]
-fn what_is_not_done_is_refused_by_name() {
+fn unsupported_fields_are_refused_by_name() {
     for (name, value) in [
         ("best_of", json!(2)),
         ("min_tokens", json!(5)),
@@ -251,7 +251,7 @@ fn what_is_not_done_is_refused_by_name() {
 }
 
 #[test]
-fn what_asks_for_nothing_is_accepted() {
+fn neutral_values_are_accepted() {
     let asked = chat(json!({
         "n": 1, "frequency_penalty": 0, "presence_penalty": 0.0, "logit_bias": {}, "tools": [],
         "tool_choice": "none", "response_format": {"type": "text"}, "modalities": ["text"],
@@ -310,7 +310,7 @@ fn tools_reach_the_template_unless_none_may_be_called() {
 }
 
 #[test]
-fn the_form_of_an_answer_has_many_names() {
+fn structured_output_is_accepted_under_each_name() {
     let schema = json!({"type": "object", "properties": {"a": {"type": "integer"}}});
     let json_form = Form::Json(schema.clone());
     for (fields, form) in [
@@ -361,7 +361,7 @@ fn roles_and_contents_arrive() {
 }
 
 #[test]
-fn what_the_assistant_did_arrives_too() {
+fn assistant_reasoning_and_calls_reach_the_service() {
     let call = |id: &str, function: Value| json!({"id": id, "type": "function", "function": function});
     let list = messages(json!([
         {"role": "user", "content": "Sun?"},
@@ -380,7 +380,7 @@ fn what_the_assistant_did_arrives_too() {
 }
 
 #[test]
-fn bad_messages_are_refused_where_they_are() {
+fn bad_messages_are_refused_with_their_path() {
     let one = |message: Value| json!({ "messages": [{"role": "user", "content": "x"}, message] });
     refused(json!({"messages": []}), "messages", &["empty", "at least one"]);
     refused(json!({"messages": null}), "messages", &["required"]);
@@ -422,7 +422,7 @@ fn prompts_are_texts_or_tokens() {
 }
 
 #[test]
-fn what_is_no_json_object_is_refused_with_its_position() {
+fn a_body_that_is_not_a_json_object_is_refused() {
     let refused = |body: &[u8]| openai::chat(body, SEED).unwrap_err().message;
     assert!(refused(b"{\"model\": \"tiny\",\n \"messages\": [}").contains("line 2 column 15"));
     assert!(refused(b"").contains("line 1 column 0"));

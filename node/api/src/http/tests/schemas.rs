@@ -51,8 +51,8 @@ async fn arguments_keep_their_types_and_digits() {
 }
 
 #[tokio::test]
-async fn what_is_not_enforced_is_named_and_never_refused() {
-    let server = Server::with(Script::default(), Options { strict: true, ..Options::default() }, patience()).await;
+async fn unenforced_keywords_are_listed_and_never_refused() {
+    let server = Server::with(Script::default(), Options { strict: true, ..Options::default() }, timeouts()).await;
     let schema = json!({"type": "object", "properties": {"tags": {"type": "array", "uniqueItems": true}}});
     let format = json!({"type": "json_schema", "schema": schema});
     let formats = [

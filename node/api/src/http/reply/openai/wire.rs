@@ -168,14 +168,14 @@ impl UsageCounts {
 pub struct Choice {
     pub index: usize,
     #[serde(flatten)]
-    pub said: Said,
+    pub said: Content,
     pub logprobs: Option<Listed>,
     pub finish_reason: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Said {
+pub enum Content {
     Message(Message),
     Delta(Delta),
     Text(String),

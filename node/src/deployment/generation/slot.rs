@@ -17,12 +17,12 @@ use super::holds::Holds;
 use super::{Counted, Queue};
 
 /// The most unread tokens before a completion pauses. The socket buffers hold up to a few thousand more.
-const TOKENS_BEHIND_MAX: usize = 64;
+const UNREAD_TOKENS_MAX: usize = 64;
 /// How long a paused completion keeps the model loaded. It loads the model again when it resumes.
 const UNREAD_HOLD_MAX: Duration = Duration::from_secs(10);
 
 /// The slot and backend of a running completion.
-pub(super) struct Place<'a> {
+pub(super) struct RunSlot<'a> {
     pub backend: Backend,
     _running: SemaphorePermit<'a>,
     /// The admission permit, which also counts queued completions.
@@ -36,26 +36,26 @@ impl Completion {
         queue: &'a Queue,
         admitted: OwnedSemaphorePermit,
         sequence: &Sequence,
-    ) -> Result<Place<'a>, End> {
+    ) -> Result<RunSlot<'a>, End> {
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
-        Ok(Place { backend: self.open(sequence).await?, _running: running, admitted })
+        Ok(RunSlot { backend: self.open(sequence).await?, _running: running, admitted })
     }
 
     /// Releases the slot if the client is not reading, and takes one again once the client has caught up.
-    pub(super) async fn keep_pace<'a>(
+    pub(super) async fn apply_backpressure<'a>(
         &mut self,
         queue: &'a Queue,
-        place: Place<'a>,
+        slot: RunSlot<'a>,
         sequence: &mut Sequence,
-    ) -> Result<Place<'a>, End> {
+    ) -> Result<RunSlot<'a>, End> {
         let events_max = self.events.max_capacity();
-        if events_max - self.events.capacity() < TOKENS_BEHIND_MAX {
-            return Ok(place);
+        if events_max - self.events.capacity() < UNREAD_TOKENS_MAX {
+            return Ok(slot);
         }
-        let admission = place.admitted.semaphore().clone();
-        drop(place);
+        let admission = slot.admitted.semaphore().clone();
+        drop(slot);
         {
-            debug!("the client does not read; the answer waits for it");
+            debug!("the client is not reading; pausing its completion");
             let _unread = Counted::new(&self.node.metrics.answers_unread);
             if timeout(UNREAD_HOLD_MAX, self.events.reserve_many(events_max)).await.is_err() {
                 self.holds = None;

@@ -70,7 +70,7 @@ async fn a_field_that_is_not_known_is_named_in_the_reply() {
     }
     assert_eq!(json_of(server.post(CHAT, &chat_body(json!({}))).await).await.get("coel"), None);
 
-    let strict = Server::with(Script::default(), Options { strict: true, ..Options::default() }, patience()).await;
+    let strict = Server::with(Script::default(), Options { strict: true, ..Options::default() }, timeouts()).await;
     let refused = strict.post(CHAT, &chat_body(more)).await;
     assert_eq!(refused.status(), 400);
     let error = json_of(refused).await["error"].take();
@@ -98,7 +98,7 @@ async fn the_one_model_needs_no_name() {
 }
 
 #[tokio::test]
-async fn untidy_paths_are_understood() {
+async fn paths_are_normalized() {
     let server = Server::start(Script::default()).await;
     for path in ["/v1/models/", "//v1/models", "/v1//models/tiny/", "/health", "/healthz/"] {
         assert_eq!(server.get(path).await.status(), 200, "{path}");
@@ -107,7 +107,7 @@ async fn untidy_paths_are_understood() {
 }
 
 #[tokio::test]
-async fn bodies_may_be_packed() {
+async fn bodies_may_be_compressed() {
     let server = Server::start(Script::default()).await;
     let send = async |packing: &str, body: Vec<u8>| {
         let request = server.request(Method::POST, CHAT).header(CONTENT_TYPE, "application/json; charset=UTF-8");
@@ -131,7 +131,7 @@ async fn bodies_may_be_packed() {
 }
 
 #[tokio::test]
-async fn a_proxy_is_told_to_pass_tokens_on() {
+async fn streams_disable_proxy_buffering() {
     let server = Server::start(Script::default()).await;
     let response = server.post(CHAT, &chat_body(json!({"stream": true}))).await;
     assert_eq!(
@@ -154,11 +154,11 @@ async fn asked_by(page: &str, server: &Server) -> (HeaderMap, HeaderMap) {
 }
 
 #[tokio::test]
-async fn pages_that_are_allowed_may_ask_and_others_may_not() {
+async fn cors_allows_only_configured_origins() {
     let with = async |origins: &[&str]| {
         let origins: Vec<_> = origins.iter().map(|origin| (*origin).to_owned()).collect();
         let options = Options { auth: Auth::new(Some("key"), &[]), cors: Cors::new(&origins).unwrap(), strict: false };
-        Server::with(Script::default(), options, patience()).await
+        Server::with(Script::default(), options, timeouts()).await
     };
     let allowed = "access-control-allow-origin";
     let (before, asked) = asked_by(PAGE, &with(&["http://localhost:3000/"]).await).await;
