@@ -9,7 +9,7 @@ pub use crate::import::ahead::decode_ahead;
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
 
-/// Sends an import or a pull. With `serve_first`, it returns before any part is sliced or calibrated.
+/// Sends an import or a pull request. With `serve_first`, returns before any part is sliced or calibrated.
 pub async fn add_model(
     data: &std::path::Path,
     request: &crate::control::Request,

@@ -65,7 +65,7 @@ pub mod placement {
     pub use crate::compat::in_placement::*;
 }
 
-/// The crate `coel-transfer`, and the decisions behind `coel weights`.
+/// The crate `coel-transfer`, and the decision logic of `coel weights`.
 pub mod weights {
     #[doc(inline)]
     pub use coel_transfer::*;

@@ -66,7 +66,7 @@ use open::{open, open_log};
 use signals::{Stop, StopSignals};
 use wiring::{Node, wire_up};
 
-/// Time to wait for a port that another process holds, since that may be about to exit.
+/// Time to wait for a port that another process holds, since that process may be about to exit.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for a port after an in-process restart, while the old connections close. A QUIC handshake times out
 /// after 10 s.
@@ -105,7 +105,7 @@ pub enum RunError {
     /// The requested device does not exist.
     #[error("{0}")]
     Device(#[from] device::DeviceError),
-    /// GPU memory was given and no GPU can be used.
+    /// `--vram` is set, but no GPU can be used.
     #[error(
         "--vram {vram} is set, but --device {device} found no usable GPU; run with --device cuda:N to see why, or start without \
          --vram (`--reset vram` if it is remembered)"
@@ -368,13 +368,13 @@ async fn start_network(config: &NodeConfig, identity: Identity, port_timeout: Du
     }
 }
 
-/// The limit on unauthenticated peers: an eighth of the file descriptor limit each for pending and for established
-/// connections.
+/// The connection limit for unauthenticated peers. It applies separately to pending and to established connections, and
+/// is an eighth of the file descriptor limit, clamped to 8..=64.
 fn strangers_max() -> u32 {
     (open_files_max() / 8).clamp(8, 64) as u32
 }
 
-/// Reserves disk space as soon as some is free, so that the node can start on a full disk.
+/// Creates the ballast file whenever space allows. On a full disk, the node deletes that file so that it can start.
 async fn keep_ballast(data: PathBuf) {
     loop {
         let folder = data.clone();
@@ -518,7 +518,7 @@ async fn serve(
     loop {
         tokio::select! {
             () = stopping.cancelled() => break,
-            // This process is a duplicate.
+            // The swarm stops by itself when it finds that this process duplicates another's identity.
             () = gossip.stopped() => lifecycle.stop(),
             () = signals.received() => lifecycle.stop(),
             conversation = control.next() => {
@@ -546,7 +546,7 @@ async fn serve(
     served.map_err(|error| RunError::Fatal(error.to_string()))
 }
 
-/// Stop requests for this process. One that arrives during a restart, while nothing waits for it, is not lost.
+/// Stop requests for this process. A request that arrives during a restart is kept until the next wait.
 struct Signals {
     signals: StopSignals,
     requested: CancellationToken,

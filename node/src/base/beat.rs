@@ -1,4 +1,5 @@
-//! Drives the timer that a node's periodic tasks share. A task that runs on an idle node uses [`sleep`] or [`timeout`].
+//! Drives the timer that a node's periodic tasks share. Tasks that keep running while the node is idle should wait with
+//! [`sleep`] or [`timeout`], so that their wakeups coincide.
 //!
 //! A follower ticks on the leader's heartbeats, which wake it anyway.
 

@@ -1,4 +1,7 @@
-//! Names a model's precisions in commands, text and JSON. A ladder uses the quantization types of its files.
+//! Names a model's precisions in commands, text and JSON.
+//!
+//! A *ladder* is a model made of several GGUF quantizations, its *rungs*. Each rung occupies one [`Precision`] slot and
+//! is named after its quantization type.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::budget::ModelSizes;
 
-/// The rung that each precision stands for. Empty for a model without a ladder.
+/// The name of the rung in each precision slot. Empty for a model without a ladder.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RungNames(pub BTreeMap<Precision, String>);
 

@@ -1,4 +1,4 @@
-//! Tracks the resources that training uses, so that perception does not mistake them for outside load.
+//! Tracks the resources that training uses, so that `perception` does not count them as load from other programs.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

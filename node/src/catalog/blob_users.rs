@@ -16,15 +16,14 @@ const MANIFEST_PREFIX: &[u8] = b"\xa5\x66format";
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UsedBlobs {
     pub ids: BTreeSet<BlobId>,
-    /// A model whose manifest, or one of whose adapter manifests, is missing or damaged here. Any blob may belong to
-    /// it.
+    /// A model whose manifest or adapter manifest is missing or damaged on this node. If set, any blob may be in use.
     pub unknown: Option<ModelId>,
-    /// The lengths of the ranges whose hashes are not recorded yet.
+    /// Sizes in bytes of the ladder ranges whose hashes are not in the log yet.
     pending: BTreeSet<u64>,
 }
 
 impl UsedBlobs {
-    /// The blobs of `models`, whose adapters `state` lists. Reads files.
+    /// Collects the blobs of `models` and of their adapters in `state`. Reads from the disk.
     pub fn of(
         models: impl IntoIterator<Item = ModelId>,
         state: &MeshState,
@@ -63,7 +62,7 @@ impl UsedBlobs {
         self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
     }
 
-    /// Adds the ranges of a ladder, which a manifest lists late or not at all.
+    /// Adds the blobs of a ladder's other rungs, which the registered manifest does not list.
     pub fn add_ladder(&mut self, ladder: Option<&Ladder>) {
         for (_, rung) in ladder.into_iter().flat_map(Ladder::iter).filter(|(_, rung)| !rung.is_registered) {
             for (part, &bytes) in (0..).zip(rung.lengths()) {
@@ -86,8 +85,8 @@ pub(crate) fn manifest_blobs(model: ModelId, attached: Option<AttachedManifest>)
     attached.map(|attached| attached.id).into_iter().chain([model]).map(|id| BlobId(id.0))
 }
 
-/// A model's attached manifest, falling back to its source manifest. The registry is tried before the disk, and only
-/// its manifest includes a ladder.
+/// A model's attached manifest, falling back to its source manifest. The registry is tried before the disk. Only a
+/// manifest from the registry includes the ladder's rungs.
 pub(crate) fn manifest_of(
     model: ModelId,
     attached: Option<AttachedManifest>,
@@ -117,7 +116,7 @@ pub(crate) fn adapter_layers(version: BlobId, blobs: &Blobs) -> Option<Vec<BlobI
 pub(crate) struct OnDisk {
     pub id: ModelId,
     pub attached: Option<AttachedManifest>,
-    /// The attached manifest, if there is one.
+    /// The attached manifest if there is one, otherwise the source manifest.
     pub manifest: Arc<Manifest>,
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn rungs_path(data: &Path, model: ModelId) -> PathBuf {
 pub struct ImportProgress {
     /// The checkpoint's location.
     pub source: String,
-    /// The current phase, and after a comma the unit of `done` and `total`.
+    /// The current phase, optionally followed by a comma and the unit of `done` and `total`.
     pub what: String,
     pub done: u64,
     pub total: u64,

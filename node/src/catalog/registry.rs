@@ -35,7 +35,7 @@ pub(crate) fn text_files(extra: &ExtraFiles) -> impl Iterator<Item = (String, Ve
 
 /// A model without its tensors.
 pub struct ModelMeta {
-    /// The hash of the manifest that it was registered with.
+    /// The hash of the manifest that the model was registered with.
     pub id: ModelId,
     /// The blobs, including attached ones and the rungs of a ladder. A manifest with rungs cannot be encoded.
     pub manifest: Arc<Manifest>,
@@ -47,7 +47,7 @@ pub struct ModelMeta {
     pub config: Arc<ModelConfig>,
     /// Tokenizer and chat template.
     pub text: TextModel,
-    /// Bytes of the longest token. A text longer than this times the context length cannot fit.
+    /// Length in bytes of the longest token. A text longer than `token_bytes_max * context length` cannot fit.
     pub token_bytes_max: usize,
 }
 
@@ -105,7 +105,7 @@ impl ModelMeta {
                     let entry = |index: usize| Some(BlobEntry { bytes: bytes?[index], ..BlobEntry::default() });
                     (slices.base, slices.refine) = (entry(0), entry(1));
                 }
-                // The attached manifest lists three blobs for each of the source's.
+                // The attached manifest lists three blobs per source blob, so both manifests take 4x the source's size.
                 ModelSizes::of_spec(&announced, 4 * self.manifest_bytes, self.sizes.spec())
             }
             None if details.attached.is_none() => return self,
@@ -132,7 +132,7 @@ impl ModelMeta {
     }
 }
 
-/// The parts of a model's details that its entry depends on.
+/// The fields of [`ModelDetails`] that a registry entry depends on.
 #[derive(Clone, Default, PartialEq)]
 struct Basis {
     files: ExtraFiles,
@@ -256,8 +256,8 @@ impl ModelRegistry {
         self.get_if(id, |basis| basis.attached == attached)
     }
 
-    /// Rebuilds a known model now if its extra files or its ladder have changed in the log. If that fails, it stays as
-    /// it is.
+    /// Rebuilds a known model now if its extra files or its ladder have changed in the log. On failure, the old entry
+    /// is kept.
     pub(crate) async fn refresh(&self, id: ModelId) {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
         if let Some(registered) = state.registration(id).filter(|_| self.get(id).is_some())

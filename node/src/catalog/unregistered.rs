@@ -63,7 +63,8 @@ impl Unregistered {
         }
     }
 
-    /// Its current or future name in `state`. If another model has the name, a prefix of the id is appended.
+    /// The name that the model has in `state`, or will get there. If another model has the name, a prefix of the id is
+    /// appended.
     pub fn name_in(&self, state: &MeshState) -> String {
         let mut name = self.model.name.clone();
         if state.find(&name).is_some() {
@@ -76,7 +77,7 @@ impl Unregistered {
         state.registration(self.id).map_or(name, |known| known.name.clone())
     }
 
-    /// The attachments that the registered model's details lack.
+    /// The attachments that this record has and the log's details (`known`) lack.
     fn attachments(&self, known: &ModelDetails) -> Vec<Attachment> {
         let own = &self.details;
         let manifest = own.attached.filter(|_| known.attached.is_none());
@@ -89,8 +90,8 @@ impl Unregistered {
             all.extend((own.problem != known.problem).then(|| Attachment::Problem(own.problem.clone())));
         }
         if let Some(own) = &own.ladder {
-            // The mesh may have changed the rungs meanwhile. Keep its ladder, unless the local one only adds rungs to
-            // it.
+            // The mesh may have changed the rungs meanwhile. Keep the log's ladder, unless the local one only adds
+            // rungs.
             let is_extended = |known: &Ladder| {
                 !own.has_same_files(known) && known.iter().all(|(_, rung)| own.slot_of(rung).is_some())
             };
@@ -101,7 +102,7 @@ impl Unregistered {
         all
     }
 
-    /// The updates that add it to `state`. They change no model or name that is there.
+    /// The log updates that add this model to `state`. They never replace an existing model or name.
     pub fn updates(&self, state: &MeshState) -> Vec<Update> {
         let (id, name) = (self.id, self.name_in(state));
         let (register, attachments) = match state.models.get(&id) {

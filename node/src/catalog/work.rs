@@ -19,7 +19,7 @@ const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// The step in which a node downloads its assigned weights.
 pub(crate) const TRANSFERRING: &str = "transferring weights, bytes";
-/// The step in which it reads them from its own disk.
+/// The step in which a node reads its assigned weights from its own disk.
 pub(crate) const LOADING: &str = "loading weights, bytes";
 /// Prefix of a progress report that is a message for the command to print.
 pub(crate) const NOTE: &str = "Note: ";
@@ -41,7 +41,7 @@ pub(crate) enum Purpose {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub purpose: Purpose,
-    /// The phase, and after a comma the unit of `done` and `total`.
+    /// The phase, optionally followed by a comma and the unit of `done` and `total`.
     pub what: String,
     pub done: u64,
     /// 0 if it is not known.
@@ -61,7 +61,7 @@ pub(crate) fn phase_and_unit(what: &str) -> (&str, Option<&str>) {
     what.rsplit_once(", ").map_or((what, None), |(phase, unit)| (phase, Some(unit)))
 }
 
-/// `about 12 s left`.
+/// Formats a remaining time, such as `about 12 s left`.
 pub(crate) fn time_left(left: Duration) -> String {
     match left.as_secs_f64().ceil().max(1.0) {
         seconds @ ..100.0 => format!("about {seconds} s left"),

@@ -260,7 +260,8 @@ impl Merge {
     }
 }
 
-/// Whether a node runs, and its mesh has the scope's model. An older node would accept any name.
+/// Whether a node is running and its mesh has the scope's model. Checks `selected_model`, because a node of an older
+/// release ignores the model name.
 async fn has_model(scope: Scope<'_>) -> bool {
     scope.status().await.is_ok_and(|status| status.extra.selected_model.is_some())
 }

@@ -74,10 +74,10 @@ impl Kind {
         }
     }
 
-    /// Whether the shell has split `next` from `value`, as in `--memory 8 GiB` or `--layer 1, 2`.
+    /// Whether `next` is the rest of a `value` that the shell has split, as in `--memory 8 GiB` or `--layer 1, 2`.
     fn continues(self, value: &str, next: &str, command: &Command) -> bool {
         let both = format!("{value} {next}");
-        // A longer number is a byte count, and the next word is a separate argument.
+        // A number of more than six digits is a byte count without a unit, so the next word is a separate argument.
         let is_unit = value.len() <= 6 && !value.contains(char::is_alphabetic) && next.starts_with(char::is_alphabetic);
         let is_item = next == "-" || next.starts_with(|c: char| c.is_ascii_digit() || c == '–');
         match self {
@@ -216,7 +216,8 @@ impl<'a> Line<'a> {
         let is_incomplete = invite::is_in(&so_far) && so_far.parse::<Invite>().is_err();
         // Autocorrection turns the hyphens of a flag into a dash.
         let is_flag = word.starts_with('-') || word.starts_with(['–', '—']) && word.contains(char::is_alphabetic);
-        // A word after a flag is not text around the invite, but a mistake: `--store-only false`, `--data my folder`.
+        // A word after a flag is a mistake, such as `--store-only false` or `--data my folder`, so it is not treated as
+        // text pasted with the invite.
         let is_adjacent = at + 1 == self.words.len();
         let is_piece = if is_incomplete { !["-h", "--help"].contains(&word) } else { is_adjacent && !is_flag };
         if is_piece && at > self.flags_start && invite::is_in(word) && !introduces_invite(&so_far) {
@@ -331,7 +332,7 @@ fn without_invite(error: clap::Error) -> clap::Error {
 mod tests {
     use super::*;
 
-    /// Parses a line of `coel` under these variables, and returns the values that its last subcommand received.
+    /// Parses a `coel` command line with these environment variables, and returns the matches of its last subcommand.
     fn parse(line: &str, variables: &[(&str, &str)]) -> Result<ArgMatches, String> {
         let words = ["coel"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
         let variable = |name: &str| variables.iter().find(|(own, _)| *own == name).map(|(_, value)| value.to_string());

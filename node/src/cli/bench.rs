@@ -178,8 +178,8 @@ struct DiskOffloadFigures {
     read_bytes_per_token: f64,
     /// Share of prefetched experts that were used.
     prefetch_used: f64,
-    /// Late recall of expert prediction, averaged over layers. It counts only where the previous layer waited for
-    /// experts.
+    /// Late recall of expert prediction (see `coel eval --recall`), averaged over layers. A layer is counted only when
+    /// the previous layer waited for experts.
     recall: Option<f64>,
     recall_layers: Vec<LayerRecall>,
     #[serde(skip)]

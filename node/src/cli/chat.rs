@@ -121,7 +121,7 @@ pub(super) fn selected_model(status: &FullStatus) -> Result<&ModelInfo, Failure>
     })
 }
 
-/// Replies to the prompt, or to each line of stdin. The first error ends it.
+/// Non-interactive chat: sends the prompt, or each line of stdin. Stops at the first error.
 async fn scripted(conversation: &mut Conversation, args: ChatArgs) -> Result<(), ReplyError> {
     if let Some(prompt) = args.prompt {
         let message = read_input(move || stdin::before_prompt(prompt, args.stdin)).await?;
@@ -184,7 +184,7 @@ async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) 
 struct Conversation {
     nodes: Failover,
     messages: Vec<Value>,
-    /// The route of the previous reply, if it was worth showing.
+    /// The route of the previous reply, if it had several stages or a failover.
     route: Option<String>,
     /// The busy nodes that were last reported.
     busy_nodes: Vec<String>,

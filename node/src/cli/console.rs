@@ -1,7 +1,7 @@
 //! Writes messages to stderr, and escapes untrusted text for terminals.
 //!
-//! Invariants: a failed write is ignored, where `eprintln!` would panic; and in a node, a reader that stops reading
-//! delays the caller once, by a bounded time.
+//! Invariants: a failed write is ignored, whereas `eprintln!` would panic. In a node, a stalled reader of stderr blocks
+//! the caller only once, for a bounded time.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -46,7 +46,7 @@ pub fn print_usage(error: clap::Error) -> ExitCode {
     let code = if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS };
     let _ = match has_unsafe_value(&error) {
         true => io::stderr().write_all(escaped_usage(error).as_bytes()),
-        // clap knows which stream it belongs to, and whether to use colors.
+        // clap chooses the output stream and whether to use colors.
         false => error.print(),
     };
     code
@@ -98,7 +98,8 @@ impl Write for LogWriter {
     }
 }
 
-/// Writes on its own thread. Callers wait for their message unless the output is stalled, so that a crash loses none.
+/// Writes on its own thread. Unless the output is stalled, callers block until their message is written, so that a
+/// crash loses no messages.
 struct BackgroundWriter {
     queue: SyncSender<(Vec<u8>, SyncSender<()>)>,
     stalled: Arc<AtomicBool>,

@@ -69,7 +69,7 @@ pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<
     };
     started?;
     let worked = work.await;
-    // If the node failed, report its error: it caused the work to fail.
+    // If the node has exited, report its error instead, since that is why `work` failed.
     if worked.is_err() {
         until_ctrl_c(node.started()).await.transpose()?;
     }

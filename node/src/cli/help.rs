@@ -1,6 +1,6 @@
 //! The layout of help on a terminal: commands in groups, and a short `-h` for commands that take a node's settings.
 //!
-//! Man pages and completions are generated without it, so they describe every flag.
+//! Man pages and completions are generated without this layout, so they describe every flag.
 
 use clap::{Arg, Args, Command};
 

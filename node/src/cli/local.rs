@@ -183,9 +183,9 @@ impl LocalArgs {
         Ok(model)
     }
 
-    /// Opens the model for a tool that reads text files and holds `logit_rows` rows of logits, within the same budget.
-    /// A tool that works in a `window` gets a KV cache of that size. Others get the full context, or a short one if
-    /// that does not fit.
+    /// Opens the model for a tool that reads text files. The tool's `logit_rows` rows of logits count against the
+    /// memory budget. The KV cache has `window` tokens if given. Otherwise it has the full context, or
+    /// [`SHORT_CONTEXT_TOKENS`] if that does not fit.
     pub(super) fn open_for_texts(
         &self,
         window: Option<usize>,

@@ -499,12 +499,13 @@ async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) ->
         .unwrap_or_else(|| Err(Failure::new("interrupted. Progress is saved; run the same command again to resume")))
 }
 
-/// Runs other work until Ctrl-C.
+/// Like [`until_interrupted`], for work that cannot be resumed.
 async fn interruptible<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     until_ctrl_c(work).await.unwrap_or_else(|| Err(Failure::new("interrupted")))
 }
 
-/// `None` if Ctrl-C comes first. Once this has been called, Ctrl-C no longer ends the process by itself.
+/// Runs `work`, and returns `None` if Ctrl-C comes first. After the first call, Ctrl-C no longer ends the process by
+/// itself.
 async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
     let Ok(mut interrupt) = StopSignals::new(&[Stop::Interrupt]) else { return Some(work.await) };
     tokio::select! {

@@ -207,7 +207,7 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
     Ok(())
 }
 
-/// The machines of a file, and whether each leaves the size of its KV cache to the plan.
+/// Reads the machines of a `--nodes` file, and for each whether its KV cache size is automatic.
 fn read_nodes(file: &Path) -> Result<(Vec<Machine>, Vec<bool>), String> {
     let text = text::read_at_most(file, toml_file::BYTES_MAX).map_err(|error| error.to_string())?;
     machines(&text).map_err(|error| format!("{}: {error}", file.display()))

@@ -28,14 +28,14 @@ pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
 pub use status::shell_word;
 pub use status::status;
 
-/// Moves listed in text output. The JSON documents have all that the log keeps.
+/// Maximum expert moves listed in text output. JSON output has all the moves in the log.
 const MOVES_SHOWN: usize = 8;
 /// Longer cells wrap. With its padding, a column still holds a model id on one line.
 const COLUMN_WIDTH_MAX: u16 = 66;
 /// A longer label would leave no room for its progress bar.
 const BAR_LABEL_CHARS_MAX: usize = 60;
 
-/// One JSON document.
+/// Prints one JSON document.
 pub fn json(value: &impl Serialize) -> Result<(), Failure> {
     writeln!(std::io::stdout(), "{}", printable_json(&serde_json::to_string_pretty(value)?))?;
     Ok(())
@@ -55,7 +55,7 @@ pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec
     table
 }
 
-/// Prints the settings, outside load and latest moves below the table of `coel plan`.
+/// Prints the settings, the load from other programs and the latest moves below the table of `coel plan`.
 pub fn placement_details(out: &mut impl Write, details: &PlacementDetails, is_dense: bool) -> Result<(), Failure> {
     let part = if is_dense { "layer" } else { "expert" };
     writeln!(out, "replicas  {} wanted of each {part}", details.replicas_wanted)?;
@@ -111,7 +111,7 @@ pub fn weight_precisions(is_dense: bool, experts: impl Display, trunk: impl Disp
     if is_dense { format!("weights {trunk}") } else { format!("experts {experts}, trunk {trunk}") }
 }
 
-/// The setting of `coel model precision`, as its arguments.
+/// Formats the precision setting as the arguments of `coel model precision`.
 pub fn precisions(bounds: Bounds, preference: Preference, rungs: &RungNames) -> String {
     let bounds = line(&rungs.bounds_text(bounds));
     match preference {

@@ -31,9 +31,9 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const LOAD_RETRY: Duration = Duration::from_secs(5);
 /// Time without progress after which the reason is shown.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
-/// Time without progress after which waiting ends, if the node reports a problem. The leader may still replan.
+/// Timeout without progress while the node reports a problem. It gives the leader time to replan.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same without a reported problem. Starting a GPU can take minutes.
+/// Timeout without progress when no problem is reported. Starting a GPU can take minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A model as the user named it.
@@ -55,7 +55,7 @@ enum Match {
 }
 
 impl WantedModel {
-    /// An existing folder wins over a Hub name.
+    /// Parses a model argument. An existing folder takes precedence over a Hub name.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let location = match paths::location(text.as_ref()) {
             Err(error) if matches!(error.downcast_ref(), Some(LocationError::Unknown(_))) => {
@@ -108,7 +108,7 @@ impl fmt::Display for WantedModel {
 
 /// Registers `wanted` unless the mesh has it, and waits until the node serves it.
 ///
-/// Without `gives_up` there is no timeout, because nodes that join later may add the missing memory.
+/// Unless `gives_up` is set, there is no timeout, because nodes that join later may add the missing memory.
 pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let status = interruptible(settled_status(data, wanted)).await?;
     let model = match status.models.is_empty() {
@@ -153,10 +153,10 @@ async fn find_or_add(
         (WantedModel::Folder(folder), None) => folder.clone(),
         (WantedModel::Remote(location), None) => {
             until_leader().await?;
-            // A pull compares files and samples of the weights, and transfers nothing that the mesh has.
+            // A pull compares files and samples of the weights, and skips anything that the mesh already has.
             note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
             return match (client::pull_model(location.clone(), data, None).await, matching(Match::Unknown).next()) {
-                // An unreachable source must not stop a long-running node that may have its weights.
+                // An unreachable source must not stop a long-running node, since the mesh may already have the model.
                 (Err(failure), Some(model)) if !gives_up => {
                     note(format_args!("Cannot pull {wanted}: {}", failure.message));
                     Ok(status.selected_model().unwrap_or(model).clone())

@@ -64,9 +64,10 @@ impl Precision {
         let sets_bounds = bounds.is_some() || self.prefer.is_some();
         let frozen = match self.freeze || self.unfreeze {
             true => send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen,
-            // The value is not printed in this case, and a node that is still catching up does not know it.
+            // Skip the query: `frozen` is not printed in this case, and a node that is still catching up does not know
+            // it.
             false if sets_bounds && !self.client.output.json => false,
-            // A node of an older release cannot be frozen.
+            // A node of an older release does not support freezing.
             false => ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen),
         };
         let mut settings = PrecisionSettings { bounds: precisions, preference, frozen, rungs };

@@ -1,8 +1,8 @@
 //! Reads text that is piped to a command in addition to its prompt.
 //!
 //! Stdin is often open without being meant for this command: a script reads it in a loop, or ssh or a scheduler holds
-//! it and never writes. Invariants: such input is neither consumed nor awaited for long, and no input is skipped
-//! silently.
+//! it open and never writes. Invariants: the command neither consumes such input nor waits long for it, and prints a
+//! notice whenever it skips input.
 
 use std::io::{self, BufRead, IsTerminal, Read, Seek};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -16,11 +16,11 @@ use crate::config::Size;
 
 /// The help of `--stdin`.
 pub const SHORT_HELP: &str = "Always read stdin to its end and put it before the prompt";
-/// Its long help.
+/// The long help of `--stdin`.
 pub const HELP: &str = "Always read stdin to its end and put it before the prompt.\n\n\
                         By default, stdin is used if it is a file or a pipe, unless the calling script reads it too, \
                         or it stays silent for 3 s and no earlier command of the pipeline is running.";
-/// Far larger than any context. It only keeps an endless stream from filling memory.
+/// Input size limit, far larger than any context. It only keeps an endless stream from filling memory.
 const BYTES_MAX: u64 = 16 << 20;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const CHUNK_BYTES: usize = 64 << 10;
@@ -35,7 +35,8 @@ pub fn before_prompt(prompt: String, is_forced: bool) -> io::Result<String> {
     })
 }
 
-/// The next line of stdin, after `lines_read` others; empty at the end. UTF-16 is returned whole. Blocks.
+/// Reads the next line of stdin, given that `lines_read` lines came before. Empty at the end of the input. UTF-16 input
+/// is returned whole. Blocks.
 pub fn next_lines(lines_read: u64) -> io::Result<String> {
     read_lines(io::stdin().lock(), lines_read).map_err(failure)
 }

@@ -60,7 +60,7 @@ async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
             Err(error) => return Err(error),
         }
     };
-    // A service manager may start the next process at once.
+    // Also stop waiting if the node file changes, since a service manager may restart the node at once.
     while is_in_use(data) && NodeFile::read(data).is_none_or(|now| Some(now) == node) {
         sleep(POLL_PERIOD).await;
     }

@@ -16,7 +16,7 @@ pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=e
 /// The filter of all other commands.
 pub const COMMAND_FILTER: &str = "warn";
 
-/// Targets of earlier releases, and where that code logs now.
+/// Log targets of earlier releases, each with its current target.
 const MOVED: [(&str, &str); 26] = [
     ("coel_node", "coel_api"),
     ("coel_node", "coel_base"),

@@ -26,7 +26,8 @@ use crate::control::{Scope, adapters};
 
 /// Consecutive stage failures without a new checkpoint that are tolerated before the command gives up.
 const LOSSES_MAX: usize = 3;
-/// Signals this close together count as one: `timeout` and `sudo` pass on a signal that the process group also gets.
+/// Signals within this interval count as one, because `timeout` and `sudo` forward a signal that the process group also
+/// receives.
 const SIGNAL_ECHO: Duration = Duration::from_millis(200);
 const TEXT_BYTES_MAX: usize = 64 << 20;
 /// Subfolder of the work folder for an adapter that failed the acceptance gate, in PEFT's format.
@@ -138,8 +139,8 @@ impl Train {
         self.data.dir.join("training").join(name)
     }
 
-    /// The adapter of `--from`, and the folder in which it was trained if that was on this machine. An adapter of the
-    /// mesh wins over a folder of the same name.
+    /// Loads the adapter of `--from`. Also returns the work folder that it has if it was trained on this machine. An
+    /// adapter in the mesh takes precedence over a folder of the same name.
     fn adapter_to_continue(&self, from: &str, target: &Target) -> Result<(Adapter, PathBuf), Failure> {
         let (name, path) = (from.split_once('@').map_or(from, |(name, _version)| name), clean(from)?);
         let is_name = coel_adapters::check_name(name).is_ok();
@@ -184,7 +185,7 @@ impl Train {
         }
     }
 
-    /// The inner error may be a stage that was lost as soon as it was opened.
+    /// Opens the training pipeline. The inner error may be retryable: a stage that was lost right after it was opened.
     fn pipeline(&self, run: &Run, target: &Target, stop: &Arc<AtomicBool>) -> Result<Result<Pipeline, Error>, Failure> {
         let (device, memory) = (self.device().map_err(Failure::usage)?, self.memory.map(|size| size.0));
         match target {
@@ -200,7 +201,7 @@ impl Train {
         }
     }
 
-    /// Applies the gate, and publishes or writes the adapter. The checkpoint stays until that has succeeded.
+    /// Applies the acceptance gate, and publishes or writes the adapter. The checkpoint is kept until that succeeds.
     fn deliver(&self, run: Run, target: &Target, work_dir: &Path, resumed_at: usize) -> Result<(), Failure> {
         let (report, adapter, refused) = (run.report().clone(), run.adapter()?, work_dir.join(REFUSED));
         let objections = report.objections(self.max_perplexity_rise);

@@ -23,7 +23,8 @@ use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Origin, RunError, Shutdown};
 
-/// A node that fails this soon counts as a failed start: budgets are checked against the model only once it listens.
+/// A failure within this period counts as a failed start, because budgets are checked against the model only after the
+/// node has begun to listen.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 /// Time to wait for another process that holds the data folder but does not accept commands yet.
 const OTHER_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,7 +61,7 @@ pub struct Up {
 pub enum Lifetime {
     /// Until a signal stops it.
     UntilStopped,
-    /// Until the command's work is done. Ctrl-C is left to that work.
+    /// Until the command's work is done. That work handles Ctrl-C.
     Command,
 }
 
@@ -79,7 +80,7 @@ impl Up {
         let startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let model = self.model.filter(|model| !model.is_empty()).map(|model| WantedModel::parse(&model)).transpose()?;
         let data = &startup.config.data;
-        // The launcher provides the model for a background node, so that the user sees the progress.
+        // For a background node, the launcher pulls and loads the model, so that the user sees the progress.
         let to_provide = model.as_ref().filter(|_| role != Role::Background);
         let provide = async |gives_up| match to_provide {
             Some(model) => draft::check(data, &provision::provide(data, model, gives_up).await?, &flags).await,
@@ -154,7 +155,8 @@ pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<()
     workers::block_on(command.boxed_local())?
 }
 
-/// Whether another process runs a node on `data`, to which `flags` then do not apply. Waits for one that is starting.
+/// Whether another process runs a node on `data`. If so, prints that `flags` are ignored. Waits for a node that is
+/// still starting.
 pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Failure> {
     let deadline = Instant::now() + OTHER_START_TIMEOUT;
     loop {
@@ -223,7 +225,7 @@ pub async fn with_node(
     if worked.is_err() || lifetime == Lifetime::Command {
         stop.cancel();
     }
-    // If the node failed, report its error: it caused the work to fail.
+    // If the node failed, report its error instead, since that is why `work` failed.
     node.await?;
     worked
 }
@@ -255,7 +257,7 @@ async fn run_node(
         let _ = listening.send(());
     })
     .await;
-    // A first start could roll back only to defaults, which may exceed the requested budgets.
+    // Do not roll back a first start: that would restore the defaults, which may exceed the requested budgets.
     if outcome.is_err() && is_restart && started.is_some_and(|at| at.elapsed() < STARTUP_PERIOD) {
         remember(&startup.previous);
     }

@@ -122,7 +122,7 @@ pub enum Weights {
     },
 }
 
-/// The parts that `which` names, or `rest` if it names none.
+/// The parts that `which` names, or the default selection `rest` if it names none.
 async fn select(which: &Which, rest: Selection, client: &ScopedArgs) -> Result<Selection, Failure> {
     if let Some(named) = which.expand() {
         return Ok(if which.is_any() { named } else { rest });
@@ -400,7 +400,7 @@ fn line(step: &Step) -> String {
     super::console::single_line(&line).into_owned()
 }
 
-/// A progress line. `grown` bytes were added in the time `since` the previous line.
+/// Formats a progress line. `grown` is the bytes added, and `since` the time elapsed, since the previous line.
 fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> String {
     let rate = (grown as f64 / since.as_secs_f64().max(1e-3)) as u64;
     let left = match total.saturating_sub(done).checked_div(rate) {

@@ -184,7 +184,7 @@ impl NodeArgs {
         if args.devices()?.len() > 1 {
             return Err(ConfigError::Value("--device: only the coel program can run a node on several devices".into()));
         }
-        // A `Config` has no fitted gate for a bias to conflict with.
+        // `Config` does not support `gate_kl`, so it must not conflict with `gate_bias`.
         let config = Flags { gate_kl: None, ..args }.check(data)?;
         Ok(Config {
             data: config.data,

@@ -1,4 +1,4 @@
-//! The released [`Stock`], whose `state` is a view, and the functions that take it.
+//! The released [`Stock`], whose `state` is the older single-model [`State`], and the functions that take it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The released tasks of a node that serves one model. Each module re-exports its own under the released name.
+//! The released task functions of a node that serves one model. Their original modules re-export them under the
+//! released names.
 
 use std::sync::Arc;
 

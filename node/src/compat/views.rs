@@ -59,8 +59,9 @@ impl MeshView {
 }
 
 impl Exclusion {
-    /// Host side: why this log excludes a peer that was member `node` of `mesh`, if it does. Removal is permanent,
-    /// because ids are never reused. A restored or lagging log may not know the member yet, and gives no reason.
+    /// Host side: the reason why this log excludes a peer that was member `node` of `mesh`. Removal is permanent,
+    /// because ids are never reused. Returns `None` if the peer is not excluded, or if a restored or lagging log does
+    /// not know the member yet.
     pub fn find(state: &State, voters: &BTreeSet<NodeId>, mesh: MeshId, node: NodeId, peer: &Peer) -> Option<Self> {
         Self::of(&convert(state), voters, mesh, node, peer)
     }

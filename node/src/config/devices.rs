@@ -6,7 +6,7 @@ use coel_store::Slot;
 
 use super::spelling;
 
-/// Parses a comma-separated list. It has at least one device, and whether they exist is not checked.
+/// Parses a comma-separated list of at least one device. Does not check that the devices exist.
 pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, String> {
     let parse = |name: &str| name.trim().parse::<Device>().map_err(|error| format!("--device: {error}"));
     let devices = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;

@@ -15,7 +15,7 @@ pub(crate) fn from_text<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(fro
     optional(from, str::parse)
 }
 
-/// A name from a fixed set, in any case.
+/// A case-insensitive name from a fixed set.
 pub(crate) fn keyword<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(from: D) -> Result<Option<T>, D::Error> {
     optional(from, |text| unquote(text).to_ascii_lowercase().parse())
 }

@@ -145,7 +145,7 @@ pub(crate) struct NodeConfig {
     pub sheds: bool,
     pub keeps_standby: bool,
     pub train_memory_bytes: Option<u64>,
-    /// The mesh's new setting, if this start was given one.
+    /// The `--split` given at this start, which replaces the mesh's setting.
     pub split: Option<Split>,
     pub kl_budget: Option<KlBudget>,
     /// `--fuse` and `--prune`.
@@ -154,7 +154,7 @@ pub(crate) struct NodeConfig {
     /// `--gate-kl`, if it is on.
     pub gate_kl: Option<f64>,
     pub speculates: bool,
-    /// `--draft`, unless the node has no use for it.
+    /// `--draft`, unless speculation is off or the node only stores weights.
     pub draft_source: Option<PathBuf>,
     /// The draft model, once the command has loaded it and subtracted its memory from `limits`.
     pub draft: Option<DraftModel>,
@@ -284,7 +284,8 @@ impl File {
             return Err(fault(document.at_key("wire", "this is another name for quality; remove one of them")));
         }
         let mut args: Flags = document.deserialize().map_err(fault)?;
-        // A path is relative to the file if it exists there. Anything else may be a Hub name.
+        // Resolve `draft` relative to the file's folder if it exists there. Otherwise keep it, since it may be a Hub
+        // name.
         let beside = args.draft.as_ref().map(|draft| path.with_file_name(draft)).filter(|draft| draft.exists());
         args.draft = beside.or(args.draft);
         Ok(Self { args, keys, document })
@@ -321,12 +322,13 @@ impl NodeConfig {
         self.executor
     }
 
-    /// The budget of `--wire auto`, which `quality` holds only as resolved for the bundled model.
+    /// The KL budget of `--wire auto`. `quality` does not keep it: it holds only the mode that the budget gives for the
+    /// bundled model.
     pub fn kl_budget(&self) -> Option<KlBudget> {
         self.kl_budget
     }
 
-    /// Whether the node gives up experts under outside load.
+    /// Whether the node gives up experts while other programs load the machine.
     pub fn sheds(&self) -> bool {
         self.sheds
     }

@@ -1,6 +1,6 @@
 //! Lenient parsers for counts, booleans, durations and number lists, shared by flags, variables and files.
 //!
-//! Every error names the text and what to write instead. `docs/values.md` lists the spellings.
+//! Every error quotes the input and suggests a fix. `docs/values.md` lists the accepted spellings.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -35,7 +35,7 @@ fn is_integer(number: Decimal, text: &str) -> bool {
 /// A number of tokens. `k` is 1024 and `M` is 1024², as in model cards.
 ///
 /// # Errors
-/// The cause, and what to write instead.
+/// A message with the cause and a suggested fix.
 pub fn tokens(text: &str) -> Result<u64, String> {
     let read = Decimal::split(text).and_then(|(number, unit)| {
         match unit.to_ascii_lowercase().trim_end_matches("tokens").trim_end() {
@@ -51,7 +51,7 @@ pub fn tokens(text: &str) -> Result<u64, String> {
 /// A number with a decimal point or comma, and optionally `unit` after it.
 ///
 /// # Errors
-/// Another unit, or a comma that may separate thousands.
+/// The text has another unit, or a comma that may be a thousands separator.
 pub fn decimal(text: &str, unit: &str) -> Result<f64, String> {
     let bare = unquote(text);
     let bare = bare.strip_suffix(unit).unwrap_or(bare).trim_matches(is_blank);
@@ -83,7 +83,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
 /// A time with units, such as `20ms`, `1.5 hours` or `1h 30m`. A bare number has `default_unit`, if given.
 ///
 /// # Errors
-/// The cause, and what to write instead.
+/// A message with the cause and a suggested fix.
 pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, String> {
     let hint = "write a number with a unit, e.g. 20ms, 1.5s, 30m, 24h or 7d";
     let refuse = |error| bad(text, "a time", error, hint);
@@ -106,7 +106,7 @@ pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, Stri
     })
 }
 
-/// The items of a list such as `0-3,5`, each as its first and last text. Ranges include both ends.
+/// Splits a list such as `0-3,5` into items, each as the text of its start and end. Ranges include both ends.
 pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, String> {
     let list = unquote(text).trim_start_matches(['[', '{']).trim_end_matches([']', '}']);
     let list = list.replace(is_blank, " ").replace(['‐', '‑', '–', '—', '−'], "-").replace("..=", "-");
@@ -131,7 +131,7 @@ pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, String> {
 /// A list of numbers and ranges, such as `0-3,5`.
 ///
 /// # Errors
-/// The item at fault, and what to write instead.
+/// A message with the invalid item and a suggested fix.
 pub fn ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, String> {
     let number = |text: &str| match text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'+') {
         true => whole_number(text),
@@ -144,10 +144,10 @@ pub fn ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, String> {
     range_texts(text)?.into_iter().map(range).collect()
 }
 
-/// Reads a string, number or boolean of a file as the text that a flag would have, and parses that.
+/// Deserializes a string, number or boolean as text, and parses it like the value of a flag.
 ///
 /// # Errors
-/// A list or table, or the error of `parse`.
+/// The value is a list or a table, or `parse` fails.
 pub fn parsed<'de, D: Deserializer<'de>, T, E: fmt::Display>(
     deserializer: D,
     parse: impl FnOnce(&str) -> Result<T, E>,

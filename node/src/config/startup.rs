@@ -21,13 +21,13 @@ use coel_api::http;
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
 
-/// [`Flags`] as a command received them, and `--reset`.
+/// A command's [`Flags`] and its `--reset`.
 #[derive(Debug, Clone)]
 pub(crate) struct StartArgs {
     pub args: Flags,
     /// The values given on the command line.
     pub flags: Settings,
-    /// The values given there or in the environment.
+    /// The values given on the command line or in the environment.
     given: Settings,
     reset: Vec<String>,
 }
@@ -38,9 +38,9 @@ pub(crate) struct Startup {
     pub config: NodeConfig,
     /// The settings remembered before this start.
     pub previous: Settings,
-    /// The remembered settings that apply to it.
+    /// The remembered settings that apply to this start.
     pub restored: Settings,
-    /// The settings to remember once it has succeeded.
+    /// The settings to remember once the start has succeeded.
     pub next: Settings,
     /// Changes made to remembered settings, for the user.
     pub notes: Vec<String>,
@@ -150,7 +150,8 @@ impl StartArgs {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
             config: NodeConfig { kl_budget, ..args.check(data).map_err(locate)? },
-            // The mesh remembers its split. Restoring an old value would undo a later change on another node.
+            // Do not remember `split`: the mesh's log stores it, and restoring an old value would undo a later change
+            // made on another node.
             next: given.without(|key| is_guarded(key) || key == "split").over(restored.clone()),
             previous,
             restored,

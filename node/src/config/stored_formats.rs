@@ -36,7 +36,7 @@ struct Recorded {
     formats: BTreeMap<String, u32>,
 }
 
-/// `None` for a new folder, and for one of a release that recorded no versions.
+/// `None` for a new folder, or one written by a release that did not record versions.
 fn read(data: &Path) -> io::Result<Option<Recorded>> {
     match std::fs::read(data.join(FILE_NAME)) {
         Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

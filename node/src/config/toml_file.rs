@@ -10,9 +10,9 @@ use toml::de::{DeTable, Error};
 
 use super::spelling;
 
-/// A larger file is not a configuration, and was named by mistake.
+/// Size limit. A larger file is assumed not to be a configuration file.
 pub const BYTES_MAX: usize = 4 << 20;
-/// Endings of keys whose values are not shown.
+/// Suffixes of keys whose values are hidden in errors.
 const SECRETS: [&str; 5] = ["key", "hf_token", "secret", "password", "invite"];
 /// Characters of a line shown on each side of an error.
 const CONTEXT_CHARS: usize = 60;
@@ -58,7 +58,7 @@ impl Document {
         self.locate(span, |line| value_cause(line, error.message()))
     }
 
-    /// `cause` after the line that sets a top-level key.
+    /// Prefixes `cause` with the line that sets the top-level `key`.
     pub(super) fn at_key(&self, key: &str, cause: &str) -> String {
         let span = DeTable::parse(&self.0).ok().and_then(|table| Some(table.get_ref().get(key)?.span()));
         self.locate(span, |_| cause.to_owned())
@@ -70,7 +70,7 @@ impl Document {
         let (start, end) = (before.rsplit('\n').next().unwrap_or_default(), after.lines().next().unwrap_or_default());
         let line = format!("{start}{end}");
         if let Some(shown) = without_secret(&line) {
-            // Other causes may repeat the value.
+            // Show only causes that are known not to quote the value.
             let is_safe = |cause: &String| ["unknown key", "--", REPEATED].iter().any(|start| cause.starts_with(start));
             let cause = Some(cause(&shown)).filter(is_safe);
             let usual = "write KEY = \"VALUE\" on one line, or put the value between triple quotes";
@@ -85,7 +85,7 @@ impl Document {
     }
 }
 
-/// Returns the line without its value if the value may be a secret, judging by the key or by its likeness to an invite.
+/// Returns the line without its value if that may be a secret: the key suggests one, or the text resembles an invite.
 fn without_secret(line: &str) -> Option<String> {
     let key = line.trim_start().trim_start_matches("export ").split(['=', ':', ' ']).next().unwrap_or_default();
     let is_random = |word: &str| word.len() >= 32 && word.contains(|c: char| c.is_ascii_uppercase());
@@ -165,7 +165,7 @@ fn value_cause(line: &str, message: &str) -> String {
     format!("{}expected {expected}{end}", &message[..start])
 }
 
-/// Undoes what word processors and Windows paths do to TOML, outside comments and well-formed strings.
+/// Repairs curly quotes, unusual whitespace and unescaped backslashes. Comments and well-formed strings are kept.
 fn repair(text: &str) -> String {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let (mut repaired, mut rest) = (String::new(), text.as_str());

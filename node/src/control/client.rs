@@ -1,4 +1,4 @@
-//! The command's end of the control socket: sends one request, and reads the replies.
+//! The client side of the control socket: sends one request, and reads the replies.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -77,7 +77,7 @@ impl CommandHandles {
         }
     }
 
-    /// The handles for the model that a request names. A node without `deployments` has only these.
+    /// The handles for the model that a request names. Without `deployments`, returns `self`.
     fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> Result<Self, String> {
         deployments.map_or_else(|| Ok(self.clone()), |deployments| Ok(self.scoped(&deployments.find(asked)?)))
     }
@@ -222,8 +222,8 @@ async fn run_weights_task(
     forward_replies(conversation, said, node.importer.cloud.waits(), work).await
 }
 
-/// Forwards the work's replies and the node's cloud waits to the client until the work ends. Cancels the work if the
-/// client disconnects.
+/// Forwards the work's replies and the node's cloud retry notices to the client until the work ends. Cancels the work
+/// if the client disconnects.
 async fn forward_replies(
     conversation: &mut Conversation,
     mut said: mpsc::Receiver<Reply>,
@@ -435,7 +435,8 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     if let Some(model) = view.plan_facts().model {
         model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
     }
-    // A model's current share does not limit the memory that it could be given.
+    // For a model that is unloaded or shares the nodes, check against the memory that it could get, not its current
+    // share.
     match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
         Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
         None => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
@@ -443,8 +444,8 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     propose(view, Command::Precisions { bounds, preference }).await
 }
 
-/// Proposes a node's removal, and retries while the node is still needed: a new member may soon take over its vote, and
-/// a new leader soon learns which members are up.
+/// Proposes a node's removal, and retries on [`Refusal::Needed`], which may be temporary: a new member may soon replace
+/// the node as a voter, and a new leader soon learns which members are up.
 pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     loop {

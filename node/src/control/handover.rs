@@ -6,8 +6,8 @@ use coel_store::{BlobId, Deployment, ExpertId, NodeId, Placement, Precision};
 
 use crate::catalog::inventory::parts::{ModelPart, slot_of};
 
-/// The parts that would lose precision without the blobs `here`, by index, each with the precision to copy. A copy also
-/// covers the lower precisions, which can be derived from it. Each rung of a ladder counts separately.
+/// The parts whose best precision would be lost without the blobs `here`: each part's index, and the precision to copy.
+/// That copy also covers the lower precisions, which can be derived from it. Each rung of a ladder counts separately.
 pub fn last_copies(
     parts: &[ModelPart<'_>],
     here: &BTreeSet<BlobId>,

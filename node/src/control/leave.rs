@@ -43,7 +43,7 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
     }
 }
 
-/// Refuses to leave while an absent member needs this node to vouch for the others.
+/// Refuses to leave while an offline member has missed a membership change and could reconnect only through this node.
 fn check_nobody_stranded(view: &MeshView) -> Result<(), String> {
     let stranded = stranded_by_leaving(view.log(), &view.plan_facts().up());
     if stranded.is_empty() {
@@ -63,7 +63,7 @@ fn runs_layers(view: &MeshView) -> bool {
     placed.any(|placement| Handover { node, placement, deployment: state.deployment(placement.model) }.runs_layers())
 }
 
-/// Waits until this node is assigned nothing of the view's model and other nodes run its layers, or until that is
+/// Waits until this node has no part of the view's model and other nodes run its layers, or until the model is
 /// unloaded.
 async fn handed_over(view: &MeshView, ran_layers: bool) {
     let (node, mut changes) = (view.node(), view.changes());
@@ -157,8 +157,8 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
         // The node has left, even if the reply was lost.
         _ => {}
     }
-    // A voter that stops before it is replaced could cost the mesh its quorum. If it is stopped anyway, the transfer
-    // resumes after a restart.
+    // A voter that stops before it is replaced could cost the mesh its quorum. If this node is stopped anyway, the
+    // voter handover resumes after a restart.
     log.vote_passed_on().await;
     Ok(())
 }

@@ -54,7 +54,7 @@ pub(crate) enum ModelRequest {
     /// Replies with a [`Q8Gain`], if there is one worth reporting.
     #[serde(rename = "model_q8_gain")]
     Q8Gain,
-    /// Keeps the model's load in the foreground until the command closes the connection.
+    /// Gives the model's load foreground priority until the command closes the connection.
     #[serde(rename = "model_await")]
     Await,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Removed {
     pub new_default: Option<String>,
 }
 
-/// Sends the request. `progress` sees bytes done of a total, or a reason for waiting with a total of 0.
+/// Sends the request. `progress` receives the bytes done and the total, or a reason for waiting with a total of 0.
 pub(crate) async fn ask<T: DeserializeOwned>(
     scope: Scope<'_>,
     request: &ModelRequest,
@@ -85,7 +85,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 }
 
 /// Tells the node on `data` that a command is waiting for `model` to load, until the result is dropped. The load then
-/// gets a fair share of this machine. Older nodes refuse the request, which has no effect.
+/// runs at foreground priority. Older nodes refuse the request, which is harmless.
 pub async fn await_model(data: &Path, model: &str) -> impl Send + use<> {
     connect(Scope::new(data, model), ModelRequest::Await).await.ok()
 }
@@ -138,7 +138,7 @@ pub(super) async fn handle(
                     "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
                 ));
             }
-            // Repeating the command would remove the next default too.
+            // Refuse the reserved names, because repeating the command would remove the next default model too.
             if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
                 return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
             }
@@ -173,7 +173,7 @@ pub(super) async fn handle(
     })
 }
 
-/// Pins first, so that nothing evicts the model between its load and its pin. A load that fails leaves no new pin.
+/// Loads the model. It is pinned first, so that it cannot be evicted in between. A failed load undoes the new pin.
 async fn load(
     conversation: &mut Conversation,
     deployments: &Deployments,

@@ -39,7 +39,7 @@ pub(super) async fn plan(
     serde_json::to_value(plan).map_err(|error| error.to_string())
 }
 
-/// Nodes make no offers for an unloaded model, so it is planned on the whole budgets of those that are up.
+/// Plans an unloaded model. Nodes make no offers for it, so the plan uses the whole budget of every live node.
 fn if_loaded_alone(
     view: &MeshView,
     trace: Option<&RouteTrace>,

@@ -11,7 +11,7 @@ use super::models::ModelRequest;
 use super::settings::SettingsRequest;
 use super::{training, weights};
 
-/// The tag of an import with `rungs`. Older nodes refuse it, whereas they would ignore the field.
+/// The tag of an import with `rungs`. Older nodes refuse an unknown tag, whereas they would silently ignore the field.
 pub(super) const IMPORT_LADDER: &str = "import_ladder";
 
 /// A request from a command to the node.
@@ -87,8 +87,8 @@ pub struct InviteInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// `done` of `total` units of the phase `what`. A [`coel_cloud::Wait`] for the cloud is sent as its message, with 0
-    /// of 0.
+    /// `done` of `total` units of the phase `what`. A cloud retry notice ([`coel_cloud::Wait`]) is sent as its message,
+    /// with `done` and `total` both 0.
     Progress { what: String, done: u64, total: u64 },
     /// One step of a `coel weights` task.
     Step(weights::Step),

@@ -29,7 +29,7 @@ pub enum SettingsRequest {
     Replicas { count: u8 },
     /// Freezes or unfreezes the precision assignment.
     Freeze { frozen: bool },
-    /// Sets the floor on a model's context; 0 removes it.
+    /// Sets a model's minimum context length; 0 removes the minimum.
     Context { tokens: u32 },
 }
 
@@ -48,7 +48,7 @@ pub struct MeshSettings {
     pub nodes: usize,
     /// Whether the precision assignment is frozen.
     pub frozen: bool,
-    /// The floor on the model's context in tokens, or 0.
+    /// The model's minimum context length in tokens, or 0 if none is set.
     #[serde(default)]
     pub context_floor: u32,
 }

@@ -43,11 +43,11 @@ impl KnownModel {
 pub(super) struct ImportContext {
     /// The name that the user gave.
     pub asked: Option<String>,
-    /// The name if it is a new model.
+    /// The name to register if the model is new.
     pub called: String,
-    /// The registered models, the one named `called` first.
+    /// The registered models. The one whose name is `called` comes first.
     pub known: Vec<KnownModel>,
-    /// Models whose manifest no member has any more. The checkpoint may restore one of them.
+    /// Models whose manifest cannot be fetched from any member. The checkpoint may restore one of them.
     pub lost: Vec<ModelId>,
     /// The ladder that a new model is registered with. The checkpoint is its lowest rung.
     pub ladder: Option<Arc<Ladder>>,
@@ -90,12 +90,14 @@ impl ImportContext {
         }
     }
 
-    /// Whether the user may mean `model`. A different name asks for a new model, which only a full hash can rule out.
+    /// Whether the user may mean `model`. If the user gave a different name, the checkpoint is assumed to be a new
+    /// model until it is fully hashed.
     pub fn may_mean(&self, model: &KnownModel) -> bool {
         self.asked.as_ref().is_none_or(|name| *name == model.name)
     }
 
-    /// The models that rungs may be added to: ladders first, and then the smallest.
+    /// The registered models that the files could be added to as rungs: ladders first, then the model named `called`,
+    /// then by size.
     pub fn extensible(&self, importer: &Importer) -> Vec<KnownModel> {
         let state = importer.view.mesh();
         let mut models: Vec<_> = self.known.iter().filter(|model| self.may_mean(model)).cloned().collect();
@@ -110,7 +112,7 @@ impl ImportContext {
         models
     }
 
-    /// Fails if the name is valid neither for one of the matching `candidates` nor for a new model.
+    /// Checks that the name can be used, either for one of the matching `candidates` or for a new model.
     pub fn check_name(&self, importer: &Importer, candidates: &[KnownModel]) -> Result<(), String> {
         if self.predecessor().is_some() {
             return Ok(());
@@ -162,8 +164,8 @@ impl ImportContext {
     }
 }
 
-/// Checks that the model fits the members with all other models unloaded. A shortage is accepted if more memory can be
-/// expected: from a member that is down, or from joining nodes while the mesh can serve nothing yet.
+/// Checks that the model fits the members with all other models unloaded. A shortage is only a warning if more memory
+/// can be expected: a member is down, or the mesh cannot serve any model yet and nodes may still join.
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
     let mesh = importer.view.model_inputs();
     let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());

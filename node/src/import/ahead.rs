@@ -1,8 +1,8 @@
 //! Lets peers prefetch their expected layers while the rest of a checkpoint is being hashed.
 //!
-//! The importer sends each peer lists of hashed blobs, and an empty list when it has hashed all. The stream ends with
-//! the import, and the peer then deletes what no registered model lists. Failures only cost time: hosting fetches
-//! whatever is missing.
+//! The importer sends each peer lists of hashed blobs, and an empty list when hashing is done. The stream closes when
+//! the import ends, and the peer then deletes the blobs that no registered model lists. Failures only cost time:
+//! `hosting` fetches whatever is missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::budget::ModelSizes;
 
-/// Size limit of a list. The hashes of 256 GB take 8 MB.
+/// Size limit of an encoded list. The chunk hashes of a 256 GB model take 8 MB.
 const LIST_BYTES_MAX: usize = 16 << 20;
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/ahead/1", LIST_BYTES_MAX as u32 + 64);
 /// Smaller checkpoints are hashed in a fraction of a second, so they are not prefetched.
@@ -38,17 +38,17 @@ const BLOBS_MAX: usize = 1 << 16;
 const RETRY: Duration = Duration::from_millis(500);
 const TRIES: usize = 20;
 
-/// The importer's side: for each peer, which parts it gets and the queue of its lists. It must outlive the
-/// registration.
+/// The importer's side of prefetching. For each peer, it holds a mask of the parts that the peer gets and a queue of
+/// blob lists. Keep it until the model is registered, or the peers delete what they have prefetched.
 #[derive(Default)]
 pub(super) struct Ahead {
     peers: Vec<(Vec<bool>, UnboundedSender<Vec<BlobEntry>>)>,
-    /// Whether this machine has no outside CPU load.
+    /// Whether no other program is using this machine's CPU.
     is_idle: bool,
 }
 
 impl Ahead {
-    /// Plans a new model from its headers. Blocks.
+    /// Predicts each peer's layers from the checkpoint's headers, and opens a stream to each. Blocks.
     pub fn plan(importer: &Importer, checkpoint: &Checkpoint, parts: &[Part]) -> Self {
         let mesh = importer.view.model_inputs();
         if mesh.nodes.len() < 2 || parts.iter().map(Part::data_bytes).sum::<u64>() < CHECKPOINT_BYTES_MIN {
@@ -84,13 +84,14 @@ impl Ahead {
         Self { peers: peers.collect(), is_idle }
     }
 
-    /// The nice value for hashing. The peers finish last, so hashing yields to uploads, unless it would then also yield
-    /// to other programs.
+    /// The nice value for hashing. Uploads to peers are the bottleneck, so hashing runs at low priority, unless that
+    /// would also make it yield to other programs.
     pub fn hashing_nice(&self) -> i32 {
         if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { 7 } else { NICE_FAIR }
     }
 
-    /// Sorts the indices of parts so that the peers' come first, and no peer waits for all of another's.
+    /// Sorts part indices so that the peers' parts are hashed first, interleaved so that no peer waits for all of
+    /// another's.
     pub fn sort(&self, order: &mut [usize]) {
         const TURN_PARTS: usize = 128;
         let mut turns = BTreeMap::new();
@@ -112,7 +113,7 @@ impl Ahead {
         }
     }
 
-    /// Ends the downloads. They would disturb the benchmarks that the real plan is made from.
+    /// Stops the peers' downloads, which would disturb the benchmarks that the real plan is based on.
     pub fn stop(&self) {
         self.peers.iter().for_each(|(_, sender)| _ = sender.send(Vec::new()));
     }
@@ -124,7 +125,7 @@ pub fn decode_ahead(payload: &[u8]) -> Option<Vec<BlobEntry>> {
     list.iter().all(|blob| blob.check().is_ok()).then_some(list)
 }
 
-/// The peer's side, for one import at a time.
+/// The peer's side of prefetching. Serves one import at a time.
 pub(crate) async fn serve(mut incoming: Incoming, node: Importer) {
     while let Some((peer, mut stream)) = incoming.next().await {
         let lists = stream::unfold(&mut stream, |stream| async move {
@@ -155,8 +156,8 @@ fn source(node: &Importer, peer: PeerId) -> BlobSource {
     BlobSource { source: Source::Peer(peer), name, likelihood: Likelihood::Serves }
 }
 
-/// Fetches the listed blobs that fit, until a list is empty or a fetch fails. Returns those for which `fetch` gave a
-/// future.
+/// Fetches the listed blobs that fit in `room_bytes`, until an empty list arrives or a fetch fails. Returns the blobs
+/// whose download was started. `fetch` returns `None` to skip a blob.
 async fn download<F: Future<Output = bool>>(
     mut lists: impl Stream<Item = Vec<BlobEntry>> + Unpin,
     mut room_bytes: u64,

@@ -23,7 +23,7 @@ pub(super) const STEP: &str = "calibrating, layers";
 const TRIALS: usize = 6;
 /// Bytes per row element: the residual, the normed and the sent copy in f32, and the sum in f64.
 const VALUE_BYTES: usize = 20;
-// The planner scales losses from the error at which they are measured.
+// The planner and the calibration must use the same reference error, since the planner scales losses relative to it.
 const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 
 /// All-zero popularity for an uncalibrated model. Its shape lists the experts.
@@ -63,7 +63,7 @@ pub(super) fn calibrate(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Resu
 fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibration, String> {
     let tokens = meta.text.tokenizer.encode(CALIBRATION_TEXT, true).map_err(|error| error.to_string())?;
     let (mut experts, mut trunk) = (Experts { workspace, manifest: &meta.manifest, present: None }, Vec::new());
-    // A dense model is not run.
+    // Calibration does not run a dense model, so its trunk is not needed.
     let parts = meta.manifest.trunk.iter().filter(|_| !meta.sizes.is_dense());
     for part in parts.clone() {
         experts.go_on(0, meta.config.num_hidden_layers);

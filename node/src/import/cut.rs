@@ -18,7 +18,8 @@ use super::ahead::Ahead;
 use super::hash::hash_parts;
 use crate::base::ids;
 
-/// Batch limits. They trade peers' waiting and the work lost on interruption against one index sync per batch.
+/// Limits of a commit batch. Each batch costs one index sync, but larger ones make peers wait longer and lose more work
+/// on interruption.
 const BATCH_BYTES: u64 = 128 << 20;
 const BATCH_PARTS: usize = 1024;
 
@@ -112,8 +113,8 @@ impl<'a> Cut<'a> {
         Ok(true)
     }
 
-    /// Hashes the parts that were not hashed before, and returns the blobs of all. Only parts recorded by an earlier
-    /// release include slices.
+    /// Hashes the parts that were not hashed before, and returns the blobs of all parts. The result includes slices
+    /// only for parts that an earlier release recorded.
     ///
     /// # Errors
     /// [`CutError`]. Committed batches are reused by the next attempt.

@@ -1,4 +1,4 @@
-//! Reads a checkpoint's metadata files: those that its id covers, and the extra ones that the log carries.
+//! Reads a checkpoint's metadata files: those that the model id covers, and the extra files that are stored in the log.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -60,8 +60,8 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
 }
 
-/// Loads the tokenizer and tries the chat template. Only a new local folder is refused for its template, since the user
-/// can edit that. Any other model can be given a template once it is registered.
+/// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
+/// user can fix it. Any other model can be given a template once it is registered.
 pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, String> {
     let text = lenient_text_model(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {

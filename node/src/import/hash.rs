@@ -23,10 +23,11 @@ const THREADS_MAX: usize = 4;
 const RUN_BYTES: u64 = 64 << 20;
 const RUN_PARTS: usize = 256;
 
-/// Read rate in bytes per second above which reading twice is cheaper than filling the page cache. SATA cannot reach
-/// it.
+/// Read rate in bytes per second above which hashing bypasses the page cache, because reading the file again to load it
+/// is cheaper than filling the cache. SATA disks are slower than this.
 const FAST_DISK: f64 = 8e8;
-/// Slow reads after which a thread reads through the page cache, from where the weights are then loaded.
+/// After this many slow reads, a thread switches to the page cache, so that loading the weights need not read the disk
+/// again.
 const SLOW_READS_MAX: u32 = 256;
 
 /// Opens `path` again, unless the file that `origin` identifies has been replaced.
@@ -41,7 +42,8 @@ struct Reader<'a> {
     paths: &'a [PathBuf],
     origin: Value,
     open: RefCell<Option<(usize, File)>>,
-    /// `None` once a read was fast. Later ones may only seem slow, because the thread waits for a core.
+    /// The number of slow reads so far, or `None` once a read was fast. Later reads may seem slow only because the
+    /// thread waits for a core.
     slow_reads: Cell<Option<u32>>,
 }
 
@@ -77,8 +79,8 @@ impl Digest for ExactHash {
     }
 }
 
-/// Calls `each` with the exact blob of every part in `order`, roughly in that order, until it fails. The threads run
-/// `nice` steps below the caller.
+/// Calls `each` with the exact blob of every part in `order`, roughly in that order, until it fails. The hashing
+/// threads add `nice` to the caller's nice value.
 pub(super) fn hash_parts<E: Send>(
     parts: &[Part],
     source: &SourceFiles,

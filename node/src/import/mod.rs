@@ -63,9 +63,10 @@ use turn::Turn;
 /// The work that an import completes before it registers the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Until {
-    /// Like `Servable`, even where members help with a pull. For a mesh that is known to hold the exact weights.
+    /// Like `Servable`, but a pull makes no slices even if members help. For a mesh that is known to have enough memory
+    /// for the exact weights.
     Exact,
-    /// Slices and the calibration are left to the background.
+    /// Slicing and calibration are left to background work.
     Servable,
     Complete,
 }
@@ -96,7 +97,7 @@ pub struct Importer {
     pub imports: Imports,
     /// Checkpoints in the cloud.
     pub cloud: CloudModels,
-    /// Pulls their parts into this node's blob store.
+    /// Pulls parts of cloud checkpoints into this node's blob store.
     pub pulled: PartPuller,
     /// Cancels work on other threads.
     pub stopping: CancellationToken,
@@ -165,7 +166,7 @@ pub(crate) async fn import_until(
         rungs.insert(0, dir);
         return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
     }
-    // Ollama's name is only a default: several of its tags may have the same weights.
+    // Use Ollama's name only as a default, because several of its tags may have the same weights.
     let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
     let mut context = ImportContext::new(importer, name.filter(|_| !is_tag), called.clone()).await;
     context.ollama = ollama;

@@ -1,6 +1,7 @@
-//! Finds a model in Ollama's local store, which is only read.
+//! Finds a model in Ollama's local store, without modifying the store.
 //!
-//! `manifests/HOST/NAMESPACE/MODEL/TAG` lists a model's layers, and `blobs/sha256-HASH` holds each. One is a GGUF file.
+//! `manifests/HOST/NAMESPACE/MODEL/TAG` lists a model's OCI layers, which are stored as `blobs/sha256-HASH`. One of
+//! them is the GGUF file.
 
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -30,7 +31,8 @@ struct Layer {
 /// A model in a store.
 #[derive(Debug, Clone)]
 pub(crate) struct OllamaModel {
-    /// Its path stays the same when Ollama updates the model, so this is what a node is asked to import.
+    /// The manifest's path. A node is asked to import this path, because it stays the same when Ollama updates the
+    /// model.
     pub manifest: PathBuf,
     /// The GGUF file.
     pub file: PathBuf,
@@ -75,7 +77,7 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
         [host, namespace, model] => [host, namespace, model, tag],
         _ => return Ok(None),
     };
-    // Any other form may be a mistyped path or a Hub name, for which an unreadable store is not the cause.
+    // Report an unreadable store only for a `MODEL:TAG` name. Any other form may be a mistyped path or a Hub name.
     let is_ollamas_form = name.contains(':') && !name.contains('/');
     let mut result = Ok(None);
     for store in stores {

@@ -28,7 +28,8 @@ use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
 
-/// Time that an update waits for the old version to be removed. Longer requests continue afterwards.
+/// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
+/// old version.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
 
 /// A checkpoint whose exact blobs are on the mesh's disks.
@@ -53,7 +54,7 @@ impl Hashed {
         Self { manifest, announced: slices::announce(spec, parts), files, text }
     }
 
-    /// Stores the model's files and manifests. Blocks.
+    /// Does the slicing and calibration that cannot be deferred, and stores the model's files and manifests. Blocks.
     pub fn assemble(
         self,
         importer: &Importer,
@@ -73,16 +74,18 @@ impl Hashed {
         let mut known = context.known.iter().map(|model| &model.meta);
         let same = known.find(|meta| meta.manifest.source().same_content(&source));
         for meta in context.known.iter().map(|model| &model.meta) {
-            // Entries of an older manifest are not valid in a new one.
+            // Entries from a manifest of an older format are not valid in a new one, so adopt them only for the same
+            // model.
             if meta.manifest.format == FORMAT || same.is_some_and(|same| same.id == meta.id) {
                 adopt_slices(blobs, &mut manifest, &announced, &meta.manifest);
             }
         }
         let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
-        // A lost model of an earlier release can be recognized only by its slices.
+        // A model of an earlier release whose manifest is lost can be recognized only by its slices, so those cannot be
+        // deferred.
         let is_new = context.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
         let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
-        // Peers keep only those of the old version's slices that the new manifest lists.
+        // When replacing a sliced version, slice now: peers keep only the old slices that the new manifest lists.
         let old = context.predecessor().filter(|_| same.is_none());
         let replaces_slices = old.is_some_and(|old| old.meta.manifest.slices().any(|slices| slices.base.is_some()));
         let slices_later = until != Until::Complete
@@ -178,7 +181,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     Ok(ModelInfo { id: id.to_string(), name })
 }
 
-/// Adds `name`, by which the model was requested, as an alias unless it is in use.
+/// Adds the name by which the model was requested as an alias, unless the name is in use.
 pub(super) async fn add_source_alias(importer: &Importer, model: &ModelInfo, name: &str) {
     if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
         return;
@@ -189,7 +192,7 @@ pub(super) async fn add_source_alias(importer: &Importer, model: &ModelInfo, nam
     }
 }
 
-/// Updates the files of a registered model that its id does not cover.
+/// Updates a registered model's extra files, which its id does not cover.
 pub(super) async fn update_extra_files(importer: &Importer, id: ModelId, files: &Files) -> Result<(), String> {
     let (state, mut details) = (importer.view.mesh(), ModelDetails::default());
     let Some(record) = state.models.get(&id) else { return Ok(()) };

@@ -16,7 +16,7 @@ use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::placement::models::Unloadable;
 
-/// Qualifies a local path, since other nodes may have other files at the same path.
+/// The prefix that ties a local path to this node, since other nodes may have different files at the same path.
 fn node_prefix(importer: &Importer) -> String {
     format!("node {}: ", importer.view.node())
 }
@@ -36,8 +36,8 @@ fn revision(location: &Location) -> Option<String> {
     (revision != "main").then(|| revision.to_owned())
 }
 
-/// Whether a model that was pulled from `place` follows the revision of `asked`. Earlier releases recorded only the
-/// commit, whether or not the user had pinned it, so their Hub models are updated only by name.
+/// Whether a model that was pulled from `place` tracks the same Hub revision as `asked`. Earlier releases recorded only
+/// the commit, and not whether the user had pinned it, so their Hub models are updated only if the user gives `--name`.
 fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
     match place {
         Some(place) => place.parse().is_ok_and(|place| revision(&place) == revision(asked)),
@@ -45,7 +45,7 @@ fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
     }
 }
 
-/// The file of each segment that this node has of the exact weights of `model`.
+/// The files on this node that hold the exact weights of `model`, with one item per segment.
 fn files_of(importer: &Importer, model: &KnownModel) -> impl Iterator<Item = PathBuf> {
     let blobs = model.meta.manifest.slices().map(|slices| importer.blobs.lies_in(&slices.exact));
     blobs.flatten().flatten().filter_map(|segment| match segment {
@@ -60,8 +60,8 @@ fn version_of(checkpoint: &CloudCheckpoint) -> Option<BlobId> {
     versions.collect::<Option<String>>().map(|all| BlobId::of(all.as_bytes()))
 }
 
-/// The reason that a version of these `sizes` could not be loaded in place of `old`. If the whole mesh is already too
-/// small for `old`, any version may replace it.
+/// The reason that a version of these `sizes` could not be loaded in place of `old`. `None` if it fits, or if the whole
+/// mesh is already too small for `old`.
 fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bounds) -> Option<Unloadable> {
     let mut mesh = importer.view.model_inputs();
     if matches!(mesh.can_hold(old, bounds), Err(Unloadable::Short(it)) if it.down.is_empty() && it.pinned.is_empty()) {
@@ -90,7 +90,7 @@ impl ImportContext {
             // A ladder keeps its name when rungs are added.
             None => model.name.split("..").next() == default_name(&path).as_deref(),
         };
-        // Earlier releases recorded no place, but the blobs refer to the files.
+        // Earlier releases recorded no source path, so compare the files that the blobs refer to.
         self.find_predecessor(importer, has_default_name, |model, record| {
             let mut files = files_of(importer, model).map(|file| file == path || file.parent() == Some(&path));
             record.details.provenance.is_none() && files.next() == Some(true) && files.all(|is_there| is_there)
@@ -103,11 +103,12 @@ impl ImportContext {
             return self.locate_path(importer, path);
         }
         self.provenance.place = asked.to_string();
-        // A cached snapshot that the Hub has not confirmed may be older than the model.
+        // A cached snapshot that the Hub has not confirmed may be older than the registered model, so it replaces
+        // nothing.
         if asked.is_on_hub() && opened.cached_paths().is_some() && version_of(opened).is_none() {
             return;
         }
-        // Several tags lead to one file. The first that was pulled is its name, and the others are aliases.
+        // Several tags may resolve to one file. The first tag pulled is the model's name, and the others are aliases.
         let state = importer.view.mesh();
         let aliased = state.find(self.provenance.place.trim_start_matches("hf://"));
         let has_default_name = |model: &KnownModel| {
@@ -129,7 +130,8 @@ impl ImportContext {
         });
     }
 
-    /// Looks for a model of the same source. One that the user has named is found only by that name.
+    /// Looks for a registered model with the same source. A model with a custom name matches only if the user gives
+    /// that name again.
     fn find_predecessor(
         &mut self,
         importer: &Importer,
@@ -161,8 +163,8 @@ impl ImportContext {
         self.known.iter().find(|model| Some(model.meta.id) == self.provenance.replaces)
     }
 
-    /// Records the version of the weight files, and returns whether the predecessor's differs. This catches small
-    /// changes that sampling would miss.
+    /// Records the version of the weight files, and returns whether it differs from the predecessor's. This catches
+    /// small changes that sampling would miss.
     pub fn note_version(&mut self, importer: &Importer, checkpoint: &CloudCheckpoint) -> bool {
         let version = version_of(checkpoint);
         self.provenance.version = version;

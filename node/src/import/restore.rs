@@ -23,8 +23,8 @@ const NAME: &str = "model";
 /// Digits of the id that are appended to [`NAME`] if that is taken.
 const ID_DIGITS: usize = 8;
 
-/// Registers every unregistered model on this disk, so that `gc` and the quota spare its weights. The one of which this
-/// node has most experts gets `name`, and is returned.
+/// Registers every unregistered model on this disk, so that `gc` and the disk quota keep their weights. The model with
+/// the most experts on this node gets `name`, and is returned.
 ///
 /// # Errors
 /// There is no model to restore, or the mesh refuses it. The message gives the remedy.
@@ -92,7 +92,8 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     Ok((ModelInfo { id: id.to_string(), name }, found.len()))
 }
 
-/// The slices of a model whose log was lost before they were made, if all its exact weights are here.
+/// The lengths of the missing slices, if the log was lost before the model was sliced and all its exact weights are on
+/// this disk.
 fn missing_slices(blobs: &Blobs, meta: &ModelMeta) -> Option<Vec<SliceBytes>> {
     if meta.manifest.format != coel_store::manifest::FORMAT
         || meta.manifest.slices().any(|slices| slices.base.is_some())
@@ -114,7 +115,7 @@ struct Found {
     trunk: usize,
 }
 
-/// The models on this disk. The last has most experts here, or else most trunk parts.
+/// The models on this disk, in ascending order of local experts and then of local trunk parts.
 fn find(blobs: &Blobs) -> Vec<Found> {
     let count = |OnDisk { id, attached, manifest }| {
         let trunk = manifest.trunk.iter().filter(|part| is_held(blobs, &part.slices)).count();

@@ -88,8 +88,8 @@ pub(super) fn check_room(blobs: &Blobs, folder: &Path, bytes: u64) -> Result<(),
     ))
 }
 
-/// Adds the announced slices that `manifest` lacks. They are stored if their exact blob is here and `may_store` holds.
-/// Otherwise only their hashes are computed, and the nodes that need them make them again.
+/// Makes the announced slices that `manifest` lacks. They are stored if their exact blob is local and `may_store` is
+/// set. Otherwise only their hashes are computed, and the nodes that need the slices make them again.
 pub(super) fn complete(
     workspace: &mut dyn Workspace,
     manifest: &mut Manifest,

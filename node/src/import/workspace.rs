@@ -13,11 +13,11 @@ use super::cut::CutError;
 use super::{Importer, Progress};
 use crate::base::ids;
 
-/// Every method may block.
+/// The environment in which slicing and calibration run. Every method may block.
 pub(super) trait Workspace: Send {
     fn blobs(&self) -> &Blobs;
 
-    /// Fetches a part's exact blob if needed. If a loan is returned, the blob is deleted when that is dropped.
+    /// Fetches a part's exact blob if needed. If this returns a [`Loan`], dropping it deletes the blob.
     fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, String>;
 
     /// Yields to other work. Fails once this work is cancelled.
@@ -31,7 +31,8 @@ pub(super) trait Workspace: Send {
     }
 }
 
-/// Keeps hosting from relying on an exact blob while the guard exists. `None` if hosting needs that blob itself.
+/// Locks an exact blob for temporary use: `hosting` does not rely on the blob while the guard exists. Returns `None` if
+/// `hosting` needs the blob itself.
 pub(crate) type Borrow = dyn Fn(BlobId) -> BoxFuture<'static, Option<OwnedRwLockWriteGuard<()>>> + Send + Sync;
 
 /// A blob that is deleted when this is dropped.

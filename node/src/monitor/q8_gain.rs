@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::status::{DeploymentStatus, HopStatus};
 use crate::deployment::Deployment;
 
-/// The gain for which `--prefer speed` gives up precision.
+/// Minimum speedup worth reporting. `--prefer speed` uses the same threshold to lower the precision.
 const GAIN_MIN: f64 = 1.1;
 /// The assumed context length, that of a short chat.
 const CONTEXT_TOKENS: usize = 256;
@@ -64,7 +64,7 @@ impl Q8Gain {
                 let bytes_s = if bytes(Q8) < bytes(Exact) { q8_bytes_s } else { exact_bytes_s };
                 [bytes(Exact) as f64 / exact_bytes_s, bytes(Q8) as f64 / bytes_s]
             };
-            // One call in each layer that has experts elsewhere.
+            // One remote call for each layer that has experts on other nodes.
             let calls: BTreeMap<_, _> = replicas
                 .iter()
                 .filter(|(expert, hosts)| hop.range().contains(&expert.layer) && !hosts.contains_key(&hop.node))
@@ -75,7 +75,8 @@ impl Q8Gain {
             Some(Cost {
                 trunk_s: seconds(&|at| sizes.trunk_bytes_read(at)),
                 experts_s: seconds(&|at| sizes.pairs_per_token() * sizes.largest_expert_bytes(at)),
-                // A pool also has parts of a fixed size, which a token does not read.
+                // Take the difference of two pool sizes to exclude the KV pool's fixed overhead, which a token does not
+                // read.
                 rest_s: network_s
                     + kv_bytes(2 * CONTEXT_TOKENS).saturating_sub(kv_bytes(CONTEXT_TOKENS)) as f64 / exact_bytes_s,
             })

@@ -65,7 +65,7 @@ fn advance(progress: &mut PullProgress, what: &str, done: u64, total: u64) {
     } else if Wait::is_message(what) {
         progress.step = what.into();
     } else if progress.done_bytes == progress.total_bytes {
-        // Calibration also runs during the download, when the two steps would alternate.
+        // Show other phases only while no download is running, or the display would alternate between them.
         progress.step = what.split_once(',').map_or(what, |(step, _)| step).into();
     }
 }

@@ -66,7 +66,8 @@ pub(super) async fn open_log(
             let noted = std::fs::read(joining_path(data)).ok();
             let noted: Option<Readmitted> = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok());
             let resumes = own.is_none() && noted.is_some_and(|noted| noted.mesh == invite.mesh);
-            // An orphan's log has diverged, even if it is given its old id. It is set aside only after the admission.
+            // An orphan's log has diverged, so it joins as a new node even if it gets its old id. The log is set aside
+            // only after the admission.
             let is_orphan = orphan::is_marked(data);
             let anew = is_orphan || !resumes && own.is_none_or(|(_, mesh)| mesh != invite.mesh);
             let me = Newcomer {
@@ -106,7 +107,7 @@ pub(super) async fn open_log(
                         info!(%error, "this node has joined before; resuming with its log");
                     }
                     match open_existing(gossip, data, transport, timing).await {
-                        // It had been removed, so it did need the invite.
+                        // The node had been removed from the mesh, so the join error is the one to report.
                         Err(RunError::NoMesh(_)) => return Err(error.into()),
                         opened => opened?,
                     }
@@ -133,8 +134,8 @@ pub(super) async fn open_log(
     Ok(log)
 }
 
-/// Whether a possibly outdated log accepts calls from an invite's `issuer`. True if the issuer is not among the current
-/// `members`.
+/// Whether this node's possibly outdated log would accept Raft calls from an invite's `issuer`. Also true if the issuer
+/// is not among the current `members`.
 async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greeted]) -> bool {
     let state = mesh_state(log).borrow().clone();
     let is_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
@@ -189,8 +190,8 @@ async fn open_existing(
         log.shutdown().await;
         return Err(RunError::OtherIdentity(data.to_owned()));
     }
-    // The node was readmitted but stopped before adopting its new id. It keeps the old one until it has requested
-    // another.
+    // The node was readmitted but stopped before adopting its new id. It keeps the old id until it requests readmission
+    // again.
     let readmitted = state.node_of(&own).is_some_and(|now| now != node);
     if readmitted {
         return Ok(log);
@@ -203,7 +204,7 @@ async fn open_existing(
         return Err(RunError::NoMesh(data.to_owned()));
     }
     if !admitted {
-        // It was stopped before its log included its own admission, so only the welcome lists the members.
+        // The node stopped before its log included its own admission, so use the member list saved from the join.
         bootstrap::admit(gossip, &bootstrap::read(data));
     }
     Ok(log)

@@ -23,11 +23,11 @@ use crate::monitor::status::update_node_metrics;
 
 /// A node's [`Service`].
 pub(super) struct NodeService {
-    /// Refuses the requests that no deployment takes.
+    /// The placeholder deployment's request handler, which refuses requests that match no model.
     requests: Arc<Requests>,
     deployments: Deployments,
     dashboard: Dashboard,
-    /// The configured memory budget, which is reported until hosting has settled on one.
+    /// The configured memory budget, reported until `hosting` has determined the effective one.
     memory_bytes: u64,
     /// Present with `--api-pull`.
     puller: Option<ApiPuller>,
@@ -58,7 +58,7 @@ impl NodeService {
         self.deployment(asked).map_or_else(|| self.requests.clone(), |deployment| deployment.requests)
     }
 
-    /// `ID[:ADAPTER]` with the id of the model's new version, if it has been replaced.
+    /// Rewrites `ID[:ADAPTER]` to the id of the model's new version. `None` if the model has not been replaced.
     fn redirected(&self, asked: &str) -> Option<String> {
         let (id, adapter) = asked.split_at(asked.find(':').unwrap_or(asked.len()));
         Some(format!("{}{adapter}", self.deployments.view().mesh().successor(id.parse().ok()?)?))

@@ -31,7 +31,7 @@ const CONFIG: &str = "config.json";
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Size of the first read of a weight file. Nearly all headers are shorter.
 const HEADER_BYTES: u64 = 256 << 10;
-/// A header that takes more exact reads than this is finished by reading ahead. Granite's takes 30.
+/// Maximum [`HeaderRead::Exact`] requests per header, after which the rest is read ahead. Granite's header takes 30.
 const EXACT_READS_MAX: usize = 100;
 
 /// Strategy for reading a GGUF header, which does not state its length.
@@ -74,7 +74,7 @@ pub struct CloudCheckpoint {
     /// A stable version tag for each weight file. If the server gives none, a random tag that changes each time the
     /// checkpoint is opened.
     states: Vec<String>,
-    /// The path of each in the Hugging Face cache, if it was there when the checkpoint was opened.
+    /// The path of each weight file in the Hugging Face cache, if it was cached when the checkpoint was opened.
     cached: Vec<Option<PathBuf>>,
     /// The files that belong to the model, weights included.
     files: Vec<File>,
@@ -202,7 +202,7 @@ impl CloudCheckpoint {
         part.tensors.iter().map(|tensor| self.cached[tensor.file].as_deref()).collect()
     }
 
-    /// Its weight files in the Hugging Face cache, if all are there.
+    /// The paths of the weight files in the Hugging Face cache. `None` unless all are cached.
     pub(crate) fn cached_paths(&self) -> Option<Vec<PathBuf>> {
         self.cached.iter().cloned().collect()
     }
@@ -559,7 +559,7 @@ mod tests {
         std::fs::write(path("model.safetensors"), weights).unwrap();
         open().await.unwrap().check_head().await.unwrap();
 
-        // An index beside a file that it does not name.
+        // The index takes precedence over a `model.safetensors` that it does not list.
         let names = opened.headers().tensors().iter().map(|(name, _)| (name.to_owned(), "model-1.safetensors".into()));
         let index = serde_json::json!({"weight_map": names.collect::<serde_json::Map<_, _>>()});
         std::fs::rename(path("model.safetensors"), path("model-1.safetensors")).unwrap();

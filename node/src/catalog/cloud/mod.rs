@@ -65,10 +65,10 @@ struct Inner {
     folder: PathBuf,
     /// The origins of the registered models, by [`origin_key`].
     origins: Mutex<HashMap<blake3::Hash, Vec<Arc<CloudModel>>>>,
-    /// Temporary locations that a command has named.
+    /// Temporary download locations that commands have added with [`CloudModels::borrow_from`].
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
-    /// The rungs that were pulled through this node, each with its model and the client of that command.
+    /// For each rung that was pulled through this node: its model, and the client with the pull's credentials.
     pulled_with: Mutex<HashMap<Location, (ModelId, Arc<Client>)>>,
 }
 
@@ -100,8 +100,8 @@ impl CloudModels {
         Self { node, client: Client::new(cloud) }
     }
 
-    /// A handle for one command, whose variables override the node's. They are dropped when the command ends, except
-    /// for [a ladder that it has pulled](Self::keep_credentials).
+    /// A handle for one command, whose environment variables override the node's. The variables are dropped when the
+    /// command ends, unless [kept for a ladder](Self::keep_credentials) that it pulled.
     pub(crate) fn for_command(&self, variables: &Environment) -> Self {
         let cloud = match &self.client.cloud {
             Ok(cloud) => cloud.for_command(variables),
@@ -167,7 +167,8 @@ impl CloudModels {
         self.set_origins(Some(location), manifest, None);
     }
 
-    /// Like [`Self::serve_from`], also for the recorded ranges of each rung. `manifest` is the registered one.
+    /// Like [`Self::serve_from`], but also records the origin of each rung's hashed ranges. `manifest` is the
+    /// registered manifest, without rungs.
     pub(crate) fn set_origins(&self, source: Option<Location>, manifest: &Manifest, ladder: Option<&Ladder>) {
         let rungs = ladder.into_iter().flat_map(Ladder::iter).filter(|(_, it)| !it.is_registered || source.is_none());
         let rungs = rungs.filter_map(|(_, rung)| Some((rung.location.as_ref()?.parse().ok()?, Some(rung))));

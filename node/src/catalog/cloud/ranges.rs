@@ -1,7 +1,7 @@
 //! Downloads parts whose hashes are not known yet.
 //!
-//! A GGUF file stacks a layer's experts in each tensor, so neighboring experts share one request per tensor. No byte of
-//! another part is read.
+//! A GGUF file stacks a layer's experts in each tensor, so neighboring experts share one request per tensor. Only the
+//! bytes of the requested parts are read.
 
 use std::collections::VecDeque;
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Opens the files of a ladder, whose download goes on after the command that pulled it.
+//! Opens the remote files of a ladder, which keep downloading after the pull command has ended.
 //!
 //! That command's credentials stay in this process's memory, and are used for these files only.
 

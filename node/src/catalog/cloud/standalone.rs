@@ -1,4 +1,4 @@
-//! Remote checkpoints for commands that run without a node: their headers, or a download into the Hugging Face cache.
+//! Reads headers and downloads remote checkpoints for commands that run without a node.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -31,13 +31,14 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
     showing(cloud.waits(), open).await
 }
 
-/// The snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after the
-/// headers have shown that the model is supported. `progress` gets the bytes done and their total.
+/// Returns the snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after
+/// the headers have shown that the model is supported. `progress` gets the downloaded and total bytes.
 ///
-/// For a GGUF model it is the path of its first file. One that is not on the Hub is copied to coel's own cache.
+/// For a GGUF model, returns the path of its first file. A GGUF model that is not on the Hub is downloaded to coel's
+/// own cache.
 ///
 /// # Errors
-/// [`CloudError`]. What was downloaded is kept.
+/// [`CloudError`]. Partial downloads are kept.
 pub async fn download(location: &Location, progress: impl FnMut(u64, u64) + Send) -> Result<PathBuf, CloudError> {
     let checkpoint = headers(location).await?;
     checkpoint.check_ngram_hash().await?;
@@ -53,7 +54,7 @@ pub async fn download(location: &Location, progress: impl FnMut(u64, u64) + Send
     Ok(checkpoint.gguf_file().map(|file| snapshot.join(file)).unwrap_or(snapshot))
 }
 
-/// Runs `work`, and prints its waits on stderr unless the log does.
+/// Runs `work`, and prints its retry delays to stderr unless they are already logged.
 async fn showing<T>(mut waits: Waits, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     loop {

@@ -150,8 +150,8 @@ pub(super) mod tests {
 
     pub const MODEL: ModelId = ModelId([9; 32]);
 
-    /// Node 2 serves 0.0 at Q4. It is assigned 0.1 at exact precision, but still serves that at Q4. Nodes 2 and 3 have
-    /// the trunk.
+    /// Node 2 serves expert 0.0 at Q4. It is assigned 0.1 at exact precision, but still serves it at Q4. Nodes 2 and 3
+    /// have the trunk.
     pub fn placement() -> Placement {
         let replica = |precision, ready| BTreeMap::from([(NodeId(2), Replica { precision, ready })]);
         let replicas = [

@@ -1,8 +1,8 @@
 //! Chooses the blobs to evict from a full disk. Pure.
 //!
 //! A blob is evictable only if another live node has it, or has exact weights to derive it from. A model that runs on
-//! this node also keeps the parts assigned to the node. If two nodes each rely on the other's copy, promises let only
-//! one of them delete its own. A ladder's [disposable] ranges need no other copy.
+//! this node also keeps the parts assigned to the node. If two nodes each rely on the other's copy, promises
+//! ([`coel_store::Blobs::promise`]) let only one of them delete it. A ladder's [disposable] ranges need no other copy.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ pub(crate) struct Tenant<'a> {
 pub(crate) struct Evictable {
     pub id: BlobId,
     pub bytes: u64,
-    /// The nodes to rely on, each with the blob that it has: this one, or its exact weights.
+    /// The other nodes that have a copy, each with the id of that copy: the same blob, or its exact weights.
     pub copies: Vec<(NodeId, BlobId)>,
     /// Whether it can be deleted without a copy on another node.
     pub is_disposable: bool,
@@ -37,8 +37,8 @@ pub(crate) struct Evictable {
     pub is_fallback: bool,
 }
 
-/// The `files` that all of their tenants allow to be evicted, least recently used first. `held` lists the blobs of the
-/// other live nodes.
+/// The `files` that every model using them allows to be evicted, least recently used first, with fallback rungs last.
+/// `held` lists the blobs of the other live nodes.
 pub(crate) fn evictable(
     tenants: &[Tenant<'_>],
     files: &BTreeMap<BlobId, u64>,

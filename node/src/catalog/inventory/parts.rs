@@ -38,7 +38,7 @@ pub struct ModelPart<'a> {
     pub name: PartName,
     /// Its index among the experts, or among the parts of the trunk.
     pub index: usize,
-    /// Its blobs, the exact one first. A file has only that one. A ladder's part lists its rungs instead, the lowest
+    /// Its blobs, with the exact one first. A file has only an exact blob. For a ladder, these are the rungs, lowest
     /// first.
     pub blobs: Vec<(Slice, &'a BlobEntry)>,
 }
@@ -106,7 +106,7 @@ impl<'a> ModelPart<'a> {
     }
 }
 
-/// The precision that a slice completes, which is the slot of a ladder's rung.
+/// The precision that a slice completes. For a ladder, this is the slot of the rung that the slice represents.
 pub(crate) fn slot_of(slice: Slice) -> Precision {
     match slice {
         Slice::Base => Precision::Q4,

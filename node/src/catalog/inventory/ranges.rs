@@ -8,8 +8,8 @@ use coel_store::{BlobId, Manifest, Precision};
 use super::parts::{ModelPart, slot_of};
 use super::share::DiskShare;
 
-/// The blobs that may be deleted even if no peer has them: ranges of higher cloud rungs that are not `needed`. The
-/// lowest rung, the registered file and local files have none.
+/// The blobs that may be deleted even if no peer has them: ranges of higher cloud rungs that are not `needed`. Ranges
+/// of the lowest rung, of the registered file and of local files are never disposable.
 pub(crate) fn disposable(manifest: &Manifest, ladder: Option<&Ladder>, needed: &DiskShare) -> BTreeSet<BlobId> {
     let Some(ladder) = ladder else { return BTreeSet::new() };
     let (mut cached, mut kept) = (BTreeSet::new(), BTreeSet::new());
@@ -33,8 +33,9 @@ pub(crate) mod tests {
     use super::super::parts::tests::{id, manifest};
     use super::*;
 
-    /// The parts of [`manifest`] in cloud files, of which the first is registered. A blob's content is its name, such
-    /// as `0.1 low`, so longer names are higher rungs. All rungs share the blob `head`, and expert 1.1 is not recorded.
+    /// A ladder with the parts of [`manifest`] and one cloud file per name. The first file is the registered one. A
+    /// blob's content is its name, such as `0.1 low`, so longer names are higher rungs. All rungs share the blob
+    /// `head`, and the hash of expert 1.1 is not recorded.
     pub fn ladder(names: &[&str], change: fn(&mut Rung)) -> (Manifest, Ladder) {
         let entries = |rung: &str| {
             let name = |part: &str| if part == "head" { part.into() } else { format!("{part} {rung}") };

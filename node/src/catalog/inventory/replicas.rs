@@ -3,7 +3,7 @@
 //! Every node computes this plan from the same adverts and fetches its own share. An offline disk's copies count, but
 //! it is assigned no new ones. Progress only raises a disk's rank, so a plan stays the same while it is carried out.
 //!
-//! Of a ladder, only the lowest rung is counted and copied.
+//! For a ladder, only the lowest rung is counted and copied.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use super::parts::{ModelPart, PartName};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Contents {
     Everything,
-    /// The blobs in its index, and those of them whose files are gone.
+    /// `holds` has the blobs in the member's index, and `lost` the subset whose files are missing.
     Listed {
         holds: Holdings,
         lost: Option<Holdings>,
@@ -69,7 +69,7 @@ impl PartialEq for Stored {
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct DiskFacts {
     pub replicas: usize,
-    /// Earlier ones get space first.
+    /// In order of priority for disk space.
     pub models: Vec<Stored>,
     pub disks: BTreeMap<NodeId, MemberDisk>,
 }
@@ -77,11 +77,11 @@ pub(crate) struct DiskFacts {
 /// The contribution of a local blob to the replica count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Worth {
-    /// None: other blobs form the node's copy of the part.
+    /// Does not count: other blobs form the node's copy of the part.
     Extra,
-    /// It belongs to a copy, and enough live members have another.
+    /// Part of a copy that is surplus, because enough other live members have one.
     Surplus,
-    /// It belongs to one of the wanted copies.
+    /// Part of a copy that the replica count requires.
     Replica,
 }
 
@@ -109,7 +109,8 @@ pub(crate) struct ReplicationPlan {
     pub worth: BTreeMap<BlobId, Worth>,
 }
 
-/// Plans as seen from `own`. Complete copies of all models get space before any copy that is spread over several disks.
+/// Computes the plan as seen from node `own`. Space goes first to complete copies of all models, then to copies that
+/// are spread over several disks.
 pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> ReplicationPlan {
     let is_listed =
         |model: &&Stored| facts.disks.values().all(|it| it.models.get(&model.id) != Some(&Contents::Unlisted));
@@ -138,7 +139,7 @@ pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> ReplicationPlan {
     plan
 }
 
-/// The slices of one part on one disk, a bit for each.
+/// A bit set of the slices of one part on one disk.
 type Held = u8;
 
 fn bit(slice: Slice) -> Held {
@@ -166,7 +167,7 @@ fn best(part: &ModelPart<'_>, held: Held) -> Option<Precision> {
 struct Row<'a> {
     index: usize,
     part: ModelPart<'a>,
-    /// The highest precision that exists within the bounds, and the lower bound.
+    /// `needed` is the highest existing precision, capped at the upper bound. `lowest` is the lower bound.
     needed: Precision,
     lowest: Precision,
     /// Indexed by disk: the current slices, and those after the plan is carried out.
@@ -193,7 +194,7 @@ impl Row<'_> {
     }
 }
 
-/// One model on all disks, which are numbered in the order of their nodes.
+/// The replication state of one model on all disks. Disks are indexed in node id order.
 struct Table<'a> {
     model: ModelId,
     replicas: usize,
@@ -227,7 +228,7 @@ impl<'a> Table<'a> {
         Self { model: model.id, replicas: facts.replicas, nodes, disks, rows, keepers: BTreeMap::new() }
     }
 
-    /// Adds keepers of a complete copy at `ceiling`, until there are enough.
+    /// Assigns complete copies at precision `ceiling` to disks, until the replica count is reached.
     fn choose_keepers(&mut self, ceiling: Precision, own: Option<usize>, rooms: &mut [u64]) {
         let total: u64 = self.rows.iter().map(|row| row.lacking_bytes(0, ceiling)).sum();
         let lacks =
@@ -266,8 +267,8 @@ impl<'a> Table<'a> {
         lacking.map(|(_, blob)| blob.bytes).sum()
     }
 
-    /// Brings every part to `copies` on any disks with free space. All or nothing, since a partial copy of a model
-    /// protects nothing.
+    /// Assigns each part to disks with free space until it has `copies` copies. All or nothing, since an incomplete
+    /// copy cannot keep the model available.
     fn spread(&mut self, copies: usize, ceiling: Precision, rooms: &mut [u64]) {
         let (mut left, mut chosen) = (rooms.to_vec(), Vec::new());
         for (at, row) in self.rows.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The parts of a model that one node holds or is to hold, when it may run only some of the layers.
+//! The parts of a model that one node holds or is assigned. The node may run only some of the layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

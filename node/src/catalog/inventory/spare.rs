@@ -2,7 +2,7 @@
 //!
 //! Blobs that the node serves or is assigned are kept, and so is the last copy of a blob in the mesh. Exact weights
 //! count as a copy of their slices. Promises ([`coel_store::Blobs::promise`]) prevent all holders from deleting a blob
-//! at once. Hosting may discard more than this to meet a budget.
+//! at once. To meet a disk budget, `hosting` may delete more than this module allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 

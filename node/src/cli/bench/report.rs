@@ -15,7 +15,7 @@ use crate::config::Size;
 /// The value of `--model` if none was given.
 pub(super) const NO_MODEL: &str = "(synthetic)";
 
-/// Prints the report, and then fails if it has no speed figures.
+/// Prints the report. Fails after printing if the speed could not be measured.
 pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
     let (device, executor, threads) = (local.device()?, local.executor(), local.threads());
     let is_synthetic = local.dir() == Path::new(NO_MODEL);

@@ -22,7 +22,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Node {
     /// Display name.
     pub name: String,
-    /// Without `/v1`.
+    /// The base URL, without `/v1`.
     pub url: String,
 }
 
@@ -117,7 +117,7 @@ impl ChatApi {
         Some(listing["nodes"].as_array()?.iter().filter_map(parse).collect())
     }
 
-    /// Starts a streamed reply. A silent node counts as lost only if `has_alternative`.
+    /// Starts a streamed reply. [`SILENCE_TIMEOUT`] applies only if there is another node to try (`has_alternative`).
     pub async fn send(&self, node: &Node, body: &Value, has_alternative: bool) -> Result<ReplyStream, ReplyError> {
         let silence_max = if has_alternative { SILENCE_TIMEOUT } else { Duration::MAX };
         let response =
@@ -154,7 +154,7 @@ impl ReplyStream {
             let chunk = unless_silent(self.silence_max, self.response.chunk()).await;
             match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {
                 Ok(chunk) if !events.read(&chunk, &mut on_delta)? => {}
-                // Only the usage is missing after the finish reason.
+                // An error after the finish reason loses only the usage, so it is ignored.
                 Err(error) if !events.has_finish_reason => return Err(error),
                 _ => return Ok(events.finished),
             }

@@ -103,7 +103,7 @@ impl Failover {
                 }
                 cause.get_or_insert(error);
             }
-            // The others may have to take over the lost node's layers or experts first.
+            // The remaining nodes may first have to take over the lost node's layers or experts.
             let may_wait = nodes.len() > 1 && lost_at.is_some_and(|at| at.elapsed() < WAIT_MAX);
             match not_ready {
                 Some(why) if may_wait => {
@@ -128,7 +128,8 @@ impl Failover {
 struct PartialReply {
     reasoning: String,
     content: String,
-    /// A lower bound on its tokens: a token that ends inside a character has no delta.
+    /// The number of deltas. A lower bound on the token count, because a token that ends inside a character has no
+    /// delta.
     deltas: u64,
 }
 
@@ -141,7 +142,7 @@ impl PartialReply {
         }
     }
 
-    /// Writes `text` to stderr, on a line of its own if that is the terminal that shows the reply.
+    /// Writes `text` to stderr, after a line break if part of the reply has been printed.
     fn note(&self, text: &str) {
         note(format_args!("{}({text})", if self.deltas > 0 { "\n" } else { "" }));
     }

@@ -66,7 +66,7 @@ impl LineEditor {
     }
 }
 
-/// Not `spawn_blocking`: the runtime's shutdown would wait for an abandoned read.
+/// Runs `work` on a new thread. With `spawn_blocking`, the runtime's shutdown would wait for an abandoned read.
 pub async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, result) = oneshot::channel();
     std::thread::Builder::new().name("stdin".into()).spawn(move || drop(sender.send(work())))?;

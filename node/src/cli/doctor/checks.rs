@@ -26,8 +26,8 @@ const OPEN_FILES_MIN: usize = 1024;
 /// The smallest clock offset that is reported. Smaller ones are harmless.
 const CLOCK_OFFSET_MIN: Duration = Duration::from_secs(5);
 
-/// The check that relays the node's warnings. They have no remedy, because they include their own advice and some only
-/// describe a risk.
+/// The name of the check that shows the node's warnings. These findings have no remedy, because warnings include their
+/// own advice and some only describe a risk.
 const WARNING: &str = "warning";
 /// The readiness check, under the name that it has in JSON.
 const SERVING: &str = "answers";
@@ -229,8 +229,8 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
 /// Context that explains why a live peer may hold no experts.
 #[derive(Debug, Default)]
 pub struct Idle {
-    /// All models, unless one has the whole mesh to itself. If this is set, the other fields describe only the default
-    /// model.
+    /// All models, unless the default model has every node's whole budget. If set, the other fields describe only the
+    /// default model.
     pub models: Option<Vec<ModelSummary>>,
     /// Whether a model is placed.
     pub is_placed: bool,

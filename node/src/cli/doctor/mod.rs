@@ -37,7 +37,7 @@ pub struct Doctor {
 }
 
 impl Doctor {
-    /// Prints a line for each check, and fails if anything needs to be done.
+    /// Prints a line for each check, and fails if any check finds a problem.
     pub async fn run(self) -> Result<(), Failure> {
         let config = self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?.config;
         let status = match ask::<FullStatus>(&config.data, &Request::Status, |_, _, _| ()).await {
@@ -73,7 +73,7 @@ fn machine(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     let budget = status.map_or(config.limits.host_bytes(), |status| status.own.host_budget_bytes);
     // The folder may not exist yet.
     let folder = config.data.ancestors().find(|folder| folder.exists()).unwrap_or(&config.data);
-    // A running node may belong to another user.
+    // Skip the permission check for a running node, which may belong to another user.
     let usable = if status.is_some() { Ok(()) } else { target::check_folder(&config.data) };
     let free_bytes = usable.and_then(|()| free_disk_bytes(folder)).map_err(|error| error.to_string());
     let free_bytes = free_bytes.map_err(|error| error.replacen(&format!("{}: ", config.data.display()), "", 1));

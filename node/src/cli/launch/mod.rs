@@ -21,7 +21,7 @@ use crate::config::{DataArgs, Flags};
 use crate::control::Scope;
 use recipe::{Agent, Recipe, Target};
 
-/// What `--print` shows in place of the API key.
+/// The placeholder for the API key in the output of `--print`.
 const HIDDEN_KEY: &str = "<API key>";
 
 /// The arguments of `coel launch`.

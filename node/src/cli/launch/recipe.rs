@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use coel_api::service::ModelInfo;
 use serde_json::{Value, json};
 
-/// The agents give up after 5 or 10 minutes, and a CPU may need longer for a first prompt.
+/// Request timeout. The agents default to 5 or 10 minutes, and the first prefill on a CPU may take longer.
 const TIMEOUT_MS: u64 = 3_600_000;
-/// Claude Code and opencode keep a reply's maximum free in the context, and both default to 32,000.
+/// Claude Code and opencode reserve the maximum reply length in the context, and both default to 32,000 tokens.
 const REPLY_TOKENS_MAX: u64 = 8192;
-/// For an agent that insists on a key when the node has none.
+/// Dummy API key, for agents that require one when the node has none.
 const NO_KEY: &str = "unused";
 
 const CODEX_INSTRUCTIONS: &str = "You are a coding agent in the user's working directory. Read files and run commands with \
@@ -44,7 +44,7 @@ const CLAUDE_MODELS: [&str; 7] = [
     "ANTHROPIC_SMALL_FAST_MODEL",
     "CLAUDE_CODE_SUBAGENT_MODEL",
 ];
-/// The context from which Claude Code has room for all its tools, which add about 30 kB to its prompt.
+/// Minimum context length for loading all of Claude Code's tools up front. They add about 30 kB to its prompt.
 const CLAUDE_ALL_TOOLS_TOKENS: u64 = 65_536;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -90,8 +90,8 @@ impl Target {
         (self.context_tokens / 4).clamp(1, REPLY_TOKENS_MAX)
     }
 
-    /// The model's name, or its id if an agent or a shell would read a meaning into the name. Claude Code takes a name
-    /// that resembles one of its own for that model, with that model's context length.
+    /// The model's name, or its id if an agent or a shell would misinterpret the name. Claude Code treats a name that
+    /// resembles a Claude model as that model, and assumes its context length.
     fn model_for(&self, agent: Agent) -> &str {
         let name = self.model.name.to_ascii_lowercase();
         let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -120,9 +120,9 @@ impl Agent {
         format!("{} is not on PATH; install it with `npm install -g {package}`", self.program())
     }
 
-    /// A context that holds the agent's first prompt, what it keeps free, and a few files. Codex and opencode begin
-    /// with about 30 kB. Claude Code begins with 16,000 tokens, and compacts 13,000 tokens plus one reply before the
-    /// end.
+    /// Minimum context length: the agent's first prompt, its reserved space, and a few files. The first prompt of Codex
+    /// and opencode has about 30 kB. That of Claude Code has 16,000 tokens, and it compacts when only 13,000 tokens
+    /// plus one reply are left.
     fn context_tokens_min(self) -> u64 {
         match self {
             Self::Codex | Self::Opencode => 16_384,
@@ -208,8 +208,8 @@ fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
     Ok(recipe)
 }
 
-/// Moves Codex's `-c` flags before its subcommand. In some versions, one after it drops all earlier ones and with them
-/// the provider.
+/// Moves Codex's `-c` flags before its subcommand. In some versions, a `-c` after the subcommand discards all earlier
+/// ones, including the provider settings.
 fn overrides_first(args: &[OsString]) -> Vec<OsString> {
     let (mut overrides, mut others, mut args) = (Vec::new(), Vec::new(), args.iter().cloned().peekable());
     while let Some(arg) = args.next_if(|arg| arg != "--") {
@@ -229,7 +229,7 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
         ("CLAUDE_CODE_MAX_OUTPUT_TOKENS", target.reply_tokens().to_string()),
         ("API_TIMEOUT_MS", TIMEOUT_MS.to_string()),
         ("CLAUDE_STREAM_IDLE_TIMEOUT_MS", TIMEOUT_MS.to_string()),
-        // A line at the start of the prompt that changes between conversations.
+        // Disables a line at the start of the prompt that changes between conversations and defeats the prefix cache.
         ("CLAUDE_CODE_ATTRIBUTION_HEADER", "0".into()),
     ]);
     // The user's settings.json outranks variables, and `--settings` outranks that file. The variables still apply if
@@ -237,7 +237,7 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
     let mut all_args = vec!["--settings".into(), json!({ "env": set }).to_string().into()];
     all_args.extend_from_slice(args);
     set.extend([
-        // Makes it ignore the provider, address and credentials in settings.json.
+        // Makes Claude Code ignore the provider, address and credentials in settings.json.
         ("CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST", "1".into()),
         ("ANTHROPIC_BASE_URL", format!("http://{}", target.address)),
         ("ANTHROPIC_AUTH_TOKEN", target.api_key.as_deref().unwrap_or(NO_KEY).into()),
@@ -269,7 +269,7 @@ fn opencode(target: &Target, args: &[OsString]) -> Recipe {
             "models": { model: { "limit": { "context": target.context_tokens, "output": target.reply_tokens() } } },
         } },
     });
-    // opencode expands these before it parses the text. They can occur only inside a string.
+    // Escape `{env:` and `{file:`, which opencode expands before it parses the JSON. They can occur only in strings.
     let config = config.to_string().replace("{env:", r"\u007benv:").replace("{file:", r"\u007bfile:");
     Recipe { args: args.to_vec(), set: [("OPENCODE_CONFIG_CONTENT", config)].into(), ..Recipe::default() }
 }

@@ -94,7 +94,7 @@ impl Eval {
         if self.policies {
             check_files()?;
             self.local.fetch()?;
-            // Each policy reads them again.
+            // Each policy rereads the files, so streams are copied first.
             let copies = texts.iter().map(|text| Rereadable::new(text)).collect::<Result<Vec<_>, _>>()?;
             let texts = &copies.iter().map(|copy| copy.path().to_owned()).collect::<Vec<_>>();
             let questions = self.measure.qa.as_deref().map(Rereadable::new).transpose()?;

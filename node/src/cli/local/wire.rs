@@ -80,7 +80,8 @@ impl LossyArgs {
         or_unset(&self.fuse).into_iter().flat_map(with).filter(|_| self.flag().is_some()).collect()
     }
 
-    /// The coarsest precision that `wire` allows the model in `dir`, and the reduction of each setting on a slow link.
+    /// Returns the coarsest precision that `wire` allows for the model in `dir`, and the reduction that each fusion and
+    /// pruning setting gives on a slow link.
     pub fn resolve(
         &self,
         wire: WireSetting,
@@ -133,7 +134,7 @@ impl LossyArgs {
     }
 }
 
-/// `None` for slices: calibration needs the exact weights.
+/// Measures the error of rounding, fusion and pruning. `None` for a sliced model: calibration needs the exact weights.
 fn calibrate(dir: &Path, text: &TextModel, threads: usize) -> Result<Option<(WireCosts, LossyCosts)>, Failure> {
     let ModelFolder::Checkpoint(checkpoint) = ModelFolder::open(dir)? else { return Ok(None) };
     let mut tokens = text.tokenizer.encode(CALIBRATION_TEXT, true)?;

@@ -22,7 +22,7 @@ pub enum Policy {
         /// The same seed gives the same choice.
         seed: u64,
     },
-    /// Upgrades the most popular experts first, as in the paper.
+    /// Upgrades the most popular experts first, as in the CoEL paper.
     Popularity,
     /// Ranks experts by popularity times measured sensitivity, as the planner does.
     ExpectedLoss,

@@ -44,7 +44,7 @@ pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &FullStatus)
     narrow::wrapped(out, |out| problems(out, models))
 }
 
-/// Columns that no model has a value for are left out, and those from `first_number` on are right-aligned.
+/// Builds a table without the columns that are empty for every model. Columns from `first_number` on are right-aligned.
 fn model_table(columns: &[Column<'_>], first_number: &str, models: &[ModelSummary]) -> Table {
     let columns: Vec<_> =
         columns.iter().filter(|(_, cell)| models.iter().any(|model| !cell(model).is_empty())).collect();

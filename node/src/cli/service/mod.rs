@@ -88,7 +88,7 @@ impl Service {
     }
 }
 
-/// The unit for the node on `data`. Refuses what `coel up` would refuse.
+/// Builds the service unit for the node on `data`. Rejects flags that `coel up` would reject.
 fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure> {
     let data = std::path::absolute(data)?;
     let up = ["coel".into(), "up".into(), "--data".into(), data.clone().into()];
@@ -159,8 +159,8 @@ fn carried(unit: &Unit) -> Vec<String> {
     lines.into_iter().flatten().collect()
 }
 
-/// Writes the unit to `path`, and writes or removes its environment file. Returns the variables that only the previous
-/// files had.
+/// Writes the unit to `path`, and writes or removes its environment file. Returns the names of the variables that the
+/// previous installation set and this one does not.
 fn write_files(manager: &dyn Manager, unit: &Unit, path: &Path) -> io::Result<BTreeSet<String>> {
     let file = &unit.environment_file;
     let before = [path, file].map(|path| std::fs::read_to_string(path).unwrap_or_default()).join("\n");

@@ -22,10 +22,10 @@ const NAMES: [&str; 8] = [
 /// Variables that are not inherited: the unit names the data folder, a member needs no invite, and the system sets the
 /// home folder of the service's user.
 const LEFT_OUT: [&str; 3] = ["COEL_DATA", "COEL_INVITE", coel_os::folders::HOME];
-/// A name with one of these words holds a secret, unless it holds a path.
+/// A variable whose name contains one of these words is a secret, unless its value is a path.
 const SECRET_WORDS: [&str; 9] =
     ["TOKEN", "KEY", "SECRET", "PASSWORD", "PASSWD", "CREDENTIALS", "AUTH", "AUTHORIZATION", "SAS"];
-/// Last words of names that hold a path.
+/// A variable whose name ends in one of these words holds a path.
 const PATH_WORDS: [&str; 10] =
     ["HOME", "CACHE", "PATH", "FILE", "DIR", "PREFIX", "ENV", "FILES", "FILENAMES", "MODELS"];
 /// Variables that hold lists of paths.

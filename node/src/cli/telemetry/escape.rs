@@ -37,7 +37,7 @@ impl Visit for Escaping<'_> {
     }
 }
 
-/// Takes one JSON record in each write. The JSON formatter has no hook for the fields of events.
+/// A writer that escapes and abridges JSON records, one per write. The JSON formatter has no hook for event fields.
 pub struct JsonLines<W>(pub W);
 
 impl<W: Write> Write for JsonLines<W> {

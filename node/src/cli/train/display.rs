@@ -90,7 +90,7 @@ pub(super) enum Destination {
         id: String,
     },
     Folder(PathBuf),
-    /// It failed the gate, and is kept in this folder.
+    /// The adapter failed the acceptance gate, and is kept in this folder.
     Refused(PathBuf),
 }
 

@@ -9,7 +9,7 @@ use coel_store::ExpertId;
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::config::spelling;
 
-/// Ranges with an end this high or higher are checked against the model before they are expanded.
+/// Ranges that end at or above this number are checked against the model before they are expanded.
 const EXPANDED_MAX: u64 = 1024;
 
 /// A layer and an expert index, not yet checked against a model.

@@ -14,7 +14,8 @@ use super::{AdapterRequest, Published};
 use crate::control::{ControlError, Reply, Scope, connect};
 use crate::deployment::adapters::AdapterStatus;
 
-/// The adapter that `only` names, or else all of the scope's model. If the scope names none, those of every model.
+/// Lists the adapter named `only`, or else all adapters of the scope's model. If the scope names no model, lists those
+/// of every model.
 pub(crate) async fn list(scope: Scope<'_>, only: Option<&str>) -> Result<Vec<AdapterStatus>, ControlError> {
     let (scope, only) =
         only.map(|only| scope.of_adapter(only)).map_or((scope, None), |(scope, only)| (scope, Some(only)));
@@ -32,7 +33,7 @@ pub(crate) async fn pinned_id(scope: Scope<'_>, reference: &str) -> Result<Strin
     ask(scope, AdapterRequest::Resolve { reference: reference.into() }).await
 }
 
-/// Makes the version that `reference` names current, or else the one before the current one.
+/// Rolls back to the version in `reference`, or to the previous version if it has none.
 pub(crate) async fn roll_back(scope: Scope<'_>, reference: &str) -> Result<Published, ControlError> {
     let (scope, reference) = scope.of_adapter(reference);
     ask(scope, AdapterRequest::RollBack { reference: reference.into() }).await

@@ -46,18 +46,18 @@ pub(crate) struct Mesh {
     model: ModelId,
     data: PathBuf,
     run: u64,
-    /// While it is open, the node does not count this process as outside load.
+    /// While this connection is open, the node does not count this process as load from another program.
     _connection: Connection,
 }
 
-/// One attempt to train. Dropping the stages frees them on their nodes.
+/// The stages of one training attempt. Dropping them frees their memory on the nodes.
 pub(crate) struct MeshRoute {
     base: Base,
-    /// For a model with layers that read tokens.
+    /// Lookup for the tables indexed by token id, if the model has n-gram embeddings or hash routers.
     tables: Option<Tables>,
     /// In layer order.
     stages: Vec<Box<dyn Stage>>,
-    /// One line for each stage.
+    /// A line of text about each stage.
     pub description: Vec<String>,
 }
 
@@ -145,7 +145,7 @@ impl Mesh {
         Ok(MeshRoute { base, tables, stages, description })
     }
 
-    /// Has the node on this machine fetch the tables that layers read by token.
+    /// Makes the local node fetch the tables that are indexed by token id, and returns a lookup function for them.
     fn tables(&self, job: Job, progress: Progress<'_>) -> anyhow::Result<Tables> {
         let locate = |fault: Fault| fault.map(|why| format!("this node cannot read the model's token tables: {why}"));
         let mut connection = Connection::open(&self.data, &Ask::Tables(job))?;
@@ -205,7 +205,7 @@ fn prepare(remotes: &mut [Remote], progress: Progress<'_>) -> Result<Vec<Ready>,
     Ok(ready.into_iter().flatten().collect())
 }
 
-/// A stage on some node, reached through the local one.
+/// A training stage on any node, reached through the local node.
 struct Remote {
     connection: Connection,
     /// Such as `layers 0-11 on node a`.

@@ -25,7 +25,7 @@ enum BlobRole<'a> {
     Manifest,
 }
 
-/// Hashes every blob but those of other models; with `repair`, replaces damaged ones.
+/// Hashes every blob, except those that only models outside `stocks` use. With `repair`, replaces damaged ones.
 ///
 /// # Errors
 /// The index cannot be read.
@@ -152,7 +152,7 @@ async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
     }
 }
 
-/// Deletes a damaged range that need not be replaced. Returns whether it is gone.
+/// Deletes a damaged ladder range that need not be replaced. Returns whether that succeeded.
 async fn drop_range(stock: &Stock, id: BlobId) -> bool {
     let blobs = stock.blobs.clone();
     let dropped = run_blocking(move || blobs.discard(&id)).await;
@@ -190,7 +190,7 @@ fn needs_peers(stock: &Stock) -> String {
     format!("start the node and repair again: its peers may have it (`coel up --data {}`)", stock.data.display())
 }
 
-/// Replaces the manifest, or deletes a damaged blob that is no part of the model.
+/// Replaces a damaged manifest, or deletes a damaged blob that does not belong to the model.
 async fn replace_other(stock: &Stock, id: BlobId) -> Result<(), String> {
     let (blobs, manifest) = (stock.blobs.clone(), stock.manifests().remove(&id));
     let replaced = run_blocking(move || {

@@ -27,7 +27,7 @@ use crate::mesh::weights::census::Census;
 /// The files cannot be listed or deleted.
 pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk: &Talk) -> Result<Report, String> {
     let (stock, judging) = (stocks.any(), stocks.clone());
-    // An import that begins meanwhile may reuse blobs that belong to no model now.
+    // Track blob use, because an import that begins meanwhile may reuse blobs that now belong to no model.
     let _tracker = stock.blobs.track();
     let mut judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
     offer_inventories(stocks).await;
@@ -84,7 +84,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
                 }
                 talk.did(step(Did::Dropped, file)).await;
             }
-            // Another node has been promised this copy in place of its own.
+            // Another node is deleting its copy and relies on this one, so this copy is no longer surplus.
             Err(BlobError::Busy { .. }) if census.plan.worth.get(&file.id) == Some(&Worth::Surplus) => {
                 replica_bytes += file.bytes;
             }
@@ -185,7 +185,8 @@ async fn verified_elsewhere(
     holders: &mut BTreeMap<BlobId, BTreeSet<NodeId>>,
 ) -> BTreeSet<BlobId> {
     let Some(running) = &stock.running else { return BTreeSet::new() };
-    // The holders of each blob or of its exact weights. The list is popped, so holders of exact weights are asked last.
+    // The holders of each blob or of its exact weights. The list is popped from the end, so holders of exact weights
+    // are asked last.
     let mut keepers: BTreeMap<BlobId, Vec<(NodeId, BlobId)>> = BTreeMap::new();
     let copies = shares.holders(stock);
     for part in ModelPart::all(&stock.manifest) {
@@ -231,7 +232,7 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
     let Stock { blobs, running, .. } = stocks.any();
     let files = blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) });
     let files: Vec<_> = files.collect();
-    // Check imports before reading the log, which lists an import's model by the time it ends.
+    // Check for imports before reading the log: an import that has ended by then has already registered its model.
     let importing =
         running.as_ref().is_some_and(|running| running.imports.is_running() || running.view.lacks_any_slices());
     let (others, disposable, mut ranges) = (stocks.others(), stocks.disposable(), UsedBlobs::default());

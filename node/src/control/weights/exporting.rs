@@ -122,7 +122,7 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), Strin
     ))
 }
 
-/// Predicts the element types of missing tensors from local parts, since layers and experts are alike.
+/// Predicts the element types of missing tensors from the same tensors of other layers and experts on this node.
 struct Types {
     known: BTreeMap<String, DType>,
     default: DType,
@@ -459,7 +459,7 @@ fn has_content(path: &Path, bytes: &[u8]) -> bool {
         && fs::read(path).is_ok_and(|read| read == bytes)
 }
 
-/// Whether an export to the folder writes a file of this name.
+/// Whether `found` is one of the export's `own` files, possibly with a temporary suffix.
 fn is_own(found: &str, own: &BTreeSet<&str>) -> bool {
     let name = found.strip_suffix(PARTIAL).or_else(|| found.strip_suffix(TEMPORARY)).unwrap_or(found);
     own.contains(name)

@@ -89,7 +89,7 @@ pub(super) async fn fetch(
     Ok(Report { fault, ..report })
 }
 
-/// Evicts a ladder's disposable ranges, unless the chosen ones are disposable too.
+/// Evicts a ladder's disposable ranges to free `bytes`, unless any chosen range is itself disposable or pending.
 async fn make_room_in_ladder(
     stock: &Stock,
     shares: &Shares,
@@ -147,8 +147,8 @@ fn why_pending(stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> String {
     }
 }
 
-/// Asks the mesh to raise the chosen experts to `precision` before any others. Returns a message on the effect, if
-/// there is one.
+/// Asks the mesh to upgrade the chosen experts to `precision` before any others. Returns a message for the user about
+/// the effect, or `None` if no expert is below that precision.
 ///
 /// # Errors
 /// The proposal was not committed.
@@ -281,7 +281,8 @@ impl Meter<'_> {
     }
 }
 
-/// Fetches one part. `is_first_read` is set if this task may just have downloaded it as a pending range.
+/// Fetches one part. `is_first_read` is set if [`download_pending`] has just downloaded it, so that it is reported as
+/// fetched.
 async fn get(
     stock: &Stock,
     running: &Running,

@@ -21,11 +21,11 @@ use crate::mesh::weights::quota::Disk;
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;
 
-/// Copies each part of the model that no peer has at as high a precision.
+/// Copies to peers each part of the model whose best precision exists only on this node.
 ///
 /// # Errors
-/// A part cannot be copied. This applies to a pulled model too, since its source may be gone. Only a ladder's
-/// disposable ranges are left behind if no peer takes them.
+/// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a
+/// ladder's disposable ranges may be left behind.
 pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
@@ -46,8 +46,8 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let (mut attempts, mut fault) = (0..ATTEMPTS, None);
     let last = loop {
         let mut held = disk.held_by_peers(&ids).await;
-        // Sync first. A peer that starts to leave after this log entry will find these copies on its disk and hand them
-        // on.
+        // Sync the log first. A peer that starts to leave after this entry will find these copies on its disk, and hand
+        // them over in turn.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
         held.retain(|peer, _| node.view.mesh().members.get(peer).is_some_and(|member| !member.leaving));
         // Prefer peers that already have most of the model.

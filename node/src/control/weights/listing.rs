@@ -78,10 +78,10 @@ struct FullRow {
     /// Whether only one disk has its part at the needed precision.
     #[serde(default)]
     single_copy: bool,
-    /// The type of the ladder's file that it is a range of.
+    /// For a ladder, the quantization type of the rung that the slice belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rung: Option<String>,
-    /// Whether no node has read that range yet, so that `blob` is a placeholder.
+    /// Whether no node has downloaded and hashed this ladder range yet. `blob` is then a placeholder.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pending: bool,
 }
@@ -106,8 +106,8 @@ fn name(stock: &Stock, node: NodeId) -> String {
     stock.state.members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
 }
 
-/// Lists the slices of the selected parts: all of them, or those that `node` has. With `missing`, those that it is
-/// assigned and lacks.
+/// Lists the slices of the selected parts: all of them, or those that `node` has. With `missing`, lists those that are
+/// assigned to `node` (by default this node) but not on its disk.
 ///
 /// # Errors
 /// The node, expert or layer does not exist.

@@ -270,7 +270,8 @@ pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> Re
     run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
 
-/// The weights of the model that `node` is scoped to, once it has the slices that the task lists, moves or deletes.
+/// The weights of the model that `node` is scoped to. If the task lists, moves or deletes slices, waits until the model
+/// is sliced.
 async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<stock::Stock, String> {
     let (waits, is_required) = match task {
         Task::Verify { .. } | Task::Export { .. } => (false, false),
@@ -281,15 +282,15 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<st
     };
     if let Some(model) = node.view.mesh().default.filter(|model| waits && node.view.lacks_slices(*model)) {
         talk.progress("waiting until the model is sliced", 0, 0);
-        // If slicing fails, these tasks must still run, since they find and repair the cause.
+        // Unless the task asks for a precision, it runs even if slicing has failed, since it may find or fix the cause.
         node.view.until_sliced(model).await.or_else(|why| if is_required { Err(why) } else { Ok(()) })?;
         node.view.until_applied_everywhere().await;
     }
     stock::Stock::of(node).await
 }
 
-/// Runs a task on the model named `asked`. Without one, `verify` and `gc` cover all models, and the others the default
-/// one.
+/// Runs a task on the model named `asked`. Without a name, `verify` and `gc` cover all models, and other tasks cover
+/// the default model.
 pub(crate) async fn run_named(
     node: &CommandHandles,
     deployments: &Deployments,
@@ -304,7 +305,7 @@ pub(crate) async fn run_named(
         None => vec![deployments.default()],
     };
     let awaited = chosen.iter().filter_map(|deployment| deployment.model.map(Need::Model));
-    // A fetch may wait for slices that another node on this machine makes.
+    // Give the model foreground priority, since a fetch may wait for slices that another node on this machine makes.
     let awaited = awaited.filter(|_| matches!(task, Task::Fetch { .. }));
     let _waiters: Vec<_> = awaited.map(|need| node.view.waiters().wait_for(need)).collect();
     for deployment in chosen {
@@ -351,7 +352,7 @@ async fn until_removed(stock: &stock::Stock) -> String {
     std::future::pending().await
 }
 
-/// Tasks that do not [cover the disk](Task::covers_disk) are given one model.
+/// Runs the task. For a task that does not [cover the disk](Task::covers_disk), `stocks` has exactly one model.
 async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
     let (stock, shares) = &stocks.models[0];
     if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {

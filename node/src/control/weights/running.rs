@@ -24,7 +24,7 @@ use crate::mesh::{MeshView, OwnOffer};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
-/// Time to keep retrying unreachable peers. It outlasts a node that is suspended for 40 s.
+/// Time to keep retrying unreachable peers. Long enough to wait for a node that is suspended for 40 s.
 const UNREACHABLE_PEER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Delay between retries.
 const RETRY: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub struct Sources {
     pub only: Option<NodeId>,
     /// The cloud fallback, for blobs that no peer has.
     pub cloud: Option<BlobSource>,
-    /// Whether a ladder's rungs may be read at their own locations.
+    /// Whether a ladder's rungs may be read from their own cloud locations.
     reads_rungs: bool,
     /// Keeps a user-supplied cloud location registered.
     _borrowed: Option<BorrowedCloud>,

@@ -1,4 +1,4 @@
-//! The models that a task covers, and the blobs of the others, which it must leave alone.
+//! The models that a task covers, and the blobs of other models, which the task must not touch.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -118,7 +118,7 @@ impl Stocks {
         };
         models.extend(unregistered.iter().map(|(id, details)| (*id, details.attached)));
         models.retain(|(id, _)| self.models.iter().all(|(stock, _)| stock.model != *id));
-        // An attached manifest that the log does not name counts as a model of its own.
+        // Pass an attached manifest that the log does not name as a separate model, so that its blobs count as used.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         let mut used = UsedBlobs::of(others, &log, blobs, None);
         for (_, details) in &unregistered {

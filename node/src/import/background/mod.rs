@@ -26,7 +26,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::placement::Liveness;
 
-/// Polling intervals: while a job runs, and while only jobs remain that this node cannot do.
+/// Polling intervals: `PERIOD` while a job runs, and `PERIOD_WAITING` while no open job is due on this node.
 const PERIOD: Duration = Duration::from_millis(250);
 const PERIOD_WAITING: Duration = Duration::from_secs(2);
 /// Bounds of the exponential backoff after a failure.
@@ -115,7 +115,7 @@ impl Background {
             // Without a quorum, another node's result would not arrive.
             let is_own = worker(preparation.importer, &live.collect()) == Some(view.node())
                 || (job.0 == Kind::UrgentSlices && view.is_local());
-            // Importing the model again clears its problem, and is a reason to retry.
+            // Importing the model again clears its recorded problem, which resets the backoff.
             let pause = |pause: Duration| if preparation.problem.is_some() { pause } else { RETRY_MIN };
             let is_paused = self.failures.get(job).is_some_and(|(at, full)| at.elapsed() < pause(*full));
             let lacks_memory = job.0 == Kind::Calibration && offer.allowance().borrow().critical;
@@ -212,8 +212,8 @@ impl Background {
     }
 }
 
-/// A counter that changes while the mesh imports or loads a model (`None` if it does neither), and whether the mesh has
-/// requests.
+/// Returns a progress counter for the mesh's imports and loads (`None` if there are none), and whether the mesh is
+/// serving requests.
 fn activity(importer: &Importer) -> (Option<u64>, bool) {
     let Importer { view, imports, .. } = importer;
     let (mut loads, mut has_requests) = (imports.progress().map(|import| import.done), false);
@@ -221,7 +221,8 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
         let members = Vec::from_iter(view.members_of(model).into_values());
         has_requests |= members.iter().any(|member| member.is_in_use);
         let is_ready = members.iter().any(|member| member.is_ready);
-        // A serving ladder is upgraded to higher rungs only after this work, so that does not count as loading.
+        // A serving ladder is upgraded to higher rungs only after the background work, so pending upgrades do not count
+        // as loading.
         let is_raising = is_ready && record.details.ladder.is_some();
         let is_loading = (!is_raising && members.iter().any(|member| member.bytes_held < member.bytes_assigned))
             || ((record.resident.is_some() || record.wish.is_some()) && !is_ready);
@@ -252,7 +253,7 @@ struct JobThread {
     runtime: Handle,
     borrow: Arc<Borrow>,
     pace: watch::Receiver<Throttle>,
-    /// Notified of each step after the first.
+    /// Notified whenever the job reports progress beyond its starting point.
     advanced: watch::Sender<()>,
     kind: Kind,
     meta: Arc<ModelMeta>,

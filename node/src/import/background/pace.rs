@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::NodeId;
 
-/// A request usually follows a load or another request within this time.
+/// Time for which the mesh still counts as active after a load or a request, since another request usually follows.
 const SETTLE: Duration = Duration::from_secs(2);
 /// A load that has made no progress for this long is not waited for.
 const STALLED: Duration = Duration::from_secs(30);
@@ -14,8 +14,8 @@ const STALLED: Duration = Duration::from_secs(30);
 /// idle.
 const REST_FACTOR: u32 = 19;
 
-/// The importer if it is among the `live` members. Otherwise one that has all weights, and then the one with most
-/// memory.
+/// Chooses the importer if it is among the `live` members. Otherwise prefers a member that has all the weights, and
+/// then the one with the most memory. `live` maps each member to those two values.
 pub(super) fn worker(importer: NodeId, live: &BTreeMap<NodeId, (bool, u64)>) -> Option<NodeId> {
     live.iter().max_by_key(|(node, merits)| (**node == importer, **merits, Reverse(**node))).map(|(node, _)| *node)
 }
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn work_pauses_for_loads_and_is_throttled_by_requests_without_starving() {
-        // The second at which work resumes after running for one.
+        // The time in seconds at which work resumes after it has run for one second.
         let resumes = |loads: fn(u64) -> Option<u64>, has_requests| {
             let (mut pace, start) = (Throttle::default(), Instant::now());
             (0..600).find(|&second| {

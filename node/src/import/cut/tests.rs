@@ -75,7 +75,7 @@ fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>,
     resume(&blobs, &mut manifest, &announced);
     complete(&mut LocalWorkspace(&blobs, stop_after.unwrap_or(usize::MAX)), &mut manifest, &announced, true)?;
     let slices: Vec<_> = parts.iter().map(|part| slices_in(&manifest, &part.kind).unwrap().clone()).collect();
-    // A blob's entry is what its content hashes to, whether it was kept as a file or by reference.
+    // Each entry matches the hash of its content, whether the blob is a file or a reference into the checkpoint.
     for entry in slices.iter().take(2).chain(slices.last()).flat_map(Slices::blobs) {
         let content = blobs.read_verified(entry).unwrap();
         assert_eq!(BlobEntry::of(&content), *entry);

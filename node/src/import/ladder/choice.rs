@@ -1,13 +1,14 @@
-//! Chooses the quantizations of a repository that become rungs. Pure; files are given smallest first, and chosen by
-//! index.
+//! Chooses the quantizations of a repository that become rungs. Pure. Files are passed smallest first, and results are
+//! indices into them.
 
 use std::collections::BTreeSet;
 
 /// Minimum size ratio between neighboring rungs.
 const STEP_MIN: f64 = 1.1;
-/// With a middle rung this much larger than the memory, most experts use it and the rest stay on the lowest.
+/// Upper limit of the middle rung's target size, as a multiple of the memory. At this size most experts fit at the
+/// middle rung, and the rest stay at the lowest.
 const MIDDLE_OVER_MEMORY: f64 = 1.1;
-/// The share of the memory that the lowest rung may fill. The rest is for raising the trunk and popular experts.
+/// The share of the memory that the lowest rung may fill. The rest is for upgrading the trunk and popular experts.
 const LOWEST_SHARE: f64 = 0.85;
 
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +41,7 @@ impl Offered<'_> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Memory {
     pub total_bytes: u64,
-    /// The memory of the largest node alone, or of all the others if they have more.
+    /// The memory left if some nodes are down: the larger of the largest node's and the sum of all the others'.
     pub reduced_bytes: u64,
 }
 
@@ -54,8 +55,8 @@ impl Memory {
         Self { total_bytes, reduced_bytes }
     }
 
-    /// Scales the memory up for n-gram tables, which stay on disk. Every file is assumed to have the same fraction of
-    /// them.
+    /// Scales the memory up to account for n-gram tables, which stay on disk. They are assumed to take the same
+    /// fraction of every file.
     pub fn with_tables(self, table_bytes: u64, file_bytes: u64) -> Self {
         let ratio = table_bytes as f64 / (file_bytes - table_bytes) as f64;
         let raised = |bytes: u64| bytes.saturating_add((bytes as f64 * ratio) as u64);
@@ -63,7 +64,8 @@ impl Memory {
     }
 }
 
-/// The readable file with the highest `score`, which is given the file and its bits.
+/// The supported file with the highest `score`, weighted by its quality per byte. `score` gets the file and its nominal
+/// bits.
 fn best(files: &[Offered], score: impl Fn(&Offered, u32) -> Option<f64>) -> Option<usize> {
     let scored = files.iter().enumerate().filter_map(|(index, file)| {
         let (bits, merit) = file.kind()?;
@@ -81,7 +83,8 @@ pub(super) fn lowest(files: &[Offered], memory: Memory) -> Option<usize> {
         .or_else(|| best(files, |file, _| fits(file).then_some(file.bytes as f64)))
 }
 
-/// The file between the ends of `rungs` that is nearest to their geometric mean, or to `bytes_max` if that is less.
+/// The file between the lowest and highest of `rungs` whose size is nearest to their geometric mean, or to `bytes_max`
+/// if that is less.
 fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<usize> {
     let (low, high) = (files[*rungs.first()?], files[*rungs.last()?]);
     let target = (low.bytes as f64 * high.bytes as f64).sqrt().min(bytes_max).max(low.bytes as f64);
@@ -91,7 +94,7 @@ fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<
     })
 }
 
-/// Adds the first and the last file to `rungs`, and a middle one if that makes at most `slots`.
+/// Adds the first and the last file to `rungs`, and a middle one if there are still fewer than `slots` rungs.
 pub(super) fn of_range(files: &[Offered], mut rungs: BTreeSet<usize>, slots: usize) -> BTreeSet<usize> {
     rungs.extend((0..files.len()).filter(|index| [0, files.len() - 1].contains(index)));
     rungs.extend(middle(files, &rungs, f64::INFINITY).filter(|_| rungs.len() < slots));

@@ -1,7 +1,8 @@
 //! Checks that GGUF files hold the same model, and estimates the quantization error of each. Pure.
 //!
-//! The same elements are decoded from every file. Quantized ones may differ by what their types explain. Norms and
-//! routers are stored as floats and must be equal, which tells fine-tunes apart that quantization noise would hide.
+//! The same elements are decoded from every file. Quantized elements may differ by the expected error of their types.
+//! Norms and routers are stored as floats and must be equal, which detects fine-tunes whose differences would be lost
+//! in quantization noise.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,15 +18,15 @@ use crate::base::median::lower_median;
 /// A multiple of every type's block size.
 const SAMPLE_ELEMENTS: u64 = 4096;
 const SAMPLES_PER_GROUP: usize = 10;
-/// The relative squared distance of equal floats: converters may round computed values differently.
+/// Maximum relative squared distance between floats of the same type: converters may round computed values differently.
 const SAME_FLOATS: f64 = 1e-10;
-/// The same for different float types, which is the worst rounding of BF16.
+/// Maximum relative squared distance between different float types: the worst rounding error of BF16.
 const ROUNDED_FLOATS: f64 = 2e-5;
 /// Tolerances, as multiples of the nominal distance: for a group's median, and for all of its samples but one. Outlier
 /// weights and importance matrices both raise the unweighted error.
 const MEDIAN_EXCESS_MAX: f64 = 4.0;
 const EXCESS_MAX: f64 = 16.0;
-/// Unrelated weights are at a distance of 2, whatever their types allow.
+/// Absolute limit on the distance, for any types. Unrelated weights are at a distance of 2.
 const DISTANCE_MAX: f64 = 1.0;
 /// The mean square of weights that vanish because a block's F16 scale underflows.
 const UNDERFLOW: f64 = 1e-8;
@@ -83,7 +84,7 @@ fn elements(tensor: &TensorRange) -> u64 {
     tensor.shape.iter().map(|side| *side as u64).product()
 }
 
-/// The relative mean squared error of a type on normally distributed weights: 6 dB per stored bit.
+/// The relative mean squared error of a tensor's type on normally distributed weights. It falls by 6 dB per stored bit.
 fn nominal_error(tensor: &TensorRange) -> f64 {
     let bits = 8.0 * tensor.bytes as f64 / elements(tensor) as f64;
     let has_wide_minimum = matches!(tensor.encoding(), Some(Encoding::Q4_1 | Encoding::Q5_1));
@@ -147,7 +148,8 @@ pub(super) struct Sampled<'a> {
     pub values: Vec<Vec<f32>>,
 }
 
-/// The squared difference, less `tolerance` for each element, over the mean energy of both.
+/// The relative squared distance: the sum of squared differences, minus `tolerance` per element, divided by the mean of
+/// the two squared norms.
 fn distance(one: &[f32], other: &[f32], tolerance: f64) -> f64 {
     let pairs = one.iter().zip(other).map(|(a, b)| (f64::from(*a), f64::from(*b)));
     let difference: f64 = pairs.clone().map(|(a, b)| (a - b).powi(2) - tolerance).sum();
@@ -178,8 +180,8 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
     Ok(())
 }
 
-/// The relative mean squared errors of a file's experts and of its trunk. The headers give the nominal error of its mix
-/// of types, and the distances to the finer types of `top` correct that.
+/// The relative mean squared errors of a file's experts and of its trunk. The nominal error follows from the tensor
+/// types in the headers, and is corrected by the measured distance to `top`, the most precise file.
 pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32; 2] {
     let [experts, trunk] = [Group::Experts, Group::Trunk].map(|group| {
         let parts = file.parts.iter().filter(|part| part.expert().is_some() == (group == Group::Experts));

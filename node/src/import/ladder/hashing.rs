@@ -1,6 +1,6 @@
-//! Hashes local rungs in place, and records the hashes of whole rungs.
+//! Hashes local rungs in place, and records the hashes of complete rungs in the log.
 //!
-//! The log says which rungs are pending and the [`Note`] where their files are, so the work resumes after a restart.
+//! The log lists the pending rungs and the [`Note`] has their file paths, so the work resumes after a restart.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -77,7 +77,7 @@ fn choose(
     }
 }
 
-/// The listed file that `model` was most likely made from, given `other`, any file of the repository.
+/// The index of the listed file that `model` was most likely imported from. `other` is any file of the repository.
 fn suspect(importer: &Importer, model: &KnownModel, listed: &[Quantization], other: &CloudCheckpoint) -> Option<usize> {
     let manifest = &model.meta.manifest;
     let (name, tokenizer) = other.headers().generated_files().iter().find(|(name, _)| name == "tokenizer.json")?;

@@ -1,7 +1,7 @@
 //! Registers several GGUF files of one model as its precisions, or adds them to a model registered from one of them.
 //!
 //! One file is imported or pulled like any checkpoint. Invariants: every rung was compared with that file, and the
-//! lowest rung is whole on the mesh's disks before the log lists it. See `docs/design/ladder.md`.
+//! lowest rung is complete on the mesh's disks before the log lists it. See `docs/design/ladder.md`.
 
 mod choice;
 mod compare;
@@ -158,7 +158,7 @@ async fn extend(
         rung.location.clone_from(&record.registration.source);
     }
     let (ladder, data) = (merge(record.details.ladder.as_deref(), named)?, importer.data.clone());
-    // The log may name an earlier commit of the same file.
+    // Match locations without their revision, since the log may name an earlier commit of the same file.
     for location in ladder.iter().filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok()) {
         let mut online =
             files.iter().filter(|it| it.rung.location.is_some() && !it.checkpoint.repository().is_offline());
@@ -188,7 +188,7 @@ async fn extend(
             whole.push((rung, blobs, Some(helpers)));
         }
     }
-    // An attachment replaces the whole list.
+    // `Attachment::Ladder` replaces the whole rung list, so check that no other node has changed it.
     let now = importer.view.mesh().record(model).details.rungs();
     if now != record.details.rungs() {
         return Err("another node has changed the model's rungs meanwhile; repeat the command".into());
@@ -211,7 +211,7 @@ async fn extend(
 mod tests {
     use super::*;
 
-    /// The first is the registered one.
+    /// Builds rungs from names and sizes. The first is the registered one.
     fn rungs(each: &[(&str, u64)]) -> Vec<Rung> {
         let mut rungs: Vec<_> = each.iter().map(|(name, bytes)| Rung::new(*name, vec![*bytes])).collect();
         rungs[0].is_registered = true;

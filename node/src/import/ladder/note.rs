@@ -13,14 +13,14 @@ use tracing::warn;
 
 use crate::catalog::imports::rungs_path;
 
-/// The size limit of a log entry, which holds the same rungs.
+/// Size limit of the file. It equals that of a log entry, which holds the same rungs.
 const BYTES_MAX: usize = 4 << 20;
 
-/// A GGUF file on this machine, as it was when it was compared.
+/// A local GGUF file, and its state at the time it was compared with the other rungs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LocalFile {
     path: PathBuf,
-    /// The paths, lengths and times of its shards.
+    /// The paths, lengths and modification times of its shards.
     origin: String,
 }
 
@@ -40,14 +40,14 @@ impl LocalFile {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Note {
-    /// Without hashes.
+    /// The ladder's rungs, without hashes.
     pub rungs: Vec<Rung>,
-    /// By the rung's name.
+    /// The local files, by rung name.
     pub files: BTreeMap<String, LocalFile>,
 }
 
 impl Note {
-    /// Empty if there is none, or if it is damaged.
+    /// Reads the model's note. Returns an empty one if the file is missing or damaged.
     pub fn read(data: &Path, model: ModelId) -> Self {
         let path = rungs_path(data, model);
         let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));

@@ -50,7 +50,7 @@ pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
                 debug!(%peer, why, "no longer pulling for a member");
                 let _ = stream.send(&encode(&Answer::Refused(why))).await;
             }
-            // Until this node's log lists the new model, its parts look like leftovers.
+            // Catch up before releasing the parts: until this node's log lists the new model, they look like garbage.
             if let Some(disk) = helper.parts.shared_disk().filter(|_| helping.is_some()) {
                 disk.catch_up().await;
             }

@@ -244,7 +244,7 @@ async fn pull_model(
     registered
 }
 
-/// Pulls a whole additional rung of `model`. Members keep their parts until the lanes are dropped.
+/// Pulls a complete additional rung of `model`. Members keep their parts until the lanes are dropped.
 pub(super) async fn pull_rung(
     importer: &Importer,
     checkpoint: &Arc<CloudCheckpoint>,
@@ -298,7 +298,7 @@ async fn candidates(
     Ok(alike)
 }
 
-/// The result of pulling an already registered model. Fails if that is being removed.
+/// The result of pulling an already registered model. Fails if the model is being removed.
 pub(super) fn present(importer: &Importer, model: &KnownModel) -> Result<ModelInfo, String> {
     let (log, id) = (importer.view.mesh(), model.meta.id);
     if !log.models.contains_key(&id) {
@@ -613,8 +613,8 @@ fn has_lengths_of(part: &Part, slices: &Slices) -> bool {
     }
 }
 
-/// Spot-checks a part against the cloud, so that a member with a faulty link or memory cannot define the model's
-/// weights.
+/// Spot-checks a part against the cloud, so that corrupt data from a member with a faulty link or memory is not
+/// registered as the model's weights.
 async fn check_sample(
     checkpoint: &CloudCheckpoint,
     part: &Part,

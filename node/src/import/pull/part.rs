@@ -68,7 +68,7 @@ impl PartPuller {
         Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None, makes_slices: true }
     }
 
-    /// Lets it evict spare weights of the mesh's models.
+    /// Allows the puller to evict spare weights of the mesh's models.
     pub(crate) fn with_disk(self, disk: Disk) -> Self {
         Self { disk: Some(Arc::new(disk)), ..self }
     }
@@ -83,7 +83,7 @@ impl PartPuller {
         self.blobs.track()
     }
 
-    /// The most disk space that this node could use for its unfinished parts.
+    /// The maximum disk space that this node could use for the pull, including its partial downloads.
     pub(super) async fn space_bytes(&self, checkpoint: &Arc<CloudCheckpoint>) -> u64 {
         let Some(disk) = self.shared_disk() else {
             // With no other models, all stored blobs may belong to this one.
@@ -99,7 +99,7 @@ impl PartPuller {
         self.blobs.usage().room_bytes()
     }
 
-    /// Whether this node takes on all parts that its Hugging Face cache has: it must have disk space for their slices.
+    /// Whether this node claims all the parts in its Hugging Face cache. That requires disk space for their slices.
     pub(super) fn takes_cached(&self, checkpoint: &CloudCheckpoint) -> bool {
         let sliced = checkpoint.parts().iter().filter(|part| !checkpoint.exact_only().includes(part));
         self.room_bytes().is_none_or(|room| room >= sliced.map(Part::data_bytes).sum::<u64>())

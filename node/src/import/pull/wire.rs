@@ -45,7 +45,7 @@ pub fn encode(message: &impl Serialize) -> Frame {
     Frame { header: Bytes::new(), payload: cbor::to_vec(message).expect("messages are plain data").into() }
 }
 
-/// The header of a request for exact weights without slices. Earlier releases ignore it, and slice.
+/// The frame header that asks for exact weights without slices. Earlier releases ignore it and make slices.
 const EXACT_ONLY: &[u8] = b"exact";
 
 /// Encodes [`Ask::Kept`], which begins a stream.
@@ -54,7 +54,7 @@ pub(crate) fn encode_greeting(location: String, makes_slices: bool) -> Frame {
     Frame { header, ..encode(&Ask::Kept { version: VERSION, location }) }
 }
 
-/// Whether the parts of the stream that this frame begins are to be sliced.
+/// Whether the helper should slice the parts of the stream that begins with this frame.
 pub(crate) fn wants_slices(frame: &Frame) -> bool {
     frame.header != EXACT_ONLY
 }

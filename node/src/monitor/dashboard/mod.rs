@@ -159,7 +159,7 @@ impl Page {
         let (Self { history, answers }, view) = (self, &status.view);
         answers.renew(own, view, is_watched).await;
         if is_watched {
-            // Otherwise the warnings would compute the census on this thread.
+            // Update the census first. Otherwise building the warnings would compute it on this thread.
             view.take_census().await;
         }
         let (state, leader) = (view.mesh(), view.leader());

@@ -3,8 +3,8 @@
 //! | part | contents |
 //! |---|---|
 //! | `health` | this node, the leader, readiness, the replica and precision settings |
-//! | `words` | the names of model, rungs, machines and devices, warnings, the reason for not being ready, `moves` with names; for key holders only |
-//! | `models` | every model with its state, and the progress of imports, loads and background work; for key holders only |
+//! | `words` | the names of model, rungs, machines and devices, warnings, the reason for not being ready, `moves` with names; requires the API key |
+//! | `models` | every model with its state, and the progress of imports, loads and background work; requires the API key |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens per second, round-trip times |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
@@ -186,7 +186,7 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
     })
 }
 
-/// For each layer, and each machine, a letter for each expert.
+/// For each layer and machine, a string with one [`mark`] per expert, or `.` where the machine has no replica.
 fn layers(
     placement: &Placement,
     members: &BTreeMap<NodeId, Member>,
@@ -207,8 +207,8 @@ fn layers(
     layers
 }
 
-/// `a`, `b` or `c` for a replica at q4, at q8 or exact in memory, `A`, `B` or `C` on disk, `x`, `y` or `z` on a GPU;
-/// `-` for one that is not loaded yet.
+/// The letter for a replica at Q4, Q8 or exact precision: `a`, `b` or `c` in memory, `A`, `B` or `C` on disk, and `x`,
+/// `y` or `z` on a GPU. A replica that is not loaded yet is `-`.
 fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
     let Some(precision) = replica.ready else { return '-' };
     let marks = match tier() {

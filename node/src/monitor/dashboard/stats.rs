@@ -27,9 +27,9 @@ use crate::monitor::status::total_ledger;
 
 /// Maximum response size: two bytes for each of 500 experts in 1000 layers.
 const BYTES_MAX: usize = 1 << 20;
-/// A request is one byte, which is 1 to include [`ExpertStats`], followed by a model id. Both are optional.
+/// A request is a flag byte (1 to include [`ExpertStats`]), followed by a model id. Both are optional.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/stats/1", BYTES_MAX as u32 + 64);
-/// A member that responds later is shown with its previous statistics.
+/// Response timeout. A member that misses it is shown with its previous statistics.
 const DEADLINE: Duration = Duration::from_secs(1);
 /// Timeout for querying this node's own engine.
 const ENGINE_DEADLINE: Duration = Duration::from_millis(500);
@@ -179,8 +179,8 @@ pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, Node
     answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()
 }
 
-/// The minimum clock offset of each responding member, in milliseconds: positive if it is ahead of this node, negative
-/// if behind.
+/// The clock offset of each responding member in milliseconds, positive if it is ahead of this node. The magnitude is a
+/// lower bound, since the round-trip time is excluded.
 pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     let asked = now_ms();
     let answers = fan_out::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;

@@ -21,7 +21,7 @@ use crate::mesh::MeshView;
 pub struct DeploymentStatus {
     /// The setting of `--split`.
     pub split: Split,
-    /// The model's layers; 0 until this node knows the model.
+    /// The model's layer count; 0 until this node knows the model.
     pub layers: usize,
     /// The stages in the order of their layers. Empty if the model is not split by layers.
     pub stages: Vec<StageStatus>,
@@ -54,7 +54,7 @@ pub struct HopStatus {
     pub device: u8,
     /// The device's name, such as `cuda:1`, if the node has announced it.
     pub device_name: Option<String>,
-    /// The first layer, and the one after the last.
+    /// The layer range: start inclusive, end exclusive.
     pub layers: [u16; 2],
 }
 
@@ -80,7 +80,7 @@ pub struct StageStatus {
     /// Its device and layers.
     #[serde(flatten)]
     pub hop: HopStatus,
-    /// The precision at which its trunk is loaded, or else will be.
+    /// The precision of its loaded trunk, or the assigned precision if it is not loaded yet.
     pub trunk: Precision,
     /// The assigned precision.
     pub trunk_wanted: Precision,
@@ -97,7 +97,7 @@ pub struct StageStatus {
 pub enum StageState {
     /// Its node is fetching or loading it.
     Loading,
-    /// It serves.
+    /// It is loaded and serving.
     Running,
     /// Its node is down or no longer a member.
     Down,
@@ -118,13 +118,13 @@ impl StageState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PendingStatus {
-    /// Distinguishes it from earlier ones.
+    /// A revision number that distinguishes it from earlier pending layouts.
     pub revision: u64,
     /// Its stages. Empty if every node will run all layers.
     pub stages: Vec<HopStatus>,
     /// The nodes that have downloaded their part of it.
     pub fetched: Vec<NodeId>,
-    /// The nodes that have not yet.
+    /// The nodes that are still downloading their part.
     pub waiting: Vec<NodeId>,
 }
 
@@ -171,7 +171,7 @@ impl DeploymentStatus {
         self.stages.iter_mut().map(|stage| &mut stage.hop).chain(&mut self.route).chain(pending)
     }
 
-    /// The fewest running stages of any layer.
+    /// The minimum number of running replicas over all layers.
     pub(crate) fn replicas_min(&self) -> usize {
         let running = || self.stages.iter().filter(|stage| stage.state == StageState::Running);
         let layers = 0..self.stages.iter().map(|stage| stage.hop.layers[1]).max().unwrap_or(0);

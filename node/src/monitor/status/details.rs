@@ -1,4 +1,4 @@
-//! The reasons behind the placement: mesh settings, outside load on each node, and recent moves.
+//! The reasons behind the placement: mesh settings, the load from other programs on each node, and recent moves.
 //!
 //! `coel status`, `coel plan`, the metrics and the dashboard all report these.
 
@@ -65,7 +65,7 @@ pub struct NodeAllowance {
     pub memory_budget_bytes: u64,
     /// The part of that budget that it may use now.
     pub memory_bytes: u64,
-    /// Whether that limit has made it shed experts. A limit above the node's usage does not count as pressure.
+    /// Whether the `memory_bytes` limit has made it shed experts. A limit above the node's usage is not pressure.
     pub memory_pressure: bool,
     /// Other programs keep its CPUs busy.
     pub busy: bool,
@@ -74,7 +74,7 @@ pub struct NodeAllowance {
 }
 
 impl NodeAllowance {
-    /// The load in words, or `None` if there is none.
+    /// Describes the load from other programs; `None` if there is none.
     pub(crate) fn describe(&self) -> Option<String> {
         let limit = format!("{} of {}", Size(self.memory_bytes), Size(self.memory_budget_bytes));
         let memory = match (self.critical, self.memory_bytes < self.memory_budget_bytes) {

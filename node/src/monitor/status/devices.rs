@@ -16,7 +16,7 @@ pub struct DeviceStatus {
     pub device: u8,
     /// Its kernel class.
     pub class: String,
-    /// The first layer, and the one after the last.
+    /// The layer range: start inclusive, end exclusive.
     pub layers: [usize; 2],
     /// Tokens that its KV pool holds.
     pub kv_tokens: usize,
@@ -35,7 +35,8 @@ pub(super) fn devices(loaded: &Loaded) -> Vec<DeviceStatus> {
     each.collect()
 }
 
-/// The memory budget of a member's devices for which `counts` is true. Its [`Offer`] describes only the first one.
+/// The total memory budget of a member's first device, which `offer` describes, and of the other devices for which
+/// `counts` is true.
 pub(crate) fn budget_bytes(offer: &Offer, devices: Option<&Arc<StageOffer>>, counts: impl Fn(u8) -> bool) -> u64 {
     let others = (1..=u8::MAX).zip(devices.iter().flat_map(|offer| offer.devices.iter().skip(1)));
     let others = others.filter(|(device, _)| counts(*device));

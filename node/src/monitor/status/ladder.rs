@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use super::Counts;
 use crate::mesh::MeshView;
 
-/// Each expert counts once, at the highest rung that a live node has ready.
+/// The precisions of a ladder's experts. Each expert counts once, at the highest rung that a live node has ready.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LadderStatus {
     pub experts: Counts,
-    /// The mean over these experts, scales included.
+    /// Mean bits per weight over these experts, including block scales.
     pub bits_per_weight: f64,
 }
 
-/// A warning for each live member that cannot raise a ladder.
+/// A warning for each live member whose upgrade to a higher rung has stalled.
 pub(super) fn stalls(view: &MeshView, state: &MeshState) -> Vec<String> {
     let ladders = state.models.iter().filter(|(_, record)| record.details.ladder.is_some());
     let each = ladders.flat_map(|(id, record)| {

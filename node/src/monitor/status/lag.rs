@@ -18,7 +18,7 @@ const PERSISTENT: Duration = Duration::from_secs(30);
 struct Position<'a> {
     name: &'a str,
     applied: u64,
-    /// The time for which it has been missing an entry, at most its uptime.
+    /// The age of the oldest entry that it lacks, capped at its uptime.
     lag: Duration,
 }
 

@@ -44,7 +44,7 @@ fn figures(deployment: &Deployment) -> ModelFigures {
     figures
 }
 
-/// Sums over the models.
+/// Updates the metrics of loaded weights, summed over `models`.
 pub(crate) fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
     let (mut paged_bytes, mut prefix_cache_bytes, mut layers, mut experts) = (0, 0, 0, Vec::new());
     for loaded in models {
@@ -63,7 +63,7 @@ pub(crate) fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
     metrics.note_experts(experts.into_iter());
 }
 
-/// Outside load, mesh settings, stages and moves.
+/// Updates the metrics for load from other programs, mesh settings, stages and moves.
 pub(crate) fn update_placement(view: &MeshView, metrics: &Metrics) {
     let details = PlacementDetails::of(view);
     let LoadMetrics {

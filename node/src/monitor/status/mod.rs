@@ -112,11 +112,12 @@ pub struct OwnDetails {
     pub pressure_paged_experts: u64,
     /// The memory of the adapters that are loaded.
     pub adapter_bytes: u64,
-    /// Like `rss_before_bytes`, without the pages of the program, whose number depends on the page cache.
+    /// Like [`OwnStatus::rss_before_bytes`], but without the executable's pages, whose number depends on the page
+    /// cache.
     pub data_before_bytes: u64,
 }
 
-/// The process's memory at the first call, without the pages of the program.
+/// The process's memory at the first call, without the executable's pages.
 pub(crate) fn data_bytes_at_start() -> u64 {
     static BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     *BYTES.get_or_init(|| coel_os::process::data_bytes(std::process::id()).unwrap_or(0))
@@ -135,7 +136,7 @@ pub struct Status {
     pub peer_id: String,
     /// The base URL of its HTTP API, such as `http://127.0.0.1:PORT`.
     pub api: String,
-    /// `cpu`, `cuda:N` or `vulkan:N`, with the kernel class, e.g. `cpu/avx512`.
+    /// The kernel class of its engine, such as `cpu-avx2`. `None` while no model is loaded.
     pub device: Option<String>,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
@@ -143,7 +144,7 @@ pub struct Status {
     pub term: u64,
     /// Index of the last applied log entry.
     pub applied: u64,
-    /// BLAKE3 of the replicated state's encoding: equal wherever `applied` is.
+    /// BLAKE3 hash of the encoded replicated state. Nodes with the same `applied` have the same hash.
     pub state_hash: String,
     /// Version of the placement; 0 before the first.
     pub epoch: u64,
@@ -355,10 +356,10 @@ pub struct OwnStatus {
 pub struct WireStatus {
     /// The mode in use. A KL budget appears as the precision that it allows this model.
     pub mode: WireMode,
-    /// Its KL divergence on this model where every expert is remote. It is an assumed value while a calibration is pending,
-    /// and `None` if there will be none.
+    /// The mode's KL divergence on this model if every expert is remote. While calibration is pending, this is an
+    /// assumed value. `None` if the model will not be calibrated.
     pub kl_nats: Option<f32>,
-    /// The same for every precision, by name.
+    /// The KL divergence of every wire precision, by name.
     pub costs: BTreeMap<String, f32>,
 }
 

@@ -1,5 +1,5 @@
-//! The status document of a node with several models: one model's document, with the figures of the whole node and a
-//! list of all.
+//! The status document of a node with several models: the selected model's document, plus node-wide figures and a list
+//! of all models.
 
 use coel_api::service::ModelInfo;
 use coel_model::serve::ledger::Ledger;
@@ -25,7 +25,7 @@ pub struct RemovalStatus {
 }
 
 impl StatusView {
-    /// The same view of one model.
+    /// This view, scoped to one model.
     pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
         let Deployment { view, loaded, readiness, .. } = deployment;
         Self { view: view.clone(), loaded: loaded.clone(), readiness: readiness.clone(), ..self.clone() }
@@ -49,7 +49,7 @@ impl StatusView {
             let waiting_for = awaited.map(|node| labels.of(*node)).collect();
             extra.removals.push(RemovalStatus { id: id.to_string(), name: removed.name.clone(), waiting_for });
         }
-        // The model may have only a share of these, or nothing.
+        // Report the whole node's memory and limits, since the selected model may have only a share of them, or none.
         let (all, limits) = (deployments.all(), deployments.granted().unwrap_or(self.limits));
         let offering_all = selected.view.offering_all();
         base.own.memory_bytes = deployments.ledger_bytes();
@@ -75,7 +75,8 @@ impl StatusView {
 }
 
 impl FullStatus {
-    /// The model that the document describes. A node of an older release does not say so, and has only one.
+    /// The model that the document describes. A node of an older release omits `selected_model`, but has only one
+    /// model.
     pub(crate) fn selected_model(&self) -> Option<&ModelInfo> {
         self.extra.selected_model.as_ref().or(self.model.as_ref()).or(self.models.first())
     }
@@ -85,13 +86,13 @@ impl FullStatus {
         self.extra.progress.iter().find(|work| work.kind == WorkKind::Import)
     }
 
-    /// Its entry in the list of models.
+    /// The selected model's entry in the list of models.
     pub(crate) fn selected_summary(&self) -> Option<&ModelSummary> {
         let selected = self.selected_model()?;
         self.extra.model_details.iter().find(|model| model.id == selected.id)
     }
 
-    /// Every model, also from a node of an older release.
+    /// Summaries of all models. For a node of an older release, one is built from the other fields.
     pub(crate) fn model_list(&self) -> Vec<ModelSummary> {
         let Some(only) = self.selected_model().filter(|_| self.extra.selected_model.is_none()) else {
             return self.extra.model_details.clone();

@@ -31,7 +31,7 @@ pub struct MoveStatus {
     pub raised: u32,
     /// Bytes of experts served from disk.
     pub paged_bytes: u64,
-    /// All of it as a sentence: `laptop: memory pressure, handed 212 experts to desk`. Node names are not escaped.
+    /// The move as a sentence: `laptop: memory pressure, handed 212 experts to desk`. Node names are not escaped.
     pub text: String,
 }
 

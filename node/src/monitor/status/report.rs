@@ -164,7 +164,8 @@ impl StatusView {
         }
     }
 
-    /// Empty where advice about voters does not apply: on an excluded node, and while members await an upgrade.
+    /// The quorum to warn about. Empty when advice about voters does not apply: on an excluded node, and during a
+    /// rolling upgrade.
     fn reported_quorum(&self) -> Quorum {
         let applies = self.view.exclusion().is_none() && !self.view.is_upgrading();
         if applies { self.view.weakest_quorum() } else { Quorum::default() }

@@ -18,7 +18,7 @@ pub(crate) struct SingleCopy {
     /// The number of parts with a single copy, and their size.
     pub parts: usize,
     pub bytes: u64,
-    /// The labels of the members that have them, and of those that are to get a copy.
+    /// The labels of the members that hold those parts, and of the members that will receive a copy.
     pub held_by: Vec<String>,
     pub copying_to: Vec<String>,
     /// Whether the mesh wants another copy and cannot make it. The message is then among the warnings.
@@ -27,7 +27,7 @@ pub(crate) struct SingleCopy {
 }
 
 impl SingleCopy {
-    /// Checks all models. The disks of members that are switched off count.
+    /// Checks all models. Copies on offline members count.
     pub fn all(view: &MeshView) -> Vec<Self> {
         let (census, state) = (view.census(), view.unscoped().mesh());
         let (facts, labels, mut all) = (&census.facts, state.labels(), Vec::new());

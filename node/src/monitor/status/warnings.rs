@@ -84,7 +84,7 @@ pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
     })
 }
 
-/// The warning about the former `log` that a node kept after it diverged from the others.
+/// The warning about the old `log` that a node kept after it diverged from the other members.
 pub(super) fn diverged_log(log: &Path) -> String {
     format!(
         "the others have lost entries that this node had committed with members that were away then, because a \

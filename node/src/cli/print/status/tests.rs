@@ -1,4 +1,4 @@
-//! The text of `coel status` for constructed documents.
+//! Tests of the text output of `coel status`, on constructed status documents.
 
 use serde_json::{Value, json};
 
