@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn help_is_shown_whatever_the_variables_hold() {
+    fn help_is_shown_despite_invalid_variables() {
         for (line, value) in [("help up", "32k"), ("help up", "lots"), ("up --help", "lots")] {
             let shown = parse(line, &[("COEL_KV_TOKENS", value)]).unwrap_err();
             assert!(shown.starts_with("Start a node"), "{shown}");

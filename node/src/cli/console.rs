@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usage_errors_quote_arguments_as_text() {
+    fn usage_errors_escape_control_characters() {
         let refuse = |value: &str| Err::<u8, _>(format!("'{value}' is no size"));
         let command = clap::Command::new("coel").arg(clap::Arg::new("memory").long("memory").value_parser(refuse));
         let error = |argument: &str| command.clone().try_get_matches_from(["coel", argument]).unwrap_err();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_reader_loses_messages_and_blocks_nobody() {
+    fn stalled_reader_drops_messages_without_blocking() {
         const MESSAGE: [u8; 1024] = [b'x'; 1024];
         let (mut reader, pipe) = io::pipe().unwrap();
         let writer = BackgroundWriter::start(pipe, Duration::from_millis(10)).unwrap();

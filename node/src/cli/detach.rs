@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_reads_only_its_own_lines_and_rotates_a_large_log() {
+    fn open_log_skips_old_lines_and_rotates_a_large_log() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(LOG_NAME);
         fs::write(&path, "old\n").unwrap();

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn values_have_the_spellings_of_flags() {
+    fn values_accept_the_same_syntax_as_flags() {
         let found =
             machines("[[node]]\nname = “pi”\nmemory = '8g'\nlink = '1GbE'\nping_ms = '250 µs'\nkv_tokens = '8k'")
                 .unwrap();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_are_described_as_for_coel_up() {
+    fn nodes_file_is_parsed_and_errors_are_explained() {
         let text = "
             [[node]]
             name = 'desk'

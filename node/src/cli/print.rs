@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_stay_aligned_and_bounded_whatever_their_cells_hold() {
+    fn tables_stay_aligned_with_wide_long_and_control_characters() {
         let id = "f".repeat(64);
         let names = ["日本語", "a\tb\n\x1b[2J", &id, &"x".repeat(100_000)];
         let text = table(&["name", "n"], 1, names.map(|name| vec![name.to_owned(), "1".into()])).to_string();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn load_and_the_latest_moves_are_listed_with_names_as_text() {
+    fn load_and_latest_moves_are_listed_with_escaped_names() {
         let name = "lap\x1b[2J\ntop";
         let allowance = |busy| {
             json!({"node": 1, "name": name, "memory_budget_bytes": 8, "memory_bytes": 8, "busy": busy,

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn names_decide_only_where_they_are_unambiguous() {
+    fn ambiguous_names_compare_as_unknown() {
         for (wanted, served, expected) in [
             ("org/model", "Org/Model", Match::Same),
             ("https://huggingface.co/org/model", "org/model", Match::Same),

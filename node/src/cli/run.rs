@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hint_names_only_commands_that_work_afterwards() {
+    fn q8_hint_depends_on_whether_the_node_keeps_running() {
         let gain = Q8Gain { all_weights: 1.74, experts_only: Some(1.4), has_peers: false };
         let (own, running) = (q8_hint(gain, "my model", true), q8_hint(gain, "my model", false));
         assert!(own.contains("1.7 times") && own.contains("run this command") && !own.contains("coel model"), "{own}");

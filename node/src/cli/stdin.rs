@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_pipe_without_data_can_be_given_up() {
+    fn open_pipe_without_data_times_out() {
         let (_sender, chunks) = sync_channel(1);
         assert_eq!(collect(&chunks, Duration::ZERO, |has_begun| has_begun).unwrap(), b"");
     }

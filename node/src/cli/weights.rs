@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_precision_is_one_rung_of_the_model() {
+    fn precision_name_must_be_a_single_rung() {
         let rungs = serde_json::from_value(json!({"q4": "Q2_K", "exact": "Q8_0"})).unwrap();
         assert_eq!(precision_named(&rungs, "q8_0"), Ok(Precision::Exact));
         for wrong in ["q8", "Q4_K_M", "auto", "Q2_K..Q8_0"] {

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_have_separators_and_tokens_have_prefixes() {
+    fn counts_accept_separators_and_tokens_accept_k_and_m() {
         for text in ["32768", "32k", "32K", "32 Ki", "32,768", "32_768", "32 768 tokens", "\"32k\"\r", "0.03125M"] {
             assert_eq!(tokens(text), Ok(32768), "{text}");
         }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_have_their_usual_names() {
+    fn booleans_accept_common_spellings() {
         assert_eq!(["1", "True", "YES", "on\r", "'true'"].map(boolean), [true; 5].map(Ok));
         assert_eq!(["0", "False", "no", "OFF"].map(boolean), [false; 4].map(Ok));
         refused(boolean("maybe"), "true or false");

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_kv_cache_is_not_remembered_as_a_choice() {
+    fn default_kv_tokens_is_not_remembered() {
         let folder = Folder::new();
         let kv = |flags| {
             let config = folder.start(flags).config;
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn access_that_a_forgotten_key_guarded_is_not_remembered() {
+    fn api_access_settings_are_not_remembered_without_the_key() {
         let folder = Folder::new();
         let flags = "--api-key hunter2 --cors http://a.test --api-name a.test --api-pull";
         assert!(folder.start(flags).next.is_empty());

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn text_from_word_processors_and_windows_is_read_as_meant() {
+    fn curly_quotes_and_windows_paths_are_repaired() {
         for (text, name) in [
             ("name = “attic” # the “old” one", "attic"),
             ("name = ‘Ada’s laptop’", "Ada’s laptop"),

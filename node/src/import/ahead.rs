@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_parts_are_hashed_first_and_only_they_are_announced() {
+    fn peer_parts_are_hashed_first_and_announced_to_that_peer() {
         let (sender, mut lists) = unbounded_channel();
         let ahead = Ahead { peers: vec![(vec![false, true, false, true], sender)], is_idle: false };
         let mut order = [0, 1, 2, 3];

@@ -234,7 +234,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn no_rung_is_made_from_another() {
+    fn rungs_are_not_derived_from_each_other() {
         let (manifest, placement) = (three_rungs().0, placement());
         let others = others(&manifest, &["layer.0 highest"]);
         let copies = Copies { model: MODEL, placement: Some(&placement), others, cloud: true };

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_columns_with_values_are_shown_and_names_are_text() {
+    fn empty_columns_are_hidden_and_names_are_escaped() {
         let model = |name: &str| ModelSummary { name: name.into(), id: "ab".repeat(6), ..ModelSummary::default() };
         let loading = ModelSummary {
             state: ModelState::Loading,

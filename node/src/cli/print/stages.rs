@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_route_and_the_next_layout_are_listed_with_names_as_text() {
+    fn route_and_pending_layout_are_listed_with_escaped_names() {
         let route = [hop(1, 0, [0, 4]), hop(2, 0, [4, 7]), hop(2, 1, [7, 8])];
         let pending =
             json!({"revision": 1, "stages": [hop(0, 0, [0, 2]), hop(1, 0, [2, 8])], "fetched": [1], "waiting": [0]});

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reinstall_replaces_the_environment_file_and_names_what_it_drops() {
+    fn reinstall_replaces_environment_file_and_lists_dropped_variables() {
         let folder = tempfile::tempdir().unwrap();
         let [path, file] = ["coel.service", "coel.env"].map(|name| folder.path().join(name));
         let install = |names: &[&str]| {

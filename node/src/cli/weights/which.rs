@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_answered_with_the_fix_or_the_last_part() {
+    fn errors_suggest_a_fix_or_name_the_last_part() {
         for (text, fix) in [("0-3", "no layer 3; the last one is 2"), ("99999", "no layer 99999"), ("all", "--all")] {
             let error = select(&[text], &[]).unwrap_err();
             assert!(error.contains(fix), "{error}");

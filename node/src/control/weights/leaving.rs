@@ -131,7 +131,7 @@ mod tests {
     use crate::catalog::inventory::parts::PartName;
 
     #[test]
-    fn a_part_is_handed_over_if_no_peer_has_it_at_as_high_a_precision() {
+    fn part_is_handed_over_if_its_best_precision_is_only_here() {
         use Precision::{Exact, Q4, Q8};
         let entries = [b"exact".as_slice(), b"base", b"refine"].map(BlobEntry::of);
         let [exact, base, refine] = entries.each_ref().map(|entry| entry.id);

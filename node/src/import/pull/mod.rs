@@ -691,7 +691,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_that_some_node_has_is_left_to_that_node() {
+    fn part_is_assigned_to_the_node_that_already_has_it() {
         let set = |indices: &[usize]| indices.iter().copied().collect::<BTreeSet<_>>();
         let (open, own, other) = (set(&[0, 1, 2, 3]), set(&[2, 7]), set(&[0, 2]));
         assert_eq!(next_part(&open, &own, |index| other.contains(&index)), Some(2));

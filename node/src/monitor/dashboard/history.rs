@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_are_kept() {
+    fn only_the_latest_events_are_kept() {
         let mut history = History::default();
         for turn in 0..200 {
             history.note(seen(&[A, B], if turn % 2 == 0 { &[] } else { &[B] }, None), turn);

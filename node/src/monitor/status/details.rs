@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn load_is_described_only_where_there_is_some() {
+    fn allowance_describes_busy_cpu_and_memory_limits() {
         const GIB: u64 = 1 << 30;
         let describe = |memory_bytes, memory_pressure, busy, critical| {
             let (node, name) = (NodeId(1), "laptop".to_owned());

@@ -68,7 +68,7 @@ fn the_users_codex_overrides_follow_ours_before_the_subcommand() {
 }
 
 #[test]
-fn claude_gets_variables_and_loses_other_providers() {
+fn claude_gets_variables_and_other_providers_are_unset() {
     let inherited = [("ANTHROPIC_API_KEY", "theirs"), ("CLAUDE_CODE_USE_BEDROCK", "1"), ("EDITOR", "vi")];
     let document = recipe(Agent::Claude, &target(65_536), "-c -p hello", &inherited).to_json();
     let mut expected = json!({
@@ -138,7 +138,7 @@ fn the_key_is_only_in_the_environment() {
 }
 
 #[test]
-fn a_name_that_an_agent_would_misread_gives_way_to_the_id() {
+fn ambiguous_model_name_is_replaced_by_the_id() {
     for (name, uses_id) in [
         ("org/Coder-3.5:Q4_K_M", [false; 3]),
         ("org/Qwen-Opus-Distilled", [false, true, false]),

@@ -42,7 +42,7 @@ fn status_begins_with_model_address_context_and_next_step() {
 }
 
 #[test]
-fn a_machine_that_is_needed_is_named_and_its_cause_is_given_once() {
+fn down_node_is_named_and_duplicate_causes_are_hidden() {
     let mut document = document("qwen", "attic");
     document["nodes"][1]["liveness"] = "down".into();
     document["readiness"]["ready"] = false.into();
@@ -85,7 +85,7 @@ fn a_dense_model_reports_no_experts_in_any_state() {
 }
 
 #[test]
-fn long_and_wide_names_fit_80_columns_and_stay_text() {
+fn long_and_wide_names_fit_80_columns_and_are_escaped() {
     for name in ["M".repeat(128), "語".repeat(42), "a\x1b[2J\nb ".repeat(9)] {
         let mut document = document(&name, &name);
         let second = json!({"id": "cd", "name": name, "pinned": true, "requests_waiting": 3, "memory_bytes": 900_000_000,
