@@ -11,7 +11,7 @@ pub use self::transcript::{Token, Transcript};
 
 mod transcript;
 
-/// Hang guard for a whole reply. Killing any node must end a request much sooner.
+/// Timeout for a whole reply, as a guard against hangs. A request whose node is killed must end much sooner.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A complete reply.

@@ -1,4 +1,4 @@
-//! Released functions that more general ones have superseded. Each module re-exports its own.
+//! Superseded functions that are kept for API compatibility. Each is re-exported from its original module.
 
 use std::path::Path;
 
@@ -43,9 +43,9 @@ pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
 }
 
 impl Scenario {
-    /// Reads and checks a file. Paths in it are relative to its folder.
+    /// Reads and validates a scenario file. Paths in it are relative to its folder.
     ///
-    /// The name of a built-in scenario stands for that scenario, unless a file has that name.
+    /// If no such file exists, `path` may also be the name of a built-in scenario.
     ///
     /// # Errors
     /// The file is missing or invalid; the error then names the field, its value and a fix. Also fails for a scenario

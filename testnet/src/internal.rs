@@ -8,12 +8,13 @@ use crate::cluster::stages;
 use crate::main_job::job::Job;
 use crate::system::process::Launcher;
 
-/// Starts nodes with their own defaults for `--split` and `--shed`, instead of the testnet's.
+/// Makes nodes use their own defaults for `--split` and `--shed`, instead of the testnet's.
 pub fn with_node_defaults(launcher: Launcher) -> Launcher {
     launcher.with_node_defaults()
 }
 
-/// Waits until the nodes of `job` serve as well as their budgets allow, in whichever split the planner chooses.
+/// Waits until the nodes of `job` serve with the best precision and replica count that their budgets allow, in
+/// whichever split the planner chooses.
 ///
 /// # Errors
 /// A node exits, a problem persists, or there is no progress for several minutes.

@@ -57,7 +57,8 @@ pub fn main() -> ExitCode {
     coel_os::terminal::run_main(cli::main)
 }
 
-/// The folder of the bundled model. It is embedded in the binary, and unpacked into the user's cache folder on first use.
+/// The folder of the bundled model. It is embedded in the binary, and unpacked into the user's cache folder on first
+/// use.
 ///
 /// # Panics
 /// If it cannot be unpacked. [`main`] reports that as an error beforehand.

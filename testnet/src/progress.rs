@@ -88,7 +88,8 @@ impl Progress {
     }
 }
 
-/// Prints a report, which may quote replies, names and errors, without control characters. JSON keeps its values.
+/// Prints a report with control characters made printable, since it may quote replies, names and errors. In JSON they
+/// are escaped, so values are unchanged.
 pub(crate) fn print_report(report: &str, is_json: bool) -> std::io::Result<()> {
     writeln!(std::io::stdout(), "{}", if is_json { printable_json(report) } else { printable(report) })
 }

@@ -221,7 +221,7 @@ fn expert_calls() -> Vec<Vec<u8>> {
     plain.iter().chain([&differences]).map(bytes_of).collect()
 }
 
-/// One request with an adapter and differences.
+/// Describes one two-row request with an adapter, with delta coding of rows enabled.
 fn expert_requests() -> experts::CallRequests {
     experts::CallRequests::new([(2, Some(BlobId([7; 32])))], true)
 }
@@ -237,7 +237,7 @@ fn expert_replies() -> Vec<Vec<u8>> {
     let call = expert_call(RowFormat::F32, SumFormat::Whole).experts;
     let done = |output, format| experts::encode_done("cpu-avx2/exact", 70, &call.sums(&[output; 64]), format);
     let missing = experts::ReplyHeader::NotHeld(vec![ExpertId::new(5, 3)]);
-    // Small sums have Rice codes.
+    // Small sums are Rice-coded.
     [
         done(0.25, SumFormat::Whole),
         done(1e-4, SumFormat::Whole),

@@ -1,7 +1,7 @@
-//! The fuzz target. `DECODER` selects the decoder, so that one binary, which takes minutes to build, serves for all.
+//! The fuzz target. `DECODER` selects the decoder, so that all decoders share one binary, which takes minutes to build.
 #![no_main]
 
-// Some of its items are used only by the tests.
+// Some items of this module are used only by the integration tests.
 #[allow(dead_code)]
 mod decoders;
 

@@ -1,4 +1,4 @@
-//! Adapters are published, fetched, served and removed.
+//! Tests publishing, fetching, serving and removing adapters.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -106,7 +106,7 @@ async fn eventually(condition: impl AsyncFn() -> bool) {
     .await;
 }
 
-/// Waits until a node has applied the change that made `version` the current one of `facts`, or removed the adapter.
+/// Waits until a node sees `version` as the current version of `facts`, or with `None`, sees the adapter as removed.
 async fn until_current(mesh: &Mesh, node: usize, version: Option<u64>) {
     eventually(async || {
         let model: Value = serde_json::from_str(&get(&url(mesh, node, "/v1/models/facts")).await.1).unwrap();
@@ -212,7 +212,7 @@ async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like
     adapter(&mesh, 1, &["export", "facts", "--out", exported.to_str().unwrap()]).await;
     assert!(peft::import(&exported, &model_spec()).unwrap().layers == one.layers);
 
-    // Removing it on one node frees its disk and memory on the other.
+    // Removing the adapter through one node frees its disk space and memory on the other.
     adapter(&mesh, 0, &["rm", "facts"]).await;
     until_current(&mesh, 1, None).await;
     assert_eq!(post(&url(&mesh, 1, "/v1/completions"), request(FACTS, 1).to_string()).await.0, 404);

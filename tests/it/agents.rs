@@ -8,7 +8,7 @@ struct Agent {
     route: &'static str,
     /// A conversation whose last tool result is `RESULT`.
     request: &'static str,
-    /// JSON pointers into an event, whose values sum to the prompt's length.
+    /// JSON pointers to the fields of an event that add up to the prompt's token count.
     prompt_tokens: &'static [&'static str],
     /// The marker of a successful stream.
     end: &'static str,
@@ -39,7 +39,7 @@ impl Agent {
     /// Sends the request with this tool result, and returns the length of its prompt.
     async fn ask(&self, api: &str, result: &str) -> u64 {
         let mut body: Value = serde_json::from_str(&self.request.replace("RESULT", result)).unwrap();
-        // The bundled model has nothing useful to say here, so its reply is kept short.
+        // The reply's content does not matter, so stop it early.
         body["temperature"] = 0.into();
         let stop = if self.route.contains("messages") { "stop_sequences" } else { "stop" };
         body[stop] = vec![" ", "e", "\n"].into();

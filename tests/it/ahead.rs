@@ -1,4 +1,4 @@
-//! Downloads that overlap an import.
+//! Tests that peers download a model's weights while its import is still running.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interr
     like.edit("config.json", |config| config["moe_intermediate_size"] = 1280.into());
     let model = folder.path().join("wide");
     SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
-    // The calibration keeps the import running for long after its downloads.
+    // Disable the calibration cache, so that the import keeps running long after the peer's downloads.
     let node = |name| NodeSpec { memory_bytes: 300 << 20, env: vec![(CALIBRATIONS.into(), "".into())], ..spec(name) };
     let mut mesh = Mesh::new(launcher()).unwrap();
     let importer = mesh.create(node("desk")).await.unwrap().data();

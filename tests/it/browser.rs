@@ -148,7 +148,7 @@ impl Browser {
     }
 }
 
-/// Windows has no numbered descriptors to pass.
+/// Unsupported: Windows cannot pass the pipe as numbered file descriptors.
 #[cfg(windows)]
 fn launch(_: &str) -> Option<(Child, Stream)> {
     None
@@ -161,7 +161,7 @@ fn launch(program: &str) -> Option<(Child, Stream)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     ours.set_nonblocking(true).unwrap();
     let mut command = Command::new(program);
-    // The sandbox does not start for root, and the browser loads only our page.
+    // Chromium's sandbox does not start as root. Disabling it is safe, because the browser loads only our page.
     command.args(["--headless", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe", "about:blank"]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     // SAFETY: between fork and exec only system calls are made.

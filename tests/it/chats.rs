@@ -13,7 +13,7 @@ use crate::support::{Copy, QUESTION, launcher, post, sse, turn};
 /// Half of the bundled model's context.
 const KV_TOKENS: usize = 1024;
 
-/// Refuses a late system message and two turns of one role in a row.
+/// A chat template prefix that rejects a system message after the first turn, and consecutive turns with the same role.
 const STRICT: &str = "{% for m in messages %}{% if not loop.first and m.role in ['system', loop.previtem.role] %}\
     {{ raise_exception('out of order') }}{% endif %}{% endfor %}";
 

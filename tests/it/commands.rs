@@ -1,4 +1,5 @@
-//! `coel run`, `coel up --model` and the terminal chat, as real processes: pipes, terminals, restarts and broken outputs.
+//! `coel run`, `coel up --model` and the terminal chat, as real processes: pipes, terminals, restarts and broken
+//! outputs.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -70,7 +71,8 @@ impl Terminal {
             (File::from_raw_fd(master), File::from_raw_fd(slave))
         };
         command.env("TERM", "xterm").stdin(terminal.try_clone().unwrap()).stdout(terminal.try_clone().unwrap());
-        // SAFETY: setsid and ioctl are async-signal-safe. They make it the controlling terminal, so that Ctrl-C sends SIGINT.
+        // SAFETY: setsid and ioctl are async-signal-safe. They make it the controlling terminal, so that Ctrl-C sends
+        // SIGINT.
         unsafe {
             command.stderr(terminal).pre_exec(|| {
                 match libc::setsid() != -1 && libc::ioctl(0, libc::TIOCSCTTY, 0) == 0 {
@@ -123,7 +125,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     run(command(data, &["up", "--api", &address], "--name other")).await.refused(1, &[&address]);
     run(command(data, &["up"], "--memory 1MiB")).await.refused(1, &["--memory", "--name laptop"]);
 
-    // Nobody reads this node's log.
+    // Start the node with a closed pipe as its stderr.
     let (reader, log) = std::io::pipe().unwrap();
     drop(reader);
     let mut up = command(data, &["up", "--model", model], "");
@@ -170,7 +172,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_characters() {
-    // The editor turns on bracketed paste once it reads keys.
+    // The line editor enables bracketed paste when it is ready for input, so this sequence marks the prompt.
     const PROMPT: &str = "\x1b[?2004h";
     const UP: &str = "\x1b[A";
     let _turn = turn().await;
@@ -183,7 +185,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     });
     model.edit("config.json", |config| config["eos_token_id"] = unused.into());
     model.edit("tokenizer_config.json", |config| config["eos_token"] = serde_json::Value::Null);
-    // These two tokens are recognized as stop tokens by name.
+    // Rename these two tokens, which would otherwise be recognized as stop tokens by name.
     for file in ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"].map(|name| model.dir().join(name)) {
         let text = std::fs::read_to_string(&file).unwrap();
         std::fs::write(file, text.replace("<|im_end|>", "<|one|>").replace("<|endoftext|>", "<|two|>")).unwrap();

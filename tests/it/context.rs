@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::support::{Copy, coel_at, guarded, launcher, turn};
 
-/// Waits until the node serves with this context, and with exact experts or not.
+/// Waits until the node serves a context of `tokens`, and its experts are all exact if and only if `is_exact`.
 async fn serves(data: &Path, tokens: u64, is_exact: bool) {
     guarded(async {
         loop {

@@ -39,7 +39,7 @@ fn change(bytes: &mut Vec<u8>, others: &[Vec<u8>], rng: &mut StdRng) {
         2 => bytes.truncate(at),
         3 => drop(bytes.drain(at..end)),
         4 => {
-            // The head of a CBOR value of any kind, or a plain number.
+            // Insert a boundary value, either raw or as a CBOR head of a random major type.
             let number = NUMBERS.choose(rng).copied().unwrap_or_default();
             let mut new = vec![(rng.random_range(0..8) << 5) | 27];
             new.extend(number.to_be_bytes());

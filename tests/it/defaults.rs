@@ -47,7 +47,7 @@ async fn serving(data: &Path, trunk_bytes: u64, wanted: impl Fn(&FullStatus) -> 
     status
 }
 
-/// The text and coel's part of the usage.
+/// Requests a completion, and returns its text and `usage.coel`.
 async fn complete(status: &FullStatus) -> (Value, Value) {
     let body = json!({"prompt": "Once upon a time", "max_tokens": 60, "temperature": 0});
     let (code, reply) = post(&format!("{}/v1/completions", status.api), body.to_string()).await;
@@ -74,7 +74,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let models: Value = serde_json::from_str(&get(&format!("{}/v1/models", alone.api)).await.1).unwrap();
     assert_eq!(models["data"][0]["max_model_len"], 2048);
 
-    // The large one has memory for all exact experts, or for quantized ones and a larger KV cache.
+    // The large node has memory for all exact experts, or for quantized ones and a larger KV cache.
     let invite = coel_at(&small, ["invite"]).await;
     let memory = fixed + sizes.experts_bytes(Precision::Exact) + step / 2;
     let mut joined = node(&large, &["join", invite.printed(), "--quality", "auto"], memory);

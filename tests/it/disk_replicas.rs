@@ -70,7 +70,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     assert!(one.printed().contains("stay on 2 disks") && two.printed().contains("dropped"), "{one:?} {two:?}");
     assert!(is_whole(&desk).await && is_whole(&laptop).await);
 
-    // The laptop's disk counts while it is off, even after a restart.
+    // The copy on the laptop's disk still counts while the laptop is off, even after the desk node restarts.
     assert!(mesh.node(1).stop().await && mesh.node(0).stop().await);
     mesh.node(0).start(&Start::Again).await.unwrap();
     assert!(coel_at(&desk, ["chat", "--model", "second", QUESTION]).await.printed().contains("Paris"));

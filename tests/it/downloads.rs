@@ -98,7 +98,7 @@ async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     fetched.printed();
     assert!(ls(&data, &[]).await.slices.iter().all(|row| row.here || row.slice != "exact"));
 
-    // Delete one expert here, and corrupt its only source.
+    // Delete one expert on this node, and corrupt its only source.
     let lost = ls(&data, &["--expert", "0.3"]).await.slices.into_iter().find(|row| row.slice == "exact").unwrap();
     std::fs::remove_file(blob_path(&data, &lost.blob)).unwrap();
     let file = std::fs::File::options().write(true).open(checkpoint.weights()).unwrap();

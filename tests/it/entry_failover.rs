@@ -1,4 +1,4 @@
-//! `coel chat` continues on other nodes when its own is killed, also in the middle of a reply.
+//! `coel chat` fails over to other nodes when its local node is killed, even in the middle of a reply.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::support::{QUESTION, get, guarded, mesh, post, turn, unloaded};
 
 const ANSWER: &str = "The capital of France is Paris.";
-/// The event with the role, and three tokens.
+/// Events that are forwarded before the connection is cut: the role, and three tokens.
 const EVENTS_BEFORE_CUT: usize = 4;
 
 /// Forwards one request to `api`, and closes the connection in the middle of the reply, as a dying node would.
@@ -68,8 +68,8 @@ async fn chat_fails_over_from_a_killed_node_and_mid_reply() {
     guarded(replies.read_line(&mut reply)).await.unwrap();
     assert_eq!(reply.trim(), ANSWER);
 
-    // The `--fallback` address takes over first and is cut off. Then the node that the entry node had listed finishes
-    // the reply.
+    // The chat first fails over to the `--fallback` address, which cuts the reply off. It then finishes the reply on
+    // the peer that the entry node had listed.
     mesh.node(1).kill();
     keyboard.write_all(question.as_bytes()).await.unwrap();
     drop(keyboard);

@@ -1,5 +1,5 @@
-//! A mesh may mix executors: a burn node and a tuned node each serve requests and host experts for the other, and the usage
-//! record says that the reply is not batch-invariant.
+//! A mesh may mix executors: a burn node and a tuned node each serve requests and host experts for the other, and the
+//! usage record says that the reply is not batch-invariant.
 
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::status::Status;
@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 
 use crate::support::{MODEL, QUESTION, coel, fixture, launcher, turn};
 
-/// The replies of a burn node and of a tuned node that hold experts at `precision`, with memory for `percent` of the exact ones.
+/// The replies of a burn node and of a tuned node that hold experts at `precision`, with memory for `percent` of the
+/// exact ones.
 async fn replies(precision: &str, percent: u64) -> [(Status, Answer); 2] {
     let [burn, tuned] = [ExecutorKind::Burn, ExecutorKind::Tuned].map(|executor| {
         let budget = Budget::for_executor(&fixture(), executor).unwrap();

@@ -1,7 +1,7 @@
 //! Kills and suspends nodes between requests, in the middle of a reply, and until the quorum is lost.
 //!
-//! One mesh goes through all the kills, because a restarted node must serve as before. The tests wait for replies and
-//! for states that nodes report; only a fault's duration is fixed.
+//! The kill test reuses one mesh for all kills, to check that a restarted node serves as before. The tests wait for
+//! replies and for states that nodes report, never for a fixed time.
 
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
@@ -93,7 +93,7 @@ async fn question(api: &str) -> String {
     ask::chat(api, MODEL, QUESTION, |_| ()).await.unwrap().text
 }
 
-/// The two surviving nodes have a leader and serve every expert.
+/// Waits until the two surviving nodes have a leader and serve every expert.
 async fn wait_until_survivors_serve(mesh: &mut Mesh, victim: usize) {
     let dead = mesh.nodes()[victim].name().to_owned();
     for index in (0..3).filter(|&index| index != victim) {
@@ -159,7 +159,7 @@ async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::s
     assert_eq!(question(&api).await, ANSWER, "asked of {}", status.name);
 }
 
-/// With two of three nodes gone at once, some experts have no replica left, and the remaining node has no majority.
+/// Kills two of three nodes at once, so that some experts have no replica left and the remaining node has no quorum.
 async fn minority_serves_from_disk_and_refuses_writes(mesh: &mut Mesh, prompt: &[u32], exact: &[String]) {
     let api = mesh.nodes()[0].api().unwrap();
     let (begun, mut pieces) = (Notify::new(), 0);
@@ -186,7 +186,7 @@ async fn minority_serves_from_disk_and_refuses_writes(mesh: &mut Mesh, prompt: &
     for command in [&["invite"][..], &["leave"], &["forget", "node-2"], &["model", "precision", "q8"]] {
         coel_at(&data, command).await.refused(1, &["node-2", "node-3", "cannot be reached", "need 1 of them"]);
     }
-    // The node still reports what it knows.
+    // Read-only commands still work.
     assert!(coel_at(&data, ["status"]).await.printed().contains("node-2"));
     let models = coel_at(&data, ["model", "ls", "--json"]).await;
     let models: Vec<ModelInfo> = serde_json::from_str(models.printed()).unwrap();

@@ -1,5 +1,5 @@
-//! Families with more state than keys and values, on real nodes: both splits give the tokens of one node, with the prefix cache
-//! and through a failure.
+//! Tests model families that keep more state than a KV cache, on real nodes. Both splits must give the same tokens as
+//! one node, including after a prefix cache hit and a node failure.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -73,13 +73,14 @@ async fn compressed_attention_and_hash_routing_work_in_both_splits() {
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
 async fn other_families_work_in_both_splits() {
-    // The last layer of qwen4-exp-text has n-grams, so a later stage needs tokens wherever the model is cut.
+    // The last layer of qwen4-exp-text has n-gram embeddings, so a later stage needs token ids wherever the model is
+    // split.
     for family in ["qwen4-exp-text", "qwen3_5-moe", "qwen3_5", "qwen3-next", "qwen3-vl-moe", "kimi-k25", "minimax-m2"] {
         check_family(family).await;
     }
 }
 
-/// The engine refuses a table whose file has changed until it is loaded again.
+/// If an n-gram table's file changes, the engine refuses to read the table until it is loaded again.
 #[tokio::test]
 #[cfg_attr(windows, ignore = "changes a file that a node has mapped")]
 async fn a_node_restarts_its_engines_after_a_table_read_error() {
@@ -114,8 +115,8 @@ async fn check_family(family: &str) {
     let mut expected = Vec::new();
     {
         let (_mesh, alone) = mesh(&model, &shares, Split::Auto, &[shares.whole()], Goal::SERVING).await;
-        // Send them in reverse order. Of the two that share a prefix, the cache hit then falls on a different one than
-        // in the split meshes.
+        // Send the requests in reverse order. Two of them share a prefix, so the one that hits the prefix cache here
+        // misses it in the split meshes, and vice versa.
         for body in bodies.iter().rev() {
             expected.insert(0, alone.complete(body.clone()).await.unwrap());
         }

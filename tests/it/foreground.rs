@@ -1,4 +1,4 @@
-//! Which work is exempt from yielding to other programs, and how a busy machine is reported.
+//! Tests which work is exempt from yielding the CPU to other programs, and how a busy machine is reported.
 //!
 //! `testnet/benchmarks/guest.py` measures the resulting CPU shares.
 
@@ -54,7 +54,7 @@ async fn a_local_request_is_foreground_work_on_every_node_of_the_machine_and_a_f
     let mesh = pair(&[]).await;
     ask(&mesh, &[("x-forwarded-for", "192.0.2.1")]).await;
     assert_eq!(has_seen_foreground(&mesh), [false; 2]);
-    // The second node reads the first one's beacon only every 50 ms.
+    // Repeat the request, because the second node polls the first one's foreground beacon only every 50 ms.
     guarded(async {
         while has_seen_foreground(&mesh) != [true; 2] {
             ask(&mesh, &[]).await;
@@ -66,7 +66,7 @@ async fn a_local_request_is_foreground_work_on_every_node_of_the_machine_and_a_f
 #[tokio::test]
 async fn a_low_priority_node_always_yields_and_is_named_while_it_is_busy() {
     let _turn = turn().await;
-    // With an explicit priority a node raises no beacon, so it counts as another machine.
+    // With an explicit priority, a node does not publish a foreground beacon, so its peer treats it as another machine.
     let mut mesh = pair(&["--priority", "low"]).await;
     let data = mesh.nodes()[0].data();
     assert_eq!(ask(&mesh, &[]).await["busy_nodes"], Value::Null);

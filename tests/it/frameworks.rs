@@ -1,5 +1,5 @@
-//! Replays the recorded tool loops of agent frameworks on a real node. `tests/agents/frameworks.py --record` runs the frameworks
-//! themselves and rewrites the recordings.
+//! Replays the recorded tool loops of agent frameworks on a real node. `tests/agents/frameworks.py --record` runs the
+//! frameworks themselves and rewrites the recordings.
 //!
 //! The model is scripted, and gives the right reply only if the tools and the whole history reach its chat template.
 
@@ -25,7 +25,7 @@ const CONTEXT: usize = 4096;
 const HIDDEN: usize = 32;
 const END: usize = 2;
 
-/// Where a reply or an event of any API names the tool that is called.
+/// JSON pointers to the called tool's name, in a reply or stream event of any API.
 const NAMES: [&str; 6] = [
     "/choices/0/message/tool_calls/0/function/name",
     "/choices/0/delta/tool_calls/0/function/name",
@@ -34,7 +34,7 @@ const NAMES: [&str; 6] = [
     "/content/0/name",
     "/content_block/name",
 ];
-/// Where it has the text or the call's arguments, or a piece of them.
+/// JSON pointers to the reply's text or the call's arguments, whole or as a streamed chunk.
 const TEXTS: [&str; 10] = [
     "/choices/0/message/content",
     "/choices/0/message/tool_calls/0/function/arguments",
@@ -48,7 +48,8 @@ const TEXTS: [&str; 10] = [
     "/delta/partial_json",
 ];
 
-/// The checkpoint of `tests/agents/scripted.py`: its layer does nothing, so the embedding and the head map each token to the next.
+/// Writes the checkpoint of `tests/agents/scripted.py`. Its only layer is a no-op, so the embedding and the head map
+/// each token to a fixed successor.
 fn write_scripted(folder: &Path) {
     let replies: Vec<Vec<String>> = serde_json::from_str(include_str!("../agents/clients/weather.json")).unwrap();
     let mut tokenizer: Value = serde_json::from_slice(&fs::read(fixture().join("tokenizer.json")).unwrap()).unwrap();
@@ -115,7 +116,7 @@ fn outcome(reply: &Value) -> (Option<String>, Option<Value>) {
     (strings(&NAMES).pop(), value.or_else(|| serde_json::from_str(&strings(&TEXTS).concat()).ok()))
 }
 
-/// The ids in a reply, each after the placeholder that stands for it in a recording.
+/// The ids in a reply, as `(placeholder in the recordings, actual id)`.
 fn ids(reply: &Value) -> Vec<(String, String)> {
     let text = reply.as_str().map_or_else(|| reply.to_string(), str::to_owned);
     let with_placeholder = |word: &str| {

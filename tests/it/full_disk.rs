@@ -23,7 +23,7 @@ use crate::support::{
 
 const SIZE: &str = "size=256m";
 
-/// Whether this process may mount. If not, `test` has been rerun in a process that may, or was skipped.
+/// Whether this process may mount. If not, `test` has already been rerun in a mount namespace, or skipped.
 async fn may_mount(test: &str) -> bool {
     has_namespaces(&format!("full_disk::{test}"), &["--mount"]).await
 }
@@ -135,7 +135,7 @@ async fn a_peer_is_told_that_the_disk_of_the_only_voter_is_full() {
     let peer = mesh.nodes()[1].data();
     coel_at(&peer, ["invite"]).await.printed();
 
-    // The first command hits the full disk. For the second one, the leader already knows of it.
+    // The first command fails on the write. The second fails because the leader already knows that its disk is full.
     disk::fill(&data).unwrap();
     for _ in 0..2 {
         coel_at(&peer, ["invite"]).await.refused(1, &[&data.display().to_string(), "is full", "free some space"]);

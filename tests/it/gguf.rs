@@ -1,4 +1,4 @@
-//! Quantized GGUF files as users meet them: by path and by tag, on one machine and in a mesh. The Hub is a mock on loopback.
+//! Tests quantized GGUF files, named by path and by tag, on one machine and in a mesh. The Hub is a mock on loopback.
 
 use std::path::{Path, PathBuf};
 
@@ -43,7 +43,7 @@ impl Published {
         self.folder.path().join("files").join(name)
     }
 
-    /// `coel ARGS` beside the repository's folder, with caches of its own.
+    /// Runs `coel ARGS` in the temporary folder, with the mock Hub and separate caches.
     async fn coel(&self, args: &[&str]) -> Ended {
         let mut command = unloaded(args);
         command.current_dir(self.folder.path()).env("HF_ENDPOINT", self.hub.endpoint());
@@ -62,7 +62,7 @@ impl Published {
     }
 }
 
-/// Without the counts of drafts, which depend on timing.
+/// Parses a command's JSON output, without the draft counts, which depend on timing.
 #[track_caller]
 fn json(ended: &Ended) -> Value {
     let mut printed: Value = serde_json::from_str(ended.printed()).unwrap();
@@ -138,7 +138,7 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_file_as_it_is() {
 
     let exported = published.folder.path().join("exported");
     coel_at(&b, ["weights", "export", text(&exported)]).await.printed();
-    // The id is a hash of every weight.
+    // The id is a hash of every weight, so an equal id shows that the weights are identical.
     for source in [exported, published.path(&Q8.replace("00001-of", "00002-of"))] {
         assert_eq!(json(&coel_at(&a, ["model", "import", text(&source), "--json"]).await), pulled, "{source:?}");
     }
@@ -175,7 +175,7 @@ async fn every_command_refuses_an_unsupported_architecture_before_any_weights() 
         ] {
             let before = published.hub.bytes_sent();
             published.coel(&args).await.refused(1, &[refusal]);
-            // The listing, and `config.json` or the first 256 KiB of one shard.
+            // Only the file listing is downloaded, plus `config.json` or the first 256 KiB of one shard.
             let sent = published.hub.bytes_sent() - before;
             assert!(sent < if tag.is_empty() { 16 << 10 } else { 272 << 10 }, "{args:?}: {sent} bytes");
         }

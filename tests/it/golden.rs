@@ -39,7 +39,7 @@ impl Alone {
         Self { checkpoint, model: apart(|| LocalModel::open_with(&fixture(), &options).unwrap()) }
     }
 
-    /// The same with experts held at another precision, all of them in memory.
+    /// Like [`Alone::new`], with all experts in memory at the given precision.
     pub fn at(experts: Precision) -> Self {
         let kv = KvPrecision::default();
         let options = LocalOptions { device: Device::Cpu, experts, kv, ..LocalOptions::default() };

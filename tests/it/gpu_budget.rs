@@ -1,5 +1,5 @@
-//! A GPU node keeps its scratch memory within `--vram` and offloads the experts that do not fit. It runs on the first Vulkan
-//! device, which is a software one in CI.
+//! A GPU node keeps its scratch memory within `--vram` and offloads the experts that do not fit. It runs on the first
+//! Vulkan device, which is a software one in CI.
 
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;

@@ -1,4 +1,4 @@
-//! Replies sent back as history, and odd requests, on a real node.
+//! Tests that a real node accepts its own replies as chat history, and handles malformed field values.
 
 use std::fs;
 
@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use crate::support::{Copy, MODEL, guarded, lone_node, post, seed, sse, turn, until};
 
-/// Requests that use every field, and odd values as JSON text. The API's own tests try every combination.
+/// Requests that use every field, and unusual values to substitute, as JSON. The API's own tests try every combination.
 const FULL_REQUESTS: &str = include_str!("../../node/api/src/http/tests/full_requests.json");
 
-/// A chat template that rejects every assistant turn that some published template rejects.
+/// A chat template that combines the restrictions that published templates put on assistant turns.
 const STRICT: &str = r"
 {%- for tool in tools or [] %}{{ tool.function.name }} {% endfor %}
 {%- for message in messages %}
@@ -49,7 +49,7 @@ async fn node_accepts_its_replies_as_history_and_survives_odd_requests() {
     odd_values_cause_no_server_errors(&api, &mut rng).await;
 }
 
-/// Forces the model to emit `OUTPUT` up to each punctuation mark, and sends each streamed reply back through `STRICT`.
+/// Forces the model to emit prefixes of `OUTPUT`, and sends each streamed reply back as history through `STRICT`.
 async fn check_replies_as_history(url: &str, rng: &mut StdRng) {
     let user = json!({"role": "user", "content": "Hi"});
     let tools = json!([{"type": "function", "function": {"name": "f"}}]);
@@ -109,7 +109,7 @@ async fn odd_values_cause_no_server_errors(api: &str, rng: &mut StdRng) {
         assert_eq!(status, 200, "{reply} for {request}");
         for _ in 0..12 {
             let mut body = request["body"].clone();
-            // Without its length limit, a reply would run to the end of the context.
+            // Leave the length limit intact, or a reply would run to the end of the context.
             let fields = body.as_object_mut().unwrap().iter_mut().filter(|(name, _)| !name.starts_with("max_"));
             punch(fields.map(|(_, value)| value).collect(), rng);
             let body = body.to_string().replace("\"HOLE\"", odd.choose(rng).unwrap().as_str().unwrap());

@@ -51,7 +51,8 @@ async fn a_download_serves_later_commands_and_an_offline_pull() {
     until(&mut mesh, 0, "serving", is_settled).await;
     assert_eq!(hub.requests().len(), requests);
 
-    // The weights were used in place. Without the cache they come from the Hub again.
+    // The node reads the weights from the cache in place. Once the cache is deleted, it downloads them from the Hub
+    // again.
     mesh.node(0).stop().await;
     std::fs::remove_dir_all(cache).unwrap();
     let sent = hub.bytes_sent();

@@ -1,4 +1,4 @@
-//! Imports: interrupted, repeated, of the same model under another name, and of another one.
+//! Tests imports that are interrupted, repeated, renamed, or of a second model.
 
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
@@ -9,7 +9,7 @@ use coel_testnet::node::NodeSpec;
 use crate::precision::is_settled;
 use crate::support::{CALIBRATIONS, Copy, MODEL, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
 
-/// A mesh of one node whose imports do all of their work, and so last long enough to be interrupted.
+/// A mesh of one node without the calibration cache, so that its imports last long enough to be interrupted.
 async fn calibrating_node() -> Mesh {
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(NodeSpec { env: vec![(CALIBRATIONS.into(), "".into())], ..spec("a") }).await.unwrap();
@@ -33,7 +33,7 @@ async fn model_id_depends_on_content_not_on_folder_name() {
     let mut mesh = lone_node().await;
     let here = import(&mesh, 0, fixture()).await;
     assert_eq!((&here.id, here.name.as_str()), (&there.id, "fixture"));
-    // The mesh knows the model by one name. A second import need not give that name, and cannot give another one.
+    // A model has one name in the mesh. A second import may omit the name, but cannot change it.
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     until(&mut mesh, 1, "both serve", |status| is_settled(status) && status.nodes.len() == 2 && status.readiness.ready)
@@ -129,7 +129,7 @@ async fn hub_cache_snapshot_takes_the_repository_name_and_survives_a_new_downloa
     let served = |status: &Status| is_settled(status) && status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 0, "serving", served).await;
 
-    // The same bytes again, in new files.
+    // Replace each file with an identical copy, as a new download would.
     for blob in std::fs::read_dir(&blobs).unwrap().flatten() {
         let new = blob.path().with_extension("incomplete");
         std::fs::write(&new, std::fs::read(blob.path()).unwrap()).unwrap();

@@ -78,10 +78,10 @@ struct Rig {
 }
 
 impl Rig {
-    /// Deletes the checkpoint, so that each blob is a separate file.
+    /// Starts both nodes, then deletes the checkpoint, so that each blob is a separate file.
     async fn new(seed: u64) -> Self {
         let (mut mesh, checkpoint) = (lone_node().await, Copy::new());
-        // Serving Q8 makes the exact weights removable.
+        // With the mesh serving Q8, `gc` may remove exact weights.
         coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q8"]).await.printed();
         let import = Request::Import { dir: checkpoint.dir(), name: Some(MODEL.into()) };
         let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
@@ -136,7 +136,7 @@ impl Rig {
         }
     }
 
-    /// Deletes a random `share` of a node's exact weights without telling it.
+    /// Deletes a random `share` of a node's exact weights without notifying the node.
     async fn lose(&mut self, node: usize, share: f64) {
         let exact = self.held(node).await.into_iter().filter(|(slice, _)| slice.ends_with(" exact"));
         for (_, path) in exact.filter(|_| self.rng.random_bool(share)) {

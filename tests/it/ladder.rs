@@ -1,4 +1,4 @@
-//! Ladders of GGUF files that are made from the bundled model: pulled from a mock Hub on loopback, and imported.
+//! Tests precision ladders (several GGUF quantizations of the bundled model), both imported and pulled from a mock Hub.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -46,7 +46,7 @@ fn share(status: &Status, rung: Precision) -> f64 {
         / status.placement.len().max(1) as f64
 }
 
-/// Checks the first node's answer, and returns the rungs that took part.
+/// Checks the first node's reply, and returns the rungs that were used for it.
 async fn ask(mesh: &Mesh) -> Value {
     let body = json!({"messages": [{"role": "user", "content": QUESTION}], "max_tokens": 12, "temperature": 0});
     let (code, reply) =

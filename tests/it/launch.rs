@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use crate::support::{Copy, MODEL, launcher, run, spec, turn, unloaded, until};
 
 const KEY: &str = "s3cret";
-/// Prints its arguments, and on stderr its environment.
+/// A mock agent that prints its arguments to stdout and its environment to stderr.
 const AGENT: &str = "#!/bin/sh\nprintf '%s\\n' \"${0##*/}\" \"$@\"\n/usr/bin/env >&2\nexit 7\n";
 
-/// `coel launch --data DATA LINE`, with `home` as the home folder and the only one on `PATH`.
+/// `coel launch --data DATA LINE`, with `home` as both `HOME` and the only entry of `PATH`.
 fn launch(home: &Path, data: &Path, line: &str) -> Command {
     let mut command = unloaded(["launch", "--data"]);
     command.arg(data).args(line.split(' ')).env_clear().env("PATH", home).env("HOME", home);
@@ -25,7 +25,8 @@ fn launch(home: &Path, data: &Path, line: &str) -> Command {
 }
 
 fn install(home: &Path, name: &str, script: &str) {
-    // A file that this process writes could still be open in another test's child, and then would not run.
+    // Write it from a subprocess. If this process did, a child forked by another test could inherit the descriptor, and
+    // running the script would fail with ETXTBSY.
     let mut write = Command::new("sh");
     write.args(["-c", "printf %s \"$1\" > \"$2\"", "-", script]).arg(home.join(name));
     assert!(write.status().unwrap().success());

@@ -81,7 +81,7 @@ async fn a_client_without_a_quorum_is_served_by_a_live_peer() {
     let (desk, tablet) = (mesh.nodes()[1].data(), mesh.nodes()[2].data());
     coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
     coel_at(&tablet, ["model", "unload", "tiny"]).await.printed();
-    // The laptop stops last, so it keeps the vote and the other two restart without a quorum.
+    // The laptop stops last, so it remains the only voter and the other two restart without a quorum.
     for index in [2, 1, 0] {
         mesh.node(index).stop().await;
     }

@@ -33,7 +33,7 @@ fn reduction(fuse: &str, prune: &str) -> Reduction {
     LossySettings::new(Some(fuse.parse().unwrap()), Some(prune.parse().unwrap())).fixed()
 }
 
-/// Another engine computes every expert.
+/// An expert source that forwards every call to another engine.
 struct Remote {
     requests: mpsc::Sender<ExpertRequest>,
     reduction: Mutex<Reduction>,
@@ -86,7 +86,8 @@ fn other_requests_chunks_and_the_prefix_cache_never_change_a_reply() {
     let host = LocalModel::open(&fixture(), Device::Cpu).unwrap();
     let mut text = || host.text.tokenizer.encode(&log(40, rng), true).unwrap();
     let (tokens, other) = (text(), text().split_off(1));
-    // The second prompt continues the first one and its reply, as the next turn of a chat does. The third is a part of the first.
+    // The second prompt continues the first one and its reply, as the next turn of a chat does. The third is a prefix
+    // of the first.
     let lengths = [rng.random_range(66..96), rng.random_range(140..170), 64];
     let requests = lengths.map(|length| (&tokens[..length], &tokens[length..][..40]));
     let alone = requests.map(|(prompt, reply)| block_on(complete(&home(&host.engine, 256, 256).0, prompt, reply)).0);
@@ -102,7 +103,8 @@ fn other_requests_chunks_and_the_prefix_cache_never_change_a_reply() {
     }
 
     let (prompt, reply) = requests[0];
-    // A node closes the session of a client that does not read, and later recomputes the prompt and the reply in one advance.
+    // A node closes the session of a client that does not read, and later recomputes the prompt and the reply in one
+    // advance.
     let mut closed = engine.open_session(prompt.len()).unwrap();
     block_on(closed.advance(prompt, Want::Last)).unwrap();
     let options = SessionOptions::default().continuing(Some(closed.prompt_treatment()));
@@ -116,7 +118,7 @@ fn other_requests_chunks_and_the_prefix_cache_never_change_a_reply() {
     *remote.reduction.lock().unwrap() = Reduction::OFF;
     assert!(block_on(complete(&engine, prompt, reply)) == (exact, 0));
 
-    // The smaller pool does not hold all requests at once.
+    // The smaller KV pool does not hold all requests at once.
     for (rows_max, kv_tokens) in [(rng.random_range(40..100), 1024), (rng.random_range(100..=256), 288)] {
         let engine = home(&host.engine, rows_max, kv_tokens).0;
         let all = requests.into_iter().chain([(&other[..75], &other[75..80])]);

@@ -1,7 +1,7 @@
 //! Runs the main job as a user does, and verifies the figures that it prints.
 //!
-//! They are recomputed without asking the nodes: fetched bytes from the checkpoint and the placement, and remote rows
-//! from the model's routing in one process.
+//! The figures are recomputed independently of the nodes' counters: fetched bytes from the checkpoint and the
+//! placement, and remote rows from the model's routing in one process.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -77,8 +77,8 @@ async fn reported_bytes_and_rows_match_placement_and_routing() {
     }
     assert_eq!(before[0].own.bytes_fetched, 0);
 
-    // Rows: every token except the last one generated goes through every layer; of the prompt, only the last token needs
-    // experts of the last layer.
+    // Rows: every token except the last one generated goes through every layer; of the prompt, only the last token
+    // needs experts of the last layer.
     let home = &before[2];
     assert_eq!((home.own.rows_local, home.own.rows_remote), (0, 0), "nothing was asked before");
     let held = held_by(home, home.node_id.0);

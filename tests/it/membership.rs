@@ -127,7 +127,7 @@ async fn kicked_node_exits_with_the_reason_even_if_suspended_or_offline() {
         coel_at(&data, ["kick", "d"]).await.printed();
         match state {
             "asleep" => mesh.node(3).resume(),
-            // It may exit again before it responds.
+            // The start may fail, because the node can exit before it answers a status request.
             "off" => drop(mesh.node(3).start(&Start::Again).await),
             _ => {}
         }
@@ -169,7 +169,7 @@ async fn folders_and_ports_in_use_are_refused() {
     let up = coel_at(&other, ["up", "--new", "--api", &address, "--mdns", "false"].into_iter().chain(free)).await;
     up.refused(1, &[&address]);
 
-    // Commands say where they looked for a node.
+    // Without a running node, the error says how to start one.
     coel_at(&other, ["status"]).await.refused(1, &["no node runs", "coel up"]);
     // For a folder that belongs to no mesh yet, the error says what to do.
     let fresh = mesh.folder().join("y");
@@ -218,7 +218,7 @@ async fn a_budget_below_the_trunk_is_refused_with_both_numbers() {
     assert!(coel_at(&data, ["model", "ls"]).await.code == Some(0), "the node must keep running");
     mesh.node(0).stop().await;
 
-    // Under the expert split, a newcomer that cannot hold the trunk does not stay.
+    // With `--split experts`, a joining node that cannot hold the trunk leaves the mesh again.
     let (mut mesh, _, _) = expert_mesh(1, 100).await;
     let invite = mesh.invite(1).await.unwrap();
     let tiny = NodeSpec { memory_bytes: 1 << 20, ..spec("tiny") };

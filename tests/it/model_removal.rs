@@ -36,7 +36,7 @@ fn files(data: &Path) -> BTreeSet<String> {
 async fn import(data: &Path, dir: &Path, name: &str) -> BTreeSet<String> {
     let imported = coel_at(data, ["model", "import", dir.to_str().unwrap(), "--name", name]).await;
     let id = imported.printed().split_whitespace().last().unwrap();
-    // This waits for the slices.
+    // `weights ls` waits until the slices have been made.
     coel_at(data, ["weights", "ls", "--model", name]).await.printed();
     let manifest = Assigned::read(data, id).unwrap().manifest().clone();
     manifest

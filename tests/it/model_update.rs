@@ -20,7 +20,8 @@ use crate::weights::ls;
 
 const SMALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/tests/gguf/granite-moe.gguf");
 
-/// The bundled model as a GGUF file. Versions differ in one weight of one expert, or of every matrix with `is_retrained`.
+/// The bundled model as a GGUF file. Versions differ in one weight of one expert or, if `is_retrained`, in one weight
+/// of every matrix.
 fn version(number: u8, is_retrained: bool) -> Vec<u8> {
     let mut file = Checkpoint::open(&fixture()).unwrap().to_gguf(|_, _| Some(Encoding::Q8_0)).unwrap();
     let changed = file.tensors.iter_mut().filter(|tensor| tensor.shape.len() == if is_retrained { 2 } else { 3 });
@@ -131,7 +132,7 @@ async fn an_update_sends_a_peer_only_the_changed_blobs() {
         is_done.set(true);
     };
     tokio::join!(keep_asking(&apis[0], "daily", &is_done), keep_asking(&apis[1], "tiny:facts", &is_done), update);
-    // The update is one of 144 experts, and the manifest.
+    // Only one of the 144 experts and the manifest are transferred.
     let update_bytes = guarded(received_once_whole()).await - whole_bytes;
     assert!((1..whole_bytes / 50).contains(&update_bytes), "{update_bytes} of {whole_bytes}");
 }

@@ -1,4 +1,4 @@
-//! Several models share a mesh: requests select one, load it and evict others, and never fail or exceed a budget for it.
+//! Several models share a mesh: a request may load its model and evict others, without failures or budget overruns.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -108,7 +108,7 @@ impl Client {
         line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
     }
 
-    /// Starts a long stream, and returns once the node waits for it to be read.
+    /// Starts a long stream without reading it, and returns once the node is blocked by backpressure.
     async fn unread_stream(&self, model: &str) -> TcpStream {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(8 << 10).unwrap();
@@ -208,7 +208,7 @@ async fn a_node_with_memory_for_two_models_serves_three() {
     assert_eq!(node.metric("coel_requests_failed_total").await, 0);
     assert_eq!(node.models().await["a"].loads, 1);
 
-    // An unloaded default is ready, because a request loads it.
+    // The node is ready even if its default model is unloaded, because a request would load it.
     node.model(&["default", "b"]).await;
     node.model(&["alias", "third", "c"]).await;
     node.model(&["unload", "b"]).await;

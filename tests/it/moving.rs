@@ -89,7 +89,8 @@ async fn request_survives_an_address_change_of_its_home() {
     is_found(&mut mesh, 1, new).await;
 }
 
-/// The log cannot help here: the follower can neither learn the leader's new address from it, nor propose its own.
+/// The Raft log cannot spread the new addresses here: after both move, the follower can neither receive the leader's
+/// address nor propose its own.
 #[tokio::test]
 async fn nodes_reconnect_through_a_third_after_simultaneous_address_changes() {
     let _turn = turn().await;

@@ -1,4 +1,5 @@
-//! The MTP layer on real nodes: from a source to the engine that has the head, and off the disks again.
+//! Tests the multi-token prediction (MTP) layer on real nodes: its download, its loading on the stage with the output
+//! head, and its removal.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,8 +53,8 @@ async fn a_last_stage_loads_the_layer_and_replies_like_a_node_without_room_for_i
         });
         let reply = Client::of(&mesh.nodes()[0]).unwrap().complete(body).await.unwrap();
         assert!(reply.error.is_none() && mesh.nodes().iter().any(has_loaded) == loads, "{reply:?}");
-        // Five tokens are too few for lookup, and leave room for one MTP draft. That draft is always sent, because no
-        // speculative window has been timed yet.
+        // A five-token reply is too short for prompt lookup, and allows one MTP draft. That draft is always sent,
+        // because the node has no timings of speculative windows yet.
         let mut drafted = 0;
         for seed in 0..6 {
             let body = json!({

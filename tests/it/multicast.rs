@@ -15,7 +15,7 @@ fn can_join_group() -> bool {
     UdpSocket::bind("0.0.0.0:0").unwrap().join_multicast_v4(&MDNS_GROUP, &ADDRESS).is_ok()
 }
 
-/// Starts two members with mDNS on, tells them these addresses of each other, and waits until they are connected.
+/// Starts two members with mDNS enabled, gives each the other's `addresses`, and waits until they are connected.
 async fn connect(addresses: fn(&Handle) -> Vec<Multiaddr>) {
     let start = async || {
         let listen = vec![format!("/ip4/{ADDRESS}/tcp/0").parse().unwrap()];

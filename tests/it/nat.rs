@@ -1,4 +1,4 @@
-//! Nodes at two homes, each behind a NAT, and one with a public address.
+//! Tests two nodes on separate home networks, each behind a NAT, with a third node that has a public address.
 
 use std::time::Duration;
 
@@ -87,7 +87,8 @@ async fn joins(Homes { ports, only_https, percent, split }: Homes, relay: Option
         answers.push(answer(&mesh, index).await);
     }
     assert!(answers.iter().all(|answer| *answer == answers[0] && !answer.is_empty()), "{answers:?}");
-    // Traffic between the homes takes that path. Its volume per reply depends on the placement.
+    // Check that traffic between the NATed nodes uses the direct path. The packets per reply depend on the placement,
+    // so repeat the requests.
     let packets = || links.lock().traffic()[NAMES.len() + 2].packets;
     for _ in 0..ATTEMPTS {
         if relay.is_some() || packets() > ATTEMPTS {
@@ -137,14 +138,14 @@ async fn chats_continue_with_half_of_the_relayed_packets_lost() {
     if !has_nats("nat::chats_continue_with_half_of_the_relayed_packets_lost").await {
         return;
     }
-    // Expert calls avoid the replica behind the bad link.
+    // With `--split experts`, calls can avoid the replica behind the lossy link.
     let (mut mesh, links) =
         joins(Homes { ports: Ports::Random, percent: 70, split: Split::Experts, ..USUAL }, Some(NAMES[0])).await;
     for index in [0, 1] {
         until(&mut mesh, index, "two replicas of every expert", |status| status.replicas_min == 2).await;
     }
     let before = answer(&mesh, 1).await;
-    // The relay is the only way to that home.
+    // Make the relay's link to the third node lossy. There is no other path to that node.
     links.lock().link(0, 2).reshape(Shape { delay: DELAY, loss: 0.5, ..Shape::default() });
     let lost = || links.lock().traffic()[2].lost;
     guarded(async {

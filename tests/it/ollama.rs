@@ -16,7 +16,7 @@ async fn the_unmodified_client_works_with_two_models() {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let node = mesh.create(roomy).await.unwrap();
     let (data, api) = (node.data(), node.api().unwrap());
-    // The script tells the two apart by their contexts.
+    // The script tells the two models apart by their context lengths.
     let short = Copy::new();
     short.edit("config.json", |config| config["max_position_embeddings"] = 256.into());
     for (folder, name) in [(fixture(), MODEL), (short.dir(), "short")] {

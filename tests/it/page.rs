@@ -34,19 +34,19 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
         .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 3 replicas. The target is 2.'")
         .await;
     browser.until("document.querySelectorAll('#each tbody tr').length === 3").await;
-    // Three machines, and the round trips between them.
+    // The graph shows three machines, and the links between them.
     browser.until("document.querySelectorAll('#graph g').length === 3 && document.querySelectorAll('#graph line').length === 3").await;
 
     for happened in ["joined", "loaded .* experts", "fetched .* MiB"] {
         browser.until(&format!("/node-2 {happened}/.test(document.querySelector('#events').textContent)")).await;
     }
 
-    // All by keyboard: from the address bar to the question, and to an expert.
+    // Use only the keyboard: tab to the question field, and later to an expert.
     browser.until("document.querySelector('#question')").await;
     while browser.value("document.activeElement.id").await != "question" {
         browser.press("Tab").await;
     }
-    // The chat samples, and the bundled model sometimes names another city.
+    // Force greedy decoding, because with sampling the bundled model sometimes names another city.
     add_to_requests(&mut browser, json!({ "temperature": 0 })).await;
     browser.write(QUESTION).await;
     browser.press("Enter").await;
@@ -104,7 +104,7 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     let pick = "picker.selectedIndex = 0; picker.dispatchEvent(new Event('change')); picker.value";
     let picked = browser.value(pick).await;
     browser.until("document.querySelector('#health').textContent.startsWith('Not loaded.')").await;
-    // The node's own view of the picked model replaces that of the default one.
+    // The page now shows the selected model instead of the default one.
     browser.until("document.querySelector('#model').textContent === '<i>second'").await;
     add_to_requests(&mut browser, json!({ "guided_choice": [MARKDOWN], "max_tokens": 400 })).await;
     browser.value("document.querySelector('#question').focus()").await;

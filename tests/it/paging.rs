@@ -68,7 +68,8 @@ fn is_settled(status: &Status, nodes: usize) -> bool {
         && status.placement.values().flatten().all(|replica| replica.ready)
 }
 
-/// The status of every node, after checks that both budgets hold: in the ledger, and in the process and the files.
+/// Returns every node's status, after checking its memory and disk budgets against both its own accounting and the
+/// actual RSS and files.
 async fn within_budgets(mesh: &mut Mesh) -> Vec<Status> {
     let statuses: Vec<Status> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
     for (node, status) in mesh.nodes().iter().zip(&statuses) {
@@ -113,7 +114,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
         let checkpoint = Checkpoint::open(&fixture()).unwrap();
         parts(&checkpoint).iter().filter(|part| part.expert().is_some()).map(|part| part.data_bytes()).sum()
     };
-    // All files of the checkpoint without the experts' bytes: a little more than trunk, files and manifest.
+    // `files - exact` is the checkpoint without its experts: slightly more than the trunk, metadata files and manifest.
     let disk = files - exact + all * 2 / 3 + largest;
     mesh.join(vec![spec("b", 30, Some(disk))], &invite).await.unwrap();
     let shared = until(&mut mesh, 1, "each node pages half of the experts", |status| {

@@ -13,7 +13,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The node that is partitioned off: the founder and leader.
 const CUT: usize = 0;
 const OTHER: usize = 1;
-/// Commits on either side.
+/// The number of invites that are committed during the partition, and again after it.
 const INVITES: usize = 5;
 
 /// The reply of `coel chat`, run on the node's own machine.

@@ -1,4 +1,4 @@
-//! Paths and files as shells, editors and disks deliver them.
+//! Tests unusual paths and file encodings, as shells, editors and external disks produce them.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -59,7 +59,7 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
         until(&mut mesh, HOME, "the load is gossiped", sees((0.2, 0.0))).await;
         let (reply, rows) = chat(&mesh).await;
         assert_eq!(reply, expected);
-        // A long prompt may spill to the busy host.
+        // Some rows of a long prompt may still go to the busy host.
         assert!(rows[idle] > 2 * rows[busy], "{name} is busy: {rows:?}");
         std::fs::remove_file(&file).unwrap();
         until(&mut mesh, HOME, "the load has ended", sees((1.0, 1.0))).await;

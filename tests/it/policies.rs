@@ -1,4 +1,4 @@
-//! `coel eval` reports the cost of fewer bits, and which policy for spending bits costs least.
+//! `coel eval` reports the quality loss from quantization, and compares policies for assigning precisions to experts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -41,7 +41,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The commands that were acknowledged.
 #[derive(Default)]
 struct Acknowledged {
-    /// Since the last audit.
+    /// Invites acknowledged since the last audit.
     since: BTreeSet<TokenHash>,
     total: usize,
 }
@@ -165,7 +165,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until all nodes have applied the same entries, with the same outcome.
+    /// Waits until all nodes have applied the same entries, and checks that their states are equal. Returns the applied
+    /// index.
     async fn converge(&mut self) -> u64 {
         let mut reached = 0;
         for index in 0..NODES.len() {
@@ -190,8 +191,8 @@ impl Cluster {
         }
     }
 
-    /// Crashes all nodes, and checks each log for the acknowledged commands. The logs may also have different later
-    /// entries.
+    /// Crashes all nodes, and checks each log for the acknowledged commands. Entries after those may differ between
+    /// logs.
     async fn audit(&mut self) {
         for index in 0..NODES.len() {
             self.strike(index);

@@ -108,7 +108,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(spec("a")).await.unwrap();
     let data = mesh.nodes()[0].data();
-    // Set before there is a model, so that the other node never fetches more than it needs.
+    // Set the precision before the import, so that the other node never fetches more than Q4.
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
     assert_eq!(coel_at(&data, ["model", "precision"]).await.printed(), "q4");
     coel_at(&data, ["model", "precision", "q5"]).await.refused(2, &["q5", "q4, q8, exact"]);
@@ -138,7 +138,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
     let encoded = manifest.encode().unwrap().0.len() as u64;
     let base = sum(|slices| slices.base.as_ref().unwrap().bytes);
-    // The exact trunk that the other node serves follows in the background, as its second copy.
+    // The second node also copies the first node's exact trunk in the background, as a disk replica.
     let sliced = manifest.trunk.iter().filter(|part| part.slices.base.is_some());
     let copy: u64 = sliced.map(|part| part.slices.exact.bytes).sum();
     let expected = encoded + files + manifest.trunk_bytes(Precision::Q8) + base + copy;
@@ -174,7 +174,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     assert!(high.epoch > low.epoch);
     assert_eq!(held(&manifest, &low, node).len(), held(&manifest, &high, node).len());
 
-    // Going down again fetches nothing, and neither does going up again: fetched slices stay on disk.
+    // Lowering the precision fetches nothing, and neither does raising it again, because fetched slices stay on disk.
     for (word, precision) in [("q4", Precision::Q4), ("q8", Precision::Q8)] {
         coel_at(&data, ["model", "precision", word]).await.printed();
         let status = until(&mut mesh, 1, word, both(precision)).await;
@@ -220,7 +220,7 @@ async fn slices_are_derived_from_local_exact_weights() {
     let is_alone = |status: &Status| status.nodes.len() == 1 && is_settled(status) && status.leader.is_some();
     until(&mut mesh, 1, "alone", is_alone).await;
     let data = mesh.nodes()[1].data();
-    // Any slices that were handed over are lost.
+    // Delete any slices that the importer handed over.
     mesh.node(1).stop().await;
     for slice in manifest.experts.values().flat_map(|slices| slices.base.iter().chain(&slices.refine)) {
         let _ = std::fs::remove_file(crate::weights::blob_path(&data, &slice.id));

@@ -1,4 +1,5 @@
-//! The trained expert predictor: its commands, its effect on both offloads, and a node that trains it on its own traffic.
+//! Tests the trained expert predictor: its commands, its effect on disk and GPU offload, and a node that trains it on
+//! its own traffic.
 
 use std::path::Path;
 use std::time::Duration;
@@ -69,7 +70,7 @@ async fn a_predictor_is_trained_found_measured_and_checked() {
     local(model, "generate hello --predictor lookahaed").await.refused(1, &["lookahaed", "lookahead, off, or a file"]);
 }
 
-/// The logits of a prompt of `prompt` tokens and of `more` after it.
+/// The logits after a prompt of `prompt` tokens, and after each of `more` decode steps.
 fn decode(engine: &Engine, prompt: usize, more: usize) -> Vec<Vec<f32>> {
     let tokens = Vec::from_iter((0..prompt + more).map(|index| (index % 7 * 301 + 40) as u32));
     let mut session = engine.open_session(tokens.len()).unwrap();
@@ -131,7 +132,7 @@ fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     let expected = decode(&engine(Device::Cpu, EngineOptions::default(), PredictorMode::Off), 1, 5);
     assert!(logits.concat().iter().zip(expected.concat()).all(|(gpu, cpu)| (gpu - cpu).abs() < 1e-2));
 
-    // From disk, the GPU computes every expert itself, so the bits are equal too.
+    // With disk offload, the GPU computes every expert, so the logits must be bit-identical.
     let options = EngineOptions { disk_cache_bytes: 48 * EXPERT_BYTES, ..EngineOptions::default() };
     let [off, trained] = [PredictorMode::Off, PredictorMode::Trained].map(|mode| engine(device, options.clone(), mode));
     assert!(decode(&trained, 2, 1) == decode(&off, 2, 1) && trained.offload_stats().prefetched > 0);

@@ -59,7 +59,8 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
         }
     };
     let load = async {
-        // The load leaves the laptop memory for 20 % of the experts, but it is the only host of 30 % of them.
+        // The mock load leaves the laptop with memory for 20 % of the experts, although it is the only host of 30 % of
+        // them.
         let (file, allowed) = (mesh.nodes()[1].data().join(LOAD_FILE), budget.bytes(20));
         let readings = json!({"memory": allowed as f64 / budget.bytes(70) as f64, "critical": true});
         std::fs::write(&file, readings.to_string()).unwrap();

@@ -1,4 +1,4 @@
-//! A node shows what its peers are doing with a model, and how long that will take.
+//! A node reports the progress and remaining time of its peers' pulls and transfers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -42,7 +42,7 @@ async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
     let mut pull = start(&a, ["model", "pull", "coel/tiny"]);
     until_progress(&a, |steps| steps.iter().any(|step| step["phase"] == "pulling weights")).await;
 
-    // It joins too late to help, and so knows of the pull only by gossip.
+    // The second node joins too late to take part in the pull, and so learns of it only by gossip.
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![NodeSpec { env, ..spec("b") }], &invite).await.unwrap();
     let (b, api) = (mesh.nodes()[1].data(), mesh.nodes()[1].api().unwrap());

@@ -1,4 +1,5 @@
-//! Text files of the local tools, health checks, waiting pulls, signals and the service unit.
+//! Miscellaneous guarantees: text input of the local tools, health checks, rate-limited pulls, signals and the service
+//! unit.
 
 #[cfg(unix)]
 use std::os::unix::process::ExitStatusExt;
@@ -24,7 +25,7 @@ async fn a_piped_windows_text_has_the_perplexity_of_the_plain_file() {
     let plain = coel(eval(file.to_str().unwrap())).await;
 
     let refused = coel(eval(file.to_str().unwrap()).iter().chain(&["--memory", "1MiB"])).await;
-    // One page of 32 tokens, not the whole context.
+    // The KV cache is sized for one page of 32 tokens, not for the whole context.
     refused.refused(1, &["KV cache 384.0 KiB,"]);
 
     let mut command = tokio::process::Command::from(unloaded(eval("-")));
@@ -106,7 +107,7 @@ async fn the_testnet_ends_on_signals_and_closed_pipes_as_coel_does() {
         (&["--once"][..], libc::SIGINT, Some(1)),
         (&["--once"], libc::SIGTERM, None),
         (&[], libc::SIGTERM, Some(0)),
-        // It computes for a long time, on a thread that cannot be cancelled.
+        // This benchmark computes for a long time, on a thread that cannot be cancelled.
         (&["bench", "placement"], libc::SIGINT, Some(1)),
     ] {
         let mut child = testnet(args).stdout(Stdio::null()).spawn().unwrap();
@@ -148,14 +149,14 @@ fn handles(pid: u32, signal: i32) -> bool {
 async fn commands_find_a_node_as_soon_as_it_is_healthy() {
     let _turn = turn().await;
     let data = tempfile::tempdir().unwrap();
-    // Other tests take their ports on 127.0.0.1.
+    // Use another loopback address, because other tests could take the port on 127.0.0.1.
     let free = std::net::TcpListener::bind("127.0.0.77:0").unwrap().local_addr().unwrap().to_string();
     // A killed node leaves this file behind.
     let file = data.path().join("node.json");
     std::fs::write(&file, "{}").unwrap();
     let flags = ["--api", &free, "--listen", "/ip4/127.0.0.1/tcp/0", "--mdns", "false", "--store-only"];
     let node = crate::support::start(data.path(), ["up", "--new"].iter().chain(&flags));
-    // The request waits in the backlog, so it is answered at the earliest moment.
+    // The request waits in the listen backlog, so the node answers it as early as it can.
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     guarded(async {
         while client.get(format!("http://{free}/healthz")).send().await.is_err() {

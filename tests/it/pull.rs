@@ -88,7 +88,7 @@ async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     until(&mut mesh, 0, "both are there", |status| status.leader.is_some() && are_there(status)).await;
     let model: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     assert_eq!(model.name, REPOSITORY);
-    // The kill loses less than a chunk of each part in flight, and each node has three.
+    // The kill loses less than one chunk of each part in flight, and each node downloads three parts at a time.
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
     until(&mut mesh, 0, "serving", is_settled).await;
@@ -142,7 +142,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     };
     let (one, two) = tokio::join!(again, other);
     assert_eq!(one.printed(), two.printed());
-    // The interruption loses less than a chunk of each part in flight, and each node has three.
+    // The interruption loses less than one chunk of each part in flight, and each node downloads three parts at a time.
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
 }
@@ -153,7 +153,7 @@ async fn pull_skips_a_known_model_and_refuses_an_oversized_one_early() {
     let (hub, other) = (hub().await, Copy::new());
     other.edit_weights(|_, data| data.fill(0));
     let other = Hub::start(REPOSITORY, other.dir()).await.unwrap();
-    // The disk holds the slices of an import, but not a download too.
+    // The disk budget fits the slices of an imported model, but not a downloaded model as well.
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(NodeSpec { flags: vec!["--disk".into(), "40MiB".into()], ..on(&hub, "a") }).await.unwrap();
     let import = Request::Import { dir: fixture(), name: None };
@@ -212,7 +212,7 @@ async fn web_pull_resumes_and_detects_a_changed_file() {
     hub.limit(weights / 3);
     kill_at(&mut mesh, &request, 70).await;
     kill_at(&mut mesh, &request, 90).await;
-    // Each kill loses less than a chunk of each of three parts.
+    // Each kill loses less than one chunk of each of the three parts in flight.
     let sent = hub.bytes_sent();
     assert!(sent <= weights * 5 / 4 + 3 * described, "{sent} bytes for 90 % of {weights}");
 

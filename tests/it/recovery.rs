@@ -75,7 +75,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     // The lost node returns, learns of the recovery, and joins the new mesh with its weights.
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "the recovery is noticed", |status| warns(status, "recovered without its other members")).await;
-    // The survivor is running, but in another mesh.
+    // The survivor is running, but in another mesh, so the returned node sees it as down.
     let is_gone = |status: &Status| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
     until(&mut mesh, 0, "the survivor is shown as down", is_gone).await;
     mesh.node(0).stop().await;
@@ -85,13 +85,13 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     let follower = until(&mut mesh, 0, "service in the new mesh", has_loaded).await;
     assert_eq!((&follower.mesh, follower.own.bytes_fetched), (&after.mesh, 0));
     assert!(!warns(&follower, "recovered without"), "{:?}", follower.warnings);
-    // The same command again is a restart.
+    // Repeating the join with the same invite only restarts the node.
     mesh.node(0).stop().await;
     mesh.node(0).start(&Start::Join(invite)).await.unwrap();
     let again = until(&mut mesh, 0, "service after a restart", |status| status.readiness.ready).await;
     assert_eq!(again.node_id, follower.node_id);
 
-    // It dies and is forgotten, then returns and joins as a new member.
+    // The node is killed and removed with `coel forget`, then returns and joins as a new member.
     mesh.node(0).kill();
     let is_down = |status: &Status| status.nodes.iter().any(|node| node.name == "node-1" && node.liveness == "down");
     until(&mut mesh, 1, "its death is noticed", is_down).await;
@@ -99,7 +99,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     coel_at(&data, ["forget", "node-2"]).await.refused(1, &["coel leave"]);
     coel_at(&data, ["forget", "node-1"]).await.printed();
     until(&mut mesh, 1, "a mesh of one", |status| status.nodes.len() == 1 && status.warnings.is_empty()).await;
-    // It may exit before it answers the start's readiness check.
+    // The start may fail, because the node can exit before it answers a status request.
     drop(mesh.node(0).start(&Start::Again).await);
     let said = last_words(&mut mesh, 0).await;
     assert!(said.contains("no longer a member of the mesh"), "{said}");
@@ -161,7 +161,7 @@ async fn a_node_with_a_corrupt_log_rejoins_with_its_weights() {
     let ids: Vec<_> = replaced.nodes.iter().map(|node| node.node_id).collect();
     assert!(ids.contains(&after.node_id) && !ids.contains(&before.node_id), "{ids:?}");
 
-    // The same command again is a restart.
+    // Repeating the join with the same invite only restarts the node.
     mesh.node(2).stop().await;
     mesh.node(2).start(&Start::Join(invite)).await.unwrap();
     let again = until(&mut mesh, 2, "service after a restart", |status| status.readiness.ready).await;
@@ -181,7 +181,7 @@ async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     let data = mesh.nodes()[CREATOR].data();
     let backup = data.with_extension("backup");
 
-    // Back up a stopped node, then let it run on.
+    // Back up the log of a stopped node, then restart the node so that its log advances.
     mesh.node(CREATOR).stop().await;
     copy_folder(&data.join("log"), &backup).unwrap();
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
@@ -191,8 +191,8 @@ async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     }
     let written = mesh.nodes()[OTHER].status().await.unwrap().applied;
     until(&mut mesh, CREATOR, "the writes arrive", |status| status.applied >= written).await;
-    // Members remember each other's log position. It is gossiped in one record with the load, so a member that sees
-    // a later change of load has also seen the position.
+    // Members remember each other's log position, which is gossiped in the same record as the load. A member that sees
+    // the load change below has therefore also seen the position.
     std::fs::write(data.join("load.json"), r#"{"compute": 0.5}"#).unwrap();
     let sees_load = |status: &Status| {
         status
@@ -344,7 +344,7 @@ async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_memb
 
 const LAPTOP: usize = 1;
 
-/// A founder, a laptop that is off, and a successor that has joined since.
+/// A mesh of three: the founder, a stopped laptop, and a successor that joined after the laptop stopped.
 async fn mesh_with_an_outdated_laptop() -> Mesh {
     let mut mesh = lone_node().await;
     let invite = mesh.invite(2).await.unwrap();
@@ -374,7 +374,7 @@ async fn a_member_that_was_off_while_the_founder_was_replaced_is_not_shut_out() 
     coel_at(&successor, ["invite"]).await.printed();
     coel_at(&founder, ["leave"]).await.refused(1, &["laptop missed a change of members", "coel forget"]);
 
-    // A kick cannot wait for the laptop, which then needs an invite.
+    // Unlike `leave`, a kick does not wait for the laptop, which then needs a new invite.
     coel_at(&successor, ["kick", "1"]).await.printed();
     until(&mut mesh, 2, "a new leader", |status| status.leader == Some(status.node_id)).await;
     mesh.node(0).kill();

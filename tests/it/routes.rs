@@ -41,7 +41,7 @@ fn assert_ran_on(reply: &Transcript, node: &str) {
 #[tokio::test]
 async fn a_request_that_does_not_fit_its_node_gets_the_same_tokens_from_a_peer() {
     let _turn = turn().await;
-    // The laptop's own copy is the most precise, so it starts every request that fits.
+    // The laptop's F32 KV cache makes its own copy the most precise, so every request that fits there starts there.
     let client = NodeSpec { memory_bytes: 0, ..node("client", 128, &[]) };
     let (_mesh, clients) = mesh(vec![node("desk", 1024, &[]), node("laptop", 128, &["--kv", "f32"]), client]).await;
     let mut prompts = Prompts::of(&fixture()).unwrap();

@@ -1,4 +1,4 @@
-//! Schemas and grammars on real nodes, whose last stage samples.
+//! Tests JSON schemas and grammars on a model that is split into stages, where the last stage samples.
 
 use std::fs;
 

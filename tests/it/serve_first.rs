@@ -1,4 +1,4 @@
-//! A model is registered before it is sliced or calibrated, and the rest follows.
+//! A model is registered first, and is sliced and calibrated afterwards in the background.
 
 use coel_node::status::Status;
 use coel_store::Precision;

@@ -1,5 +1,5 @@
-//! A node with a list of GPUs runs a stage on each, and answers exactly as a node with one of them. The GPUs are two software
-//! Vulkan devices.
+//! A node with several GPUs runs a stage on each, and gives the same reply as a node with one. The GPUs are two
+//! software Vulkan devices.
 
 #[path = "../../model/tests/it/several_gpus/lavapipe.rs"]
 mod lavapipe;

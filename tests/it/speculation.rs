@@ -1,4 +1,5 @@
-//! Nodes speculate by default and reply like one that does not: in both splits, with offload, through a failover and with a draft model.
+//! Speculative decoding, which is on by default, does not change replies: in both splits, with offload, across a
+//! failover and with a draft model.
 
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
@@ -35,7 +36,7 @@ async fn counted(client: &Client) -> [u64; 2] {
     ["drafted", "accepted"].map(|name| metrics.get(&format!("coel_tokens_{name}_total")).unwrap() as u64)
 }
 
-/// Like [`compare`], and checks that rejected rows are not counted.
+/// Like [`compare`], but also checks that the usage record excludes the rows of rejected drafts.
 async fn compare_rows(node: &Client, alone: &Client, body: Value) -> Transcript {
     let (reply, expected) = tokio::try_join!(node.complete(body.clone()), alone.complete(body)).unwrap();
     assert_same(&reply, &expected);
@@ -44,7 +45,7 @@ async fn compare_rows(node: &Client, alone: &Client, body: Value) -> Transcript 
     reply
 }
 
-/// Compares replies, usage and metrics of a node that has served nothing yet with those of one that does not speculate.
+/// Compares the replies, usage and metrics of a fresh speculating node with those of `alone`, which does not speculate.
 async fn check(node: &Client, alone: &Client) {
     let reply = compare_rows(node, alone, request(80, json!({}))).await;
     let [drafted, accepted] = drafts(&reply.usage["coel"]);
@@ -184,7 +185,7 @@ async fn an_unusable_draft_model_is_refused() {
         coel([&generate, flags].concat()).await.refused(code, &["--draft", cause]);
         coel_at(data.path(), [&run, flags].concat()).await.refused(code, &["--reset draft", cause]);
     }
-    // A saved `--draft` setting only warns, because it may be meant for another model.
+    // A remembered `--draft` setting causes only a warning, because it may be meant for another model.
     let remembered = coel_at(data.path(), run).await;
     assert!(remembered.code == Some(0) && remembered.stderr.contains("another vocabulary"), "{remembered:?}");
 }

@@ -80,7 +80,7 @@ async fn stages_are_shown_kept_by_gc_and_handed_over() {
     let (on_b, on_c) = (layers(&b, |row| row.here).await, layers(&mesh.nodes()[3].data(), |row| row.here).await);
     assert_eq!(&on_b | &on_c, (0..shares.layers()).collect());
 
-    // They give the same reply, once the entry node has heard of their stages.
+    // The new stages give the same reply, once the entry node has learned of them.
     guarded(async {
         loop {
             let (status, layout) = stages::view(&mesh.nodes()[0]).await.unwrap();
@@ -95,7 +95,7 @@ async fn stages_are_shown_kept_by_gc_and_handed_over() {
     assert!(!before.tokens.is_empty() && after.first_difference(&before).is_none(), "\n{before:?}\n{after:?}");
     assert!(Route::of_usage(&after.usage).uses("c"), "{}", after.usage);
 
-    // A stopped node finds its stage in its log.
+    // On a stopped node, `weights ls` reads the stage assignment from the log.
     mesh.node(2).stop().await;
     let wanted = layers(&b, |row| row.wanted).await;
     assert!(!wanted.is_empty() && wanted.len() < shares.layers(), "{wanted:?}");

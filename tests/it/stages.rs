@@ -1,4 +1,4 @@
-//! A model that is split by layers gives the tokens of one node, through failures and changes of the split.
+//! A model that is split by layers gives the same tokens as one node, even across failures and changes of the split.
 
 use std::path::Path;
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub async fn compare(split: &Client, alone: &Client, body: Value) -> Transcript 
     reply
 }
 
-/// Each node has loaded the trunk of its own layers and nothing else, within its budget.
+/// Checks that each node has loaded only the trunk of its own layers, and is within its budget.
 async fn assert_own_trunks(mesh: &Mesh, shares: &Shares) {
     for node in mesh.nodes() {
         let (status, layout) = stages::view(node).await.unwrap();
@@ -156,7 +156,7 @@ async fn two_stages_and_an_entry_node_reply_like_one_node() {
         assert!(attempt < ATTEMPTS, "no kill interrupted the request: {}", reply.usage);
     }
 
-    // The stages outlive their entry node, and free its pages.
+    // When the entry node dies, the stages free the KV pages of its requests.
     let mut reply = client(&mesh, ENTRY).start(endless);
     assert!(reply.receives(2).await);
     mesh.node(ENTRY).kill();
@@ -179,7 +179,7 @@ async fn compare_two_stages(nodes: Vec<NodeSpec>) -> Mesh {
 async fn stages_page_the_experts_that_their_memory_does_not_hold() {
     let _turn = turn().await;
     let shares = shares(&fixture());
-    // Each has memory for about half of its stage's experts.
+    // Each node has memory for about half of its stage's experts.
     let bytes = shares.stage(2) - shares.sizes.experts_bytes(Precision::Exact) / 4;
     let nodes = ["a", "b"].map(|name| {
         let mut node = spec(name, bytes, &shares);
@@ -294,7 +294,7 @@ async fn auto_chooses_stages_on_a_slow_link() {
     let (mut mesh, shares) = (Mesh::new(launcher()).unwrap(), shares(&fixture()));
     let (links, hosts) = network::hosts(2, 0, mesh.folder()).await.unwrap();
     for (node, (name, host)) in ["a", "b"].into_iter().zip(hosts).enumerate() {
-        // Either split fits.
+        // The budget allows both the layer split and the expert split.
         mesh.add(spec(name, shares.percent(70), &shares)).unwrap().place(host);
         links.lock().link(node, 1 - node).reshape(Shape { delay: Duration::from_millis(5), ..Shape::default() });
     }

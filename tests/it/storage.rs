@@ -62,7 +62,7 @@ async fn store_only_node_derives_slices_from_exact_weights() {
     let stored = ls(&mesh.nodes()[1].data(), &["--node", "nas"]).await;
     assert!(stored.slices.iter().all(|row| !["base", "refine"].contains(&row.slice.as_str())), "{stored:#?}");
 
-    // The only node that has slices loses everything but its membership.
+    // Delete all weights of the only node that has slices, and keep its log.
     assert!(mesh.node(0).stop().await);
     drop(checkpoint);
     for folder in ["blobs", "partial", "index"] {

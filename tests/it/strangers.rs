@@ -15,7 +15,7 @@ use coel_store::{MeshId, cbor};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Node;
 
-/// A hang guard.
+/// A timeout that guards against hangs.
 const LIMIT: Duration = Duration::from_secs(60);
 /// More handshakes than a node handles at once.
 const SILENT: usize = 20;

@@ -1,4 +1,4 @@
-//! Shared test helpers: turns, running commands, meshes, and editable copies of the bundled model.
+//! Shared test helpers: scheduling, running commands, meshes, and editable copies of the bundled model.
 //!
 //! Invariant: every process that a test starts ends with the test, even if it fails, because meshes and commands are
 //! killed when dropped. This module asserts nothing about `coel` except that a mesh can be assembled.
@@ -60,7 +60,7 @@ pub fn fixture() -> PathBuf {
     coel_testnet::bundled_model()
 }
 
-/// Parses a numeric environment variable, which long runs use to scale a test.
+/// Parses an environment variable that configures a test, such as the number of rounds of a long run.
 pub fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
@@ -107,8 +107,8 @@ pub async fn run(command: std::process::Command) -> Ended {
     Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
 }
 
-/// `coel ARGS`. A node that it starts reports no outside load and so sheds nothing, however busy this machine is. Unlike
-/// `--shed false`, this does not become a remembered setting.
+/// `coel ARGS`. A node that it starts reports no outside load and so sheds nothing, however busy this machine is.
+/// Unlike `--shed false`, this does not become a remembered setting.
 pub fn unloaded<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> std::process::Command {
     let mut command = launcher().coel(args);
     command.env("COEL_TEST_LOAD", "load.json");
@@ -277,7 +277,7 @@ pub async fn continue_tokens(
     coel_testnet::ask::stream(&format!("{api}/v1/completions"), body, on_text).await
 }
 
-/// Posts a body and reads the reply: status and JSON.
+/// Posts a JSON body, and returns the status and the reply. A reply that is not JSON is returned as a JSON string.
 pub async fn post(url: &str, body: impl Into<reqwest::Body>) -> (u16, Value) {
     let request = reqwest::Client::builder()
         .no_proxy()
@@ -292,14 +292,14 @@ pub async fn post(url: &str, body: impl Into<reqwest::Body>) -> (u16, Value) {
     (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
-/// Gets a page: status and text.
+/// Sends a GET request, and returns the status and the body.
 pub async fn get(url: &str) -> (u16, String) {
     let request = reqwest::Client::builder().no_proxy().build().unwrap().get(url).send();
     let response = guarded(request).await.unwrap();
     (response.status().as_u16(), response.text().await.unwrap())
 }
 
-/// Waits for an event, and panics if it never comes.
+/// Awaits `event`, and panics after [`STATE_LIMIT`].
 pub async fn guarded<T>(event: impl Future<Output = T>) -> T {
     tokio::time::timeout(STATE_LIMIT, event).await.expect("timed out")
 }

@@ -1,4 +1,5 @@
-//! Long, equal and hostile names in commands and in the dashboard, and text that is piped beside a prompt.
+//! Tests long, duplicate and malicious names in commands and in the dashboard, and text piped to a command that also
+//! has a prompt.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -15,7 +16,7 @@ use crate::support::{Ended, QUESTION, coel_at, fixture, guarded, run, turn, unlo
 
 const FLAGS: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal \
                      --memory 200MiB";
-/// 62 bytes without a place to break, and a right-to-left override.
+/// A 62-byte name with a right-to-left override and no line-break opportunity.
 const NAME: &str = "\u{202e}WORKSTATION01WORKSTATION02WORKSTATION03WORKSTATION04WORKSTA";
 const LABEL: &str = "<U+202E>WORKSTATION01WORKST…ORKSTATION04WORKSTA";
 

@@ -36,7 +36,7 @@ const UNIFY: &str = ".cargo/unify";
 const OS: &str = "node/os";
 /// The module with a crate's deprecated paths. It may import any other, and nothing may use it.
 const COMPAT: &str = "compat";
-/// The module with the items that are public only for another crate. It is above all others.
+/// The module with the items that are public only for another crate. It may import any other module.
 const INTERNAL: &str = "internal";
 
 fn root() -> PathBuf {
@@ -262,7 +262,7 @@ fn the_pure_crates_do_not_depend_on_the_gpu_stack() {
     }
 }
 
-/// Code that may call the system directly: the layer, the loading of GPU drivers, and the testnet's tools for Linux.
+/// Code that may call the OS directly: the OS layer, the loading of GPU drivers, and the testnet's tools for Linux.
 const NATIVE: [&str; 13] = [
     "node/os/",
     "model/gpu/src/absent.rs",
@@ -381,7 +381,7 @@ fn the_dist_profile_fully_optimizes_every_package() {
 
 #[test]
 fn no_unfinished_code_markers_remain() {
-    // This file names the marks, so it is left out below.
+    // This file is skipped below, because it lists the markers.
     let marks = ["todo!", "unimplemented!", "FIXME", "TODO", "XXX"].map(|mark| (mark, mark.ends_with('!')));
     for name in CRATES {
         for (path, text) in sources(name).into_iter().filter(|(path, _)| !path.ends_with("it/tidy.rs")) {
@@ -428,7 +428,8 @@ fn the_modules_of_a_node_import_only_lower_levels() {
     let level = |module: &str| NODE.iter().position(|level| level.contains(&module));
     for (module, named) in imports("node") {
         let own = level(&module).unwrap_or_else(|| panic!("{module} is not among the modules listed here"));
-        // `budget` and `placement` name the planner's crate. Other re-exports would hide where an import leads.
+        // `budget` and `placement` are re-exports of the planner's crate. Any other re-export would hide the level of
+        // an import.
         for other in named.iter().filter(|other| !["budget", "placement", COMPAT].contains(&other.as_str())) {
             let theirs = level(other).unwrap_or_else(|| panic!("{module} imports the re-export crate::{other}"));
             assert!(theirs < own, "{module} imports {other}, which is not below it");
@@ -495,8 +496,8 @@ fn features(selection: &[&str], edges: &str) -> BTreeMap<String, BTreeSet<String
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
 fn a_dependency_has_the_same_features_whichever_packages_are_built() {
-    // First the dependencies that run on this machine's target; then everything that is built, including what runs
-    // inside the build.
+    // Check the target's dependencies first, and then everything that is built, including build scripts and proc
+    // macros.
     for edges in ["normal,dev,no-proc-macro", "normal,build,dev"] {
         let whole = features(&["--workspace"], edges);
         assert!(whole.len() > 100, "{whole:?}");

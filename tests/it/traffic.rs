@@ -1,4 +1,5 @@
-//! Precision follows live traffic, the counts outlive the leader and a restart, and a freeze holds the assignment.
+//! Expert precisions follow live routing counts unless they are frozen, and the counts survive a failover and a
+//! restart.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -89,14 +90,14 @@ async fn precision_follows_traffic_unless_it_is_frozen() {
     let leader = mesh.nodes().iter().position(leads).unwrap();
     let (home, data) = ((leader + 1) % 3, mesh.nodes()[leader].data());
 
-    // Frozen, all replicas of an expert get one precision, which traffic does not change.
+    // While precisions are frozen, all replicas of an expert have the same precision, which traffic does not change.
     let frozen = highest(&precisions(&imported));
     let is_frozen = |held: &Precisions| held.iter().all(|((expert, _), precision)| frozen[expert] == *precision);
     coel_at(&data, ["model", "precision", "--freeze"]).await.printed();
     send(&mesh, home, "code.txt").await;
     settled(&mesh, home, is_frozen).await;
 
-    // The counts are on a follower and not in the log when the leader is lost.
+    // Kill the leader while the counts exist only on a follower, and not yet in the log.
     mesh.node(leader).kill();
     until(&mut mesh, home, "a new leader", |status| status.leader.is_some() && status.leader != imported.leader).await;
     mesh.node(leader).start(&Start::Again).await.unwrap();
@@ -121,8 +122,8 @@ async fn precision_follows_traffic_unless_it_is_frozen() {
     until(&mut mesh, home, "the counts arrive", |status| status.applied >= written).await;
     let shifted = settled(&mesh, home, has_exchanged).await;
 
-    // After a restart of every node, the plan still follows the same counts. Replicas may move while a node is late, but the
-    // precisions do not return to those of the import.
+    // After a restart of every node, the plan still follows the same counts. Replicas may move while a node is late,
+    // but the precisions do not return to those of the import.
     (0..3).for_each(|index| mesh.node(index).kill());
     for index in 0..3 {
         mesh.node(index).start(&Start::Again).await.unwrap();

@@ -113,7 +113,7 @@ fn request(model: &str, max_tokens: usize) -> Value {
     })
 }
 
-/// Makes `folder` look like the data folder `data`, and records all that commands send to the node through it.
+/// Makes `folder` a proxy for the data folder `data`, and records every byte that commands send to the node through it.
 fn record_commands(data: &Path, folder: &Path) -> Arc<Mutex<Vec<u8>>> {
     let (real, socket) = (NodeFile::read(data).unwrap(), folder.join("s"));
     let (mut listener, recorded) = (Listener::bind(&socket).unwrap(), Arc::<Mutex<Vec<u8>>>::default());
@@ -143,7 +143,8 @@ fn record_commands(data: &Path, folder: &Path) -> Arc<Mutex<Vec<u8>>> {
     recorded
 }
 
-/// Even the local node gets neither the text, nor its file's name, nor its tokens in any likely encoding.
+/// Checks that the bytes sent to the local node contain neither the training text, nor its file name, nor its tokens in
+/// any likely encoding.
 fn assert_no_text(sent: &[u8]) {
     let has = |bytes: &[u8]| sent.windows(bytes.len()).any(|window| window[0] == bytes[0] && window == bytes);
     assert!(has(b"Forward") && has(b"Backward"), "the stages' requests were not recorded");
@@ -249,7 +250,7 @@ async fn under_an_expert_split_a_willing_node_fetches_the_experts_that_it_lacks(
     let starved = coel_at(&data, work.args(2, &["--name", "starved", "--memory", "1MiB"])).await;
     starved.refused(1, &["layers 0-5 on node b", "by --memory"]);
 
-    // No node serves Q8, so all of it has to be made or fetched.
+    // No node serves Q8, so all Q8 slices must be derived or fetched.
     assert!(work.train_on(&data, &["--precision", "q8"]).await.layers == local.layers);
     assert_eq!(metric(&mesh, 0, "training_layer_passes_total").await, 0.0);
 }

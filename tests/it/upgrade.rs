@@ -150,7 +150,7 @@ async fn assert_same_models(mesh: &Mesh, index: usize, expected: &Value) {
 
 async fn stages_models_and_training_open_without_loss(release: &str) {
     let _turn = turn().await;
-    // The limits that the folders were written with, under which no node holds all layers.
+    // Use the limits that the folders were written with, under which no node holds all layers.
     let limited = |name: &str| NodeSpec { kv_tokens: 65536, ..spec(name) };
     let (mut mesh, expected) = unpack(&format!("{release}-models"), limited).await;
     let is_ready =
@@ -175,7 +175,7 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
     until(&mut mesh, 2, "the new member serves", is_ready).await;
     assert_same_models(&mesh, 2, &expected).await;
 
-    // The interrupted run resumes.
+    // The interrupted training run resumes.
     let data = mesh.nodes()[0].data();
     let [notes, exported] = ["notes.jsonl", "exported"].map(|name| mesh.folder().join(name).display().to_string());
     std::fs::write(&notes, expected["train"]["data"].as_str().unwrap()).unwrap();
@@ -217,7 +217,8 @@ async fn a_ladder_disk_replicas_an_update_and_a_local_import_of_2090dfa_open_wit
     let (mut mesh, expected) = unpack("2090dfa-replicas", spec).await;
     let [b, c] = [0, 1].map(|index| mesh.nodes()[index].data());
 
-    // Without the voter, c has only its own disk: the replica of the updated model, and the model that it added.
+    // Without the voter, node c serves only from its own disk: its replica of the updated model, and the model that it
+    // imported in local mode.
     mesh.node(1).start(&Start::Again).await.unwrap();
     let is_local = |status: &Status| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
     until(&mut mesh, 1, "local mode", is_local).await;

@@ -127,7 +127,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     coel_at(&data, ["weights", "ls", "--expert", "0.99"]).await.refused(1, &["no expert 0.99"]);
     coel_at(&data, ["weights", "ls", "--node", "attic"]).await.refused(1, &["attic", "coel status"]);
 
-    // A bit in each of ten files is flipped, and three files are gone.
+    // Flip a bit in each of ten files, and delete three more.
     let files: Vec<_> = mine.iter().filter(|row| is_expert(row)).take(13).collect();
     let before: Vec<_> = files.iter().map(|row| hash(&path(&data, row))).collect();
     let flipped_files: Vec<_> = files[..10].iter().map(|row| path(&data, row)).collect();
@@ -168,7 +168,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         }
     })
     .await;
-    // `--repair` does so at once.
+    // `--repair` repairs the damage before it returns.
     flip(&flipped_files);
     let repaired = coel_at(&data, ["weights", "verify", "--repair", "--json"]).await;
     repaired.printed();
@@ -185,7 +185,8 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let here = |listing: Listing| listing.slices.into_iter().filter(|row| row.here).map(|row| row.blob).collect();
     let (now, then): (Vec<_>, Vec<_>) = (here(ls(&data, &[]).await), mine.iter().map(|row| row.blob).collect());
     assert_eq!(now, then);
-    // Repeating the export succeeds. With a foreign file in the folder, it changes nothing.
+    // Repeating the export succeeds. If the folder has an unrelated or modified file, the export is refused and changes
+    // nothing.
     coel_at(&data, export).await.printed();
     std::fs::write(dir.join("notes.txt"), "mine").unwrap();
     coel_at(&data, export).await.refused(1, &["notes.txt", "choose a new folder"]);
@@ -212,7 +213,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let first = mesh.nodes()[0].data();
     coel_at(&first, ["weights".as_ref(), "export".as_ref(), rest.as_os_str()]).await.printed();
     assert_eq!(hashes(&rest), source());
-    // Another user's folder.
+    // A data folder without read permission, such as another user's.
     #[cfg(target_os = "linux")]
     {
         use std::os::unix::fs::PermissionsExt;

@@ -37,7 +37,8 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Median allocations per call. The first run allocates pooled buffers, and another test may borrow them.
+/// The median number of allocations in `work`. The median ignores runs that allocate pooled buffers: the first, and any
+/// during which another test has borrowed them.
 fn allocations<T>(work: impl Fn() -> T) -> usize {
     let mut counts = [(); 51].map(|()| {
         let before = ALLOCATIONS.get();

@@ -1,7 +1,7 @@
 //! The program under test: the testnet, which acts as `coel` when given its hidden first argument.
 
 fn main() -> std::process::ExitCode {
-    // Without the prefix `COEL_`, so that a testnet passes it on to its nodes.
+    // The variable has no `COEL_` prefix, because the testnet removes such variables from its nodes' environment.
     if let Some(folder) = std::env::var_os("TEST_CALIBRATIONS").filter(|folder| !folder.is_empty()) {
         coel_node::internal::reuse_calibrations(folder.into());
     }

@@ -77,7 +77,7 @@ impl Transcript {
         count > 0
     }
 
-    /// The transcript of a complete reply.
+    /// Returns the transcript if the reply is complete.
     ///
     /// # Errors
     /// The error that ended an incomplete reply.

@@ -44,7 +44,7 @@ pub async fn measure(folder: &Path) -> Result<()> {
         let members = [&home, &host].map(|swarm| (swarm.local_peer_id(), swarm.listen_addresses()));
         [&home, &host].iter().for_each(|swarm| swarm.set_members(members.clone().into()));
         answer(&host)?;
-        // In a task, as a node's calls are.
+        // Call from a spawned task, as a node does.
         let (mut took, frames) = tokio::spawn(ask(home.clone(), host.local_peer_id(), wire.parse()?, held)).await??;
         took.sort_unstable();
         let us = |percent: usize| format!("{} us", took[CALLS * percent / 100].as_micros());

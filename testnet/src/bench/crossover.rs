@@ -34,8 +34,8 @@ const PINGS_MS: [f64; 9] = [0.0, 0.1, 0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0];
 const MEASURED_PINGS_MS: [f64; 4] = [0.2, 0.5, 1.0, 2.0];
 const LINK_BYTES_S: f64 = 117e6;
 
-/// Prints the table for the checkpoint in `model`, reading only its headers, and writes a plot to `svg` if given. With
-/// `runs`, both also show measurements of a scaled-down mesh.
+/// Prints a table of predictions for the checkpoint in `model`, reading only its headers, and writes a plot to `svg` if
+/// given. If `runs` is set, the table and the plot also show measurements of a scaled-down mesh.
 ///
 /// # Errors
 /// If the folder has no checkpoint, the plot cannot be written, or nodes do not respond.
@@ -118,7 +118,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     Ok(())
 }
 
-/// The largest ping at which a token takes at most `limit`, interpolated between the tested pings.
+/// The largest ping at which a token takes at most `limit`, interpolated between the `(ping, token time)` points.
 fn crossing(found: &[(f64, f64)], limit: f64) -> Option<f64> {
     let (first, last) = (found.first()?, found.last()?);
     if first.1 > limit {

@@ -4,14 +4,14 @@
 //! capacity.
 
 /// Assigns an expert to each of `slots` replicas: every expert once, then repeatedly the one with the highest load per
-/// replica. No expert gets more than `most`.
+/// replica. No expert gets more than `most` replicas.
 pub fn replicate(load: &[f64], slots: usize, most: usize) -> Vec<usize> {
     let mut replicas = vec![1; load.len()];
     let mut experts: Vec<usize> = (0..load.len()).collect();
     while experts.len() < slots {
         let per_replica = |expert: usize| load[expert] / replicas[expert] as f64;
         let open = (0..load.len()).filter(|&expert| replicas[expert] < most);
-        // Ties go to the first.
+        // Ties go to the lowest index.
         let Some(next) =
             open.reduce(|best, expert| if per_replica(expert) > per_replica(best) { expert } else { best })
         else {

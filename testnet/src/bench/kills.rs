@@ -1,8 +1,8 @@
 //! Kills nodes of a pipeline at random points of requests: `coel-testnet bench kills`.
 //!
-//! Two meshes run side by side, one with a replica of each stage and one without. Each has an entry-only node. After
-//! every kill the reply must equal that of one node, log-probabilities included, and every KV page and session must be
-//! free.
+//! Two meshes run side by side, one with a second replica of each stage and one without. Each has an entry-only node.
+//! After every kill the reply must equal that of a single reference node, log-probabilities included, and every KV page
+//! and session must be freed.
 
 use std::time::{Duration, Instant};
 
@@ -28,14 +28,14 @@ use crate::laboratory::report::table;
 use crate::progress::{Progress, print_report};
 use crate::system::process::Launcher;
 
-/// From a single chunk to several, and beyond the length at which a standby replica is kept.
+/// Prompt lengths, from one prefill chunk to several. The longer ones exceed the threshold for a warm standby.
 const PROMPT_TOKENS: std::ops::Range<usize> = 32..640;
 const OUTPUT_TOKENS: usize = 64;
-/// A kill during decode comes before this token, so that the node has not yet computed the rest.
+/// A kill during decode happens by this token at the latest, so that the reply is still being generated.
 const LAST_KILL_TOKEN: usize = 40;
-/// The share of kills that hit the node that took the request.
+/// The fraction of kills that target the entry node.
 const ENTRY_SHARE: f64 = 0.1;
-/// Kills in a row that may fail to interrupt their request.
+/// The run fails after this many consecutive kills that do not interrupt their request.
 const MISSES_MAX: usize = 10;
 
 #[derive(Debug, clap::Args)]
@@ -59,13 +59,13 @@ struct Tally {
     in_prefill: usize,
     seeded: usize,
     of_entry: usize,
-    /// Further kills, which did not interrupt their request.
+    /// Kills that did not interrupt their request. Not included in `kills`.
     missed: usize,
     wrong_replies: usize,
     hangs: usize,
     errors: usize,
     leaks: usize,
-    /// From each kill of a stage to the end of the reply.
+    /// Time from each kill of a stage to the end of the reply.
     recovery_s: Samples,
     failures: Vec<String>,
 }
@@ -143,14 +143,15 @@ impl Arena {
         let goal = if replicated { Goal::REPLICATED } else { Goal::STAGED };
         stages::assemble(&mut mesh, &bundled::model()?, goal, &mut Progress::new()).await?;
         let rng = SmallRng::seed_from_u64(seed.wrapping_mul(2).wrapping_add(replicated.into()));
-        // A restarted node's withdrawal of its replicas may still be on its way into the log, which no status shows.
+        // A restarted node withdraws its replicas through the log. That entry may still be uncommitted, which no status
+        // shows, so require the layout to be stable for a while.
         let goal = Goal { stable_for: Duration::from_millis(500), ..goal };
         Ok(Self { mesh, goal, rng, tally: Tally { replicated, ..Tally::default() } })
     }
 
     async fn run(&mut self, kills: usize, oracle: &Mutex<Oracle>) -> Result<()> {
         let mut misses = 0;
-        // After a hang or a leak, later kills would only wait for the same limit.
+        // Stop after a hang or a leak, since every later kill would run into the same timeout.
         while self.tally.kills < kills && self.tally.hangs + self.tally.leaks == 0 {
             let prompt_tokens = self.rng.random_range(PROMPT_TOKENS);
             let case = oracle.lock().await.case(prompt_tokens, OUTPUT_TOKENS, &mut self.rng).await?;
@@ -165,14 +166,15 @@ impl Arena {
         Ok(())
     }
 
-    /// Sends the request to a random node and kills a node that it needs. Returns whether that interrupted it.
+    /// Sends the request to a random node, and kills a node that serves it. Returns whether the request was
+    /// interrupted.
     async fn kill_during(&mut self, case: &Case) -> Result<bool> {
         let layouts = stages::wait_for(&mut self.mesh, self.goal).await?;
         let entry = self.rng.random_range(0..layouts.len());
         let hops = layouts[entry].route.0.iter().map(|hop| self.mesh.index_of(&hop.node));
         let others: Vec<_> = hops.filter(|node| !matches!(node, Ok(node) if *node == entry)).collect::<Result<_>>()?;
         let stage = *others.choose(&mut self.rng).context("the route has no remote stage")?;
-        // The entry is spared until a stage has been hit, so that even a short run tests failover.
+        // The entry node is not killed until a stage has been, so that even a short run tests failover.
         let has_hit_stage = self.tally.kills > self.tally.of_entry;
         let victim = if self.rng.random_bool(ENTRY_SHARE) && has_hit_stage { entry } else { stage };
         let (in_prefill, share) = (self.rng.random::<bool>(), self.rng.random::<f64>());
@@ -199,13 +201,14 @@ impl Arena {
         }
         self.mesh.node(victim).kill();
 
-        // A replica must take over by itself, and the stages of a dead entry must be freed without its return.
+        // Keep the victim down to check that a replica takes over, and that stages free a dead entry node's sessions
+        // without waiting for its restart.
         let stays_down = self.tally.replicated || victim == entry;
         if !stays_down {
             self.mesh.node(victim).start(&Start::Again).await?;
         }
         let reply = reply.finish().await?;
-        // The node may have done its part already, or the request may have taken the other replica.
+        // A kill misses if the node had already finished its work, or if the request used the other replica.
         let is_hit = reply.failovers() > 0 || reply.error.is_some();
         if is_hit {
             self.tally.kills += 1;

@@ -1,4 +1,4 @@
-//! llama.cpp's programs, and how the benchmarks divide a model among them.
+//! Finds llama.cpp's programs, and builds their command lines for the benchmarks.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    /// Finds them in the folder of `--llama`.
+    /// Finds the programs in the `--llama` folder.
     pub fn find(dir: &Path) -> Result<Self> {
         std::fs::read_dir(dir).map_err(fault::at(dir)).context("--llama")?;
         Ok(Self { bench: program(dir, &["llama-bench"])?, server: program(dir, &["ggml-rpc-server", "rpc-server"])? })

@@ -1,8 +1,8 @@
 //! Measures a node's memory use while it pulls a model: `coel-testnet bench memory`.
 //!
-//! One node pulls synthetic models of two sizes from a local hub, and is sampled until each is registered. The result
-//! is extrapolated to a large model, which therefore need not fit on the disk. Every node starts with empty folders.
-//! Only anonymous memory (`RssAnon`) counts, since the OS can reclaim file pages.
+//! One node pulls synthetic models of two sizes from a local hub, and its memory is sampled until each model is
+//! registered. The result is extrapolated to a large model, which therefore need not fit on the disk. Every node starts
+//! with empty folders. Only anonymous memory (`RssAnon`) counts, since the OS can reclaim file pages.
 
 use std::io::Write;
 use std::path::Path;
@@ -24,7 +24,6 @@ const SHAPE: &str = "qwen1.5-moe-a2.7b";
 const REPOSITORY: &str = "coel/synthetic";
 /// The model size that the result is extrapolated to.
 const LARGE_BYTES: f64 = 60e9;
-/// The sampling interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The node's memory use during one pull.

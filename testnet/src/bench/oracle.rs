@@ -1,4 +1,4 @@
-//! Random requests to the bundled model, each with the reply that one undisturbed node gives.
+//! Generates random requests to the bundled model, each with the expected reply from a single reference node.
 
 use anyhow::Result;
 use coel_store::{Precision, Split};
@@ -19,7 +19,7 @@ use crate::system::process::Launcher;
 
 const KV_TOKENS: usize = 2048;
 
-/// A request, and the right reply.
+/// A request and its expected reply.
 #[derive(Debug)]
 pub(super) struct Case {
     pub body: Value,
@@ -27,7 +27,7 @@ pub(super) struct Case {
 }
 
 impl Case {
-    /// Whether it samples with a seed instead of decoding greedily.
+    /// Whether the request samples with a seed instead of decoding greedily.
     pub fn is_seeded(&self) -> bool {
         self.body["seed"].is_number()
     }
@@ -39,12 +39,12 @@ impl Case {
     }
 }
 
-/// The bundled model at the checkpoint's precision, on which every node must compute the same bits.
+/// Memory budgets for the bundled model at the checkpoint's precision, where all nodes must give bit-identical results.
 pub(super) fn shares() -> Result<Shares> {
     Shares::of(&bundled::model()?, Precision::Exact, KV_TOKENS)
 }
 
-/// One node with the whole model, which does not speculate.
+/// The reference node. It holds the whole model and does not use speculative decoding.
 pub(super) struct Oracle {
     client: Client,
     prompts: Prompts,
@@ -52,7 +52,7 @@ pub(super) struct Oracle {
 }
 
 impl Oracle {
-    /// Without a machine of its own, it runs on loopback.
+    /// Starts the node on the emulated machine `host`, or on loopback if there is none.
     pub async fn start(launcher: &Launcher, host: Option<Host>) -> Result<Self> {
         let (mut mesh, shares, model) = (
             Mesh::new(launcher.clone().with_split(Split::Auto).with_speculation(false))?,
@@ -67,7 +67,7 @@ impl Oracle {
         Ok(Self { client: Client::of(&mesh.nodes()[0])?, prompts: Prompts::of(&model)?, _mesh: mesh })
     }
 
-    /// A request with a new prompt. Half of them are greedy.
+    /// A request with a new prompt, greedy with probability 0.5.
     pub async fn case(&mut self, prompt_tokens: usize, max_tokens: usize, rng: &mut SmallRng) -> Result<Case> {
         let mut body = json!({
             "model": MODEL, "prompt": self.prompts.take(prompt_tokens), "max_tokens": max_tokens, "temperature": 0,

@@ -1,7 +1,7 @@
 //! The two experiments of the CoEL paper's evaluation, with plots: `coel-testnet bench paper`.
 //!
-//! A mesh of `n` servers splits the model into `n` stages, and each has memory for one. The comparison of three servers
-//! with two always uses emulated compute, so that two cores are enough.
+//! A mesh of `n` servers splits the model into `n` stages, and each server has memory for one stage. The comparison of
+//! three servers with two always uses emulated compute, so that two cores are enough.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -25,15 +25,15 @@ use crate::laboratory::report::table;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
 
-/// The lengths that each experiment varies.
+/// Token counts for the length that an experiment varies, input or output.
 const LENGTHS: [usize; 6] = [64, 128, 256, 512, 1024, 2048];
-/// The length that it holds fixed.
+/// Token count for the length that an experiment holds fixed.
 const FIXED_TOKENS: usize = 128;
 const KV_TOKENS: usize = 2304;
 /// Layers of the emulated model, which is otherwise shaped like the bundled one. Both 2 and 3 divide it.
 const LAYERS: u16 = 12;
-/// 1,200 MB/s and 7,000 MFLOP/s. A token then takes about 18 ms to decode and 3 ms to prefill, as on one core with a
-/// model of 1B.
+/// 1,200 MB/s and 7,000 MFLOP/s. A token then takes about 18 ms to decode and 3 ms to prefill, like a 1B-parameter
+/// model on one core.
 const EMULATED: &str = "emulated:1200:7000";
 const REPLY_LIMIT: Duration = Duration::from_secs(3600);
 
@@ -76,7 +76,7 @@ struct Experiment {
 struct Curve {
     servers: u8,
     route: Route,
-    /// From the request to the last token, for each length.
+    /// Time from the request to the last token, for each length.
     latency_s: Vec<f64>,
 }
 
@@ -130,7 +130,7 @@ impl Paper {
 }
 
 impl Subject {
-    /// A mesh of this many servers that can take a sequence of `tokens`.
+    /// Starts a mesh of `servers` nodes. Fails if the model's context is shorter than `tokens`.
     async fn start(&self, launcher: &Launcher, servers: u8, tokens: usize, progress: &mut Progress) -> Result<Rig> {
         let shares = Shares::of(&self.dir, if self.is_emulated { Precision::Exact } else { Precision::Q4 }, KV_TOKENS)?;
         let context = shares.context_tokens();
@@ -151,7 +151,7 @@ impl Subject {
         Ok(rig)
     }
 
-    /// One long reply gives the latency of every shorter one.
+    /// Measures latency by output length. The token arrival times of one long reply cover all shorter lengths.
     async fn vary_output(
         &self,
         launcher: &Launcher,
@@ -190,7 +190,8 @@ impl Subject {
     }
 }
 
-/// A reply of exactly this length. Log-probabilities make the stream mark each token, also one without text.
+/// Generates exactly `max_tokens`. Requesting log-probabilities makes the stream report every token, even one without
+/// text.
 async fn complete(rig: &Rig, prompt: Vec<u32>, max_tokens: usize) -> Result<Transcript> {
     let body: Value = json!({
         "model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true, "logprobs": 0,
@@ -218,7 +219,7 @@ impl Experiment {
         )
     }
 
-    /// The results as a table, with the paper's ratio: the latency of two servers over that of one, or of three.
+    /// The results as a table. As in the paper, the ratio is the latency of two servers over that of the other mesh.
     fn text(&self) -> String {
         let [fewer, more] = &self.curves;
         let (two, other) = if fewer.servers == 2 { (fewer, more) } else { (more, fewer) };

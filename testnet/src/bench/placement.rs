@@ -144,7 +144,7 @@ fn compare(traces: &Traces) -> Result<Held> {
     Ok(planned)
 }
 
-/// Routes of the five texts.
+/// The routing traces of the five texts.
 struct Traces {
     layers: usize,
     experts: usize,
@@ -162,7 +162,7 @@ impl Traces {
         })
     }
 
-    /// Gets the trace of each text by its name.
+    /// Loads each text's trace by calling `trace_of` with the text's name.
     fn collect(trace_of: impl Fn(&str) -> Result<RouteTrace>) -> Result<Self> {
         let mut traces = Self { layers: 0, experts: 0, chosen: 0, tokens: BTreeMap::new() };
         for text in WORKLOADS.iter().flatten().map(|(text, _)| *text).chain([UNSEEN]).collect::<BTreeSet<_>>() {
@@ -185,7 +185,7 @@ impl Traces {
         Ok(traces)
     }
 
-    /// Tokens of the first or the second half of a text, spread over it.
+    /// Up to `wanted` evenly spaced tokens from the first or the second half of a text.
     fn half(&self, text: &str, second: bool, wanted: usize) -> Vec<Token> {
         let tokens = &self.tokens[text];
         let (first, last) = tokens.split_at(tokens.len() / 2);
@@ -256,8 +256,8 @@ impl Traces {
         homes.sum::<f64>() / held.len() as f64
     }
 
-    /// The fraction of expert-to-expert transitions between adjacent layers for which one node holds both. Sub-models
-    /// maximize it.
+    /// The fraction of expert-to-expert transitions between adjacent layers for which one node holds both experts. The
+    /// CoEL paper's sub-model placement maximizes this fraction.
     fn transitions_within(&self, held: &Held, tokens: &[Vec<Token>]) -> f64 {
         let holders = |layer: usize, expert: u16| {
             held.iter().fold(0u32, |mask, held| mask << 1 | u32::from(held.contains(&(layer, expert))))
@@ -531,7 +531,8 @@ fn current(plan: &Plan) -> Current {
     each.map(|(&expert, nodes)| (expert, nodes.iter().map(|(&node, &held)| (node, ready(held))).collect())).collect()
 }
 
-/// Seconds of planning for a large model on many nodes. Only with `sampled` tokens are there sub-models to consider.
+/// The time in seconds to plan a large model on many nodes. The planner tries sub-models only if `sampled` gives it
+/// routing samples.
 fn large_plan(sampled: bool) -> f64 {
     let experts: ExpertSizes = (0..48)
         .flat_map(|layer| (0..128).map(move |index| ExpertId::new(layer, index)))

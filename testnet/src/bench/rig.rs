@@ -1,4 +1,4 @@
-//! A mesh whose nodes each have a machine of their own, over links that can change while it runs.
+//! A mesh with one emulated machine per node, whose links can be reconfigured while it runs.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -40,7 +40,7 @@ impl fmt::Display for Link {
     }
 }
 
-/// The mesh, and its network. Several rigs can run side by side and never reach each other.
+/// A mesh and its emulated network. Several rigs can run side by side, isolated from each other.
 pub(super) struct Rig {
     pub mesh: Mesh,
     pub links: Links,
@@ -50,7 +50,7 @@ pub(super) struct Rig {
 }
 
 impl Rig {
-    /// This many machines without nodes, connected by [`Link::LOADING`].
+    /// Creates `machines` emulated machines without nodes, connected by [`Link::LOADING`].
     pub async fn new(launcher: Launcher, machines: u8) -> Result<Self> {
         let mesh = Mesh::new(launcher)?;
         let (links, hosts) = network::hosts(machines, 0, mesh.folder()).await?;

@@ -1,4 +1,4 @@
-//! Repeated measurements of one figure, and its targets.
+//! Repeated measurements of a figure, and their comparison with its targets.
 
 use coel_node::internal::median;
 use serde::ser::SerializeStruct;
@@ -40,14 +40,14 @@ impl Serialize for Samples {
     }
 }
 
-/// A result with its targets.
+/// A measured result with two targets: the `required` value, and a stricter `aim`.
 #[derive(Debug, Serialize)]
 pub(super) struct Figure {
     name: String,
     pub measured: f64,
     required: f64,
     aim: f64,
-    /// `aim`, `required` or `neither`.
+    /// The strictest target that is met: `aim`, `required` or `neither`.
     pub meets: &'static str,
 }
 

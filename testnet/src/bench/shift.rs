@@ -1,8 +1,8 @@
 //! Measures how expert precisions adapt to a domain shift: `coel-testnet bench shift`.
 //!
 //! Three nodes pull a model from a local hub that counts bytes, and calibrate it on the built-in text, which is mostly
-//! prose. They then serve requests from the first half of another text. [`quality`] scores the placements before and
-//! after on its second half.
+//! prose. They then serve requests from the first half of another text. [`quality`] uses that text's second half to
+//! score the placements before and after the shift.
 
 pub(super) mod quality;
 
@@ -40,7 +40,7 @@ const REPOSITORY: &str = "coel/shift";
 const KV_TOKENS: usize = 1024;
 pub(super) const PROMPT_TOKENS: usize = 256;
 const COMPLETION_TOKENS: usize = 4;
-/// A placement that stays the same for this long is final. It is longer than the leader's pause between replans.
+/// A placement that is unchanged for this long counts as final. This exceeds the leader's interval between replans.
 pub(super) const QUIET: Duration = Duration::from_secs(16);
 const SETTLE_LIMIT: Duration = Duration::from_secs(1800);
 
@@ -173,14 +173,14 @@ pub(super) async fn checkpoint(model: &Path) -> Result<PathBuf> {
     }
 }
 
-/// The prompt of a request. Each starts at another token, so that the prefix cache does not answer it.
+/// The prompt for request number `request`. Each starts at a different offset, so that it misses the prefix cache.
 pub(super) fn prompt(tokens: &[u32], request: usize) -> &[u32] {
-    // Multiples of the golden ratio cover the text evenly, however many there are.
+    // Multiples of the golden ratio spread any number of offsets evenly over the text.
     let start = (request as f64 * 0.618_034).fract() * (tokens.len() - PROMPT_TOKENS) as f64;
     &tokens[start as usize..][..PROMPT_TOKENS]
 }
 
-/// Starts the nodes and has them pull the model together. Returns its name.
+/// Starts the nodes and has them pull the model together. Returns the model's name.
 async fn start(mesh: &mut Mesh, hub: &Hub, memory_bytes: u64) -> Result<String> {
     let spec = |number| NodeSpec {
         name: format!("node-{number}"),

@@ -1,7 +1,8 @@
 //! Four nodes serve concurrent clients through one fault after another: `coel-testnet bench soak`.
 //!
-//! Every reply must equal that of one node, and only a node that is itself killed, suspended or cut off may fail a
-//! request. The first node and a node on its route are never killed, so that a leak has time to show in their memory.
+//! Every reply must equal that of a single reference node, and a request may fail only if its entry node is killed,
+//! suspended or partitioned. The first node and one node on its route are never killed, so that a memory leak has time
+//! to show.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,15 +35,15 @@ use crate::system::process::Launcher;
 
 const NODES: usize = 4;
 const CLIENTS: u64 = 4;
-/// Together they are several times the KV cache, so the prefix cache both hits and evicts.
+/// Distinct requests. Their total size is several times the KV cache, so the prefix cache sees both hits and evictions.
 const CASES: usize = 48;
 /// The mean time between a client's requests, which keeps the machine mostly idle.
 const THINK_TIME: Duration = Duration::from_millis(1500);
 /// The share of requests whose client disconnects during the reply.
 const ABANDONED_SHARE: f64 = 0.05;
-/// A fault lasts for up to this share of the period.
+/// The maximum duration of a fault, as a fraction of `--period`.
 const FAULT_SHARE: f64 = 0.4;
-/// With this many faults, a run in which no request failed over has not tested failover.
+/// A run with at least this many faults fails if no request failed over, since failover then went untested.
 const FAULTS_FOR_FAILOVER: usize = 6;
 /// The limit on a node's memory growth from the second quarter of the run to the last. The first quarter fills caches.
 const GROWTH_BYTES_MAX: f64 = (8 << 20) as f64;
@@ -78,10 +79,10 @@ enum Fault {
 struct Workload {
     cases: Vec<Case>,
     clients: Vec<Client>,
-    /// For each node, a count that is odd from the start of a fault on it until the mesh has recovered. A slow link
-    /// does not count, because it excuses no error.
+    /// A counter per node, which is odd from the start of a fault on that node until the mesh has recovered. A slow
+    /// link is not counted, because requests must still succeed over it.
     disturbances: [AtomicU64; NODES],
-    /// Ends the clients' pauses, so that a fault finds requests in flight.
+    /// Wakes the clients just before a fault, so that requests are in flight when it is injected.
     before_fault: Notify,
     ends: Instant,
 }
@@ -92,7 +93,7 @@ struct Tally {
     replies: usize,
     failed_over: usize,
     abandoned: usize,
-    /// Requests that failed on a node that was hit by a fault.
+    /// Requests that failed because of a fault on their entry node. These failures are allowed.
     interrupted: usize,
     wrong_replies: usize,
     hangs: usize,
@@ -224,7 +225,7 @@ impl Soak {
     }
 }
 
-/// Applies a fault to a node, and undoes it later.
+/// Applies a fault to a node, and undoes it after `lasts`.
 async fn inject(rig: &mut Rig, fault: Fault, node: usize, lasts: Duration) -> Result<()> {
     match fault {
         Fault::Kill => rig.mesh.node(node).kill(),
@@ -243,7 +244,7 @@ async fn inject(rig: &mut Rig, fault: Fault, node: usize, lasts: Duration) -> Re
 }
 
 impl Workload {
-    /// One client, which sends random requests to random nodes until the end.
+    /// Runs one client, which sends random requests to random nodes until the workload ends.
     async fn ask(self: Arc<Self>, mut rng: SmallRng) -> Result<Tally> {
         let mut tally = Tally::default();
         while Instant::now() < self.ends {

@@ -1,8 +1,8 @@
 //! Measures weight transfers between nodes: `coel-testnet bench weights`.
 //!
-//! Real nodes on one machine fetch a synthetic model from one another. Each time runs until `coel weights fetch` would
-//! return, so the data is verified and on disk. Baselines are measured in the same run, and each reader starts with
-//! empty folders.
+//! Real nodes on one machine fetch a synthetic model from one another. A fetch is timed until `coel weights fetch`
+//! would return, when the data is verified and on disk. Baselines are measured in the same run, and each reader (the
+//! fetching node) starts with empty folders.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -36,7 +36,7 @@ use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{NodeSpec, Start};
 use crate::progress::Progress;
 
-/// The model's shape: experts of 6.3 MB, so that a blob has several chunks.
+/// The hidden and intermediate size. Experts then have 6.3 MB, so that a blob has several chunks.
 const HIDDEN: usize = 1024;
 /// The upload limit of a rate-limited source: 100 Mbit/s.
 const SHAPED_BYTES_S: f64 = 12.5e6;
@@ -48,10 +48,10 @@ const CALL_PAUSE: Duration = Duration::from_millis(2);
 /// Experts in one call.
 const EXPERTS_CALLED: usize = 4;
 const POLL: Duration = Duration::from_millis(100);
-/// A node that is not ready by then never will be.
+/// Timeout for a node to become ready.
 const READY_LIMIT: Duration = Duration::from_secs(600);
 const ROUNDS: usize = 2;
-/// Kills of a reader, and the longest time between two as a fraction of a full fetch.
+/// The number of times that the reader is killed, and the longest interval between kills as a fraction of a full fetch.
 const KILLS: u32 = 50;
 const KILL_SHARE: f64 = 0.4;
 /// Multiples of the golden ratio spread any number of kill points evenly.
@@ -129,7 +129,7 @@ impl<'a> Bench<'a> {
         progress.done(&format!("a model of {:.2} GB", bytes as f64 / 1e9));
         progress.step("importing it");
         let data = mesh.create(node("holder", &budget, 100)).await?.data();
-        // A background copy would prefetch the data that the reader is timed on.
+        // Disable disk replication, which would prefetch the data whose transfer is timed.
         let set = mesh.launcher().coel(["model", "replicas", "1", "--data"]).arg(data).output()?;
         ensure!(set.status.success(), "cannot set the replicas: {}", String::from_utf8_lossy(&set.stderr));
         let request = Request::Import { dir: checkpoint.clone(), name: None };
@@ -146,7 +146,7 @@ impl<'a> Bench<'a> {
         self.ready(self.mesh.nodes().len() - 1).await
     }
 
-    /// Waits until a node serves and has loaded all that was placed on it.
+    /// Waits until a node is ready and has loaded all replicas assigned to it.
     async fn ready(&mut self, index: usize) -> Result<()> {
         let is_ready = |status: &Status| {
             let replicas = status.placement.values().flatten();
@@ -187,8 +187,8 @@ impl<'a> Bench<'a> {
         Ok(Fetched { bytes: node.status().await?.own.bytes_fetched - before, took })
     }
 
-    /// Restarts a node with these flags. With `emptied`, its weights are deleted first, and it fetches its own share
-    /// again.
+    /// Restarts a node with these flags. If `emptied` is set, its weights are deleted first, so that it fetches its
+    /// assigned weights again.
     async fn restart(&mut self, index: usize, flags: &[&str], emptied: bool) -> Result<()> {
         let node = self.mesh.node(index);
         ensure!(node.stop().await, "{} did not stop", node.name());
@@ -312,7 +312,7 @@ impl<'a> Bench<'a> {
         let mut came = Vec::new();
         for begins_at in [Some(Precision::Q4), None] {
             self.restart(READER, &[], true).await?;
-            // Leave out the reader's own experts, which it already has in part.
+            // Exclude the experts assigned to the reader, since it already has some of their slices.
             let status = self.mesh.nodes()[READER].status().await?;
             let others = status.placement.iter().filter(|(_, held)| held.iter().all(|one| one.node != status.node_id));
             let experts: Vec<ExpertId> = others.filter_map(|(expert, _)| expert.parse().ok()).collect();
@@ -332,7 +332,7 @@ impl<'a> Bench<'a> {
         ])
     }
 
-    /// Compares fetching slices from a node that must derive them with fetching from one that has them.
+    /// Compares fetching slices from a node that must quantize them on demand with fetching from one that stores them.
     async fn derived(&mut self) -> Result<Row> {
         self.progress.step("slices from exact weights");
         let mut rates = Vec::new();
@@ -398,7 +398,7 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// Three sources of 100 Mbit/s each.
+    /// Measures a fetch from three sources that are limited to 100 Mbit/s each.
     async fn shaped(&mut self) -> Result<Row> {
         self.progress.step("three sources of 100 Mbit/s");
         for index in [HOLDER, SECOND, THIRD] {
@@ -418,7 +418,7 @@ impl<'a> Bench<'a> {
         ])
     }
 
-    /// One of three sources is stopped and one has a wrong byte in every blob.
+    /// Measures a fetch from three sources, of which one is suspended and one has a flipped bit in every large blob.
     async fn stalled_and_corrupt(&mut self) -> Result<Row> {
         self.progress.step("three healthy sources, then one stalled and one corrupt");
         self.restart(READER, &[], true).await?;
@@ -538,7 +538,7 @@ impl Caller {
         Ok(Self { _gossip: gossip, stream, call, experts })
     }
 
-    /// One call to the next layer. Returns its seconds.
+    /// Calls experts of the next layer. Returns the latency in seconds.
     async fn call(&mut self) -> Result<f64> {
         let next = self.experts.range(self.call.experts.layer + 1..).next().or_else(|| self.experts.first_key_value());
         let layer = *next.context("the host has no experts")?.0;
@@ -556,7 +556,7 @@ impl Caller {
             let took = since.elapsed().as_secs_f64();
             match decode_reply(&reply, &self.call)?.0 {
                 ReplyHeader::Done { .. } => return Ok(took),
-                // The placement has moved them to another node.
+                // The placement has moved these experts to another node.
                 ReplyHeader::NotHeld(gone) => experts.retain(|expert| gone.iter().all(|gone| gone.index != *expert)),
                 other => bail!("the host replied {other:?}"),
             }

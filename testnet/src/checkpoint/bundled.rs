@@ -1,7 +1,7 @@
 //! The model and the scenarios that are embedded in the binary.
 //!
-//! Nodes read a model from disk, so it is unpacked into the user's cache folder on first use. The folder is named after the
-//! contents, so different builds can share the cache. Files appear atomically, and damaged ones are replaced.
+//! Nodes read a model from disk, so it is unpacked into the user's cache folder on first use. The folder is named after
+//! the contents, so different builds can share the cache. Files appear atomically, and damaged ones are replaced.
 
 use std::fs;
 use std::io::{self, Write};
@@ -65,7 +65,7 @@ fn unpack(files: &[(&str, &[u8])], cache: &Path) -> io::Result<PathBuf> {
             continue;
         }
         target::create_folder(path.parent().unwrap_or(&folder))?;
-        // Outside the model's folder, which another process may be reading.
+        // Create the temporary file outside the model's folder, which another process may be reading.
         let mut file = tempfile::NamedTempFile::new_in(folder.parent().unwrap_or(cache))?;
         file.write_all(contents)?;
         crate::system::linux::set_mode(file.path(), 0o644)?;

@@ -40,8 +40,8 @@ impl Reference {
         Ok(Self(LocalModel::open_with(dir, &LocalOptions { device, kv, kv_tokens, ..LocalOptions::default() })?))
     }
 
-    /// Compares `reply` with at most `max_tokens` tokens of the reference's reply to a user message or, unless `is_chat`, of
-    /// its continuation of a text.
+    /// Compares `reply` with the reference's output of at most `max_tokens`. `prompt` is a user message if `is_chat`,
+    /// and otherwise a text to continue.
     pub fn compare(&self, prompt: &str, is_chat: bool, max_tokens: usize, reply: &str) -> Result<Comparison> {
         let Self(model) = self;
         // Like a node at temperature 0, keep the model's own repetition penalty.
@@ -67,7 +67,7 @@ fn compare(steps: &[Emitted], reply: &str) -> Comparison {
     };
     let (mut rest, mut tie) = (reply, None);
     for (token, step) in steps.iter().enumerate() {
-        // Another token may begin with the same text, so a difference can show one step after its tie.
+        // Two tied tokens may share a text prefix, so the text can diverge one step after the tie.
         tie = if is_tie(step) { Some(token) } else { tie.filter(|tie| tie + 1 == token) };
         match rest.strip_prefix(&step.text) {
             Some("") if step.finish.is_some() => return Comparison::Equal,

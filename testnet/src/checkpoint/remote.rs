@@ -1,4 +1,4 @@
-//! Sizes and download limits of a model that the main job pulls from the Hub or a bucket.
+//! Resolves a model argument that names a Hub repository or a bucket, and computes its size and download limit.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ const GGUF_HEADER_BYTES: u64 = 32 << 20;
 /// A remote checkpoint whose headers have been read.
 pub(crate) struct Remote(CloudCheckpoint);
 
-/// The remote checkpoint that a model argument names; `None` for a path. An existing folder wins.
+/// The remote checkpoint that a model argument names, or `None` for a local path. An existing folder takes precedence.
 pub(crate) fn location(model: &Path) -> Result<Option<Location>> {
     let Some(text) = model.to_str().filter(|_| !coel_node::cli::paths::is_local(model)) else { return Ok(None) };
     match Location::from_argument(text) {
@@ -32,7 +32,8 @@ pub(crate) fn location(model: &Path) -> Result<Option<Location>> {
     }
 }
 
-/// The folder of a model argument: the bundled model's without one, and the Hugging Face cache's after a download.
+/// The local folder of a model argument, or of the bundled model if there is none. A remote model is first downloaded
+/// into the Hugging Face cache.
 pub(crate) async fn folder(model: Option<&Path>, progress: &mut Progress) -> Result<PathBuf> {
     let Some(model) = model else { return bundled::model() };
     let Some(location) = location(model)? else { return Ok(hub_cache::checkpoint(folder_of(model))) };

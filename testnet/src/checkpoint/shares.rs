@@ -1,4 +1,4 @@
-//! Memory budgets that hold a given part of a model at one precision.
+//! Computes memory budgets that fit a given part of a model at one precision.
 
 use std::ops::Range;
 use std::path::Path;

@@ -15,9 +15,9 @@ use crate::system::linux::unmount_below;
 
 /// Time for the main task to acknowledge a signal before the process is ended without it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Attempts to remove a folder to which a thread or a dying process still adds files.
+/// Maximum attempts to remove the folder. A thread or an exiting process may still be adding files to it.
 const REMOVALS_MAX: usize = 20;
-/// On Windows, a killed process holds its files for a moment.
+/// Pause between attempts. On Windows, a killed process keeps its files open for a moment.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(20);
 
 /// The error of a command that was ended by a signal.
@@ -28,7 +28,7 @@ pub struct Interrupted(pub Stop);
 /// Signal and cleanup policy of a run.
 #[derive(Debug, Clone)]
 pub struct Ending {
-    /// Like `coel up`, a mesh that stays up is meant to be stopped by a signal.
+    /// Whether the mesh keeps running until a signal, like `coel up`. SIGINT and SIGTERM then count as success.
     pub stays: bool,
     /// The temporary folder.
     pub folder: PathBuf,
@@ -63,7 +63,8 @@ impl Ending {
 pub struct Interrupt(mpsc::Receiver<(Stop, oneshot::Sender<()>)>);
 
 impl Interrupt {
-    /// If the main task is blocked when a signal comes, by a computation or a full pipe, another task ends the process.
+    /// Listens for signals. If the main task does not acknowledge one in time, for example because it is blocked on a
+    /// computation or a full pipe, a background task cleans up and exits.
     pub fn new(ending: Ending) -> Result<Self> {
         let stops = [Stop::Interrupt, Stop::Terminate, Stop::Hangup];
         let mut signals = StopSignals::new(&stops).context("cannot listen for signals")?;
@@ -89,7 +90,8 @@ impl Interrupt {
     }
 }
 
-/// Prints any error and returns the exit code. Dies of a signal in the cases where `coel` does.
+/// Prints any error and returns the exit code. Like `coel`, the process instead terminates by signal after SIGTERM,
+/// SIGHUP or a closed stdout.
 pub fn exit_code(outcome: Result<()>) -> ExitCode {
     status(outcome).into()
 }

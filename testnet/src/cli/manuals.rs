@@ -12,7 +12,7 @@ use clap_complete::Shell;
 /// Hidden first argument: `coel-testnet __manuals SHARE` writes the files below the folder `SHARE`.
 pub const ARGUMENT: &str = "__manuals";
 
-/// Writes the files of `command` where man, bash, zsh and fish look for them below a `share` folder.
+/// Writes the man pages and completions of `command` to their standard locations below `share`.
 pub fn write(mut command: Command, share: &Path) -> Result<()> {
     let name = command.get_name().to_owned();
     let create = |folder: &str| {
@@ -32,7 +32,7 @@ pub fn write(mut command: Command, share: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the default of `--data`, which is in the home folder of whoever builds the package.
+/// Replaces the default of `--data`, which would otherwise show the package builder's home folder.
 fn portable(command: Command) -> Command {
     let is_data = |arg: &clap::Arg| arg.get_env().is_some_and(|name| name == "COEL_DATA");
     command

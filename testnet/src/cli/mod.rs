@@ -325,7 +325,7 @@ fn run(args: &Args) -> Result<()> {
 async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
     let mut interrupt = Interrupt::new(ending.clone())?;
     let outcome = tokio::select! {
-        // Ctrl-C also ends helper programs, which the work would report as a failure.
+        // Check for a signal first: Ctrl-C also kills child processes, which `work` would report as a failure.
         biased;
         stop = interrupt.next() => Some(ending.outcome(stop)),
         outcome = work(args, &mut mesh) => Some(outcome).filter(|outcome| outcome.is_err() || !ending.stays),
@@ -404,7 +404,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let peaks = Peaks::watch(mesh.folder().to_owned());
     let budget = job.assemble_with(source, args.quality, mesh, &mut progress).await?;
     let slices_later = !job.uses_calibration(&budget, args.quality) && job.fault.is_none();
-    // Background work would change the figures while they are read.
+    // A waiter pauses background slicing and calibration, which would change the figures while they are read.
     let _waiter = coel_node::internal::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
     note(format_args!("\nnode-{}: {}", job.nodes, job.question));
     let mut reply = ReplyText::new(args.json || std::io::stdout().is_terminal());

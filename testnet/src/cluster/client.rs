@@ -1,4 +1,4 @@
-//! A client of one node's HTTP API, which runs in that node's network namespace.
+//! A client of one node's HTTP API. Requests are sent from inside the node's network namespace.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::node::Node;
 use crate::ask::Transcript;
 use crate::network;
 
-/// Hang guard. A node itself gives up on missing layers after 120 s.
+/// Timeout for a reply, as a guard against hangs. It exceeds the 120 s for which a node waits for missing layers.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -53,7 +53,7 @@ impl Client {
         Self { limit, ..self }
     }
 
-    /// Chat completions for a body with `messages`, and text completions otherwise.
+    /// The chat completions URL for a body with `messages`, and the text completions URL otherwise.
     fn url(&self, body: &Value) -> String {
         format!("{}/v1/{}completions", self.api, if body["messages"].is_array() { "chat/" } else { "" })
     }
@@ -119,7 +119,7 @@ impl Streaming {
         *self.received.borrow()
     }
 
-    /// Whether the reply has ended, in any way.
+    /// Whether the reply has ended, successfully or not.
     pub fn has_ended(&self) -> bool {
         self.task.is_finished()
     }
@@ -140,7 +140,7 @@ impl Drop for Streaming {
 }
 
 impl Metrics {
-    /// The value of a metric without labels, such as `coel_kv_pages_used`.
+    /// The value of a metric such as `coel_kv_pages_used`. Any labels must be part of `name`.
     ///
     /// # Errors
     /// The node has no such metric.

@@ -13,7 +13,7 @@ use serde_json::Value;
 pub struct Hop {
     /// The node's name.
     pub node: String,
-    /// The first layer, and the one after the last.
+    /// The half-open layer range `[start, end)`.
     pub layers: [usize; 2],
 }
 
@@ -34,13 +34,13 @@ impl Route {
         Self::deserialize(&usage["coel"]["route"]).unwrap_or_default()
     }
 
-    /// Whether it runs each of `layers` layers once, in order.
+    /// Whether the route runs each of `layers` layers exactly once, in order.
     pub fn tiles(&self, layers: usize) -> bool {
         let next = |end, hop: &Hop| (hop.layers[0] == end && hop.layers[1] > end).then_some(hop.layers[1]);
         self.0.iter().try_fold(0, next) == Some(layers)
     }
 
-    /// Whether it passes this node.
+    /// Whether the route has a stage on this node.
     pub fn uses(&self, node: &str) -> bool {
         self.0.iter().any(|hop| hop.node == node)
     }
@@ -59,7 +59,7 @@ impl fmt::Display for Route {
 pub struct Layout {
     /// Every stage, replicas included. Empty unless the model is split by layers.
     pub stages: Vec<Hop>,
-    /// The route that this node would give a request now.
+    /// The route that this node would choose for a request now.
     pub route: Route,
     /// Whether a stage is loading or down, or another layout is being prepared.
     pub is_changing: bool,
@@ -81,7 +81,7 @@ impl Layout {
         self.stages.iter().filter(move |stage| stage.node == node)
     }
 
-    /// Whether the stages on the other nodes still make a route.
+    /// Whether the stages on the other nodes still form a complete route if `node` fails.
     pub fn survives(&self, node: &str) -> bool {
         let mut others: Vec<_> = self.stages.iter().filter(|stage| stage.node != node).collect();
         others.sort_by_key(|stage| stage.layers);

@@ -22,7 +22,7 @@ use crate::network::Host;
 use crate::system::linux;
 use crate::system::process::{self, Launcher, Process, describe};
 
-/// Hang guard for startup. A node binds its control socket before anything else.
+/// Timeout for startup, as a guard against hangs. A node binds its control socket before anything else.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 const START_POLL: Duration = Duration::from_millis(50);
 /// Status is served from memory, so a node that takes longer is stuck.
@@ -31,7 +31,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Log lines included in an error message.
 const TAIL_LINES: usize = 12;
-/// A file in the data folder that replaces the readings of the real machine. Without it, the node reports no load.
+/// A file in the data folder from which the node reads mock load values instead of measuring the machine. If the file
+/// is missing, the node reports no load.
 const LOAD_FILE: &str = "load.json";
 
 /// A node's configuration.
@@ -73,7 +74,7 @@ pub struct Node {
     launcher: Launcher,
     /// The emulated machine that it runs on, if any.
     host: Option<Arc<Host>>,
-    /// Another node on the same machine has the default ports.
+    /// Whether it shares its machine with another node, which has the default ports.
     is_second: bool,
     /// Whether it measures the real machine instead of reading [`LOAD_FILE`].
     senses_load: bool,
@@ -279,7 +280,7 @@ impl Node {
     pub(crate) async fn wait_up(&mut self) -> Result<()> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            // A killed process leaves a stale file with its own pid.
+            // Compare the pid, because a killed process leaves a stale node file behind.
             if self.file().is_ok_and(|file| Some(file.pid) == self.pid()) && self.status().await.is_ok() {
                 return Ok(());
             }

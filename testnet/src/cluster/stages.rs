@@ -1,4 +1,4 @@
-//! Meshes that may split a model by layers: starting one, and waiting until it is stable or idle.
+//! Starts a mesh that may split its model by layers, and waits until it is stable or idle.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -23,9 +23,9 @@ const POLL: Duration = Duration::from_millis(100);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// A problem that a node reports for this long is treated as permanent.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time that a new mesh may lack a replica before idle nodes measure their speed again.
+/// If a new mesh lacks a replica for this long, its idle nodes are restarted to measure their speed again.
 const REMEASURE_AFTER: Duration = Duration::from_secs(8);
-/// Longer than a stage's lease.
+/// Timeout for freeing KV pages and sessions. It is longer than a stage session's lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The target state of a mesh, in addition to serving with all weights loaded.
@@ -147,8 +147,8 @@ pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
     wait(mesh, goal, false).await
 }
 
-/// Like [`wait_for`], for nodes that have just joined: idle ones are restarted while a replica is missing. After a fault, that
-/// would hide a planner that does not restore replicas.
+/// Like [`wait_for`], for nodes that have just joined: restarts idle nodes while a replica is missing. Do not use it
+/// after a fault, where the restarts would hide a planner that fails to restore replicas.
 pub(crate) async fn wait_for_new(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
     wait(mesh, goal, goal.is_replicated).await
 }
@@ -212,7 +212,8 @@ async fn restart_idle_nodes(mesh: &mut Mesh, layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Waits until no running node holds a KV page or a stage session. Returns what is still held once every lease has expired.
+/// Waits until no running node holds a KV page or a stage session. Returns a description of any that remain after all
+/// leases have expired.
 ///
 /// # Errors
 /// A node does not respond.

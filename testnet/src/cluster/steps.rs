@@ -13,7 +13,7 @@ use super::mesh::Mesh;
 use super::settle::{Decision, Patience, Wanted, judge};
 use crate::progress::Progress;
 
-/// A step without progress for this long is stuck. Three busy nodes on two slow cores need a tenth of it.
+/// A step without progress for this long counts as stuck. Three busy nodes on two slow cores need a tenth of this time.
 pub(crate) const STEP_LIMIT: Duration = Duration::from_secs(240);
 /// Stall timeout of an import or a pull. It exceeds the Hub's rate limit window.
 const PULL_LIMIT: Duration = Duration::from_secs(400);
@@ -28,8 +28,8 @@ pub async fn import(mesh: &Mesh, dir: PathBuf, name: &str, progress: &mut Progre
     register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, false, progress).await
 }
 
-/// Sends an import or a pull to the first node. It may take any time, as long as it makes progress. With `serve_first`,
-/// slicing and calibration are left to the background.
+/// Sends an import or a pull to the first node. It times out only if progress stalls. With `serve_first`, slicing and
+/// calibration continue in the background.
 pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, progress: &mut Progress) -> Result<()> {
     let (moved, mut last) = (Notify::new(), (0, 0));
     let mut report = |what: &str, done, total| {
@@ -49,7 +49,7 @@ pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, 
     Ok(())
 }
 
-/// Waits until the mesh is as `wanted`.
+/// Waits until the mesh reaches the `wanted` state.
 ///
 /// # Errors
 /// A node exits, a fault persists, or there is no progress for [`STEP_LIMIT`].

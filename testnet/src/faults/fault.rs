@@ -57,7 +57,7 @@ fn copy_file(from: &Path, to: &Path) -> Result<()> {
     copied.map(drop).with_context(|| format!("cannot copy {}", from.display()))
 }
 
-/// The expert that faults target. The last one is an arbitrary choice.
+/// The expert that faults target. The choice of the last expert is arbitrary.
 pub fn victim(dir: &Path) -> Result<ExpertId> {
     let checkpoint = Checkpoint::open(dir).with_context(|| format!("the model in {}", dir.display()))?;
     let last = layout::experts(checkpoint.config()).last();

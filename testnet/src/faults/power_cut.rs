@@ -246,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs a shell script on a disk, without a cut.
+    /// Runs a shell script in the disk's data folder, with the library preloaded.
     fn run(disk: &Disk, library: &Path, script: &str) {
         let mut shell = Command::new("sh");
         shell.args(["-ec", script]).current_dir(&disk.data).envs(disk.env(library));

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::scenario::Scenario;
 
-/// Sentences on which conditions were equal across runs and nodes. `late` is the 99th percentile of packet lateness.
+/// Describes which conditions were equal across runs and nodes. `late` is the 99th percentile of how late the link
+/// emulator delivered packets.
 pub fn held_equal(scenario: &Scenario, late: Duration) -> Vec<String> {
     let mut equal =
         vec!["Both runs send the same requests to the same nodes in the same order, at temperature 0.".to_owned()];

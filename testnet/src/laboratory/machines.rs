@@ -1,7 +1,7 @@
-//! Starts a scenario's machines, as one coel mesh or running other programs, and waits until they serve.
+//! Starts a scenario's machines, which either form a coel mesh or run other programs, and waits until they serve.
 //!
-//! Links have no rate limit during startup, so that a slow link does not delay it. Their delay applies only if the
-//! planner may choose stages, which it does by latency.
+//! Links have no rate limit during startup, so that a slow link does not prolong it. Link delays apply during startup
+//! only if the planner may choose stages, because that choice depends on latency.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use crate::progress::Progress;
 /// Startup timeout for another program, which may load a large model.
 const SERVE_LIMIT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(250);
-/// Connections per link, whose median is its round-trip time.
+/// Connections timed per link. Their median is the link's round-trip time.
 const ROUND_TRIPS: usize = 5;
 
 /// Starts all machines, and returns their links once they serve.
@@ -138,7 +138,7 @@ async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &m
         return Ok(());
     }
     progress.step("placing and fetching the experts");
-    // If the budgets do not fit every expert at exact precision, the mesh lowers some.
+    // If the budgets do not fit every expert at exact precision, the mesh quantizes some, so one replica always fits.
     let replicas = budget.replicas_within(mesh.nodes().iter().map(|node| node.spec().memory_bytes)).max(1);
     let statuses = settle(mesh, Wanted { nodes, experts: budget.experts, replicas }, progress).await?;
     progress.done(&format!("every expert is served by epoch {} of the placement", statuses[0].epoch));
@@ -186,7 +186,7 @@ pub fn endpoint(node: &Node, table: &NodeTable) -> Result<Endpoint> {
     Ok(Endpoint { namespace, api })
 }
 
-/// The connection round-trip time between every two nodes: by sender, then by receiver.
+/// The connection round-trip time between every two nodes, indexed by `from * nodes.len() + to`.
 ///
 /// # Errors
 /// If a network namespace cannot be entered.

@@ -1,8 +1,8 @@
 //! Compares two machines with one on a scaled-down model: the measured part of `coel-testnet bench crossover`.
 //!
 //! The model has fewer and smaller layers than Qwen3-30B-A3B, but its parts take the same fractions of a token's time.
-//! Machines and links are emulated and slowed by a common factor, which applies alike to compute, ping, transfer time
-//! and call overhead. Both sides of a comparison use the same nodes, links and texts.
+//! Machines and links are emulated, and one slowdown factor scales compute, ping, transfer time and call overhead. Both
+//! sides of a comparison use the same nodes, links and texts.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ const LAYERS: u16 = 8;
 const GB_S: f64 = 0.5;
 /// The planner's estimate of a call's overhead beyond the ping.
 const CALL_S: f64 = 0.2e-3;
-/// The target duration of a decode measurement, and the bounds on its tokens.
+/// The target duration of a decode measurement, and the minimum and maximum number of its tokens.
 const DECODE_S: f64 = 3.0;
 const TOKENS: [f64; 2] = [8.0, 32.0];
 const PROMPT_WORDS: usize = 4;
@@ -45,7 +45,7 @@ pub struct Real {
     pub link_bytes_s: f64,
 }
 
-/// The decode speed of two machines, relative to one that holds everything.
+/// The decode speed of two machines, relative to one machine that holds the whole model.
 #[derive(Debug, Clone, Copy)]
 pub struct Measured {
     pub gb_s: f64,

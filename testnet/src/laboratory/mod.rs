@@ -45,11 +45,11 @@ mod writes;
 
 /// Name under which a scenario's model is registered.
 pub(crate) const MODEL: &str = "model";
-/// The shortest time for one pass of a repeated workload, so that a dead node is not asked in a tight loop.
+/// Minimum duration of one pass of a repeated workload, so that requests to a dead node do not spin in a tight loop.
 const PASS_MIN: Duration = Duration::from_millis(250);
 
 /// Runs a scenario in an empty mesh, with outside load during the disturbed run. Plots are written to the folder
-/// `plots`, if there is one. Expectations that do not hold are in the report.
+/// `plots`, if there is one. Unmet expectations are listed in the report, not returned as errors.
 pub(crate) async fn run_with_load(
     scenario: &Scenario,
     load: &LoadPlan,
@@ -148,7 +148,7 @@ async fn experiment(
     Ok((report, load))
 }
 
-/// Sends the requests while the events play. Under outside load, the requests repeat until it ends.
+/// Sends the requests while the events are applied. With outside load, the requests repeat until the load ends.
 async fn answer(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -> Result<(Vec<Outcome>, Record)> {
     let nodes = stage.mesh.nodes().iter().zip(&stage.scenario.nodes);
     let endpoints: Vec<_> = nodes.map(|(node, table)| machines::endpoint(node, table)).collect::<Result<_>>()?;

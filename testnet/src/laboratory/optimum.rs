@@ -1,9 +1,9 @@
 //! Measures how close the planner's choice is to the best placement: `coel-testnet bench optimum`.
 //!
 //! The meshes are small enough to measure every plan: a two-layer model on emulated machines with random speeds, memory
-//! and links. The planner chooses before any plan is measured. All plans run the same texts, and so the same routes.
-//! The best plans and the planner's are then remeasured on longer texts. Experts are interchangeable, as are layers, so
-//! plans that differ only by a permutation are tried once.
+//! and links. The planner chooses before any plan is measured. All plans run the same texts, so tokens are routed to
+//! the same experts. The best plans and the planner's are then remeasured on longer texts. Experts are interchangeable,
+//! as are layers, so plans that differ only by a permutation are tried once.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -30,7 +30,7 @@ use crate::progress::Progress;
 use crate::system::process::Launcher;
 
 const LAYERS: u16 = 2;
-/// Experts per layer, by number of nodes. More nodes give more plans.
+/// `(nodes, experts per layer)`. Three nodes get fewer experts, to limit the number of plans.
 const EXPERTS: [(usize, u16); 2] = [(2, 4), (3, 3)];
 const HIDDEN: usize = 768;
 const EXPERT_WIDTH: usize = 2048;
@@ -40,7 +40,7 @@ const DELAY_S: [f64; 2] = [0.1e-3, 3e-3];
 /// Tokens per home for screening a plan, and for remeasuring the finalists.
 const FIRST_TOKENS: usize = 12;
 const LAST_TOKENS: usize = 64;
-/// The number of plans that are remeasured.
+/// The number of best plans that are remeasured.
 const FINALISTS: usize = 3;
 /// Warm-up tokens, from which a home collects routing statistics.
 const WARM_UP_TOKENS: usize = 300;
@@ -133,13 +133,14 @@ fn expert_bytes() -> f64 {
     (3 * HIDDEN * EXPERT_WIDTH * 2) as f64
 }
 
-/// Experts that fit a node.
+/// The number of experts that fit in a node's memory.
 fn capacity(node: &NodeTable, experts: u16) -> usize {
     let Memory::Experts(share) = node.memory else { return 0 };
     (share.0 * f64::from(LAYERS * experts)) as usize
 }
 
-/// A random mesh of two machines that hold the model together, or three for every third seed.
+/// A random mesh whose machines hold the model only together. It has three machines for every third seed, and otherwise
+/// two.
 fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
     let mut rng = SmallRng::seed_from_u64(seed);
     let count = if seed % 3 == 2 { 3 } else { 2 };
@@ -150,7 +151,7 @@ fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
         let fits = rng.random_range(all / 2..all) as f64;
         NodeTable {
             name: format!("node-{}", index + 1),
-            // A little more, since shares of memory are whole percents.
+            // Add a margin, because the share is rounded to a whole percentage.
             memory: Memory::Experts(Share((fits + 0.2) / all as f64)),
             // Prefill is not measured.
             compute: Some(Compute { gb_s, gflop_s: gb_s * 100.0 }),
@@ -185,7 +186,7 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     let capacities: Vec<_> = scenario.nodes.iter().map(|node| capacity(node, experts)).collect();
     let replicas = |plan: &Assignment| plan.values().map(BTreeMap::len).sum::<usize>();
     let wanted = replicas(&proposal.replicas);
-    // With three nodes, there are too many plans with fewer replicas.
+    // With three nodes, skip the plans with fewer replicas than the planner's, because there are too many.
     let least = if nodes.len() == 2 { 0 } else { wanted };
     let plans = plans(experts, &nodes, &capacities, least);
     let name = describe(&proposal.replicas, &nodes);
@@ -232,8 +233,8 @@ async fn token_s(scenario: &Scenario, mesh: &mut Mesh, plan: &Assignment, texts:
         .context("a reply was too short to time")
 }
 
-/// The holders of each layer's experts, such as `ab` for one that two nodes have. Permutations of a plan get the same
-/// description.
+/// Describes a plan by the holders of each layer's experts, such as `ab` for an expert on the first two nodes.
+/// Permutations of a plan get the same description.
 fn describe(plan: &Assignment, nodes: &[NodeId]) -> String {
     let holders = |held: &BTreeMap<NodeId, Precision>| {
         nodes
@@ -256,7 +257,8 @@ fn describe(plan: &Assignment, nodes: &[NodeId]) -> String {
 
 /// Every plan, up to permutation, that fits, covers each expert and has at least `least` replicas.
 fn plans(experts: u16, nodes: &[NodeId], capacities: &[usize], least: usize) -> Vec<Assignment> {
-    // A set of holders is a bitmask of nodes. Masks ascend within a layer, and so do the layers.
+    // A set of holders is a bitmask of nodes. To skip permutations, the masks within a layer are sorted, and so are the
+    // layers.
     let holders: Vec<u32> = (1..1 << nodes.len()).collect();
     let layers = ascending(&holders, experts.into());
     let fits = |plan: &Vec<Vec<u32>>| {

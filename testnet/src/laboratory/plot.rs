@@ -1,4 +1,4 @@
-//! SVG plots of values over time, with marks where something happened. Axes begin at zero.
+//! SVG plots of data series, with vertical marks for events. Axes begin at zero.
 
 use std::error::Error;
 
@@ -25,7 +25,7 @@ const COLOURS: [RGBColor; 7] = [
     RGBColor(86, 180, 233),
     BLACK,
 ];
-/// As many as there are colours.
+/// The number of series that get distinct colours.
 pub const SERIES_MAX: usize = COLOURS.len();
 
 /// A data series. Series with the same name share a colour.
@@ -58,7 +58,7 @@ pub struct Plot {
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
-/// Plots above one another, on one x axis. The first one's marks are labelled above them all.
+/// Renders plots stacked vertically, with a common x range. Only the first plot's marks get labels, at the top.
 pub(crate) fn stack(plots: &[Plot]) -> String {
     let mut svg = String::new();
     draw(plots, &mut svg).expect("drawing into a string does no I/O");
@@ -80,7 +80,7 @@ fn draw(plots: &[Plot], svg: &mut String) -> Result<(), Box<dyn Error>> {
     Ok(root.present()?)
 }
 
-/// A little past the largest value. plotters needs a finite range that is not empty.
+/// An axis limit 5 % above the largest value. plotters needs a finite range that is not empty.
 fn axis_end(values: impl Iterator<Item = f64>) -> f64 {
     1.05 * values.filter(|value| value.is_finite() && *value > 0.0).reduce(f64::max).unwrap_or(1.0)
 }

@@ -32,9 +32,9 @@ const WARM_UP_TOKENS: usize = 300;
 const GB_S: [f64; 2] = [0.1, 1.0];
 /// The range of one-way delays.
 const DELAY_S: [f64; 2] = [0.1e-3, 5e-3];
-/// Measurements per node, of which the median counts.
+/// Measurements per node. Their median is reported.
 const ROUNDS: usize = 3;
-/// The limit on attempts, since a placement change invalidates one.
+/// Maximum attempts per mesh. An attempt is discarded if the placement changes during it.
 const TRIES: usize = 4;
 
 /// Words of the measured prompt: about 300 tokens.

@@ -17,7 +17,7 @@ use super::workload::Outcome;
 use super::writes::Agreement;
 use crate::network::link::Shape;
 
-/// Rows of the links table. The JSON document has all links.
+/// Maximum rows of the links table. The JSON document has all links.
 const LINKS_SHOWN: usize = 12;
 
 /// The document of `--json`.

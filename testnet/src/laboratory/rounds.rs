@@ -1,8 +1,8 @@
 //! Compares the current placement with the best one for the homes' recent traffic.
 //!
 //! The second half of a scenario's replies is run through the model again, to find the experts that each home needed.
-//! These routes score both the current placement and the one that the planner would make from scratch, knowing all of
-//! them.
+//! These routing traces are used to score both the current placement and the one that the planner would make from
+//! scratch if it had all of the traces.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +28,7 @@ use crate::cluster::mesh::Mesh;
 /// The time that the placement gets to converge after the last reply.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(70);
 
-/// Layers per token that need another node, averaged over homes.
+/// Remote rounds per token (layers that need an expert on another node), averaged over homes.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct RemoteRounds {
     /// With the current placement.
@@ -56,8 +56,8 @@ impl fmt::Display for RemoteRounds {
     }
 }
 
-/// Scores the placement on the second half of the replies. Waits until it needs at most `wanted` times the fewest
-/// remote rounds, or until [`FOLLOW_LIMIT`].
+/// Scores the placement on the second half of the replies. Waits up to [`FOLLOW_LIMIT`] for the placement to need at
+/// most `wanted` times the remote rounds of the best one.
 ///
 /// # Errors
 /// If the model cannot be opened or a node does not respond.
@@ -136,7 +136,7 @@ fn remote_rounds(trace: &RouteTrace, keeps: impl Fn(ExpertId) -> bool) -> f64 {
     chosen.filter(is_remote).count() as f64 / trace.tokens().max(1) as f64
 }
 
-/// The routes of each home's reply tokens.
+/// The routing trace of each home's reply tokens.
 fn routes(model: &std::path::Path, texts: Vec<(usize, String, String)>) -> Result<BTreeMap<usize, RouteTrace>> {
     let local = LocalModel::open(model, Device::Cpu)?;
     let mut routes = BTreeMap::<usize, RouteTrace>::new();

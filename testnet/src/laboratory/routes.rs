@@ -15,7 +15,7 @@ use crate::cluster::layout::Route;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::stages::view;
 
-/// The keys of a scenario file that concern stages. The default has none.
+/// The keys of a scenario file that concern stages. By default, none is set.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RoutePlan {
     pub split: Option<Split>,
@@ -25,7 +25,8 @@ pub struct RoutePlan {
     pub entry_only: Vec<String>,
 }
 
-/// Whether a node computes, as a stage or as a host of experts, during part of the disturbed run.
+/// An expectation that a node does or does not compute, as a stage or an expert host, during an interval of the
+/// disturbed run.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Work {
@@ -36,7 +37,8 @@ pub struct Work {
 }
 
 impl Work {
-    /// Counts the node's rows at both times, and describes any unmet expectation.
+    /// Reads the node's row counters at `from` and `until`, and returns a failure message if the expectation is not
+    /// met.
     async fn watch(self, client: Client, begun: Instant) -> Option<String> {
         let rows_at = async |at: Duration| {
             tokio::time::sleep_until((begun + at).into()).await;
@@ -93,7 +95,7 @@ impl RoutePlan {
     }
 }
 
-/// Describes the current route of each responding node that gets requests. There are none with `--split experts`.
+/// Describes the current route of each responding node that gets requests. Empty with `--split experts`.
 pub async fn describe(scenario: &Scenario, mesh: &Mesh) -> Vec<String> {
     let mut routes = Vec::new();
     for index in scenario.asked().into_iter().filter(|_| mesh.launcher().split() != Split::Experts) {

@@ -15,7 +15,7 @@ use super::values::{Memory, Share, Time};
 use crate::checkpoint::bundled::SCENARIOS;
 use crate::network::link::Shape;
 
-/// More nodes than that only test the scheduler of one machine.
+/// With more nodes, a run would mostly measure the OS scheduler of the one real machine.
 const NODES_MAX: usize = 32;
 /// The size of the kernel's default CPU set.
 const CORES_MAX: u64 = 1024;
@@ -115,7 +115,7 @@ pub struct LinkTable {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "Table")]
 pub struct Event {
-    /// Since the first request of the disturbed run.
+    /// Time since the first request of the disturbed run.
     pub at: Time,
     pub action: Action,
 }
@@ -144,7 +144,7 @@ pub enum Action {
     SaveDisk(String),
     /// The node is killed, and its data folder is restored from the last backup.
     PutBackDisk(String),
-    /// The node is killed, and the second half of its log is deleted.
+    /// The node is killed, and its Raft log is truncated to half its size.
     TruncateLog(String),
     /// The node rejoins with an invite from another node.
     Join(String),
@@ -232,7 +232,7 @@ fn tokens<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error>
     spelling::parsed(deserializer, |text| spelling::tokens(text).map(|tokens| tokens as usize))
 }
 
-/// A list of numbers, or ranges as `taskset` takes them.
+/// A list of core numbers, or of ranges in `taskset`'s syntax.
 fn cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Error> {
     let ranges = spelling::list(deserializer, |text| match spelling::ranges(text)? {
         ranges if ranges.iter().all(|range| *range.end() < CORES_MAX) => Ok(ranges),
@@ -241,8 +241,8 @@ fn cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Er
     Ok(ranges.into_iter().flatten().flatten().map(|core| core as usize).collect())
 }
 
-/// Resolves a scenario's path against `folder`. It may have Windows backslashes, some of which TOML has read as
-/// escapes.
+/// Resolves a path in a scenario file against `folder`. The path may contain Windows backslashes, some of which TOML
+/// has parsed as escapes such as `\t`.
 fn resolve(folder: &Path, written: &str) -> Result<PathBuf> {
     let escapes =
         [('\\', "/"), ('\t', "/t"), ('\n', "/n"), ('\r', "/r"), ('\x08', "/b"), ('\x0c', "/f"), ('\x1b', "/e")];
@@ -357,7 +357,7 @@ impl Action {
 }
 
 impl Scenario {
-    /// Checks it, and resolves its paths against `folder`.
+    /// Validates the scenario, and resolves its paths against `folder`.
     pub(super) fn checked(mut self, folder: &Path) -> Result<Self> {
         self.check()?;
         self.model = self.model.map(|model| resolve(folder, &model.to_string_lossy()).context("model")).transpose()?;

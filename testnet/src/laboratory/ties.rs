@@ -1,4 +1,5 @@
-//! `same_answers` for nodes that are not batch-invariant: two replies to one request may diverge at a near-tie.
+//! Checks `same_answers` for nodes that are not batch-invariant, whose replies to one request may diverge at a
+//! near-tie.
 
 use anyhow::Result;
 
@@ -7,11 +8,12 @@ use super::workload::{Outcome, Prompt, Request};
 use crate::checkpoint::budget::Budget;
 use crate::checkpoint::reference::{Comparison, Reference};
 
-/// For the report's list of what was compared.
+/// A note for the report's list of comparison conditions.
 pub const NOTE: &str = "The nodes compute with burn, which is not batch-invariant. Where the two runs' replies differ, each \
                         must equal greedy decoding on tuned kernels up to a near-tie.";
 
-/// The first pair of replies that differ without a near-tie to explain it, as a failure. This blocks while it computes.
+/// A failure message for the first pair of replies whose difference is not explained by a near-tie. Blocks while it
+/// computes.
 ///
 /// # Errors
 /// If the model cannot be opened.

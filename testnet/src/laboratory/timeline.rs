@@ -23,11 +23,12 @@ use crate::network::Links;
 use crate::network::link::Shape;
 use crate::network::switch::Traffic;
 
-/// The duty cycle period of a throttled node: long for the OS timer, but short for a user.
+/// The duty cycle period of a throttled node: long relative to the OS timer's resolution, but too short for a user to
+/// notice.
 const SLICE: Duration = Duration::from_millis(20);
 /// The folder for the backup of a node's data folder.
 const SAVED: &str = "saved";
-/// Ample, since an invite is used at once.
+/// An invite's time to live. It is ample, since the invite is used at once.
 const INVITE_TTL_S: u64 = 600;
 /// Timeout for issuing an invite.
 const INVITE_LIMIT: Duration = Duration::from_secs(30);
@@ -281,7 +282,7 @@ impl<'a> Stage<'a> {
 }
 
 impl Drop for Stage<'_> {
-    /// A run may end midway, and a suspended node cannot shut down gracefully.
+    /// Resumes all nodes, because a run may end early and a suspended node cannot shut down gracefully.
     fn drop(&mut self) {
         self.resume_all();
     }

@@ -61,7 +61,7 @@ pub enum Memory {
 }
 
 impl Default for Memory {
-    /// Two such nodes hold some experts twice, and none holds all.
+    /// 70 % of the experts: no node holds them all, and two nodes together hold some of them twice.
     fn default() -> Self {
         Self::Experts(Share(0.7))
     }

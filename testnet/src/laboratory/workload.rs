@@ -97,7 +97,7 @@ pub struct Request {
     pub prompt: Prompt,
 }
 
-/// The requests of a workload, in order: nodes and domains take turns.
+/// The requests of a workload, in order. Nodes and domains are assigned round-robin.
 ///
 /// # Errors
 /// If a domain cannot be read.
@@ -117,7 +117,7 @@ pub fn requests(workload: &Workload, asked: &[usize], rng: &mut impl Rng) -> Res
     Ok((0..if asked.is_empty() { 0 } else { workload.requests }).map(request).collect())
 }
 
-/// Whether a request is one of the second half.
+/// Whether request `index` is in the second half of the workload.
 pub fn is_second_half(index: usize, requests: usize) -> bool {
     2 * index >= requests
 }
@@ -127,7 +127,7 @@ pub fn is_second_half(index: usize, requests: usize) -> bool {
 pub struct Endpoint {
     /// The network namespace of its machine.
     pub namespace: PathBuf,
-    /// `http://127.0.0.1:PORT`, as seen there.
+    /// `http://127.0.0.1:PORT`, as seen from that namespace.
     pub api: String,
 }
 
@@ -140,9 +140,9 @@ pub struct Outcome {
     pub node: usize,
     /// Tokens of the prompt.
     pub prompt_tokens: Option<u64>,
-    /// From the request to the first text.
+    /// Time from the request to the first text.
     pub first_token_s: Option<f64>,
-    /// Tokens after the first, per second since the first.
+    /// Decode speed, excluding the first token.
     pub tokens_per_s: Option<f64>,
     /// The longest gap between two chunks of text.
     pub pause_s: Option<f64>,

@@ -21,7 +21,7 @@ use crate::cluster::mesh::Mesh;
 use crate::cluster::node::Node;
 use crate::faults::disk;
 
-/// The limit on writes, since the state keeps 1024 invites.
+/// Maximum number of writes, since the replicated state keeps only 1024 invites.
 const WRITES_MAX: usize = 1000;
 /// Long enough that invites are still valid when the logs are read.
 const TTL_S: u64 = 86_400;
@@ -106,7 +106,7 @@ impl Writes {
         let disagreement = agree(mesh, nodes).await;
         let mut twice = Vec::new();
         for copy in nodes..mesh.nodes().len() {
-            // A copy that has only just started needs time to exit.
+            // A duplicate node that has only just started needs time to detect the original and exit.
             if mesh.node(copy).wait_end().await.is_none() {
                 twice.push(mesh.nodes()[copy].name().trim_end_matches("-copy").to_owned());
             }

@@ -24,8 +24,8 @@ pub struct Assigned {
 }
 
 impl Assigned {
-    /// Reads the manifest of `model` (a hex id) from a data folder. Prefers the attached manifest, which adds slices,
-    /// if the folder has it.
+    /// Reads the manifest of `model` (a hex id) from a data folder. If the folder also has the manifest that lists the
+    /// model's slices, that one is used.
     ///
     /// # Errors
     /// The manifest is missing, or does not match the id.
@@ -62,7 +62,7 @@ pub(crate) fn blob_sizes(report: &Report, model: &Path, slices_later: bool) -> R
     let Assigned { manifest, manifest_bytes } = Assigned::read(Path::new(&first.data), &report.model)?;
     let parts = manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values());
     let copied = parts.clone().map(|slices| &slices.exact).chain(manifest.files.iter().map(|file| &file.blob));
-    // A folder of slices is no checkpoint, and has no MTP layer.
+    // A folder of slices does not open as a checkpoint, and has no MTP layer.
     let mtp = Checkpoint::open(model).ok().and_then(|checkpoint| mtp_part(&checkpoint));
     let is_sliced = manifest.slices().any(|slices| slices.base.is_some());
     Ok(BlobSizes {

@@ -26,7 +26,7 @@ pub struct Expected {
 /// Blob sizes from a model's manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlobSizes {
-    /// The experts of a GGUF file differ in size.
+    /// The size of the smallest expert. The experts of a GGUF file differ in size.
     pub smallest_expert_bytes: u64,
     /// The Q4 and Q8 slices of all weights.
     pub slice_bytes: u64,
@@ -34,7 +34,8 @@ pub(crate) struct BlobSizes {
     pub copy_bytes: u64,
     /// The MTP layer, which no manifest lists. A node fetches and loads it if its budget allows.
     pub mtp_bytes: u64,
-    /// The manifest with slices, if it was made after the import. A node may not have it yet, or have both manifests.
+    /// The size of the manifest with slices, if it was made after the import. A node may not have fetched it yet, or
+    /// may have fetched both manifests.
     pub late_manifest_bytes: u64,
 }
 
@@ -45,7 +46,8 @@ pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobS
     failures
 }
 
-/// Like [`import_failures`] after a pull, where each node begins with the parts that it downloaded.
+/// Like [`import_failures`], for a pull. Fetched bytes are not checked, because each node starts with the parts that it
+/// downloaded.
 pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let mut failures = common_failures(report, expected, sizes, rejected);
     let unassigned = report.nodes.iter().filter(|node| node.bytes_assigned == 0);
@@ -53,8 +55,8 @@ pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSiz
     failures
 }
 
-/// Like [`import_failures`] if the planner may split by layers. Nodes may then have fetched for an earlier layout, or
-/// hold nothing.
+/// Like [`import_failures`], for a run in which the planner may split by layers. Nodes may then have fetched weights
+/// for an earlier layout, or hold none.
 pub(crate) fn any_split_failures(
     report: &Report,
     expected: &Expected,
@@ -62,7 +64,7 @@ pub(crate) fn any_split_failures(
     is_staged: bool,
     rejected: u64,
 ) -> Vec<String> {
-    // Stages are replicated only on nodes that the route leaves free.
+    // Stages are replicated only on nodes that are not on the route, so require just one replica.
     let replicas = if is_staged { 1 } else { expected.replicas };
     let failures = [answered(report), covered(report, &Expected { replicas, ..*expected }), agreed(report)];
     let rows = if is_staged { Vec::new() } else { rows(report, expected, sizes, rejected) };
@@ -97,10 +99,12 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 }
 
 /// Checks that the importer fetched nothing, and that the others fetched their assigned bytes once. For a node with
-/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined. If memory does
-/// not hold every exact expert twice, one node may also have copied the rest of the model to its disk.
+/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined. If the mesh's
+/// memory does not hold two exact replicas of every expert, one node may also have copied the rest of the model to its
+/// disk.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
-    // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
+    // If the first node placed the model before the others joined, they may have fetched slices before upgrading to
+    // exact weights.
     let extra = sizes.mtp_bytes + sizes.late_manifest_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
     let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
     let by_surplus =
@@ -152,7 +156,7 @@ fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -
     let spared = report.prompt_tokens.saturating_sub(1) * expected.budget.pairs_last_layer;
     let pairs = tokens * expected.budget.pairs_per_token - spared;
     let mut failures = Vec::new();
-    // A loaded MTP layer needs the last layer's output at every position, so no pairs are spared.
+    // A loaded MTP layer needs the last layer's output at every position, so prefill then skips no pairs.
     if local + remote != pairs && (sizes.mtp_bytes == 0 || local + remote != pairs + spared) {
         failures
             .push(format!("{tokens} tokens make {pairs} (row, expert) pairs, but {local} + {remote} were computed"));

@@ -20,13 +20,14 @@ pub(crate) struct Execution {
     classes: Vec<(String, Option<String>)>,
     /// From the reply's usage record.
     batch_invariant: Option<bool>,
-    /// With burn or possible stages: the reply against tuned kernels, or why they were not compared.
+    /// The comparison of the reply with tuned kernels in one process, or the reason that it was skipped. `None` with
+    /// the tuned executor and `--split experts`.
     reference: Option<Result<Comparison, &'static str>>,
 }
 
 impl Execution {
-    /// Asks the nodes for their classes and, with burn or possible stages, computes the reference. `is_local` says whether the job's folder has
-    /// the weights.
+    /// Queries the nodes' kernel classes. Also computes the reference reply if the executor is burn or the model may be
+    /// split by layers. `is_local` says whether the job's folder has the weights.
     pub async fn of(mesh: &Mesh, job: &Job, budget: &Budget, answer: &Answer, is_local: bool) -> Result<Self> {
         let executor = mesh.launcher().executor();
         let mut classes = Vec::new();
@@ -88,7 +89,7 @@ impl Execution {
         }
     }
 
-    /// With burn or possible stages, a line that says what the reply was compared with.
+    /// A line that describes the comparison with the reference, or `None` if the run needs no comparison.
     pub fn text(&self) -> Option<String> {
         const REFERENCE: &str = "greedy decoding on tuned kernels in one process";
         let finding = match self.reference.as_ref()? {

@@ -34,7 +34,8 @@ use crate::main_job::rejected;
 use crate::main_job::report::{OutsideFacts, Report};
 use crate::progress::Progress;
 
-/// Polls to wait for the log to reach every node, since an entry may still be replicating when the reply ends.
+/// Maximum status polls until all nodes have applied the same log index. An entry may still be replicating when the
+/// reply ends.
 const REPLICATION_POLLS_MAX: u32 = 120;
 
 /// Parameters of the main job.
@@ -111,7 +112,7 @@ impl Job {
         }
     }
 
-    /// Whether the run depends on the model's slices or calibration. Exact weights on an exact wire need neither.
+    /// Whether the run needs the model's slices or calibration. It needs neither if weights and activations are exact.
     pub(crate) fn uses_calibration(&self, budget: &Budget, quality: WireSetting) -> bool {
         !self.auto_goal(budget).is_exact || quality.budget().is_some()
     }
@@ -219,7 +220,8 @@ impl Job {
         import(mesh, copy, &self.model_name, progress).await
     }
 
-    /// Pulls the model on all nodes. Waits until the first node sees every member as up, because only those take part.
+    /// Pulls the model on all nodes. First waits until the first node sees every member as up, because only live
+    /// members take part.
     async fn pull(
         &self,
         location: &Location,
@@ -268,7 +270,7 @@ impl Job {
         Ok(self.ask_for_answer(mesh, on_text).await?.0)
     }
 
-    /// Like [`ask`](Self::ask), with the reply as the client got it.
+    /// Like [`ask`](Self::ask), but also returns the reply as the client received it.
     pub(crate) async fn ask_for_answer(&self, mesh: &mut Mesh, on_text: impl FnMut(&str)) -> Result<(Report, Answer)> {
         let home = self.nodes - 1;
         let api = mesh.nodes()[home].api()?;
@@ -294,7 +296,7 @@ impl Job {
         for (node, mut status) in mesh.nodes().iter().zip(statuses) {
             let gone = || anyhow!("{} has exited", node.name());
             let pid = node.pid().ok_or_else(gone)?;
-            // The report leaves out the pages of the program, whose number depends on the page cache.
+            // Exclude the executable's own pages, whose number depends on the page cache.
             let rss_bytes = data_bytes(pid).ok_or_else(gone)?;
             let full: FullStatus = node.ask(&Request::Status, |_, _, _| ()).await?;
             status.own.rss_before_bytes = full.extra.own.data_before_bytes;

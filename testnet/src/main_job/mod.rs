@@ -1,4 +1,4 @@
-//! The main job, from an empty mesh to a checked reply.
+//! The main job, which `coel-testnet` runs without a subcommand: start a mesh, send one request and check the result.
 
 pub mod assigned;
 pub mod checks;

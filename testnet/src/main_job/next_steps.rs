@@ -11,7 +11,7 @@ use crate::system::process::NODE_ARGUMENT;
 /// The model of the README, which is suggested after a run on the bundled one.
 const PUBLISHED_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
 
-/// After `--once`. `model` is the value of `--model`, if any.
+/// The suggestions printed after a run with `--once`. `model` is the value of `--model`, if any.
 pub(crate) fn after_exit(model: Option<&Path>) -> String {
     let (testnet, coel) = commands();
     let (verb, model) = match model {
@@ -26,7 +26,7 @@ pub(crate) fn after_exit(model: Option<&Path>) -> String {
     )
 }
 
-/// While the mesh stays up.
+/// The suggestions printed when the mesh keeps running.
 pub(crate) fn while_running(job: &Job, report: &Report) -> String {
     let Some(first) = report.nodes.first() else {
         return String::new();
@@ -46,7 +46,7 @@ pub(crate) fn while_running(job: &Job, report: &Report) -> String {
     )
 }
 
-/// How to run this program and `coel`. After `cargo run`, `coel` may not be built yet.
+/// The shell commands that run this program and `coel`. After `cargo run`, `coel` may not be built yet.
 fn commands() -> (String, String) {
     let program = std::env::current_exe().unwrap_or_else(|_| "coel-testnet".into());
     let quoted = |path: &Path| shell_word(&path.to_string_lossy());

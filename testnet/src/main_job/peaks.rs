@@ -1,6 +1,7 @@
-//! Samples the peak memory of a mesh's nodes: what they allocate, and the weights that they map.
+//! Samples the peak memory of a mesh's nodes, counting their allocations and memory-mapped weights.
 //!
-//! The kernel's own peak includes the pages of the executable, whose number depends on the page cache.
+//! The kernel's peak RSS is not used directly, because it includes the executable's pages, whose number depends on the
+//! page cache.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use coel_node::control::NodeFile;
 use coel_os::process::{Memory, ProgramPages, memory};
 
 const PERIOD: Duration = Duration::from_millis(20);
-/// The number of samples between the slower scans for new nodes and of their mappings.
+/// The more expensive scans, for new nodes and of each node's mappings, run once in this many samples.
 const SLOW_EVERY: usize = 25;
 
 /// The peak of each node, by process id. Sampling ends when this is dropped.
@@ -29,8 +30,8 @@ impl Peak {
     fn observe(&mut self, memory: Memory, program: Option<ProgramPages>) {
         if let Some(program) = program {
             self.mapped_bytes = memory.resident_bytes.saturating_sub(memory.anonymous_bytes + program.resident_bytes);
-            // A spike between two samples shows in the kernel's peak. Subtract the most that the program's own pages
-            // can add to it.
+            // A spike between two samples shows only in the kernel's peak RSS. Subtract the executable's mapped size,
+            // the most that its pages can contribute.
             self.bytes = self.bytes.max(memory.peak_bytes.saturating_sub(program.mapped_bytes));
         }
         let mapped_bytes = self.mapped_bytes.min(memory.resident_bytes.saturating_sub(memory.anonymous_bytes));
@@ -78,7 +79,8 @@ fn pids(folder: &Path) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    /// The peak after samples of (anonymous, mapped weights), in a process with `code` resident bytes of a 90-byte program.
+    /// The peak after samples of (anonymous, mapped weights), in a process with `code` resident bytes of a 90-byte
+    /// program.
     fn peak(code: u64, samples: &[(u64, u64)], unseen_spike: u64) -> u64 {
         let mut peak = Peak::default();
         for &(anonymous_bytes, weights) in samples {

@@ -1,6 +1,7 @@
-//! Counts the rows that peers had computed for rejected drafts when a report was made.
+//! Records the number of rows that peers computed for rejected drafts, as of the time of a report.
 //!
-//! [`Report`] cannot gain a field, and may be checked after its nodes have stopped. So the count is saved in the mesh's folder.
+//! [`Report`] is a released type that cannot gain a field, and it may be checked after its nodes have stopped. The
+//! count is therefore saved to a file in the mesh's folder.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,8 @@ use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
 use crate::main_job::report::Report;
 
-/// The number of served rows distinguishes the reports of one mesh.
+/// The file for a report's count. Its name includes the number of served rows, which distinguishes the reports of one
+/// mesh.
 fn path(report: &Report) -> Option<PathBuf> {
     let served: u64 = report.nodes.iter().map(|node| node.rows_served).sum();
     Some(Path::new(&report.nodes.first()?.data).with_file_name(format!("rejected-of-{served}-rows")))
@@ -27,7 +29,7 @@ pub(crate) async fn save(mesh: &Mesh, report: &Report) -> Result<()> {
     fs::write(&path, rows.to_string()).with_context(|| format!("writing {}", path.display()))
 }
 
-/// 0 if no count was saved for the report.
+/// The saved count for the report, or 0 if there is none.
 pub(crate) fn rows(report: &Report) -> u64 {
     path(report).and_then(|path| fs::read_to_string(path).ok()?.parse().ok()).unwrap_or(0)
 }

@@ -33,7 +33,7 @@ struct NodeShare {
     stages: Vec<Hop>,
     experts: usize,
     trunk_bytes: u64,
-    /// The trunk of its stages, at the checkpoint's precision.
+    /// The limit on `trunk_bytes`: its stages' trunk at the checkpoint's precision, times [`TRUNK_SLACK`].
     trunk_bytes_max: u64,
 }
 

@@ -28,13 +28,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `/dev/net/tun` cannot be opened, or the caller is not root in its network namespace.
 pub fn device(name: &str) -> io::Result<File> {
     let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
-    // SAFETY: all bytes zero are a valid request.
+    // SAFETY: an all-zero `ifreq` is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes().take(libc::IFNAMSIZ - 1)) {
         *to = from as libc::c_char;
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
-    // SAFETY: the request outlives the call, which reads and writes no more than it.
+    // SAFETY: the request outlives the call, which accesses no other memory.
     match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } {
         0 => Ok(file),
         _ => Err(io::Error::last_os_error()),
@@ -115,7 +115,7 @@ fn forward(devices: &[File], switch: &Weak<Mutex<Switch>>) {
 /// Waits until a device is readable, for at most `limit`, which must be under a second.
 fn wait(polls: &mut [libc::pollfd], limit: Duration) {
     let limit = libc::timespec { tv_sec: 0, tv_nsec: limit.subsec_nanos().into() };
-    // SAFETY: the descriptors are open, and what the pointers name outlives the call.
+    // SAFETY: the descriptors are open, and `polls` and `limit` outlive the call.
     let ready =
         unsafe { libc::ppoll(polls.as_mut_ptr(), polls.len() as libc::nfds_t, &raw const limit, std::ptr::null()) };
     if ready <= 0 {

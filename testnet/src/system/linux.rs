@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// Fails on other systems, and says that `_what` needs Linux.
+/// Succeeds on Linux. On other systems, it fails with an error that says `_what` needs Linux.
 pub fn require(_what: &str) -> io::Result<()> {
     Ok(())
 }
@@ -28,7 +28,7 @@ pub fn enter_network(namespace: &File) -> io::Result<()> {
     }
 }
 
-/// Detaches the disks that scenarios give to nodes.
+/// Unmounts every file system below `folder`, such as the tmpfs disks that scenarios give to nodes.
 pub fn unmount_below(folder: &Path) {
     for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir())
@@ -43,7 +43,8 @@ pub fn unmount_below(folder: &Path) {
 
 /// The cores that this process may use.
 pub fn allowed_cores() -> io::Result<Vec<usize>> {
-    // SAFETY: all zeros are an empty set, which outlives the call that fills it; the indices are within it.
+    // SAFETY: an all-zero `cpu_set_t` is a valid empty set, it outlives the call that fills it, and the indices are in
+    // range.
     let cores: Vec<_> = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::sched_getaffinity(0, size_of_val(&set), &raw mut set);
@@ -60,7 +61,8 @@ fn threads(pid: u32) -> io::Result<impl Iterator<Item = libc::pid_t>> {
 /// Moves every thread of a running process to one core.
 pub fn pin(pid: u32, core: usize) -> io::Result<()> {
     for id in threads(pid)? {
-        // SAFETY: all zeros are an empty set, which outlives the call. The call fails only if the thread has ended.
+        // SAFETY: an all-zero `cpu_set_t` is a valid empty set, and it outlives the call. The call fails only if the
+        // thread has ended.
         unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
             libc::CPU_SET(core, &mut set);
@@ -73,7 +75,7 @@ pub fn pin(pid: u32, core: usize) -> io::Result<()> {
 /// Gives every thread of a process the `SCHED_IDLE` policy.
 pub fn give_way(pid: u32) {
     for id in threads(pid).into_iter().flatten() {
-        // SAFETY: the parameters outlive the call, and a thread that has ended is refused.
+        // SAFETY: the parameters outlive the call, which just fails if the thread has ended.
         unsafe { libc::sched_setscheduler(id, libc::SCHED_IDLE, &libc::sched_param { sched_priority: 0 }) };
     }
 }

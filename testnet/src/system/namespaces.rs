@@ -17,7 +17,8 @@ pub(crate) fn is_entered() -> bool {
 }
 
 /// Re-executes this program in new network and mount namespaces, and returns `Ok` only if it already runs in them. With
-/// `keeps_privileges`, root gets no user namespace, in which it could not raise a thread's priority.
+/// `keeps_privileges`, a process that is already privileged skips the user namespace, because inside one it could not
+/// raise a thread's priority.
 ///
 /// # Errors
 /// The system forbids these namespaces. The error says how to allow them.

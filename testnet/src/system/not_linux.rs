@@ -22,7 +22,7 @@ pub fn enter_network(_: &File) -> Result<()> {
     require("entering a namespace")
 }
 
-/// Nothing can have been mounted.
+/// Does nothing, since the testnet mounts disks only on Linux.
 pub fn unmount_below(_: &Path) {}
 
 pub fn allowed_cores() -> Result<Vec<usize>> {
@@ -33,7 +33,7 @@ pub fn pin(_: u32, _: usize) -> Result<()> {
     allowed_cores().map(drop)
 }
 
-/// The process keeps its priority.
+/// Does nothing, so the process keeps its priority.
 pub fn give_way(_: u32) {}
 
 pub fn cpu_s(pid: u32) -> Option<f64> {
@@ -44,7 +44,7 @@ pub fn sync() -> Result<()> {
     require("emptying the page cache")
 }
 
-/// The file keeps its permissions.
+/// Does nothing, so the file keeps its permissions.
 pub fn set_mode(_: &Path, _: u32) -> Result<()> {
     Ok(())
 }

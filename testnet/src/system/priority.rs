@@ -3,8 +3,8 @@
 /// Makes the calling thread run as soon as it wakes, even if every core is busy. Uses real-time priority if permitted,
 /// and otherwise a short time slice, with which Linux 6.12 and later usually preempt other threads.
 pub(crate) fn prioritize_thread() {
-    // SAFETY: all zeros are valid attributes, and the pointers outlive the calls. Without the timer slack setting, a thread may
-    // be woken 50 µs late.
+    // The default timer slack could delay a wake-up by 50 µs, so minimize it.
+    // SAFETY: an all-zero `sched_attr` is valid, and the pointers outlive the calls.
     #[cfg(target_os = "linux")]
     unsafe {
         const SLICE_NS: u64 = 100_000;

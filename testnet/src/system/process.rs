@@ -14,7 +14,8 @@ use coel_os::process::memory;
 use coel_store::Split;
 use coel_store::internal::TEST_DISK_VARIABLE;
 
-/// Variables that select or disable the Hub. Children get them only for a pull, so that tests use only their mocks.
+/// Variables that select or disable the Hub. Children do not inherit them, so that tests reach only their mock hubs.
+/// The main job passes them on explicitly.
 pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
 /// The first argument that makes this crate's binary behave as `coel`.
 pub const NODE_ARGUMENT: &str = "__node";
@@ -27,7 +28,7 @@ pub struct Launcher {
     program: PathBuf,
     executor: ExecutorKind,
     split: Split,
-    /// Nodes get no `--shed`, and no `--split` unless it differs from their default.
+    /// If set, nodes are not given `--shed`, and are given `--split` only if it differs from their default.
     has_node_defaults: bool,
     speculates: bool,
 }
@@ -62,7 +63,8 @@ impl Launcher {
         self.executor
     }
 
-    /// Starts nodes with this `--split`, unless their own flags name one. The default is `experts`, unlike a node's own.
+    /// Starts nodes with this `--split`, unless their own flags name one. The default is `experts`, unlike a node's
+    /// own.
     #[must_use]
     pub fn with_split(self, split: Split) -> Self {
         Self { split, ..self }
@@ -72,7 +74,7 @@ impl Launcher {
         self.split
     }
 
-    /// Starts nodes with this `--speculate`. Only oracles and benchmarks of kernel and link speed turn it off.
+    /// Starts nodes with this `--speculate`. Only reference nodes and benchmarks turn it off.
     pub(crate) fn with_speculation(self, speculates: bool) -> Self {
         Self { speculates, ..self }
     }
@@ -94,8 +96,8 @@ impl Launcher {
         settings
     }
 
-    /// `coel ARGS`, with a null stdin and without the caller's `COEL_*` and Hub variables. Only a simulated free-space
-    /// reading is inherited.
+    /// `coel ARGS`, with a null stdin and without the caller's `COEL_*` and Hub variables. The exception is the
+    /// variable that mocks free disk space, which is inherited.
     pub fn coel<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = Command::new(&self.program);
         command.arg(NODE_ARGUMENT).args(args).stdin(Stdio::null());

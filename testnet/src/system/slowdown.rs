@@ -1,7 +1,7 @@
-//! Emulates a slower CPU for a node that really computes.
+//! Emulates a slower CPU for a node that runs real kernels.
 //!
-//! Suspending the whole process would also delay its network replies, and a competing process would count as outside load.
-//! Instead, each compute thread is interrupted often, and sleeps in proportion to the CPU time that it has used.
+//! Suspending the whole process would also delay its network replies, and a competing process would count as outside
+//! load. Instead, each compute thread is interrupted often, and sleeps in proportion to the CPU time that it has used.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 const COMPUTE_THREAD: &str = "coel-cpu";
-/// Shorter than one pass of the benchmark with which a node measures its speed.
+/// The interval between interrupts. It is shorter than one pass of the benchmark with which a node measures its speed.
 const PERIOD: Duration = Duration::from_micros(500);
 const PERIODS_PER_SCAN: usize = 20;
 
@@ -20,7 +20,7 @@ thread_local! {
     static CHARGED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// In a node's process: starts slowing its compute threads, if the variable asks for that.
+/// Runs in a node's process. Starts slowing its compute threads if `TESTNET_SLOWDOWN` is set.
 pub(crate) fn install() {
     let Some(times) = std::env::var(super::SLOWDOWN_VARIABLE).ok().and_then(|times| times.parse().ok()) else { return };
     TIMES.store(times, Ordering::Relaxed);
@@ -36,7 +36,8 @@ extern "C" fn pause(_: libc::c_int) {
 }
 
 fn interrupt_busy_threads() {
-    // Otherwise a whole pass of a benchmark can fit into one time slice, and run at full speed.
+    // Without a raised priority, this thread might not run during a whole benchmark pass, which would then measure full
+    // speed.
     super::priority::prioritize_thread();
     let mut threads = BTreeMap::<libc::pid_t, Duration>::new();
     loop {
@@ -48,7 +49,7 @@ fn interrupt_busy_threads() {
                 let used = cpu_time((!id << 3) | 6);
                 if used > *seen + PERIOD / 4 {
                     *seen = used;
-                    // SAFETY: the call takes only numbers, and reaches only threads of this process.
+                    // SAFETY: the call takes no pointers, and signals only threads of this process.
                     unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), id, libc::SIGURG) };
                 }
             }
@@ -63,7 +64,7 @@ fn compute_threads() -> impl Iterator<Item = libc::pid_t> {
     })
 }
 
-/// Zero for a thread that has ended.
+/// Reads a CPU-time clock. Returns zero for a thread that has ended.
 fn cpu_time(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` outlives the call.

@@ -47,7 +47,7 @@ pub async fn is_accepted(line: &str) -> bool {
     match line.split_once(' ').unwrap() {
         ("command", line) => run(command(&format!("{line} --help"))).await.code == Some(0),
         ("flag", line) => {
-            // The attached value keeps `--help` from being taken as one, so the command never runs.
+            // Attach a value, so that `--help` is not parsed as the flag's value and the command never runs.
             let ended = run(command(&format!("{line}=1 --help"))).await;
             !["unexpected argument", "unrecognized subcommand"].iter().any(|error| ended.stderr.contains(error))
         }

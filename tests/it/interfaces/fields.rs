@@ -29,7 +29,7 @@ fn collect(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     }
 }
 
-/// Ids of nodes, layers and experts are data: `0.1` becomes `*`, and `node/1` becomes `node/*`.
+/// Replaces a node, layer or expert id in a key with a wildcard: `0.1` becomes `*`, and `node/1` becomes `node/*`.
 fn without_id(key: &str) -> String {
     let (kind, id) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
     if id.starts_with(|c: char| c.is_ascii_digit()) { format!("{kind}*") } else { key.to_owned() }

@@ -163,7 +163,7 @@ impl Found {
         let mut body = Vec::new();
         while let Some(chunk) = guarded(response.chunk()).await.unwrap() {
             body.extend(chunk);
-            // This stream does not end. It is complete once it has shown the placement and the node's memory.
+            // This stream never ends, so stop once it has sent the placement and the node's memory.
             let has = |part| String::from_utf8_lossy(&body).contains(part);
             if route.ends_with("/coel/mesh") && body.ends_with(b"\n\n") && has("\"layer/") && has("\"trunk\"") {
                 break;

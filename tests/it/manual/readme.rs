@@ -80,7 +80,7 @@ impl Machine {
 
 #[tokio::test]
 async fn the_commands_run() {
-    // The testnet fails if a slow expert call is retried.
+    // Run alone: under load, a slow expert call may be retried, which fails the testnet's checks.
     let _turn = exclusive_turn().await;
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let blocks = readme.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
@@ -105,7 +105,7 @@ async fn the_commands_run() {
                 assert!(root().join(folder).join("src/main.rs").exists(), "{line}");
                 continue;
             }
-            // This test is part of that command.
+            // Skip it, since that command would run this test again.
             ["cargo", "test", ..] => continue,
             ["coel", "up" | "join", ..] => {
                 machine.serve(&substitute(&words[1..])).await;

@@ -68,7 +68,8 @@ fn code(text: &str) -> String {
     format!("`{text}`")
 }
 
-/// A section for `binary` and for each of its subcommands. Commands that accept all `settings` link to them.
+/// Renders a section for `binary` and for each of its subcommands. A command that accepts all `settings` links to them
+/// instead of listing them.
 async fn commands(binary: &str, settings: &[(String, Entry)]) -> String {
     let is_setting = |entry: &Entry| settings.iter().any(|(_, setting)| setting.name == entry.name);
     let (mut page, mut pending) = (String::new(), vec![binary.to_owned()]);

@@ -7,7 +7,8 @@ use coel_store::internal::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 
 use super::program;
 
-/// The folder in which nodes share calibrations, which are most of an import's work. If empty, a node calibrates for itself.
+/// The variable that names the folder in which nodes cache calibrations, which are most of an import's work. An empty
+/// value disables the cache.
 pub const CALIBRATIONS: &str = "TEST_CALIBRATIONS";
 
 /// The calibration folder. Each build of the binary has its own.
@@ -24,8 +25,8 @@ fn calibrations() -> std::io::Result<OsString> {
 static SET_DEFAULTS: extern "C" fn() = {
     extern "C" fn set_defaults() {
         let defaults = [
-            // libtest starts one thread per core, and a test that awaits its turn occupies one. Extra threads keep the
-            // turns filled.
+            // By default libtest starts one thread per core, and a test that waits for its turn blocks one. With more
+            // threads, enough tests can run at once.
             ("RUST_TEST_THREADS", "24".into()),
             (CALIBRATIONS, calibrations().unwrap_or_default()),
             (TEST_DISK_VARIABLE, TEST_DISK_READING.into()),

@@ -26,13 +26,14 @@ pub fn has_ipv6() -> bool {
     TcpListener::bind("[::1]:0").inspect_err(|error| skip("COEL_REQUIRE_IPV6", &format!("no IPv6: {error}"))).is_ok()
 }
 
-/// Whether this process is root in the namespaces that these `unshare` flags create. If not, `test` has been run in such a
-/// process, or skipped.
+/// Whether this process is root in the namespaces that these `unshare` flags create. If not, reruns `test` in a child
+/// process that is, or skips it, and returns `false`.
 pub async fn has_namespaces(test: &str, flags: &[&str]) -> bool {
     if std::env::var_os(HAS_NAMESPACES).is_some() {
         return true;
     }
-    // Mounts below this folder prevent its removal until their namespace has ended.
+    // The parent owns the temporary folder, because mounts below it prevent its removal until the child's namespace has
+    // ended.
     let folder = tempfile::tempdir().unwrap();
     let unshare = || {
         let mut command = Command::new("unshare");

@@ -1,15 +1,16 @@
 //! Schedules the tests that start processes.
 //!
-//! Most of them spend more time waiting for timers than computing, so more start whenever the CPU has time to spare. Tests
-//! that need an idle machine run alone, after the others: draining it once is cheaper than draining it for each of them.
+//! A test needs a *turn* before it starts processes. Most tests spend more time waiting for timers than computing, so
+//! another turn is granted whenever the CPU has idle time. Tests that need an idle machine run alone, after all others,
+//! so that the machine has to become idle only once.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit, watch};
 
-/// Tests that run at once however busy the machine is. Two cores run this many without starving the nodes' failure
-/// detectors.
+/// The number of tests that may run at once however busy the machine is. Two cores run this many without starving the
+/// nodes' failure detectors.
 const RUNNING_MIN: usize = 3;
 /// The most tests that run at once, which bounds the load when many of them stop waiting together.
 const SLOTS: u32 = 10;
@@ -32,14 +33,14 @@ pub struct Turn {
     began: Instant,
 }
 
-/// libtest's own times include the wait for a turn. `--show-output` prints these.
+/// Prints the turn's duration, because libtest's own times include the wait for it. `--show-output` shows the line.
 impl Drop for Turn {
     fn drop(&mut self) {
         println!("the turn took {:.1} s", self.began.elapsed().as_secs_f64());
     }
 }
 
-/// Waits for a turn beside other tests, which may slow this one down.
+/// Waits for a shared turn. Other tests run concurrently, and may slow this one down.
 pub async fn turn() -> Turn {
     let sharing = SHARING.subscribe();
     let _next = NEXT.lock().await;

@@ -23,7 +23,7 @@ pub(super) struct Llama {
 }
 
 impl Llama {
-    /// Starts `tests`, which are flags of `llama-bench`, with an RPC server for each machine but the first.
+    /// Starts `llama-bench` with the flags in `tests`, and an RPC server for each machine but the first.
     pub async fn start(programs: &Programs, setup: &Setup, layers: usize, tests: &str) -> Result<Self> {
         let (mut servers, mut addresses) = (Vec::new(), Vec::new());
         for machine in 1..setup.machines {
@@ -65,8 +65,8 @@ impl Llama {
         }
     }
 
-    /// Suspends `llama-bench` until [`next_test`](Self::next_test). It must run with `--delay`, or that test's timer
-    /// may already have started.
+    /// Suspends `llama-bench` until [`next_test`](Self::next_test). The process needs `--delay`, or the next test's
+    /// timer may already have started.
     pub fn suspend(&mut self) {
         self.bench.send(Signal::Suspend);
     }

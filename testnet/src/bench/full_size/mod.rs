@@ -1,7 +1,7 @@
-//! Models of real size on default settings, beside llama.cpp: `coel-testnet bench full-size`.
+//! Benchmarks full-size models on default settings against llama.cpp: `coel-testnet bench full-size`.
 //!
-//! This file gives each part its model and machines, and `rounds` measures it. A part that fails does not stop the
-//! others.
+//! This module chooses the model and machines for each part of the benchmark, and `rounds` takes the measurements. A
+//! part that fails does not stop the others.
 
 mod llama;
 mod machine;
@@ -139,7 +139,7 @@ impl FullSize {
         Ok(())
     }
 
-    /// Checks the flags, and creates their folders.
+    /// Validates the flags, and creates the `--keep` and `--logs` folders.
     fn prepare(&self) -> Result<()> {
         ensure!(
             !self.parts.contains(&FullSizePart::OneMachine) || !self.gguf.is_empty(),
@@ -231,7 +231,7 @@ fn begin(reports: &mut Vec<Report>, title: String) -> &mut Report {
     reports.last_mut().expect("one was added")
 }
 
-/// A round memory budget for this share of a model.
+/// A memory budget of `percent` % of the model's size, rounded up to a multiple of 256 MiB.
 fn share(model_bytes: u64, percent: u64) -> u64 {
     (model_bytes * percent / 100).next_multiple_of(256 * MIB)
 }
@@ -241,7 +241,8 @@ fn ample(model_bytes: u64) -> u64 {
     2 * model_bytes + 2048 * MIB
 }
 
-/// Starts nodes from a plain `coel`, through a script in `folder` that drops the testnet's first argument.
+/// A launcher for a standalone `coel` binary. It uses a wrapper script in `folder` to drop the first argument, which
+/// only `coel-testnet` understands.
 fn launcher_of(coel: &Path, folder: &Path) -> Result<Launcher> {
     let script = folder.join("baseline");
     coel_os::file::link_file(coel.canonicalize().map_err(fault::at(coel))?, folder.join("baseline-coel"))?;

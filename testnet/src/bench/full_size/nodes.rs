@@ -38,8 +38,8 @@ impl Nodes {
             let (name, cores) = (format!("m{machine}"), setup.cores(machine)?);
             let node = mesh.add(NodeSpec { name, cores, memory_bytes: setup.memory_bytes, ..NodeSpec::default() })?;
             coel_os::file::link_file(setup.new_log(node.name())?, node.log())?;
-            // Only with two machines does a node have a core to itself. Otherwise it would mistake a peer or llama.cpp
-            // for outside load.
+            // Load sensing is enabled only with two machines, where each node has its own core. Otherwise a node would
+            // mistake a peer or llama.cpp for external load.
             if setup.machines == 2 {
                 node.sense_load();
             }
@@ -137,8 +137,8 @@ impl Nodes {
         Ok(tokens as f64 / reply.first_token_s())
     }
 
-    /// Tokens per second over this many steps after `prompt`. `sampling` is an object with further fields of the
-    /// request.
+    /// Decodes `steps` tokens after `prompt`, and returns tokens per second. `sampling` is a JSON object with extra
+    /// request fields.
     pub async fn decode(&self, prompt: &[u32], steps: usize, sampling: Value) -> Result<f64> {
         let reply = self.complete(prompt, steps + 1, sampling).await?;
         Ok(steps as f64 / (reply.last_token_s() - reply.first_token_s()))
@@ -151,7 +151,7 @@ impl Nodes {
         self.mesh.nodes().iter().map(cpu_s).sum()
     }
 
-    /// The highest peak of resident memory, less the budget.
+    /// The highest peak resident memory of any node, minus the per-node budget.
     pub fn over_budget_mib(&self) -> Result<f64> {
         let peak = self.mesh.nodes().iter().filter_map(Node::peak_rss_bytes).max().context("no node runs")?;
         Ok((peak as f64 - self.setup.memory_bytes as f64) / f64::from(1 << 20))
@@ -163,7 +163,7 @@ impl Nodes {
         self.command("import-wait", &args).await.context("the import failed")
     }
 
-    /// The mean share of a core that a node uses without requests.
+    /// Mean CPU use per idle node, in percent of one core.
     pub async fn idle_percent(&self) -> Result<f64> {
         let (before, begun) = (self.cpu_s()?, Instant::now());
         tokio::time::sleep(IDLE_SAMPLE).await;

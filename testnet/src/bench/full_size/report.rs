@@ -1,4 +1,4 @@
-//! The samples of one part, and the table of their medians.
+//! Collects the samples of one benchmark part, and formats their medians as a table.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ pub(super) struct Report {
     title: String,
     /// In the order of their first samples.
     series: Vec<Series>,
-    /// A figure of coel, and the engine and figure that it is divided by.
+    /// Baseline overrides, as `(coel's figure, baseline engine, baseline figure)`.
     ratios: Vec<(String, &'static str, String)>,
 }
 

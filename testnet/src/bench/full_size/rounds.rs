@@ -1,4 +1,4 @@
-//! The measurements. One engine runs at a time, and each round reverses their order.
+//! Runs the measurement rounds. One engine runs at a time, and each round reverses the order of the engines.
 
 use anyhow::Result;
 use coel_node::cli::console::note;
@@ -20,11 +20,11 @@ const GREEDY: &str = "greedy decode, tokens/s";
 const TOP_P: &str = "decode with top_p, over greedy";
 
 const WARM_UP_TOKENS: usize = 32;
-/// A round of a mesh takes minutes to load, so it gives several short samples of decode.
+/// Loading a mesh takes minutes, so each round takes several short decode samples.
 const MESH_SAMPLES: usize = 3;
 const MESH_STEPS: usize = 16;
-/// `top_p` is compared in many short pairs of requests, because sampling costs less than a machine's speed drifts
-/// within seconds.
+/// `top_p` is compared with greedy decoding in many short pairs of requests, because the cost of sampling is smaller
+/// than the drift of a machine's speed over a few seconds.
 const TOP_P_PAIRS: usize = 32;
 const TOP_P_STEPS: usize = 3;
 const ALONE_STEPS: usize = 64;
@@ -37,11 +37,11 @@ pub(super) struct Rounds {
     pub llama: Option<Programs>,
 }
 
-/// The rounds, each with a turn for coel (`None`) and one for the other engine, if there is one.
+/// The schedule as `(round, engine)`. Each round runs coel (`None`) and the other engine, if there is one.
 fn turns<T: Copy>(count: u8, other: Option<T>) -> Vec<(u8, Option<T>)> {
     let round = |round: u8| {
         let mut engines: Vec<_> = other.map(Some).into_iter().chain([None]).collect();
-        // coel comes last, where its mesh may go on to be measured idle.
+        // coel runs last in the final round, so that its mesh can be reused for the idle measurement.
         if (count - round) % 2 == 1 {
             engines.reverse();
         }
@@ -50,7 +50,7 @@ fn turns<T: Copy>(count: u8, other: Option<T>) -> Vec<(u8, Option<T>)> {
     (1..=count).flat_map(round).collect()
 }
 
-/// Adds the ratio of each pair of requests, whose order alternates.
+/// Records the ratio of `top_p` to greedy decode speed for each pair of requests. The order within a pair alternates.
 async fn compare_top_p(nodes: &mut Nodes, report: &mut Report) -> Result<()> {
     let samplings = [json!({"top_p": 0.95}), json!({"temperature": 0})];
     for pair in 0..TOP_P_PAIRS {
@@ -69,9 +69,10 @@ impl Rounds {
         setup.below(&format!("round-{round}"))
     }
 
-    /// A model on several machines, from its file in every round. Returns the last round's mesh.
+    /// Measures a model split across several machines, loading it from its file in every round. Returns the last
+    /// round's mesh.
     pub async fn mesh(&self, setup: &Setup, layers: usize, report: &mut Report) -> Result<Option<Nodes>> {
-        // By default an RPC server keeps nothing, so every start of llama.cpp is like its first.
+        // By default an RPC server has no weight cache, so llama.cpp's restart is as slow as its first start.
         report.compare(RESTART, RPC, FIRST_TOKEN);
         report.compare(GREEDY, RPC, DECODE);
         let prefill = format!("prefill of {}, tokens/s", self.prompt_tokens);
@@ -113,7 +114,7 @@ impl Rounds {
         Ok(None)
     }
 
-    /// The CPU use of a mesh that has nothing left to do: `running`, or a new one.
+    /// Measures the CPU use of an idle mesh. Uses `running` if given, and otherwise starts a new mesh.
     pub async fn idle(&self, setup: &Setup, running: Option<Nodes>, report: &mut Report) -> Result<()> {
         let mut nodes = match running {
             Some(nodes) => nodes,
@@ -125,7 +126,7 @@ impl Rounds {
         };
         note("waiting for calibration ...");
         nodes.finish_import().await?;
-        // Shows that the model is still loaded.
+        // Check that the model is still loaded.
         nodes.prefill(1).await?;
         // The first samples include the planning that follows a calibration and a request.
         for (figure, samples) in
@@ -150,8 +151,8 @@ impl Rounds {
         Ok(())
     }
 
-    /// Decode on one machine after `context` tokens. Each engine loads and prefills once, and is stopped while the
-    /// other runs.
+    /// Measures decode on one machine after `context` tokens. Each engine loads and prefills once, and is suspended
+    /// while the other runs.
     pub async fn alone(&self, setup: &Setup, context: usize, report: &mut Report) -> Result<()> {
         let mut llama = None;
         if let Some(programs) = &self.llama {

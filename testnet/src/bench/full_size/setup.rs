@@ -11,7 +11,7 @@ use coel_node::config::Size;
 use super::machine;
 use crate::bench::rig::two_cores;
 
-/// A longer step counts as hung. The longest is the prefill of a long context.
+/// Timeout for one step, as a guard against hangs. The longest step is the prefill of a long context.
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(3600);
 pub(super) const POLL: Duration = Duration::from_millis(50);
 
@@ -37,7 +37,7 @@ impl Setup {
         Ok(if self.machines == 1 { cores.to_vec() } else { vec![cores[machine % cores.len()]] })
     }
 
-    /// The most that the importer's peers have to download.
+    /// An upper bound on the total bytes that the other nodes download from the importing node.
     pub fn peer_bytes(&self) -> u64 {
         (self.machines as u64 - 1) * self.memory_bytes
     }
@@ -61,7 +61,7 @@ impl fmt::Display for Setup {
     }
 }
 
-/// The end of a log and its path, for an error.
+/// The last line of a log and the log's path, for an error message.
 pub(super) fn last_line(log: &Path) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
     format!("{} (see {})", String::from_utf8_lossy(&bytes).lines().last().unwrap_or("no output"), log.display())

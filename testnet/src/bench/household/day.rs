@@ -21,7 +21,8 @@ pub(super) enum Action {
     Crash,
 }
 
-/// The hour, the machine and what it does. The desktop or the laptop is always on, and either can hold both models.
+/// The day's events as `(hour, machine, action)`. The desktop or the laptop is always on, and either can hold both
+/// models.
 pub(super) const EVENTS: [(u8, usize, Action); 14] = [
     (7, LAPTOP, Action::Join),
     (8, OLD_LAPTOP, Action::Join),

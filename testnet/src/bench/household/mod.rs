@@ -1,8 +1,8 @@
 //! The `household` scenario: a desktop and two laptops on default settings over a compressed day, compared with the
 //! desktop alone.
 //!
-//! It is code and not a scenario file because it has two models and a second mesh. Nothing waits for the mesh to settle
-//! after an event: a machine gets requests as soon as it is on.
+//! It is written in code, not as a scenario file, because it needs two models and a second mesh. The run does not wait
+//! for the mesh to settle after an event: a machine gets requests as soon as it is on.
 
 mod day;
 mod report;
@@ -33,7 +33,7 @@ use crate::system::process::Launcher;
 const MODELS: [(&str, &str); 2] =
     [("granite", "ibm-granite/granite-3.1-1b-a400m-instruct"), ("smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct")];
 const WIFI: Link = Link { rtt_ms: 2.0, mbit_s: 600.0 };
-/// An hour lasts this long, or until its requests have ended.
+/// Real duration of a simulated hour. An hour is extended until its requests have finished.
 const HOUR: Duration = Duration::from_secs(12);
 const PROMPT_TOKENS: usize = 32;
 const OUTPUT_TOKENS: usize = 24;
@@ -72,7 +72,7 @@ pub(crate) fn download(args: &Run) -> Result<()> {
     Ok(())
 }
 
-/// Runs the day and prints its report. Fails if any request did.
+/// Runs the day and prints its report. Fails if any request failed.
 pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
     ensure!(
         args.split.is_none() && launcher.executor() == ExecutorKind::default(),
@@ -100,8 +100,8 @@ struct Household {
 }
 
 impl Household {
-    /// Imports the models, and starts the desktop and its copy on the first core. The laptops and the links share the
-    /// second.
+    /// Imports the models, and starts the desktop and its standalone copy (the baseline) on the first core. The laptops
+    /// and the link emulation share the second core.
     async fn start(args: &Run, launcher: &Launcher, progress: &mut Progress) -> Result<Self> {
         let cores = two_cores()?;
         let mut models = Vec::new();
@@ -183,7 +183,7 @@ impl Household {
             Action::Start => mesh.node(machine).start(&Start::Again).await?,
             Action::Stop => ensure!(mesh.node(machine).stop().await, "it had to be killed"),
             Action::Crash => mesh.node(machine).kill(),
-            // A sleeping machine's kernel acknowledges no packets either.
+            // Cut the links too, because a sleeping machine's kernel does not acknowledge packets.
             Action::Sleep => {
                 links.lock().cut_off(&[machine]);
                 mesh.node(machine).suspend();
@@ -207,7 +207,8 @@ impl Household {
         }
         for model in &mut self.models {
             for (name, client) in &clients {
-                // The baseline uses the desktop's core, and must not be slowed by the desktop's uploads.
+                // The baseline shares the desktop's core. Move the desktop to the other core during a baseline request,
+                // so that its uploads do not slow the baseline.
                 let desktop = self.home.mesh.node(DESKTOP);
                 let moved = desktop.pid().filter(|_| *name == ALONE && desktop.is_running());
                 moved.iter().try_for_each(|&pid| pin(pid, self.cores[1]))?;

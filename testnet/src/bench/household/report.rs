@@ -20,7 +20,7 @@ pub(super) struct Sample {
     /// The entry node's machine.
     pub machine: &'static str,
     pub model: String,
-    /// Whether the hour's event happened during the reply. Ratios leave such a request out.
+    /// Whether the hour's event happened during the reply. Such requests are excluded from the ratios.
     pub spans_event: bool,
     pub route: Route,
     pub first_token_s: Option<f64>,
@@ -48,7 +48,7 @@ impl Sample {
     }
 }
 
-/// Decode speeds on one machine, each divided by that of `baseline` in the same hour.
+/// Summary of one machine's hourly decode speeds, each divided by the speed of `baseline` in the same hour.
 #[derive(Debug, Serialize)]
 struct Ratio {
     model: String,

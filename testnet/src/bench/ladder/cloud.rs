@@ -1,4 +1,4 @@
-//! Counts the bytes that a mesh downloaded more than once, and judges a run. Pure.
+//! Counts the bytes that a mesh downloaded more than once, and checks a run against its requirements. No I/O.
 
 use std::ops::Range;
 
@@ -13,7 +13,8 @@ const HUB_REQUESTS_MAX: usize = 500;
 /// Maximum ratio of downloaded to used bytes. Headers, samples and spot checks add about 1 %.
 const OVERHEAD_MAX: f64 = 1.05;
 
-/// Fails a run that misses a requirement. `hub_requests` are those that do not go to the CDN.
+/// Fails if a request failed, weights were downloaded twice or the Hub's rate limit was exceeded. `hub_requests`
+/// excludes requests to the CDN.
 pub(super) fn judge(failures: &[String], repeated_bytes: u64, hub_requests: usize) -> Result<()> {
     ensure!(failures.is_empty(), "a request failed: {}", failures[0]);
     ensure!(repeated_bytes == 0, "{repeated_bytes} bytes of weights were fetched from the hub again");
@@ -30,8 +31,8 @@ pub(super) fn judge_rungs(bits: [f64; 4], overhead: f64) -> Result<()> {
     Ok(())
 }
 
-/// The bytes of weights in `requests` that some node had downloaded before. The requests are those after the pull, so
-/// the mesh starts with the lowest rung.
+/// The bytes of weights in `requests` that some node had downloaded before. `requests` must start after the pull, so
+/// the whole lowest rung counts as already downloaded.
 pub(super) fn repeated_bytes(files: &Files, requests: &[Request]) -> u64 {
     let each = files.rungs.iter().enumerate().map(|(index, rung)| {
         let name = rung.path.file_name().unwrap_or_default().to_string_lossy();

@@ -1,4 +1,4 @@
-//! The GGUF files of a ladder, divided into the parts that a mesh places.
+//! The GGUF files of a precision ladder, each a *rung*, divided into the parts that a mesh places.
 
 use std::path::{Path, PathBuf};
 
@@ -53,12 +53,12 @@ impl Files {
         (precision as usize).min(self.rungs.len() - 1)
     }
 
-    /// A single file.
+    /// The mix that takes every part from one rung.
     pub fn only(&self, rung: usize) -> Mix {
         vec![rung; self.parts.len()]
     }
 
-    /// The size of these (part, rung) ranges.
+    /// The total size of the tensors of the given `(part, rung)` pairs.
     pub fn range_bytes(&self, ranges: impl IntoIterator<Item = (usize, usize)>) -> u64 {
         ranges.into_iter().map(|(part, rung)| self.rungs[rung].parts[part].data_bytes()).sum()
     }
@@ -71,7 +71,7 @@ impl Files {
         8.0 * self.bytes(mix) as f64 / self.weights as f64
     }
 
-    /// `trunk 26 Q8_0; experts 700 Q2_K, 68 Q4_K_M`.
+    /// Counts a mix's parts by rung, for example `trunk 26 Q8_0; experts 700 Q2_K, 68 Q4_K_M`.
     pub fn describe(&self, mix: &[usize]) -> String {
         let [trunk, experts] = [false, true].map(|is_expert| {
             let chosen =
@@ -101,7 +101,7 @@ impl Rung {
         Ok(Self { tag: tag.into(), file_bytes: path.metadata()?.len(), path, sizes, parts })
     }
 
-    /// The memory in which a node serves this file alone.
+    /// The memory that one node needs to serve this file.
     pub fn memory_bytes(&self, kv_tokens: usize) -> u64 {
         self.sizes.fixed_bytes(kv_tokens, Precision::Exact) + self.sizes.experts_bytes(Precision::Exact)
     }

@@ -1,4 +1,4 @@
-//! KL against memory: one node serves the ladder in budgets between those of the single files.
+//! Measures KL divergence against memory: one node serves the ladder with budgets between the sizes of its files.
 
 use std::io::Write;
 
@@ -11,7 +11,7 @@ use crate::cluster::node::{NodeSpec, Start};
 use crate::laboratory::plot::{Plot, Series};
 use crate::progress::Progress;
 
-/// The KV cache is fixed, so that budgets differ by the weights alone.
+/// The KV cache size is fixed, so that budgets differ only in the memory for weights.
 const KV_TOKENS: usize = 1024;
 const TEXTS: [&str; 4] = ["chat", "code", "encyclopedia", "speeches"];
 const TOKENS_PER_TEXT: usize = 512;
@@ -26,8 +26,8 @@ pub(super) async fn run(
     let singles = files.rungs.len();
     let mut names: Vec<_> = files.rungs.iter().map(|rung| rung.tag.clone()).collect();
     let mut mixes: Vec<_> = (0..singles).map(|rung| files.only(rung)).collect();
-    // Each budget is the mean of two files' budgets. The smallest and the largest are skipped, because there the ladder
-    // equals a single file.
+    // Test the budget of each file, and the midpoint between adjacent files. The smallest and largest files' budgets
+    // are skipped, because there the ladder equals that file.
     let pairs: Vec<_> = (1..2 * (singles - 1)).map(|step| (step / 2, step.div_ceil(2))).collect();
     for &(lower, upper) in &pairs {
         let name = match lower == upper {
@@ -67,7 +67,7 @@ pub(super) async fn run(
     }
 
     let ladder: Vec<_> = [0].into_iter().chain(singles..mixes.len()).chain([singles - 1]).map(point).collect();
-    // Memory beyond one file's size is of no use until the next file fits.
+    // Without a ladder, KL is a step function: extra memory is unused until the next file fits.
     let stairs = (1..singles).flat_map(|rung| [point(rung - 1), (point(rung).0, kl[rung - 1]), point(rung)]);
     let single = "the largest single file that fits";
     let series = [

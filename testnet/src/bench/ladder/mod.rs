@@ -1,7 +1,8 @@
-//! A precision ladder on real nodes: `coel-testnet bench ladder`.
+//! Benchmarks a precision ladder on real nodes: `coel-testnet bench ladder`.
 //!
-//! The nodes pull a folder's GGUF files from a local hub that counts bytes. [`observer`] records the rungs that they
-//! serve, and [`quality`] scores those afterwards in this process.
+//! A ladder is a set of GGUF quantizations of one model, and each file is a *rung*. The nodes pull the files from a
+//! mock hub that counts bytes. [`observer`] records the rung at which each part is served, and [`quality`] scores those
+//! mixes afterwards in this process.
 
 mod cloud;
 mod files;

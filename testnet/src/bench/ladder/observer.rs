@@ -21,7 +21,7 @@ use crate::cluster::node::NodeSpec;
 
 pub(super) const REPOSITORY: &str = "coel/ladder-GGUF";
 const PERIOD: Duration = Duration::from_millis(500);
-/// A mesh that fetches nothing for this long and has not settled is stuck.
+/// A mesh that has not settled counts as stuck after this long without progress.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
 
 /// The mesh at one moment.
@@ -33,7 +33,8 @@ pub(super) struct Sample {
     /// Totals since the start.
     pub cloud_bytes: u64,
     pub peer_bytes: u64,
-    /// The sizes of the ranges above the lowest rung that some node has loaded: now, and at any time so far.
+    /// Bytes of parts above the lowest rung that some node has loaded now. The next field also counts those loaded
+    /// earlier.
     pub used_bytes: u64,
     pub ever_used_bytes: u64,
 }
@@ -58,13 +59,14 @@ impl<'a> Observer<'a> {
         self.start.elapsed().as_secs_f64()
     }
 
-    /// A node that uses the hub.
+    /// The spec of a node that downloads from the mock hub.
     pub fn node(&self, number: usize, memory_bytes: u64) -> NodeSpec {
         let env = vec![("HF_ENDPOINT".into(), self.hub.endpoint().into())];
         NodeSpec { name: format!("node-{number}"), memory_bytes, env, ..NodeSpec::default() }
     }
 
-    /// Pulls the ladder as a user does, and returns its id. A bare `Request::Pull` would wait for the calibration.
+    /// Pulls the ladder through the CLI, and returns the model id. A bare `Request::Pull` would wait for the
+    /// calibration.
     pub async fn pull(&mut self, mesh: &Mesh) -> Result<String> {
         let tags: Vec<_> = self.files.rungs.iter().map(|rung| rung.tag.as_str()).collect();
         let ladder = format!("{REPOSITORY}:{}", tags.join(".."));
@@ -121,7 +123,7 @@ impl<'a> Observer<'a> {
             .flat_map(|(part, (_, holders))| holders.values().map(move |at| (part, files.rung_at(*at))));
         let used: BTreeSet<_> = used.filter(|(_, rung)| *rung > 0).collect();
         self.ever_used.extend(&used);
-        // A stage uses its own copy, or else the highest.
+        // A stage uses its own replica of a part if it has one, and otherwise the most precise replica.
         let served = parts.iter().map(|(layer, holders)| {
             let hop = status.extra.deployment.route.iter().find(|hop| hop.range().contains(layer))?;
             Some(files.rung_at(*holders.get(&hop.node).or(holders.values().max())?))

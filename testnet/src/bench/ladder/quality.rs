@@ -27,7 +27,7 @@ impl<'a> Reference<'a> {
         Ok(Self { model, files })
     }
 
-    /// The tokens of a bundled text: those for requests, and the last `held_out` for scoring.
+    /// Tokenizes a bundled text, and splits it into tokens for requests and the last `held_out` tokens for scoring.
     pub fn text(&self, name: &str, held_out: usize) -> Result<(Vec<u32>, Vec<u32>)> {
         let text = input::text::read(&bundled::model()?.join(format!("golden/{name}.txt")))?;
         let tokens = self.model.text.tokenizer.encode(&text, false)?;

@@ -23,14 +23,14 @@ use crate::progress::Progress;
 /// The default context, which a node reserves if its KV cache takes at most a quarter of the memory.
 const CONTEXT_TOKENS: usize = 32_768;
 const HELD_OUT_TOKENS: usize = 1024;
-/// Long requests that shift the routing counts.
+/// The number of long requests that are sent to shift the routing counts.
 const SHIFT_REQUESTS: usize = 24;
 /// The length of a completion, and of the prompts that are sent during a join or a leave.
 const SHORT_TOKENS: usize = 8;
-/// Leaves some CPU time for transfers.
+/// Pause between requests, which leaves some CPU time for transfers.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Requests to the two nodes that stay.
+/// Sends requests to the two nodes that stay in the mesh throughout.
 struct Traffic {
     apis: [String; 2],
     model: String,
@@ -64,7 +64,8 @@ impl Traffic {
     }
 }
 
-/// A budget in which two nodes hold weights halfway between the two smallest files, beside their default KV caches.
+/// A per-node budget with which two nodes fit their default KV caches, plus weights whose size is halfway between the
+/// two smallest files.
 fn memory_bytes(files: &Files) -> u64 {
     let [lowest, next] = [0, 1].map(|rung| files.bytes(&files.only(rung)));
     let half_kv_bytes = |tokens| files.rungs[0].sizes.kv_bytes(tokens, KvPrecision::default()) / 2;

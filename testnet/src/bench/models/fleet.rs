@@ -25,7 +25,7 @@ const KV_TOKENS: usize = 1024;
 const QUIET_POLLS: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One of the models.
+/// A model under test, with its memory requirements and prompts.
 pub(super) struct Model {
     pub name: String,
     pub shares: Shares,
@@ -49,8 +49,8 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Imports the models into a folder below `keep` or else `scratch`, unless they are there. Starts no node of the
-    /// mesh.
+    /// Imports the models into a subfolder of `keep` (by default, of `scratch`), unless an earlier run left them there.
+    /// Does not start the three nodes.
     pub async fn start(
         launcher: Launcher,
         given: &[PathBuf],
@@ -104,12 +104,12 @@ impl Fleet {
         self.models.iter().map(|model| model.name.clone()).collect()
     }
 
-    /// Memory with which each node holds every model.
+    /// A per-node budget that fits all models at once.
     pub fn roomy_bytes(&self) -> u64 {
         self.models.iter().map(|model| model.shares.whole() / 10 * 11).sum()
     }
 
-    /// Memory with which the largest model needs all nodes.
+    /// A per-node budget so small that the largest model needs all nodes.
     pub fn tight_bytes(&self) -> u64 {
         self.models.iter().map(|model| model.shares.stage(NODES) / 50 * 51).max().unwrap_or(0)
     }
@@ -120,7 +120,7 @@ impl Fleet {
         spec
     }
 
-    /// Starts the nodes, for the first time or again, with this much memory each and only the first model loaded.
+    /// Starts or restarts the nodes with `memory_bytes` each, and with only the first model loaded.
     pub async fn restart(&mut self, memory_bytes: u64, progress: &mut Progress) -> Result<()> {
         progress.step("starting three nodes");
         let is_new = self.mesh.nodes().is_empty();
@@ -230,7 +230,8 @@ impl Fleet {
     }
 }
 
-/// Writes the bundled model to `folder` with `times` its context, which makes it another model.
+/// Writes a copy of the bundled model to `folder`, with its context length multiplied by `times` so that it has a
+/// different model id.
 fn variant(folder: &Path, times: usize) -> Result<PathBuf> {
     let (bundled, config) = (bundled::model()?, folder.join("config.json"));
     if !config.exists() {

@@ -1,4 +1,4 @@
-//! Decode beside idle models, and the first token of a model that has to be loaded.
+//! Measures decode speed while other models are loaded and idle, and the time to first token of an unloaded model.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ const PROMPT_TOKENS: usize = 8;
 const DECODE_TOKENS: usize = 32;
 /// Replies that are timed in each half of a round.
 const DECODE_SAMPLES: usize = 4;
-/// The polling interval for a starting node, and so the most that polling adds to a cold start.
+/// The polling interval for a starting node. It bounds the error that polling adds to a cold-start time.
 const ASK_EVERY: Duration = Duration::from_millis(2);
 
 /// The first model's decode speed.
@@ -60,13 +60,13 @@ impl Decode {
     }
 }
 
-/// One model's time to its first token. Its weights are on the disk, and in the page cache, either way.
+/// One model's time to first token. In both cases its weights are on disk and in the page cache.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct FirstToken {
     pub model: String,
-    /// From the request, while the other models are loaded and idle.
+    /// Measured from a request for the unloaded model, while the other models are loaded and idle.
     pub unloaded_s: Samples,
-    /// From the start of the process of a node that has only this model.
+    /// Measured from the process start of a node that has only this model.
     pub cold_start_s: Samples,
     /// The ratio of the medians.
     pub ratio: Option<f64>,
@@ -85,7 +85,7 @@ impl FirstToken {
         progress.done("cold starts are measured");
         fleet.restart(fleet.roomy_bytes(), progress).await?;
         progress.step("requests for unloaded models");
-        // The first model is last, so that it does not fetch copies while the others are measured.
+        // Measure the first model last, so that its replica transfers do not disturb the other measurements.
         for (model, first) in all.iter_mut().enumerate().rev() {
             fleet.each("load", 0..fleet.models.len()).await?;
             for _ in 0..rounds {
@@ -118,7 +118,7 @@ async fn cold_start_s(node: &mut Node, request: &Value) -> Result<f64> {
     let begun = Instant::now();
     node.spawn(&Start::Again)?;
     loop {
-        // A node that was stopped has removed the file that names its address.
+        // A stopped node removes its address file, so this fails until the new process has written one.
         if let Ok(client) = Client::of(node) {
             let asked = begun.elapsed();
             if let Ok(reply) = client.complete(request.clone()).await {

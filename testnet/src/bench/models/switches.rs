@@ -1,7 +1,7 @@
-//! Clients of every model on every node, in a mesh that the largest model fills.
+//! Stress-tests model switching: clients request every model on every node, in a mesh that the largest model fills.
 //!
-//! A switch is a load or an eviction of the largest model. Precisions are fixed, so each reply must equal the first one
-//! to the same prompt, wherever its model runs by then.
+//! A switch is a load or an eviction of the largest model. Precisions are fixed, so each reply must equal the first
+//! reply to the same prompt, regardless of where the model runs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -42,7 +42,7 @@ pub(super) struct Switches {
     pub requests: usize,
     /// Requests that were rejected, interrupted, or differed from the first reply to the same prompt.
     pub failed: usize,
-    /// Samples of one node's ledger and resident memory.
+    /// The number of samples. Each reads one node's accounted memory (its ledger) and resident memory.
     pub samples: usize,
     /// Samples in which the ledger exceeded the budget, or peak resident memory exceeded it plus the usual slack.
     pub overruns: usize,

@@ -1,4 +1,4 @@
-//! llama.cpp on the same machines, cores and links, with the second half of the layers on its RPC server.
+//! Runs llama.cpp on the same machines, cores and links as coel, with the second half of the layers on its RPC server.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -33,12 +33,12 @@ pub(super) struct Test {
 pub(super) struct Llama {
     programs: Programs,
     gguf: PathBuf,
-    /// The RPC server, from the first test that needs it.
+    /// The RPC server, started by the first test that needs it.
     serving: Option<Process>,
 }
 
 impl Llama {
-    /// Checks that the programs and the model are there.
+    /// Checks that the programs and the model exist.
     pub fn find(dir: &Path, gguf: &Path) -> Result<Self> {
         let programs = Programs::find(dir)?;
         std::fs::metadata(gguf).map_err(fault::at(gguf)).context("--gguf")?;
@@ -79,12 +79,12 @@ impl Llama {
         })?
     }
 
-    /// One `llama-bench` process loads the model over a fast link and runs all tests. The link changes as it announces
-    /// each.
+    /// Runs all tests in one `llama-bench` process, which loads the model over a fast link. The link is reconfigured
+    /// whenever the process announces the next test.
     async fn run(&self, machines: &Machines, tests: &[Test], flags: &[String]) -> Result<Vec<(Test, f64)>> {
         let mut command = self.programs.bench_command(&self.gguf, 1, "json");
         command.args(flags).arg("--progress");
-        // It runs all prefill tests before the decode tests.
+        // `llama-bench` runs all prefill tests before the decode tests.
         let mut order = Vec::new();
         for (flag, is_prefill, tokens) in [("-p", true, PROMPT_TOKENS), ("-n", false, OUTPUT_TOKENS)] {
             let tests: Vec<_> = tests.iter().filter(|test| test.is_prefill == is_prefill).collect();

@@ -22,7 +22,7 @@ use crate::system::process::Launcher;
 /// The share of the experts that fits on each of two machines.
 pub(super) const PERCENT: u64 = 63;
 const LONG_PROMPT_TOKENS: usize = 2048;
-/// Two that are measured, and two that later replicate them.
+/// Two machines that are measured, and two that later replicate their stages.
 const MACHINES: u8 = 4;
 
 pub(in crate::bench) struct Machines {
@@ -38,7 +38,8 @@ pub(in crate::bench) struct Machines {
 }
 
 impl Machines {
-    /// Imports the model once, and starts both meshes from copies of that data folder. `keep` holds it between runs.
+    /// Imports the model once, and starts both meshes from copies of that data folder. `keep` caches the folder between
+    /// runs.
     pub async fn start(
         launcher: Launcher,
         model: &Path,
@@ -78,7 +79,7 @@ impl Machines {
         let alone = machines.one.mesh.node(0);
         alone.pin(vec![cores[0]]);
         alone.start(&Start::Again).await?;
-        // One after the other, because nodes measure their speed as they load.
+        // Start the meshes one after the other, because nodes measure their own speed while loading.
         stages::wait_for(&mut machines.one.mesh, Goal::SERVING.at_once()).await?;
         machines.two.mesh.node(0).start(&Start::Again).await?;
         machines.grow(2).await?;
@@ -87,7 +88,8 @@ impl Machines {
         Ok(machines)
     }
 
-    /// The first machine has the first core. The others share the second, and only one of them is on a route.
+    /// The first machine is pinned to the first core. The others share the second core, since a route uses only one of
+    /// them at a time.
     fn spec(&self, machine: usize) -> NodeSpec {
         let mut spec = stages::spec(&format!("m{machine}"), self.shares.percent(PERCENT), &self.shares);
         if let Some(flag) = spec.flags.iter().position(|flag| flag == "--priority") {
@@ -106,7 +108,8 @@ impl Machines {
         self.two.mesh.admit_from(from).await
     }
 
-    /// A client of one machine, or of two on this link, after a request that warms up connections and caches.
+    /// Returns a client of the two-machine mesh on `link`, or of the single machine if `link` is `None`. First sends a
+    /// request to warm up connections and caches.
     pub async fn prepare(&mut self, link: Option<Link>) -> Result<Client> {
         if let Some(link) = link {
             self.two.connect(link);
@@ -117,7 +120,7 @@ impl Machines {
         Ok(client)
     }
 
-    /// A request with a new prompt, whose reply has exactly this length.
+    /// A request with a new prompt, whose reply has exactly `max_tokens`.
     pub fn request(&mut self, prompt_tokens: usize, max_tokens: usize) -> Value {
         let prompt = self.prompts.take(prompt_tokens);
         json!({"model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true})

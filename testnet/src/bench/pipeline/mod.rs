@@ -1,4 +1,4 @@
-//! One machine against two over three links, with llama.cpp's RPC backend beside coel: `coel-testnet bench pipeline`.
+//! Compares one machine with two on three kinds of link, for coel and llama.cpp RPC: `coel-testnet bench pipeline`.
 //!
 //! A machine is a network namespace and one core. Both meshes run throughout, and each round measures every setup once,
 //! in the reverse order of the round before. A figure is the median of its rounds.
@@ -158,7 +158,7 @@ impl Pipeline {
         order: &[usize],
         results: &mut Results,
     ) -> Result<()> {
-        // Its prefill would take half of the run's time, so it is measured once.
+        // llama.cpp's prefill would take half of the run's time, so it is measured only in the first round.
         let rows = [(Row::Prefill, round == 0), (Row::Decode, true)];
         let rows = rows.into_iter().filter(|(row, is_due)| *is_due && self.has(*row));
         let tests =
@@ -177,7 +177,7 @@ async fn measure_row(machines: &mut Machines, row: Row, setup: usize, results: &
         let client = machines.prepare(SETUPS[setup]).await?;
         return sample(machines, &client, row, setup, results).await;
     }
-    // The single machine is measured together with each link, and so not on its own.
+    // The single machine is measured in pairs with each link, so it needs no samples of its own.
     let Some(link) = SETUPS[setup] else { return Ok(()) };
     let mut pair = [(0, machines.prepare(None).await?), (setup, machines.prepare(Some(link)).await?)];
     for _ in 0..DECODE_PAIRS {

@@ -1,4 +1,4 @@
-//! The pause in a reply when a stage that has a replica is killed.
+//! Measures the pause in a reply when a replicated stage is killed.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,8 @@ use crate::cluster::node::Start;
 use crate::cluster::stages::{self, Goal};
 use crate::progress::Progress;
 
-/// The stage is killed after this many tokens of the reply, or after the first multiple at which a standby has caught
-/// up.
+/// The stage is killed after this many tokens of the reply. With a standby, the kill is delayed in steps of this many
+/// tokens until the standby has caught up.
 const TOKENS_BEFORE: usize = 16;
 /// The pause is the longest gap among this many tokens after the kill.
 const TOKENS_AFTER: usize = 8;
@@ -77,7 +77,7 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
     let grown = async |name| anyhow::Ok(client.metrics().await?.get(name)? - before.get(name)?);
 
     let (mut reply, mut after_tokens) = (client.start(body), TOKENS_BEFORE);
-    // Either replica may be on the route. The active one computes a batch for each token, and a standby far fewer.
+    // Find out which replica is on the route: it computes a batch for each token, whereas a standby computes far fewer.
     reply.receives(1).await;
     let idle = batches(mesh).await?;
     reply.receives(reply.received() + TOKENS_AFTER).await;
@@ -94,7 +94,7 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
     reply.receives(reply.received() + 1).await;
     let (mut last, mut pause) = (Instant::now(), Duration::ZERO);
     let victim = mesh.node(victim);
-    // Without reaping it, which takes as long as freeing its memory.
+    // Do not wait for the process to exit, since that includes the time to free its memory.
     victim.signal(coel_os::child::Signal::Kill);
     for _ in 0..TOKENS_AFTER {
         if !reply.receives(reply.received() + 1).await {

@@ -48,7 +48,7 @@ pub(super) struct Results {
     pub setups: [Setup; SETUPS.len()],
     pub pause_s: Samples,
     pub standby_pause_s: Samples,
-    /// The tokens of the reply until the standby had caught up, and the stage was killed.
+    /// The number of tokens generated before the kill, which waits for the standby to catch up.
     pub standby_kill_tokens: Samples,
     /// The positions that the standby still had to compute.
     pub standby_replayed: Samples,

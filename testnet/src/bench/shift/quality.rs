@@ -25,7 +25,7 @@ use coel_store::{Assignment, NodeId};
 /// Neighbouring tokens are correlated, so the standard error treats this many as one sample.
 const SAMPLE_TOKENS: usize = 64;
 
-/// The exact model, and the slices that were made of it.
+/// The exact model, and a cache of its experts' quantized weights.
 pub(super) struct Evaluator {
     folder: ModelFolder,
     dir: Box<Path>,
@@ -35,10 +35,10 @@ pub(super) struct Evaluator {
 
 /// The divergence from the exact model of three placements: before a shift, after it, and the reference.
 pub(super) struct Scores {
-    /// Mean KL divergence of each, in nats.
+    /// Mean KL divergence of each placement, in nats.
     pub kl: [f64; 3],
-    /// The share of the gap between the first and the reference that the second closes, and its standard error. `None`
-    /// without a gap.
+    /// The fraction of the KL gap between the first placement and the reference that the second placement closes, and
+    /// its standard error. `None` if there is no gap.
     pub gap_closed: Option<(f64, f64)>,
 }
 
@@ -62,7 +62,7 @@ impl Evaluator {
         Ok(Popularity::of_trace(&trace).hot(self.sizes().experts().keys().copied()).len())
     }
 
-    /// The placement on `candidates` if the import had measured popularity and sensitivity on `tokens`.
+    /// The placement on `candidates` that would result if the import had calibrated on `tokens`.
     pub fn calibrated(&mut self, tokens: &[u32], candidates: &[Candidate]) -> Result<Assignment> {
         let (spec, trunk) = (self.folder.spec().clone(), self.folder.trunk(Precision::Exact)?);
         let (counts, sensitivity) = measurements(&survey_with_spec(&spec, &trunk, tokens, 0, self)?);
@@ -119,7 +119,7 @@ impl SurveySource for Evaluator {
 }
 
 impl Scores {
-    /// From the summed divergences of each sample.
+    /// Computes the scores from each sample's summed divergences.
     fn of(samples: &[[f64; 3]], tokens: usize) -> Self {
         let totals = [0, 1, 2].map(|index| samples.iter().map(|sample| sample[index]).sum::<f64>());
         let (gain, gap) = (totals[0] - totals[1], totals[0] - totals[2]);
@@ -143,7 +143,7 @@ pub(in crate::bench) fn logits(model: &LocalModel, window: &[u32]) -> Result<Vec
     Ok(block_on(model.engine.open_session(window.len())?.advance(window, Want::All))?.logits)
 }
 
-/// KL divergence of the distribution with the logits `other` from that with the logits `exact`.
+/// KL(`exact` || `other`) in nats, from the logits of the two distributions.
 pub(in crate::bench) fn divergence(exact: &[f32], other: &[f32]) -> f64 {
     let log_sum = |logits: &[f32]| {
         let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);

@@ -12,12 +12,13 @@ use crate::bench::pipeline::machines::Machines;
 use crate::cluster::client::Client;
 use crate::system::process::{Process, pinned};
 
-/// The port and `--spec-type` of each. `ngram-mod` would draft from the replies of earlier rounds.
+/// Each server's port and `--spec-type`. `ngram-mod` is avoided because it would draft from the replies of earlier
+/// rounds.
 const MODES: [(u16, &str); 2] = [(8080, "none"), (8081, "ngram-simple")];
 const START_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Checks that the server and the model are there, and returns both.
+/// Checks that the server binary and the model exist, and returns both paths.
 pub(super) fn find<'a>(dir: &Path, gguf: &'a Path) -> Result<(PathBuf, &'a Path)> {
     let server = program(dir, &["llama-server"])?;
     ensure!(gguf.is_file(), "--gguf {} is not a file", gguf.display());
@@ -27,7 +28,7 @@ pub(super) fn find<'a>(dir: &Path, gguf: &'a Path) -> Result<(PathBuf, &'a Path)
 pub(super) struct Servers(Vec<(Client, Process)>);
 
 impl Servers {
-    /// Starts them in the network namespace of the lone node, and waits for a reply from each.
+    /// Starts both servers in the network namespace of the single-machine mesh, and waits for a reply from each.
     pub async fn start(server: &Path, gguf: &Path, machines: &Machines) -> Result<Self> {
         let (rig, mut servers) = (&machines.one, Vec::new());
         for (port, mode) in MODES {

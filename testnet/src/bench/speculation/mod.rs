@@ -1,4 +1,4 @@
-//! Decode with and without speculation: `coel-testnet bench speculation`.
+//! Compares decode speed with and without speculative decoding: `coel-testnet bench speculation`.
 //!
 //! The meshes of `bench pipeline` run twice, once for each setting. The two samples of a ratio are taken one after the
 //! other, in an order that alternates between rounds, because a machine's speed drifts.
@@ -87,7 +87,8 @@ impl Speculation {
         self.parts.contains(&part) || self.parts.is_empty() && (part != SpeculationPart::Llama || self.llama.is_some())
     }
 
-    /// The setups of a workload, each with whether it speculates. Those that are compared are neighbours.
+    /// The setups to measure for a workload, as `(part, speculates)`. Setups that are compared with each other are
+    /// adjacent.
     fn setups(&self, workload: Workload, round: u8) -> Vec<(SpeculationPart, bool)> {
         let is_due = |part: &&SpeculationPart| {
             self.has(**part) && (workload != Workload::Batch || **part <= SpeculationPart::Lan)
@@ -208,8 +209,8 @@ fn tokens(reply: &Transcript) -> u64 {
     reply.usage["completion_tokens"].as_u64().unwrap_or(0)
 }
 
-/// The text and token count of each reply, in an order that does not depend on timing. Asking for the tokens themselves
-/// would add the cost of `logprobs` to every row.
+/// The text and token count of each reply, sorted so that the order does not depend on timing. Comparing individual
+/// tokens would need `logprobs`, whose cost would distort the measurement.
 fn outputs(replies: &[Transcript]) -> Vec<(String, u64)> {
     let mut outputs: Vec<_> = replies.iter().map(|reply| (reply.text.clone(), tokens(reply))).collect();
     outputs.sort();

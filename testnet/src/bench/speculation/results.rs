@@ -13,16 +13,16 @@ use crate::bench::rig::Link;
 use crate::bench::samples::{Figure, Samples, cell};
 use crate::laboratory::report::table;
 
-/// The target where speculation gains nothing.
+/// The targets for workloads that speculation cannot speed up: at most 3 % slower.
 const NO_LOSS: (f64, f64) = (0.97, 0.97);
-/// The required speedup and the aim, by part and workload.
+/// `(required, aim)` for the speedup over no speculation, by part and workload.
 const OVER_OFF: [&[(f64, f64)]; 4] = [
     &[(1.9, 2.5), (1.25, 1.5), (1.05, 1.2), NO_LOSS, NO_LOSS],
     &[(2.8, 4.0), (1.5, 1.9), (1.15, 1.35), NO_LOSS, NO_LOSS],
     &[(4.0, 7.0), (1.8, 2.3), (1.25, 1.5), NO_LOSS],
     &[],
 ];
-/// The targets for two machines on a LAN over one, both speculating.
+/// `(required, aim)` for the speedup of two machines on a LAN over one machine, both speculating, by workload.
 const OVER_ONE: [(f64, f64); 2] = [(1.25, 1.5), (1.0, 1.2)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
@@ -73,7 +73,7 @@ impl Workload {
     }
 }
 
-/// Tokens per second without and with speculation, and the token counts of all rounds with it.
+/// Tokens per second without and with speculation, and token counts summed over the rounds with speculation.
 #[derive(Debug, Default, Serialize)]
 struct Measured {
     off: Samples,
@@ -90,7 +90,7 @@ pub(super) struct Results {
     parts: BTreeMap<SpeculationPart, BTreeMap<Workload, Measured>>,
 }
 
-/// The median ratio of samples of the same round.
+/// The median of the per-round ratios of `samples` to `base`.
 fn speedup(samples: &Samples, base: &Samples) -> Option<f64> {
     Samples(samples.0.iter().zip(&base.0).map(|(sample, base)| sample / base).collect()).median()
 }

@@ -41,7 +41,7 @@ pub struct LoadDriver {
     machines: BTreeMap<usize, Machine>,
     statuses: mpsc::Receiver<(Instant, usize, FullStatus)>,
     _pollers: JoinSet<()>,
-    /// Moves that are in the trace, or happened before the run.
+    /// Placement moves that are already in the trace, or that happened before the run.
     known_moves: BTreeSet<(u64, u64, String)>,
     trace: Trace,
 }
@@ -50,7 +50,7 @@ impl LoadDriver {
     /// The longest time between two calls of [`Self::step`].
     pub const STEP: Duration = Duration::from_millis(100);
 
-    /// Sizes the emulated machines for the nodes as they are now, and starts observing.
+    /// Sizes the emulated machines from the nodes' current memory use, and starts polling the nodes.
     pub async fn new(plan: &LoadPlan, mesh: &Mesh) -> Result<Self> {
         let names: Vec<_> = mesh.nodes().iter().map(|node| node.name().to_owned()).collect();
         let mut machines = BTreeMap::new();
@@ -169,7 +169,7 @@ impl LoadDriver {
         }
     }
 
-    /// Whether every load has ended. If the scenario expects a recovery, it must also have happened or timed out.
+    /// Whether every load has ended and, if the scenario expects a recovery, that recovery has happened or timed out.
     pub fn is_finished(&self, elapsed: Duration) -> bool {
         if !self.phases.iter().all(|phase| matches!(phase, Phase::Ended)) {
             return false;
@@ -186,7 +186,7 @@ impl LoadDriver {
     }
 }
 
-/// Identifies a move. Its text cannot, because that changes when a node leaves.
+/// Identifies a placement move. The move's text is no stable key, because it changes when a node leaves.
 fn key(one: &MoveStatus) -> (u64, u64, String) {
     (one.epoch, one.node.0, one.cause.clone())
 }

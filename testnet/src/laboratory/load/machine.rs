@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::system::process::rss_bytes;
 
-/// Names the file in a node's environment.
+/// The environment variable that gives a node the path of the file.
 const VARIABLE: &str = "TESTNET_MACHINE_FILE";
 const FILE_NAME: &str = "machine.json";
-/// The least spare memory, which covers the heap's variation beside a small model.
+/// Minimum spare memory. With a small model, a quarter of the budget would not cover fluctuations of the heap.
 const SPARE_BYTES_MIN: u64 = 32 << 20;
 
 /// The contents of the file.
@@ -24,12 +24,13 @@ pub struct Machine {
     pub total_bytes: u64,
     /// Free memory while the node uses its whole budget and nothing else runs.
     pub spare_bytes: u64,
-    /// The competing process.
+    /// The pid of the competing process.
     pub competitor: Option<u32>,
 }
 
 impl Machine {
-    /// A machine with room for a node's current RSS, the unused part of its budget, and another quarter of the budget.
+    /// A machine whose memory is the node's current RSS, plus the unused part of its budget, plus a quarter of the
+    /// budget as spare.
     pub fn fitting(rss_bytes: u64, used_bytes: u64, budget_bytes: u64) -> Self {
         let spare_bytes = (budget_bytes / 4).max(SPARE_BYTES_MIN);
         Self {
@@ -39,7 +40,7 @@ impl Machine {
         }
     }
 
-    /// Publishes it to the node with this folder.
+    /// Atomically writes the file for the node in `node_folder`.
     pub fn write(&self, node_folder: &Path) -> Result<()> {
         let path = node_folder.join(FILE_NAME);
         let draft = path.with_extension("new");
@@ -49,12 +50,12 @@ impl Machine {
     }
 }
 
-/// The variable that puts the node with this folder on an emulated machine, once one is written.
+/// The environment variable that makes a node use the emulated memory size, once [`Machine::write`] has been called.
 pub fn variable(node_folder: &Path) -> (OsString, OsString) {
     (VARIABLE.into(), node_folder.join(FILE_NAME).into())
 }
 
-/// In a node's process: adds the emulated machine, if there is one, to the limits that the node observes.
+/// Runs in a node's process. Adds the emulated memory size, if there is one, to the limits that the node monitors.
 pub fn install() {
     let Some(path) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return };
     coel_node::perception::limit_memory(move || {

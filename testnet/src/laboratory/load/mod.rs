@@ -1,10 +1,10 @@
 //! Outside load in a scenario: real processes that compete with a node for its cores or its memory.
 //!
-//! - [`plan`]: the scenario keys that describe it; pure.
+//! - [`plan`]: the scenario keys that describe the load; pure.
 //! - [`programs`]: the competing processes.
-//! - [`machine`]: the emulated memory size that a node shares with them.
-//! - [`driver`]: starts and ends them on time.
-//! - [`trace`]: what the nodes report meanwhile.
+//! - [`machine`]: the emulated memory size that a node shares with those processes.
+//! - [`driver`]: starts and stops the processes on schedule.
+//! - [`trace`]: the statuses that the nodes report meanwhile.
 //! - [`report`], [`chart`]: the figures and the plot; pure.
 
 mod chart;

@@ -1,8 +1,7 @@
-//! The keys of a scenario file that describe outside load, and those of its [`RoutePlan`]. Pure, apart from reading the
-//! file.
+//! Parses the scenario keys for outside load and for the [`RoutePlan`]. Pure, apart from reading the file.
 //!
-//! [`Scenario`] is a released, exhaustive type. These keys are therefore taken out of the document first, and the rest
-//! is parsed as a `Scenario`, with its line numbers intact.
+//! [`Scenario`] is a released, exhaustive type, so it cannot gain fields. These keys are therefore removed from the
+//! document first, and the rest is parsed as a `Scenario`, with its line numbers intact.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -30,7 +29,7 @@ const PROCESSES_MAX: i64 = 64;
 pub struct LoadPlan {
     /// The nodes that run with `--shed true`, by index.
     pub shedding: BTreeSet<usize>,
-    /// In the order of their starts.
+    /// Sorted by start time.
     pub episodes: Vec<Episode>,
     /// The deadline for a node to free memory for a memory load.
     pub memory_returned: Option<Time>,
@@ -146,7 +145,7 @@ impl LoadPlan {
         Ok((scenario, plan))
     }
 
-    /// Takes the settings from the document, and returns the rest of it and the load events.
+    /// Moves this plan's keys from the document into `self`. Returns the remaining scenario and the load events.
     fn split(&mut self, text: &str) -> Result<(Scenario, Vec<Event>), Error> {
         let mut document = DeTable::parse(text)?;
         let root = document.get_mut();

@@ -1,4 +1,4 @@
-//! The processes that compete with a node. Each is this program again, behind a hidden first argument.
+//! The processes that compete with a node. Each runs this executable with a hidden first argument.
 //!
 //! They run at normal priority, like a user's programs, and die with the testnet as every [`Process`] does.
 
@@ -27,7 +27,7 @@ pub fn occupy(launcher: &Launcher, bytes: u64, log: &Path) -> Result<Process> {
     Process::start(command, log).context("cannot start a memory load")
 }
 
-/// If this process was started as a load, acts as one until it is killed.
+/// If this process was started as a load generator, runs the load until it is killed.
 pub fn run_if_requested() {
     let mut args = std::env::args_os().skip(1);
     let (first, bytes) = (args.next(), args.next().and_then(|bytes| bytes.to_str()?.parse::<u64>().ok()));

@@ -35,7 +35,7 @@ pub struct EpisodeReport {
     /// The node's RSS at the load's start, and its minimum during the load.
     pub rss_before_bytes: Option<u64>,
     pub rss_min_bytes: Option<u64>,
-    /// Time from the load's start until the node and the memory load fitted the machine.
+    /// Time from the load's start until the node had freed enough memory for both to fit the machine.
     pub memory_returned_s: Option<f64>,
     /// Time from the load's end until precision and replicas were back at the run's initial levels.
     pub restored_s: Option<f64>,
@@ -99,7 +99,7 @@ impl LoadReport {
     }
 }
 
-/// The time from an episode's start until `peer` reported it.
+/// The time from an episode's start until `peer` reported reduced headroom on the loaded node.
 fn noticed_s(trace: &Trace, peer: usize, episode: &Episode) -> Option<f64> {
     let (from_s, until_s) = (episode.from.as_secs_f64(), episode.until.as_secs_f64());
     let headroom = |seen: &Observation| {

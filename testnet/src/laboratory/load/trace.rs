@@ -13,9 +13,10 @@ use tokio::time::MissedTickBehavior;
 
 use crate::laboratory::timeline::Happened;
 
-/// The resolution of every figure that comes from a node's status. Faster polling would be a load of its own.
+/// The status polling interval, and so the time resolution of the figures. Faster polling would itself load the nodes.
 pub const POLL: Duration = Duration::from_millis(500);
-/// The share of the former replicas that counts as all: the planner may fill spare memory differently.
+/// The fraction of the baseline replica count that counts as restored, since the planner may fill spare memory
+/// differently.
 const REPLICAS_SHARE: f64 = 0.98;
 
 /// One node's view of the mesh at one time.
