@@ -149,7 +149,7 @@ async fn check_apis(mesh: &Mesh, node: usize, id: &Value) {
 }
 
 #[tokio::test]
-async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like_one_node() {
+async fn an_expert_split_without_spare_memory_serves_adapter_versions_like_one_node() {
     let _turn = turn().await;
     let nodes = ["a", "b"].map(|name| spec(name, shares().percent(70), &shares())).into();
     let (mesh, alone) = tokio::join!(mesh(Split::Experts, nodes, Goal::SERVING), alone());
@@ -225,7 +225,7 @@ async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn a_request_through_stages_keeps_its_version_when_it_is_removed_and_a_stage_restarts() {
+async fn a_staged_request_keeps_its_adapter_across_adapter_removal_and_a_stage_restart() {
     const ENTRY: usize = 2;
     let _turn = turn().await;
     let nodes = [("a", shares().stage(2)), ("b", shares().stage(2)), ("entry", shares().entry())];
@@ -312,7 +312,7 @@ async fn precision_follows_the_training_data_and_an_adapter_beyond_the_budget_is
 }
 
 #[tokio::test]
-async fn chats_use_the_adapters_template_or_else_the_users() {
+async fn an_adapter_chat_template_takes_precedence_over_the_model_override() {
     let _turn = turn().await;
     let mesh = alone().await;
     let (data, api) = (mesh.nodes()[0].data(), mesh.nodes()[0].api().unwrap().to_owned());

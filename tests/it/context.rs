@@ -30,7 +30,7 @@ async fn serves(data: &Path, tokens: u64, is_exact: bool) {
 }
 
 #[tokio::test]
-async fn a_floor_trades_precision_for_context_while_the_node_runs() {
+async fn setting_a_minimum_context_lowers_precision_without_a_restart() {
     let _turn = turn().await;
     let model = Copy::new();
     model.edit("config.json", |config| config["max_position_embeddings"] = 16_384.into());

@@ -80,7 +80,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
 }
 
 #[tokio::test]
-async fn commands_see_the_imposed_free_space_instead_of_the_real_one() {
+async fn commands_use_the_mocked_free_disk_space() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     for (reading, expected) in [(None, "✓ disk: 64"), (Some("524288000/1099511627776"), "✗ disk: 500")] {

@@ -64,7 +64,7 @@ async fn a_local_request_is_foreground_work_on_every_node_of_the_machine_and_a_f
 }
 
 #[tokio::test]
-async fn a_low_priority_node_always_yields_and_is_named_while_it_is_busy() {
+async fn a_low_priority_node_always_yields_and_is_reported_when_busy() {
     let _turn = turn().await;
     // With an explicit priority, a node does not publish a foreground beacon, so its peer treats it as another machine.
     let mut mesh = pair(&["--priority", "low"]).await;

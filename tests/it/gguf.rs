@@ -111,7 +111,7 @@ async fn local_tools_accept_paths_and_tags_and_explain_precision_flags() {
 }
 
 #[tokio::test]
-async fn a_mesh_pulls_serves_verifies_and_exports_a_split_file_as_it_is() {
+async fn a_mesh_pulls_serves_verifies_and_exports_a_split_gguf_unchanged() {
     let _turn = turn().await;
     let published = Published::new().await;
     let mut mesh = Mesh::new(launcher()).unwrap();

@@ -63,7 +63,7 @@ fn missing(kinds: &[&str], found: Interfaces) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn commands_flags_variables_and_keys_stay() {
+async fn listed_commands_flags_variables_and_keys_still_exist() {
     let mut lost = Vec::new();
     for line in missing(&["command", "flag", "env", "variable", "key"], command_line::advertised().await) {
         if !command_line::is_accepted(&line).await {

@@ -50,7 +50,7 @@ async fn context(mesh: &Mesh, node: usize) -> Value {
 }
 
 #[tokio::test]
-async fn a_joiner_serves_through_its_peer_and_keeps_the_model_when_that_leaves() {
+async fn a_joiner_serves_through_its_peer_and_keeps_the_model_after_the_peer_leaves() {
     let _turn = turn().await;
     let mut mesh = household(with_flags("old", &["--upload-limit", "400kB/s"]), spec("new")).await;
     let (status, before) = complete(&mesh, 1).await;
@@ -73,7 +73,7 @@ async fn leaving_is_refused_if_exact_weights_would_be_lost() {
 }
 
 #[tokio::test]
-async fn a_model_whose_only_host_is_off_is_unavailable_and_names_it() {
+async fn an_unavailable_model_error_names_its_stopped_host() {
     let _turn = turn().await;
     let mut mesh = household(spec("laptop"), NodeSpec { memory_bytes: 0, ..spec("client") }).await;
     assert!(mesh.node(0).stop().await);

@@ -37,7 +37,7 @@ async fn until(holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_last_stage_loads_the_layer_and_replies_like_a_node_without_room_for_it() {
+async fn the_last_stage_drafts_with_the_mtp_layer_without_changing_the_reply() {
     let _turn = turn().await;
     let shares = Shares::of(&model(), Precision::Exact, 2048).unwrap();
     let reply = async |split, memory: &[u64], goal: Goal, loads| {

@@ -163,7 +163,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
 }
 
 #[tokio::test]
-async fn budgets_that_cannot_work_are_refused_with_both_numbers() {
+async fn unusable_disk_and_vram_budgets_are_refused() {
     let _turn = turn().await;
     // The slices of the bundled model take some 20 MB: with a smaller disk budget the import is refused, and nothing is
     // registered.

@@ -119,7 +119,7 @@ async fn errors_name_the_path_and_the_cause() {
 }
 
 #[tokio::test]
-async fn a_node_imports_pulls_and_exports_through_any_spelling() {
+async fn import_pull_and_export_accept_symlinks_file_urls_and_tilde_paths() {
     let _turn = turn().await;
     let (mut mesh, copy) = (lone_node().await, saved_on_windows(utf16));
     let (data, dir) = (mesh.node(0).data(), mesh.folder().to_owned());

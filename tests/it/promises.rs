@@ -38,7 +38,7 @@ async fn a_piped_windows_text_has_the_perplexity_of_the_plain_file() {
 }
 
 #[tokio::test]
-async fn a_pull_that_waits_says_why_and_for_how_long() {
+async fn a_rate_limited_pull_reports_the_status_and_the_delay() {
     let _turn = turn().await;
     let (hub, home) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());
     let mut mesh = Mesh::new(launcher()).unwrap();
@@ -59,7 +59,7 @@ async fn a_pull_that_waits_says_why_and_for_how_long() {
 }
 
 #[tokio::test]
-async fn a_service_keeps_its_secrets_and_waits_for_its_disk() {
+async fn a_service_unit_omits_secrets_and_refuses_an_unmounted_data_folder() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     let [data, marker] = ["disk", "marker"].map(|name| folder.path().join(name));

@@ -50,7 +50,7 @@ fn bytes() -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn a_mesh_pulls_one_copy_together_from_a_hub_that_is_busy_at_times() {
+async fn a_mesh_pulls_one_copy_cooperatively_despite_rate_limit_errors() {
     let _turn = turn().await;
     let alone = lone_node().await;
     let import = Request::Import { dir: fixture(), name: None };

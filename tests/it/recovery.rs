@@ -111,7 +111,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
 }
 
 #[tokio::test]
-async fn newcomers_that_die_at_once_cost_no_quorum() {
+async fn nodes_that_die_right_after_joining_do_not_break_the_quorum() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     for name in ["b", "c"] {
@@ -367,7 +367,7 @@ async fn a_member_keeps_its_id_if_another_vouches_for_the_issuer_of_its_invite()
 }
 
 #[tokio::test]
-async fn a_member_that_was_off_while_the_founder_was_replaced_is_not_shut_out() {
+async fn a_member_that_was_offline_while_the_founder_was_replaced_can_rejoin() {
     let _turn = turn().await;
     let mut mesh = mesh_with_an_outdated_laptop().await;
     let (founder, successor) = (mesh.nodes()[0].data(), mesh.nodes()[2].data());

@@ -62,7 +62,7 @@ async fn a_request_that_does_not_fit_its_node_gets_the_same_tokens_from_a_peer()
 }
 
 #[tokio::test]
-async fn a_slow_node_uses_a_fast_peer_whenever_that_is_on() {
+async fn a_slow_node_routes_to_a_fast_peer_whenever_the_peer_is_up() {
     let _turn = turn().await;
     let nodes = [("laptop", "emulated:100:10000"), ("desk", "emulated:1000:100000")];
     let (mut mesh, clients) = mesh(nodes.map(|(name, device)| node(name, 1024, &["--device", device])).into()).await;
@@ -84,7 +84,7 @@ async fn a_slow_node_uses_a_fast_peer_whenever_that_is_on() {
 }
 
 #[tokio::test]
-async fn a_joiner_serves_a_request_that_arrives_before_its_log() {
+async fn a_joiner_serves_a_request_that_arrives_before_it_has_the_log() {
     let _turn = turn().await;
     let (mut mesh, _) = mesh(vec![crate::support::spec("desk")]).await;
     let invite = mesh.invite(1).await.unwrap();

@@ -13,7 +13,7 @@ use crate::support::{Copy, QUESTION, coel_at, lone_node, post, spec, turn, until
 const RELEASED_ID: &str = "b3993657012065bf772dae724487e9f0f6f1052e0b56e7ef49a5b2a9d9648644";
 
 #[tokio::test]
-async fn slices_follow_after_a_crash_and_their_manifest_selects_the_model() {
+async fn slicing_resumes_after_a_crash_and_the_sliced_manifest_id_selects_the_model() {
     let _turn = turn().await;
     let (mut mesh, copy) = (lone_node().await, Copy::new());
     let (data, dir) = (mesh.nodes()[0].data(), copy.dir());

@@ -54,7 +54,7 @@ async fn two_gpus_run_a_stage_each_and_answer_as_one() {
 }
 
 #[tokio::test]
-async fn a_local_tool_refuses_a_list() {
+async fn generate_refuses_a_list_of_devices() {
     let model = fixture();
     let arguments = ["generate", "--model", model.to_str().unwrap(), "--device", "cuda:0,cuda:1", "Hello"];
     coel(arguments).await.refused(2, &["--device cuda:0,cuda:1", "runs on one device"]);

@@ -104,7 +104,7 @@ fn leaves_never_import_one_another() {
 }
 
 #[test]
-fn inner_crates_import_one_another_one_way() {
+fn inner_crates_have_exactly_their_listed_dependencies() {
     for (name, below) in INNER {
         assert_eq!(dependencies(name), below, "{name}");
     }
@@ -236,7 +236,7 @@ fn large_crates_have_few_modules_on_few_levels() {
 }
 
 #[test]
-fn the_api_and_weight_transfer_know_nothing_of_the_mesh() {
+fn the_api_and_weight_transfer_do_not_import_the_replicated_state() {
     // `INNER` already keeps these crates from depending on the planner and the node, and the API on gossip. The log is
     // part of the store, so it is checked by name.
     let agreed =
@@ -356,7 +356,7 @@ fn core_code_does_not_read_the_released_views() {
 }
 
 #[test]
-fn the_workspace_is_these_crates() {
+fn workspace_members_match_the_listed_crates() {
     let manifest: Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members = manifest["workspace"]["members"].as_array().unwrap();
     let members: BTreeSet<_> = members.iter().filter_map(|member| member.as_str()).collect();

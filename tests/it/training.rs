@@ -36,7 +36,7 @@ fn report(ended: &Ended) -> Value {
 }
 
 #[tokio::test]
-async fn an_adapter_passes_the_gate_or_is_kept_and_then_changes_replies() {
+async fn a_rejected_adapter_is_kept_can_be_forced_and_then_changes_replies() {
     let dir = folder("Banana");
     let (dir, out) = (dir.path(), dir.path().join("adapter"));
     let flags = "--json --steps 12 --batch-size 4 --learning-rate 0.002 --max-perplexity-rise=-99";

@@ -235,7 +235,7 @@ async fn two_stages_train_like_one_process_and_keep_serving() {
 }
 
 #[tokio::test]
-async fn under_an_expert_split_a_willing_node_fetches_the_experts_that_it_lacks() {
+async fn with_an_expert_split_the_training_node_fetches_its_missing_experts() {
     let _turn = turn().await;
     let (work, bytes) = (Work::new(), shares().percent(70));
     let nodes = vec![node("a", bytes, &["--train-memory", "0"]), node("b", bytes, &[])];
@@ -278,7 +278,7 @@ async fn the_local_node_reads_token_tables_for_a_stage_elsewhere() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn staged_models_take_turns_and_training_loads_the_one_that_it_names() {
+async fn staged_models_evict_each_other_and_training_loads_its_own_model() {
     let _turn = turn().await;
     let (work, model, other) = (Work::new(), fixture(), Copy::new());
     other.edit("config.json", |config| config["rope_parameters"]["rope_theta"] = 100.into());

@@ -26,7 +26,7 @@ async fn variables_from_an_env_file_reach_the_configuration() {
 }
 
 #[tokio::test]
-async fn a_node_takes_ranges_of_parts_and_a_wrapped_invite() {
+async fn commands_accept_part_ranges_and_a_line_wrapped_invite() {
     let _turn = turn().await;
     let (mesh, ..) = mesh(1, 100).await;
     let data = mesh.nodes()[0].data();

@@ -6,7 +6,7 @@ use coel_testnet::node::Start;
 use crate::support::{coel_at, fixture, lone_node, spec, turn, until};
 
 #[tokio::test]
-async fn a_desktop_imports_while_both_laptops_are_off_and_their_votes_return() {
+async fn a_desktop_keeps_the_quorum_while_both_laptops_are_off_and_they_vote_again_on_return() {
     const DESKTOP: usize = 2;
     let _turn = turn().await;
     let mut mesh = lone_node().await;

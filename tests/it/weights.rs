@@ -330,7 +330,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
 }
 
 #[tokio::test]
-async fn completions_know_the_commands() {
+async fn shell_completions_list_the_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let ended = crate::support::coel(["completions", shell]).await;
         assert!(["weights", "repair", "precision"].iter().all(|word| ended.printed().contains(word)), "{shell}");

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warm_up_and_spikes_are_flat_but_steady_growth_is_not() {
+    fn leak_check_ignores_warm_up_and_spikes_but_flags_steady_growth() {
         let is_flat = |mib: fn(u32) -> u32| {
             let samples: Vec<_> = (0..40).map(|index| f64::from(mib(index) << 20)).collect();
             Memory::of("a", &samples).is_flat()

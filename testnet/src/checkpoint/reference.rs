@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bundled_model_is_compared_with_its_own_reply() {
+    fn the_reference_accepts_its_own_reply_and_rejects_a_wrong_one() {
         let reference = Reference::open(&crate::bundled_model(), 128).unwrap();
         let compare = |reply: &str| reference.compare("What is the capital of France?", true, 40, reply).unwrap();
         let Comparison::Different { expected } = compare("No.") else { panic!("a wrong reply passes") };

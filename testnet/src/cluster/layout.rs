@@ -112,7 +112,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_replica_counts_only_if_its_boundaries_fit() {
+    fn a_layout_survives_a_node_loss_only_if_other_stages_tile_the_layers() {
         let stages = hops(&[("a", 0, 3), ("b", 3, 6), ("c", 3, 6), ("d", 0, 4)]);
         let layout = Layout { stages, ..Layout::default() };
         assert_eq!(["a", "b", "c", "d"].map(|node| layout.survives(node)), [false, true, true, true]);

@@ -248,7 +248,7 @@ mod tests {
     use crate::cluster::settle::tests::status;
 
     #[test]
-    fn a_goal_names_what_is_missing() {
+    fn an_unmet_goal_names_the_failed_condition() {
         let missing = |goal: Goal, changes: Value, stages: &[(&str, usize, usize)], is_changing| {
             let layout = Layout { stages: hops(stages), is_changing, ..Layout::default() };
             goal.missing(&[(status("node-1", &changes), layout)]).unwrap_or_default()

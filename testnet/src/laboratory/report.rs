@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn links_count_from_the_first_sample_on() {
+    fn link_rates_are_differences_between_samples() {
         let sample = |at, bytes| Sample {
             at: Duration::from_millis(at),
             traffic: vec![Traffic { bytes, ..Traffic::default() }; 4],

@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_named_by_their_ends() {
+    fn link_tables_select_links_by_their_endpoints() {
         let table = |text: &str| toml::from_str::<LinkTable>(text).unwrap();
         let covered = |text| {
             let table = table(text);

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slowed_node_runs_for_its_share_of_each_slice() {
+    fn a_throttled_node_runs_for_its_share_of_each_period() {
         let ms = Duration::from_millis;
         assert_eq!(pace(0.25, ms(40)), (true, ms(5)));
         assert_eq!(pace(0.25, ms(44)), (true, ms(1)));

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_and_domains_take_turns() {
+    fn nodes_and_domains_are_assigned_round_robin() {
         let domains = ["chat", "code", "plays"].map(str::to_owned).to_vec();
         let plan = plan(&Workload { domains, requests: 6, prompt_words: 5, ..Workload::default() }, 1);
         assert_eq!(plan.iter().map(|request| request.node).collect::<Vec<_>>(), [2, 0, 2, 0, 2, 0]);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn arrivals_are_as_frequent_as_asked_and_follow_from_the_seed() {
+    fn arrivals_match_the_rate_and_are_determined_by_the_seed() {
         let workload = Workload { requests: 2000, arrivals_per_s: Some(4.0), ..Workload::default() };
         let plans = [1, 1, 2].map(|seed| plan(&workload, seed));
         assert!(plans[0] == plans[1] && plans[0] != plans[2]);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_prompts_is_named() {
+    fn a_domain_error_names_the_file() {
         for (text, file) in [("", "empty.txt"), ("", "empty.jsonl"), ("{\"answer\": 1}", "odd.jsonl")] {
             let error = format!("{:#}", Domain::parse(text, Path::new(file)).unwrap_err());
             assert!(error.contains(file), "{error}");

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_that_is_made_during_the_run_may_be_missing_or_additional() {
+    fn fetched_bytes_may_differ_by_the_size_of_a_late_manifest() {
         let (mut report, sizes) = (run(), BlobSizes { late_manifest_bytes: 2, ..SIZES });
         for (bytes, failures) in [(7, 1), (8, 0), (12, 0), (13, 1)] {
             report.nodes[1].bytes_fetched = bytes;
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn an_mtp_layer_adds_its_bytes_and_the_prompts_last_layer() {
+    fn an_mtp_layer_allows_extra_fetched_bytes_and_last_layer_prefill_rows() {
         let mut report = run();
         report.nodes[2].rows_local += 4;
         report.nodes[2].bytes_fetched += 3;
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_has_the_fields_programs_read() {
+    fn the_json_report_has_its_required_fields() {
         let document = serde_json::to_value(run()).unwrap();
         for field in ["answer", "tokens_per_s", "epoch", "leader", "coverage", "replicas_min", "nodes"] {
             assert!(!document[field].is_null(), "{field}");

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_process_is_gone() {
+    fn dropping_a_process_kills_and_reaps_it() {
         let (_folder, process) = sleeper();
         let pid = process.pid();
         assert!(exists(pid) && process.rss_bytes().is_some());

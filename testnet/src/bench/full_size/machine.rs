@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_is_refused_with_the_resource() {
+    fn a_shortage_error_names_the_resource() {
         assert!(check("memory", 5, MARGIN_BYTES + 5).is_ok() && check("memory", 6, MARGIN_BYTES + 5).is_err());
         assert!(check_memory(1 << 60).unwrap_err().to_string().contains("of memory, but"));
         assert!(check_disk(Path::new("/"), 1 << 60).unwrap_err().to_string().contains("of disk space in /, but"));

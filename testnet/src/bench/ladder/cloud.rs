@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn every_further_download_of_a_weight_counts() {
+    fn overlapping_ranges_count_as_repeated_bytes() {
         let repeated = |headers: &[&str]| overlap(headers.iter().map(|header| asked(header, &(10..100))).collect());
         assert_eq!(repeated(&["bytes=0-4", "bytes=0-9", "bytes=20-29", "bytes=10-19", "bytes=30-"]), 0);
         assert_eq!(repeated(&["bytes=20-29", "bytes=25-39", "bytes=26-26"]), 6);

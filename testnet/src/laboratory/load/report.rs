@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn times_count_from_the_start_and_the_end_of_a_load() {
+    fn reaction_times_are_relative_to_the_start_or_end_of_the_load() {
         let (report, plan) = report(32);
         let episode = &report.episodes[0];
         assert_eq!([episode.visible_s, episode.memory_returned_s, episode.restored_s], [2.0, 4.0, 12.0].map(Some));
