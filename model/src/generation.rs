@@ -2,8 +2,8 @@
 //!
 //! The local tools and the node both call [`generate`]. What differs between them is behind two traits: a [`Driver`]
 //! runs the forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled. With
-//! speculation, a pass is a window of drafts that yields several tokens. They go through the same code one by one, so
-//! stop strings and parsers see no difference.
+//! speculation, a pass verifies a window of draft tokens and can yield several tokens. These are processed one by one,
+//! so stop strings and parsers behave as they do without speculation.
 //!
 //! The loop needs no async runtime, and its future is `Send` if the driver's futures are. To cancel a generation, drop
 //! its future.
@@ -32,8 +32,8 @@ pub trait Driver {
     /// here.
     fn advance(&mut self, tokens: &[u32], want: Want) -> impl Future<Output = Result<Advanced, Self::Error>>;
 
-    /// Like [`advance`](Self::advance), for a driver that can lose its session. After `None`, the loop calls
-    /// [`between_tokens`](Self::between_tokens) and starts the same token again.
+    /// Like [`advance`](Self::advance), but returns `None` if the driver lost its session. The loop then calls
+    /// [`between_tokens`](Self::between_tokens) and retries the same token.
     fn try_advance(
         &mut self,
         tokens: &[u32],
@@ -42,27 +42,28 @@ pub trait Driver {
         async move { self.advance(tokens, want).await.map(Some) }
     }
 
-    /// Whether the next token comes from [`sample`](Self::sample). The choice may change at any token, and changes no
-    /// token.
+    /// Whether the next token comes from [`sample`](Self::sample). A driver may switch at any token without changing
+    /// the output.
     fn samples_remotely(&mut self) -> bool {
         false
     }
 
-    /// Appends `tokens` to the session and evaluates `query` on the node that has the logits. `None` is as for
-    /// [`try_advance`](Self::try_advance). A driver that ever [samples remotely](Self::samples_remotely) must implement
-    /// this.
+    /// Appends `tokens` to the session and evaluates `query` on the node that has the logits. Returns `None` if the
+    /// session was lost, like [`try_advance`](Self::try_advance). A driver that ever [samples
+    /// remotely](Self::samples_remotely) must implement this.
     fn sample(&mut self, _tokens: &[u32], _query: &Query) -> impl Future<Output = Result<Option<Choice>, Self::Error>> {
         async { Ok(None) }
     }
 
-    /// Describes the backend if it can verify drafts now. A driver that ever does must implement `verify` and `keep`.
+    /// Describes the backend if it can verify drafts now. A driver that ever returns `Some` must implement `verify` and
+    /// `keep`.
     #[doc(hidden)]
     fn verifier(&mut self) -> Option<Verifier> {
         None
     }
 
-    /// Starts further `windows` of `tokens`, and returns the verdict on the oldest unanswered one. A window or step
-    /// that does not continue the unanswered ones cancels them. `None` means what it does for
+    /// Starts verifying `windows` of `tokens`, and returns the verdict on the oldest window in flight. A window or step
+    /// that does not continue the windows in flight cancels them. Returns `None` if the session was lost, like
     /// [`try_advance`](Self::try_advance).
     #[doc(hidden)]
     fn verify(
@@ -73,8 +74,8 @@ pub trait Driver {
         async { Ok(None) }
     }
 
-    /// The `window` that was just answered begins with `tokens`, which are final. An ordinary step continues after
-    /// them. `counts` are those since the last call.
+    /// Commits `tokens`, the accepted prefix of the `window` that was just verified. An ordinary step continues after
+    /// them. `counts` cover the drafts since the last call.
     #[doc(hidden)]
     fn keep(&mut self, _window: Range<usize>, _tokens: &[u32], _counts: DraftCounts) -> Result<(), Self::Error> {
         Ok(())
@@ -103,7 +104,8 @@ pub trait Guide<E>: Send + 'static {
     /// The tokens that may come next, or `None` if all may.
     fn allowed(&mut self) -> Result<Option<Allowed>, E>;
 
-    /// Whether the next token is reasoning that restricted text has to follow. Stop strings do not apply to it.
+    /// Whether the next token belongs to the reasoning that precedes a constrained answer. Stop strings do not apply to
+    /// such a token.
     fn is_reasoning(&self) -> bool {
         false
     }

@@ -25,7 +25,7 @@ use crate::text::tokenizer::{BREAK, Tokenizer};
 use crate::tools::generate::{Generation, LocalError, LocalModel};
 pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
-/// The model with other chat templates and their end token. The error says why they cannot be used.
+/// A copy of `text` that uses the chat templates and EOS token of `format`. The error says why they cannot be used.
 pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, String> {
     let mut replaced = text.clone();
     replaced.chat = Arc::new(text.chat.replaced(format, &text.tokenizer)?);
@@ -40,7 +40,8 @@ pub fn token_named(text: &TextModel, name: &str) -> Option<u32> {
     text.tokenizer.token_named(name)
 }
 
-/// A rendered prompt without the marks that keep its messages from spelling control tokens. It must not be tokenized.
+/// A rendered prompt without the markers that keep message text from being tokenized as control tokens. The result must
+/// not be tokenized.
 pub fn without_breaks(prompt: &str) -> String {
     prompt.replace(BREAK, "")
 }
@@ -60,13 +61,13 @@ pub fn lenient_sequence(
     Sequence::lenient(prompt_tokens, params, context_len, tokenizer)
 }
 
-/// Like [`Sequence::chat_reply`]. `is_reasoning` is what [`TextModel::open_reply`] returned, and after `budget` tokens of
-/// reasoning, the reasoning is closed.
+/// Like [`Sequence::chat_reply`], but closes the reasoning after `budget` tokens. `is_reasoning` is the result of
+/// [`TextModel::open_reply`].
 pub fn chat_reply_within(sequence: Sequence, is_reasoning: bool, budget: Option<usize>) -> Sequence {
     sequence.chat_reply_within(is_reasoning, budget)
 }
 
-/// The form of calls of tools that are described in OpenAI's form. `None` without any.
+/// The structured output format for calls to `tools`, which are in OpenAI's format. `None` if there are no tools.
 pub fn calls_form(tools: &[&Value], several: bool) -> Option<Form> {
     Form::calls(tools.iter().copied(), several)
 }
@@ -86,12 +87,13 @@ pub fn constrain_reply_or_calls(
     text.constrain_reply_or_calls(form, calls, prompt)
 }
 
-/// A parser for a reply from [`constrain_reply_or_calls`], in which JSON that merely names a tool is an answer.
+/// A parser for a reply from [`constrain_reply_or_calls`]. It treats JSON that merely names a tool as the answer, not
+/// as a tool call.
 pub fn parsing_form(parser: AnswerParser) -> AnswerParser {
     parser.with_form()
 }
 
-/// Like [`LocalModel::run`], which does not speculate.
+/// Like [`LocalModel::run`], with speculative decoding.
 pub fn run_speculating(
     model: &LocalModel,
     sequence: Sequence,
@@ -101,7 +103,7 @@ pub fn run_speculating(
     model.complete(&mut model.engine.open_session(sequence.tokens_max())?, sequence, None, speculation, show)
 }
 
-/// The share of the engine's latest benchmark for which it waited for a CPU.
+/// The fraction of the engine's latest benchmark that it spent waiting for a CPU.
 pub fn benchmark_wait_share(engine: &crate::serve::engine::Engine) -> f64 {
     engine.benchmark_wait_share()
 }
@@ -111,7 +113,7 @@ pub fn set_foreground(engine: &crate::serve::engine::Engine, foreground: Foregro
     engine.set_foreground(foreground);
 }
 
-/// Opens a local model with its MTP layer, if it has one that fits beside it.
+/// Opens a local model, and also loads its MTP layer if it has one and there is enough memory.
 pub fn open_with_mtp(
     dir: &std::path::Path,
     options: &crate::tools::local::LocalOptions,

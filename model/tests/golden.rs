@@ -1,7 +1,6 @@
-//! The bundled checkpoint against results that transformers computed from it, through the same evaluations that users
-//! run.
+//! Compares the bundled checkpoint's results with those of transformers, through the same evaluations that users run.
 //!
-//! `COEL_TEST_DEVICE` (default `cpu`) and `COEL_TEST_EXECUTOR` (default `tuned`) select what computes.
+//! `COEL_TEST_DEVICE` (default `cpu`) and `COEL_TEST_EXECUTOR` (default `tuned`) select the device and the executor.
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,8 @@
 //! Divides a memory budget among the parts of a model.
 //!
-//! [`Needs`] are a model's requirements on one machine. [`Fit`] divides a single memory. [`Needs::fit_device`] and
-//! [`HostFit`] divide GPU and host memory separately. The parts never add up to more than the budget.
+//! [`Needs`] lists a model's requirements on one machine. [`Fit`] divides a single budget, for a CPU or unified memory.
+//! With a discrete GPU, [`Needs::fit_device`] and [`HostFit`] divide GPU and host memory separately. The parts never
+//! add up to more than the budget.
 
 use super::size::{rounded_down, rounded_up};
 
@@ -28,7 +29,7 @@ pub struct Needs {
     pub experts_least: usize,
 }
 
-/// The division of a budget for a single memory.
+/// The division of the budget when there is no separate GPU memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
     /// Everything is in memory.
@@ -99,7 +100,7 @@ impl Needs {
         Ok(Fit::DiskOffload { experts: (budget - fixed).min(self.experts), embedding_on_disk: self.embedding > 0 })
     }
 
-    /// The unused part of `budget` with the whole model in one memory.
+    /// The unused part of `budget` when it holds the whole model.
     pub(crate) fn spare(&self, budget: u64) -> u64 {
         budget.saturating_sub(self.process + self.trunk + self.kv + self.buffers + self.experts)
     }

@@ -20,8 +20,8 @@ pub struct GpuMemory {
     pub total: u64,
     /// Whether the memory is shared with the host, as on integrated GPUs and software devices.
     pub is_shared: bool,
-    /// Memory that a model needs on this device but no ledger counts: scratch buffers, and the unused parts of pages
-    /// and slabs.
+    /// Memory that a model needs on this device but the engine's ledger does not count: scratch buffers, and the unused
+    /// parts of pages and slabs.
     pub overhead: u64,
 }
 

@@ -1,9 +1,9 @@
 //! Fits a [`CostGate`] to sample texts under a KL budget (docs/design/placement.md).
 //!
-//! The gate's KL is modelled as the squared displaced weight times a sensitivity for each band of layers.
-//! [`Fitter::new`] measures the sensitivities. [`Fitter::fit`] sets prices from that model and corrects them by
-//! measurement, so a gate that it returns was measured to be within the budget. Probes run in sessions of their own and
-//! do not affect other requests.
+//! The gate's KL is modelled as the square of the routing weight that it displaces, times a sensitivity for each band
+//! of layers. [`Fitter::new`] measures the sensitivities. [`Fitter::fit`] sets prices from that model and corrects them
+//! by measurement, so a gate that it returns was measured to be within the budget. Measurements run in sessions of
+//! their own and do not change the output of other requests.
 
 mod prices;
 mod replay;
@@ -20,7 +20,7 @@ use crate::serve::engine::{Engine, EngineError};
 pub const SAMPLE_TOKENS: usize = 128;
 /// The most gates that one fit measures.
 const ATTEMPTS: usize = 5;
-/// The share of the budget that a fit aims for. The rest is a margin for text that it has not seen.
+/// The fraction of the budget that a fit aims for. The rest is a margin for text other than the samples.
 const AIM: f64 = 0.8;
 /// The search ends at a gate whose KL reaches this fraction of the target.
 const CLOSE: f64 = 0.7;
@@ -49,8 +49,8 @@ pub struct Fitter<P> {
 }
 
 impl<P: Pause> Fitter<P> {
-    /// Measures how sensitive each band of layers is on `samples`, which are cut to [`SAMPLE_TOKENS`]. `engine` runs
-    /// all layers.
+    /// Measures how sensitive each band of layers is on `samples`, which are truncated to [`SAMPLE_TOKENS`]. `engine`
+    /// must run all layers.
     ///
     /// # Errors
     /// Any engine failure, or [`EngineError::Call`] if `costs` does not have one entry per expert.

@@ -1,4 +1,4 @@
-//! Converts a KL budget into a price for each layer, using the ungated routes. Pure.
+//! Converts a KL budget into a price for each layer, using the ungated routes. Does no I/O.
 
 use crate::nn::{
     cost_gate::{CostGate, ExpertCosts},
@@ -8,8 +8,8 @@ use crate::nn::{
 /// Adjacent layers are grouped into bands that share a sensitivity, since each measurement costs a pass over the
 /// samples.
 pub(super) const BANDS: usize = 4;
-/// A probe displaces this fraction of the displaceable weight in its band. A smaller effect would be lost in rounding
-/// noise.
+/// A probe gate has this fraction of the largest possible [`load`] in its band. A smaller effect would be lost in
+/// rounding noise.
 const PROBED_SHARE: f64 = 0.25;
 /// The minimum sensitivity of a band relative to the mean, since its measurement may rest on few rows.
 const SENSITIVITY_MIN: f64 = 0.25;
@@ -32,7 +32,8 @@ pub(super) fn load(gate: &CostGate, routes: &LayerRoutes<'_>) -> [f64; BANDS] {
     load
 }
 
-/// The gate with the lowest prices, in proportion to `weights`, whose weighted load is at most `limit`.
+/// The gate with the lowest prices whose load, weighted by `weights`, is at most `limit`. Each band's price is
+/// proportional to its weight.
 fn cheapest(costs: &ExpertCosts, routes: &LayerRoutes<'_>, weights: [f64; BANDS], limit: f64) -> CostGate {
     let gate = |log_scale: f64| {
         let price = |layer| (log_scale.exp() * weights[band(layer, costs.len())]) as f32;
@@ -65,7 +66,8 @@ pub(super) fn probe(costs: &ExpertCosts, probed: usize, routes: &LayerRoutes<'_>
 pub(super) struct Sensitivities([f64; BANDS]);
 
 impl Sensitivities {
-    /// From the KL divergence and the load of each band's probe. A band whose probe changed nothing gets the mean.
+    /// Takes the measured KL divergence and load of each band's probe. A band whose probe changed nothing gets the
+    /// mean.
     pub(super) fn new(measured: &[(f64, f64)]) -> Self {
         let (kl, load) = measured.iter().fold((0.0, 0.0), |sum, (kl, load)| (sum.0 + kl, sum.1 + load));
         let mean = if kl > 0.0 && load > 0.0 { kl / load } else { 1.0 };
@@ -90,7 +92,8 @@ impl Sensitivities {
 mod tests {
     use super::*;
 
-    /// In each of four layers, one row whose remote expert has the weight 0.1 and one where it has 0.3.
+    /// The loads of the gate fitted to `kl`. Each of four layers has two rows, whose remote expert has a weight of 0.1
+    /// and 0.3.
     fn loads(costs: [f32; 4], sensitivities: [f64; 4], kl: f64) -> [f64; 4] {
         let row = |weight: f32| [Route { expert: 0, weight: 1.0 - weight }, Route { expert: 1, weight }];
         let rows = [row(0.1), row(0.3)];

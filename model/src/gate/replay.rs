@@ -18,15 +18,15 @@ use crate::{
     text::query::score_rows_max,
 };
 
-/// The most rows in one advance. A request that arrives meanwhile shares a batch with at most this many.
+/// The most rows in one forward pass. A concurrent request shares its batch with at most this many sample rows.
 const CHUNK_ROWS: usize = 32;
-/// A reference keeps the top this many tokens of each prediction. The rest are pooled into one bucket, which lowers the
-/// divergence slightly.
+/// The number of top tokens that a reference keeps for each prediction. The rest are pooled into one bucket, which
+/// lowers the divergence slightly.
 const KEPT_TOKENS: usize = 512;
 
 /// Lets a fit yield to other work.
 pub trait Pause: Sync {
-    /// Awaited before each advance.
+    /// Awaited before each forward pass.
     fn wait(&self) -> impl Future<Output = ()> + Send;
 }
 
@@ -35,7 +35,7 @@ impl Pause for () {
     async fn wait(&self) {}
 }
 
-/// Means per token.
+/// The effect of a gate, as means per token.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Effect {
@@ -119,7 +119,8 @@ impl Reference {
         self.0.iter().map(|sample| sample.tokens.len()).sum()
     }
 
-    /// The routes that a gate can change, which excludes layers that choose experts by token.
+    /// The routes that a gate can change. Layers with a hashed router, which chooses experts by token id, are left
+    /// empty.
     pub(super) fn routes(&self, spec: &ModelSpec) -> LayerRoutes<'_> {
         let mut layers = LayerRoutes::new();
         for chunk in self.0.iter().flat_map(|sample| &sample.routes) {
@@ -190,7 +191,7 @@ mod tests {
 
     #[test]
     fn divergence_counts_the_tokens_that_are_not_kept() {
-        // The kept tokens have 0.8 of the probability, and then 0.5.
+        // The kept tokens have 0.8 of the probability in the reference, and 0.5 in the compared logits.
         let logits =
             |kept: f32| [vec![kept.ln(); KEPT_TOKENS], vec![((1.0 - kept) / 3.0).ln(); 3 * KEPT_TOKENS]].concat();
         let prediction = Prediction::new(&logits(0.8));

@@ -1,5 +1,5 @@
-//! The body of the generation loop. A round is one forward pass, either an ordinary step or a window, and the tokens
-//! that it yields.
+//! The body of the generation loop. A round is one forward pass, either an ordinary step or the verification of a
+//! window of drafts, and the tokens that it yields.
 
 use super::{Driver, Guide};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// Like [`generate`](super::generate), which emits the same tokens.
+/// Like [`generate`](super::generate), with speculative decoding. Both emit the same tokens.
 pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
     driver: &mut D,
     mut sequence: Sequence,
@@ -71,7 +71,8 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
     }
 }
 
-/// Computes the sequence's next input without drafts. If it is sampled here, the mask is computed meanwhile.
+/// Runs the sequence's next input without drafts. With local sampling, the token mask is computed during the forward
+/// pass.
 async fn step<D: Driver, G: Guide<D::Error>>(
     driver: &mut D,
     sequence: &mut Sequence,
@@ -129,7 +130,7 @@ enum Next {
     Chosen(Choice),
 }
 
-/// The guide and its mask, which may still be computing on another thread. A free guide never changes threads.
+/// The guide and its token mask, which another thread may still be computing. An unconstrained guide is always `Ready`.
 enum Mask<G, F> {
     Ready(G, Option<Allowed>),
     Pending(F),

@@ -24,20 +24,20 @@ struct Setup {
     /// The first row of a pass takes 20 ms, and each further one this long.
     row_ms: u32,
     load: usize,
-    /// Whether the MTP layer is right, if there is one. A draft takes 2 ms.
+    /// Whether the MTP layer drafts correctly, or `None` if there is no such layer. A draft takes 2 ms.
     mtp: Option<bool>,
 }
 
 const ONE: Setup = Setup { stages: 1, link_ms: 0, row_ms: 5, load: 1, mtp: None };
 
-/// A model that writes `script`.
+/// A simulated model that generates `script`.
 struct Simulated {
     setup: Setup,
     script: Vec<u32>,
     position: usize,
     /// The time at which each stage becomes idle.
     free_at: Vec<Instant>,
-    /// With their time of arrival and compute time.
+    /// Verdicts in flight, each with its arrival time and compute time.
     verdicts: VecDeque<(Instant, Duration, Verdict)>,
     compute: Duration,
     counts: DraftCounts,
@@ -105,7 +105,7 @@ impl Driver for Simulated {
     }
 }
 
-/// Samples ordinary steps from all logits, so that a mask applies.
+/// Returns all logits from ordinary steps instead of a shortlist, so that a token mask can apply.
 struct Masked(Simulated);
 
 impl Driver for Masked {
@@ -179,7 +179,7 @@ fn check(setup: Setup, period: u32, least: f32) {
 #[test]
 fn a_copy_is_faster_and_more_so_with_windows_in_flight() {
     check(ONE, u32::MAX, 2.8);
-    // One window at a time could reach only 3.4 and 5.6.
+    // With one window in flight, the next two speedups could reach only 3.4 and 5.6.
     check(Setup { stages: 2, ..ONE }, u32::MAX, 4.5);
     check(Setup { stages: 2, link_ms: 20, ..ONE }, u32::MAX, 7.0);
     check(ONE, 20, 1.4);

@@ -24,7 +24,7 @@ impl From<SequenceError> for Fault {
     }
 }
 
-/// A model whose likeliest token is the last one plus 1. It records what the loop asks of it.
+/// A mock model whose likeliest token is the previous token plus 1. It records the loop's calls.
 #[derive(Default)]
 struct Counting {
     vocab: usize,
@@ -34,7 +34,7 @@ struct Counting {
     pauses: usize,
     /// Loses its session after this many tokens.
     forgets_at: Option<usize>,
-    /// Stops listening after this many tokens.
+    /// Simulates a client that disconnects after this many tokens.
     hangs_up_at: Option<usize>,
 }
 
@@ -169,7 +169,8 @@ fn a_scored_sequence_has_logprobs_for_its_end_of_text_token() {
 /// Samples locally or through a query, as its `script` says for each attempt.
 struct Switching {
     vocab: usize,
-    /// Repeats: `l` is local and `r` remote. A capital letter loses the session.
+    /// One letter per attempt, repeated cyclically: `l` is local and `r` remote. A capital letter also loses the
+    /// session.
     script: std::iter::Cycle<std::str::Chars<'static>>,
     attempt: char,
     session: Vec<u32>,
@@ -260,7 +261,7 @@ fn a_reasoning_budget_holds_on_remote_stages_and_across_lost_sessions() {
     }
 }
 
-/// A model that would end at once, and otherwise writes its `script`.
+/// A mock model whose top token is always `end`, and whose second choice follows `script`.
 struct Hasty {
     vocab: usize,
     end: u32,

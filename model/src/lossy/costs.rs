@@ -39,7 +39,7 @@ pub struct LossyCosts {
 }
 
 impl LossyCosts {
-    /// From the results of [`CALIBRATED`].
+    /// Takes the saving of difference coding, and the results for the reductions in [`CALIBRATED`].
     pub(crate) fn measured(differences: f32, [merging, pruning]: [Measured; 2]) -> Self {
         Self { differences: differences.max(0.0), merging, pruning }
     }
@@ -62,8 +62,8 @@ impl LossyCosts {
         })
     }
 
-    /// Chooses those of the allowed reductions that fit in `spare` nats and save more than coarser rounding would for
-    /// the same nats.
+    /// Chooses the allowed reductions that fit in a KL budget of `spare` nats and save more bytes than coarser rounding
+    /// would at the same KL.
     pub(super) fn choose(
         &self,
         rounding: &WireCosts,
@@ -92,8 +92,8 @@ impl LossyCosts {
     }
 }
 
-/// The fraction of the bytes at `precision` that coarser rounding would save for `more` nats. Bytes are interpolated,
-/// or extrapolated, linearly in the logarithm of the divergence.
+/// The fraction of the bytes at `precision` that coarser rounding would save at the cost of `more` additional nats.
+/// Bytes are interpolated, or extrapolated, linearly in the logarithm of the divergence.
 fn saved_by_rounding(rounding: &WireCosts, precision: WirePrecision, more: f32) -> f32 {
     let point = |precision: WirePrecision| {
         (rounding.nats(WireMode::Fixed(precision)).max(f32::MIN_POSITIVE), precision.bytes(false) as f32)
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn auto_uses_only_what_beats_rounding_within_the_budget() {
-        // The budget allows int6, and leaves 1.5e-3. Rounding would save 12 % for 1e-3.
+        // The budget allows int6, and leaves 1.5e-3 nats. Coarser rounding would save 12 % for 1e-3 nats.
         let (wire, gain, loss, costly) = ("auto:3.5e-3", (0.2, 1e-3), (0.1, 1e-3), (0.9, 2e-3));
         assert_eq!(resolved(wire, None, 0.01, [loss, loss]), "off off");
         assert_eq!(resolved(wire, None, 0.2, [loss, costly]), "1 off");

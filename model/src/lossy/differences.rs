@@ -4,9 +4,9 @@
 //! prediction is Rice-coded. Decoding gives back the same bits, so which rows travel together affects only the size.
 //! Rows of different requests are never combined, so that a frame's size does not reveal how similar they are.
 //!
-//! The format: for each row, a count and that many references of three bytes (rows back, and a weight in 256ths); then
-//! the differences as [`SumFormat::Whole`]. Activations are preceded by their width and the exponent of each row's
-//! step.
+//! The format: for each row, a count and that many three-byte references (the distance in rows, and a weight in
+//! 256ths); then the differences as [`SumFormat::Whole`]. Activations are preceded by their width and the exponent of
+//! each row's quantization step.
 //!
 //! The bytes may come from a peer. The caller bounds `rows * width`.
 
@@ -43,7 +43,7 @@ pub fn encode_rows(rows: &[f32], width: usize, requests: &[usize], to: &mut Byte
     encode_sums(&numbers, width, requests, to);
 }
 
-/// The rows that [`encode_rows`] wrote, or `None` if the bytes hold something else.
+/// Decodes the output of [`encode_rows`]. `None` if the bytes are malformed.
 pub fn decode_rows(bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f32>> {
     let (exponents, rest) = bytes.get(2..)?.split_at_checked(rows)?;
     let numbers = decode_sums(rest, rows, width)?;
@@ -94,7 +94,7 @@ fn encode_request(rows: &[f64], width: usize, header: &mut BytesMut, blocks: &mu
     }
 }
 
-/// The numbers that [`encode_sums`] wrote, or `None` if the bytes hold something else.
+/// Decodes the output of [`encode_sums`]. `None` if the bytes are malformed.
 pub fn decode_sums(mut bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f64>> {
     let mut references = Vec::new();
     for _ in 0..rows {
@@ -110,7 +110,8 @@ pub fn decode_sums(mut bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f6
     Some(sums)
 }
 
-/// Adds each row's prediction to its differences. `None` if a row refers to a missing row, or if either is too large.
+/// Adds each row's prediction to its differences. `None` if a referenced row is missing, or if a referenced or
+/// predicted row has a value that is not below [`NUMBER_MAX`].
 #[inline(always)]
 fn add_predictions(sums: &mut [f64], width: usize, references: &[Vec<Reference>]) -> Option<()> {
     let (mut prediction, mut usable) = (vec![0.0; width], Vec::with_capacity(references.len()));

@@ -70,8 +70,8 @@ pub(crate) struct Span {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Model {
     layers: usize,
-    /// A factor in all routing weights. Pruning ignores it, so that a threshold is the same share of a row's weight in
-    /// every family.
+    /// The router's factor on all routing weights. Pruning divides it out, so that a threshold means the same fraction
+    /// of a row's weight in every family.
     router_scale: f32,
 }
 
@@ -83,13 +83,13 @@ impl From<&ModelSpec> for Model {
 }
 
 impl From<usize> for Model {
-    /// With this many layers and no router scale.
+    /// A model with this many layers and no router scale.
     fn from(layers: usize) -> Self {
         Self { layers, router_scale: 1.0 }
     }
 }
 
-/// A row that takes the output of an earlier one.
+/// A row that reuses the output of the earlier row `into`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Merged {
     row: usize,
@@ -191,7 +191,7 @@ impl ReducedCall {
     }
 }
 
-/// A row with the Euclidean lengths of its routing weights and of its values.
+/// A row with the L2 norms of its routing weights and of its values.
 #[derive(Clone, Copy)]
 struct Candidate {
     row: usize,

@@ -73,7 +73,7 @@ pub struct BadLossySetting {
     expected: &'static str,
 }
 
-/// A value of `--fuse`: `off`, `auto`, or the similarity from which rows are merged. At 1, none are.
+/// A value of `--fuse`: `off`, `auto`, or the minimum similarity for merging rows. At 1, no rows are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fuse(Choice);
 
@@ -123,7 +123,7 @@ impl LossySettings {
         Self { fuse, prune }
     }
 
-    /// The reduction for every link, from the settings that are explicit numbers.
+    /// The reduction that applies on every link. Only settings with an explicit threshold contribute.
     pub fn fixed(self) -> Reduction {
         Reduction {
             similarity: self.fuse.and_then(|fuse| fuse.0.fixed()),

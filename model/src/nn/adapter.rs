@@ -63,7 +63,7 @@ impl LoadedAdapter {
         Self::new(spec, &adapter, version)
     }
 
-    /// Keeps only `layers`. Engines then refuse to use it for others.
+    /// Keeps only `layers`. Engines then refuse to use the adapter for other layers.
     #[must_use]
     pub fn only(mut self, layers: Range<usize>) -> Self {
         self.layers.retain(|index, _| layers.contains(index));
@@ -152,7 +152,7 @@ impl Layer {
     }
 }
 
-/// The pairs of one expert whose rows all have the same low-rank terms.
+/// The (row, expert) pairs of one expert that all use the same LoRA terms.
 pub(crate) struct ExpertGroup {
     pub(crate) expert: u16,
     pub(crate) pairs: Vec<Pair>,
@@ -169,7 +169,7 @@ impl ExpertGroup {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BatchAdapters {
     rows: usize,
-    /// Ascending, without the rows of the base model.
+    /// Ranges of rows with the same adapter, ascending. Rows that use the base model are omitted.
     runs: Vec<(Range<usize>, Arc<LoadedAdapter>)>,
 }
 
@@ -194,7 +194,7 @@ impl BatchAdapters {
         run.contains(&row).then_some(adapter)
     }
 
-    /// An entry for each row, or none if no row has an adapter.
+    /// The adapter of each row. Empty if no row has an adapter.
     pub(crate) fn by_row(&self) -> Vec<RowAdapter> {
         let rows = if self.runs.is_empty() { 0 } else { self.rows };
         (0..rows).map(|row| self.of_row(row).cloned()).collect()

@@ -59,14 +59,14 @@ pub struct SequenceChunk {
 /// The inputs of a forward pass.
 pub(crate) struct BatchInput {
     pub(crate) chunks: Vec<SequenceChunk>,
-    /// For each chunk.
+    /// The sliding-window page tables and state slots of each chunk.
     pub(crate) windows: Vec<WindowPages>,
     /// For each chunk, the preceding tokens that its n-grams need.
     pub(crate) history: Vec<Vec<u32>>,
     /// The residual stream `[n, residual_width]`, for layers that do not start the model.
     pub(crate) hidden: Option<Vec<f32>>,
     pub(crate) adapters: BatchAdapters,
-    /// One per chunk, or empty.
+    /// One per chunk, or empty if no chunk has a gate.
     pub(crate) gates: Vec<Option<Arc<CostGate>>>,
 }
 
@@ -121,7 +121,7 @@ pub fn check_tokens(config: &ModelConfig, used: usize, capacity: usize, tokens: 
 /// The state of a forward pass.
 pub struct Batch {
     pub(super) chunks: Vec<SequenceChunk>,
-    /// For each chunk.
+    /// The sliding-window page tables and state slots of each chunk.
     pub(super) windows: Vec<WindowPages>,
     /// The angles of the rows' positions, for each rotary embedding of the trunk.
     pub(super) angles: Vec<Angles>,
@@ -134,16 +134,16 @@ pub struct Batch {
     pub(crate) stream: Stream,
     /// The rows' n-gram embeddings, for each layer with a table.
     pub(super) ngrams: BTreeMap<usize, DeviceRows>,
-    /// A host copy of the stream's input, if it was read back with the routes.
+    /// A host copy of `stream.input`, if it has been read back.
     pub(super) normed_values: Option<Vec<f32>>,
-    /// Whether the host will read that input after the last layer.
+    /// Whether the host will read `stream.input` after the last layer.
     pub(crate) wants_final_rows: bool,
     /// The layer's routes, if they were chosen on the device.
     pub(super) on_device: Option<Routes>,
     /// The routes of earlier layers that ran entirely on the device. They move to `passed` once they are read back.
     pub(super) unread: Vec<(u16, Routes)>,
     pub(super) passed: Vec<(u16, Vec<Vec<Route>>)>,
-    /// Empty until they are read from the device, and once the batch has been through all layers.
+    /// The current layer's routes. Empty until they are read from the device, and after the last layer.
     pub(super) routes: Vec<Vec<Route>>,
     /// The rounding step of each row's expert outputs.
     pub(super) steps: Vec<SumStep>,
@@ -194,7 +194,7 @@ impl Batch {
         self.chunks.iter().flat_map(|chunk| &chunk.tokens).copied()
     }
 
-    /// The values of the stream's input.
+    /// The values of `stream.input`, on the host.
     pub(crate) fn normed_rows(&self, kernels: &dyn DynKernels) -> Vec<f32> {
         self.normed_values.clone().unwrap_or_else(|| kernels.download(self.stream.input.clone()))
     }
@@ -230,7 +230,7 @@ impl Batch {
     }
 
     /// Skips the experts of rows without requested logits, in the chunks for which `may` holds. In the last layer this
-    /// changes no result, since other rows see only their keys and values, which are already stored.
+    /// changes no result, since other rows depend only on the skipped rows' keys and values, which are already stored.
     pub(crate) fn spare_unwanted(&mut self, may: impl Fn(usize) -> bool) {
         let mut first = 0;
         for (index, chunk) in self.chunks.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! A gate that trades routing weight against the time spent waiting for expert hosts. Pure.
+//! A gate that trades routing weight against the time spent waiting for expert hosts. Does no I/O.
 //!
 //! A layer's calls run in parallel, so a row waits for its slowest host. Avoiding a host therefore pays only if the row
 //! gives up every expert that is at least as slow. The gate does that when the time saved exceeds the price of the

@@ -71,7 +71,7 @@ impl Embedding {
         Ok(Self::OnDisk(Stored { cols: weight.cols(), form }))
     }
 
-    /// Writes row `row` as f32 into `out` (one value a column).
+    /// Writes row `row` as f32 into `out`, which has one value per column.
     pub fn widen_row(&self, row: usize, out: &mut [f32]) -> Result<(), ReadError> {
         match self {
             Embedding::InMemory(weight) => weight.widen_row(row, out),

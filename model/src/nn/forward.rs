@@ -38,7 +38,7 @@ pub struct ForwardContext<'a> {
     pub kernels: &'a mut dyn DynKernels,
     pub trunk: &'a Trunk,
     pub cache: &'a mut KvCache,
-    /// `None` leaves every choice to the router.
+    /// The routing bias towards nearby experts, if any.
     pub gate_bias: Option<&'a GateBias>,
 }
 

@@ -19,7 +19,7 @@ pub(super) type Inputs = [DeviceRows; 4];
 /// For each recurrent layer, the inputs of consecutive rows and the position of the first.
 type Layers = BTreeMap<usize, (usize, Inputs)>;
 
-/// The journal of one session, which shares it with its batch.
+/// The journal of one session. Clones share it, so that the session's batch can write to it.
 #[derive(Clone, Default)]
 pub(crate) struct Journal(Arc<Mutex<Layers>>);
 
@@ -48,12 +48,13 @@ impl Journal {
 pub(super) struct Extended {
     pub(super) inputs: Inputs,
     pub(super) spans: Vec<StateSpan>,
-    /// The first row and the number of rows of each chunk itself, if any rows were added.
+    /// The first row and row count of each chunk within `inputs`, excluding its prefix. `None` if no chunk has a
+    /// prefix.
     pub(super) own_rows: Option<Vec<(usize, usize)>>,
 }
 
-/// Records the `inputs` of the chunks that have `journals`, and prepends their earlier rows. Those stay in the journal,
-/// so the batch can be dropped or repeated after any layer.
+/// Records the `inputs` of the chunks that have `journals`, and prepends their earlier rows. The earlier rows stay in
+/// the journal, so the batch can be dropped or repeated after any layer.
 pub(super) fn extend(
     kernels: &mut dyn DynKernels,
     layer: usize,

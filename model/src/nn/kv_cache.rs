@@ -73,7 +73,7 @@ impl Group {
 /// The device caches that a range of layers needs.
 #[derive(Debug)]
 pub(crate) struct CachePlan {
-    /// Pages in the full pool, whose page numbers exist even if no layer uses it.
+    /// Pages in the full-attention pool. Sessions are assigned its page numbers even if no layer uses the pool.
     pages: usize,
     page_tokens: usize,
     /// Slots in each recurrent group.
@@ -255,8 +255,8 @@ impl KvCache {
         }
     }
 
-    /// Lends `work` the main and side caches of `layer`, with the spans of `chunks`. In a recurrent layer's main cache,
-    /// a span's two pages are the slot to read, unless `past` is 0, and the slot to write.
+    /// Calls `work` with the main and side caches of `layer`, and the spans of `chunks`. In a recurrent layer's main
+    /// cache, a span's two pages are the slot to read (ignored if `past` is 0) and the slot to write.
     pub(super) fn with_layer<T>(
         &mut self,
         layer: usize,

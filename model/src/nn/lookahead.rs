@@ -15,7 +15,8 @@ use super::{
 pub(crate) struct LogitsAhead {
     /// The logits of the batch's current layer.
     pub own: Vec<f32>,
-    /// The logits of each requested layer, then, if requested, those of the next layer after its attention.
+    /// The logits of each requested layer. With `with_attention`, a last entry has those of the next MoE layer after
+    /// running its attention.
     pub later: Vec<Vec<f32>>,
 }
 
@@ -76,7 +77,8 @@ impl ForwardContext<'_> {
         LogitsAhead { own: later.remove(0), later }
     }
 
-    /// The routes in `layer`, with equal weights, if the trunk has that layer and it chooses experts by token.
+    /// The routes in `layer`, with equal weights, if the trunk has that layer and its router chooses experts by token
+    /// id.
     fn fixed_routes(&self, batch: &Batch, layer: usize) -> Option<Vec<Vec<Route>>> {
         let experts = self.trunk.spec.layers()[..self.trunk.range().end].get(layer)?.experts()?;
         let selector = self.trunk.selector(layer);

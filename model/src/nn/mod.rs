@@ -7,7 +7,7 @@
 //! | [`expert_call`] | a layer's request to its experts, as plain values |
 //! | [`embedding`], [`trunk`] | the weights that are not experts |
 //! | `ngrams` | the n-gram embeddings of a batch, read from disk |
-//! | [`adapter`] | LoRA adapters as kernels take them; the adapters of a batch's rows |
+//! | [`adapter`] | LoRA adapters packed for the kernels; the adapters of a batch's rows |
 //! | `blocks` | a layer's mixer, router and feed-forward block, for each executor |
 //! | `kv_cache`, `journal` | the caches of the layers; the inputs of recurrent layers for unverified rows |
 //! | [`batch`] | the state of a forward pass |

@@ -1,8 +1,9 @@
 //! Drafts tokens with a model's multi-token prediction (MTP) layer.
 //!
-//! The layer's input at a position is that position's token and the model's final row of the position before. It
-//! depends on no later token, so the layer's cache uses the model's page numbers, and is shared and rolled back with
-//! them. Nothing here changes a result of the model: a missing or stale row only makes drafts worse.
+//! The layer's input at a position is that position's token and the model's final hidden state at the previous
+//! position. It depends on no later token, so the layer's cache uses the model's page numbers, and is shared and rolled
+//! back with the model's pages. Nothing here changes the model's output: a missing or stale hidden state only makes
+//! drafts worse.
 
 mod final_rows;
 #[cfg(test)]
@@ -176,7 +177,8 @@ impl Mtp {
         }
         let scores = self.blocks.scores(kernels, self.layer, stream);
         let mut scores = kernels.download(scores);
-        // Scores may be non-finite: on a GPU, pages that were filled before this layer was loaded are uninitialized.
+        // Scores may be non-finite: on a GPU, this layer's cache is uninitialized for pages that the model filled
+        // before the layer was loaded.
         let routes = scores.iter().all(|score| score.is_finite()).then(|| selector.route(&mut scores))?;
         let work =
             routes.iter().map(|route| DeviceWork { expert: &self.experts[usize::from(route.expert)], rows: &[0] });
@@ -188,8 +190,8 @@ impl Mtp {
         Some(self.blocks.feed_forward(kernels, self.layer, stream, experts, &[]))
     }
 
-    /// The layer's input, from the chunks' tokens and each one's preceding final row in `before`. `None` if an
-    /// embedding cannot be read.
+    /// The layer's input, from the chunks' tokens. `before` has the final row of the position before each token. `None`
+    /// if an embedding cannot be read.
     fn enter(
         &self,
         kernels: &mut dyn DynKernels,
@@ -231,7 +233,7 @@ impl Mtp {
     }
 }
 
-/// The token with the highest logit and its probability; `None` if that is not a number.
+/// The token with the highest logit, and its probability. `None` if the probability is NaN.
 fn likeliest(mut logits: Vec<f32>) -> Option<(u32, f32)> {
     math::softmax(&mut logits);
     (0..).zip(logits).max_by(|a, b| a.1.total_cmp(&b.1)).filter(|(_, probability)| (0.0..=1.0).contains(probability))

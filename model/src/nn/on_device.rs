@@ -77,7 +77,8 @@ impl ForwardContext<'_> {
         launched
     }
 
-    /// Reads back the batch's output `rows`, if any, and the pending routes of the layers that it has passed.
+    /// Reads back the batch's output `rows`, if any, and the unread routes of the layers that ran entirely on the
+    /// device.
     pub(super) fn read_outputs(&mut self, batch: &mut Batch, rows: Option<DeviceRows>) -> Option<Values> {
         match self.kernels.routing() {
             Some(_) => self.read_last(batch, rows.as_ref()),
@@ -104,7 +105,8 @@ impl ForwardContext<'_> {
         values.pop()
     }
 
-    /// Begins to read `rows`. The routes of the layers that the batch has passed come in the same round trip.
+    /// Starts reading back `rows`. The same round trip fetches the unread routes of the layers that ran entirely on the
+    /// device.
     fn begin_read<'b>(&mut self, batch: &'b Batch, rows: impl IntoIterator<Item = &'b DeviceRows>) -> Read {
         let all: Vec<_> = batch.unread.iter().map(|(_, routes)| &routes.words).chain(rows).collect();
         let read = self.routing().read(&all);

@@ -20,7 +20,7 @@ impl Rope {
         Self::of(rotary, dims)
     }
 
-    /// For `dims` rotated values of a head.
+    /// A rotary embedding that rotates `dims` values of each head.
     pub(super) fn of(rotary: &Rotary, dims: usize) -> Self {
         Self { inverse_frequencies: rotary.frequencies(dims), attention_factor: rotary.magnitude() }
     }
@@ -58,7 +58,7 @@ impl Ropes {
         })
     }
 
-    /// By index.
+    /// The angles of `positions` for each embedding, in index order.
     pub(super) fn angles(&self, positions: &[usize]) -> Vec<Angles> {
         self.0.iter().map(|rope| rope.angles(positions.iter().copied())).collect()
     }

@@ -1,4 +1,4 @@
-//! A model's KL divergence at each wire precision, and the precision that a KL budget allows. Pure.
+//! A model's KL divergence at each wire precision, and the precision that a KL budget allows. Does no I/O.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -44,7 +44,7 @@ impl fmt::Display for KlBudget {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WireSetting {
-    /// The same for every model.
+    /// A mode that does not depend on the model.
     Mode(WireMode),
     /// [`WireMode::Auto`], limited to the precisions whose KL divergence for this model is within the budget.
     Budget(KlBudget),
@@ -108,7 +108,8 @@ impl WireCosts {
     pub(crate) const MEASURED: [WirePrecision; 4] =
         [WirePrecision::Bf16, WirePrecision::Bits(8), WirePrecision::Bits(6), WirePrecision::Bits(4)];
 
-    /// From the divergences at [`MEASURED`](Self::MEASURED). They grow geometrically as bits are dropped.
+    /// Takes the divergences at [`MEASURED`](Self::MEASURED) and interpolates the rest, assuming that they grow
+    /// geometrically as bits are dropped.
     pub(crate) fn measured([bf16, int8, int6, int4]: [f32; 4]) -> Self {
         let nats = [0.0, bf16, int8, (int8 * int6).sqrt(), int6, (int6 * int4).sqrt(), int4];
         Self(std::array::from_fn(|index| (DIVERGENCES[index].0, nats[index])))
@@ -119,7 +120,7 @@ impl WireCosts {
         Self(DIVERGENCES.map(|(precision, nats)| (precision, (nats * UNCALIBRATED) as f32)))
     }
 
-    /// By the name of the precision. Empty if the calibration overflowed.
+    /// The divergences, keyed by the name of the precision. Empty if the calibration overflowed.
     pub fn to_map(&self) -> BTreeMap<String, f32> {
         let is_valid = self.0.iter().all(|(_, nats)| nats.is_finite());
         self.0.iter().filter(|_| is_valid).map(|(precision, nats)| (precision.to_string(), *nats)).collect()

@@ -22,7 +22,7 @@ use super::score::Score;
 pub(super) enum Admission {
     /// Any entry that is not pinned; predicted ones last.
     Required,
-    /// Only entries with a lower score than this that are neither pinned nor predicted.
+    /// Only entries that are neither pinned nor predicted, and whose score is lower than this one.
     IfWorth(Score),
 }
 

@@ -1,8 +1,8 @@
 //! Eviction priorities from the predicted next use of each expert.
 //!
-//! Decoding visits the layers in a cycle. An expert's worth is its expected hits divided by the time that it occupies
-//! memory until then. An unlikely expert is therefore evicted just after its layer has run, not just before it runs
-//! again.
+//! Decoding visits the layers in a cycle. An expert's worth is its expected hits divided by the time that it would
+//! occupy memory to get them. An unlikely expert is therefore evicted just after its layer has run, not just before it
+//! runs again.
 
 use coel_weights::layout::ExpertId;
 
@@ -21,7 +21,7 @@ pub(super) struct Forecast {
     outlooks: Vec<Vec<Outlook>>,
     /// The layer that is being computed.
     current: usize,
-    /// The number of layers from the first with outlooks to the last.
+    /// The cycle length: the number of layers from the first that has outlooks to the last.
     cycle: usize,
 }
 

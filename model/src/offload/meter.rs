@@ -51,7 +51,7 @@ impl LayerRecall {
     }
 }
 
-/// GPU expert cache statistics under CPU offload. All zero if the engine has a single memory.
+/// GPU expert cache statistics under CPU offload. All zero if the engine has no separate GPU memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DeviceStats {
     /// Bytes of the GPU's memory that experts may take.
@@ -60,7 +60,7 @@ pub struct DeviceStats {
     pub experts: usize,
     /// Bytes of the experts on the GPU now.
     pub bytes: u64,
-    /// The part of `bytes` whose experts are also on disk.
+    /// The part of `bytes` taken by copies of disk-offloaded experts.
     pub on_disk_bytes: u64,
     /// Experts that were on the GPU when a layer needed them.
     pub hits: u64,
@@ -105,15 +105,15 @@ pub struct OffloadStats {
     pub on_disk: usize,
     /// The disk cache's memory budget.
     pub budget_bytes: u64,
-    /// Experts on disk that are in memory now.
+    /// Disk-offloaded experts that are cached in memory now.
     pub in_memory: usize,
-    /// The disk cache's current memory use. It briefly exceeds the budget after that is lowered.
+    /// The disk cache's current memory use. It can briefly exceed a budget that was just lowered.
     pub bytes_in_memory: u64,
     /// Whether the embedding table is on disk too, and read row by row.
     pub embedding_on_disk: bool,
-    /// Experts on disk that were in memory when a batch or a peer's call needed them.
+    /// Disk-offloaded experts that were in memory when a batch or a peer's call needed them.
     pub hits: u64,
-    /// Experts on disk that were not in memory when needed.
+    /// Disk-offloaded experts that were not in memory when needed.
     pub misses: u64,
     /// Prefetches of experts on disk.
     pub prefetched: u64,
@@ -129,7 +129,7 @@ pub struct OffloadStats {
 }
 
 impl OffloadStats {
-    /// Share of needed experts on disk that were in memory; 1 if none was needed.
+    /// The disk cache's hit rate; 1 if no expert was needed.
     pub fn hit_rate(&self) -> f64 {
         share(self.hits, self.hits + self.misses)
     }

@@ -17,10 +17,10 @@
 //!
 //! Dependencies: driver → policy → cache → score.
 //!
-//! Budgets are hard limits, because experts are read into preaccounted buffers and bypass the page cache. Results do
-//! not depend on the order of reads, because expert outputs are summed in fixed point. An expert that the CPU computes
-//! for a GPU may differ in its last bits, and the reply's usage then names the CPU's kernel class. This module knows
-//! nothing of sessions or peers.
+//! Budgets are hard limits, because experts are read into buffers that the budget counts, bypassing the page cache.
+//! Results do not depend on the order of reads, because expert outputs are summed in fixed point. The CPU's output for
+//! an expert may differ from the GPU's in the last bits, so a reply's usage names the CPU's kernel class if it was
+//! used. This module knows nothing of sessions or peers.
 
 use std::collections::HashMap;
 

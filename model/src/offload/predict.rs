@@ -2,8 +2,8 @@
 //!
 //! While a layer waits for experts, its partial output is passed through the next layer's attention to its router. That
 //! output comes from the shared expert and the resident experts, which are computed anyway. Lookahead needs no training
-//! or memory, and costs one attention while the layer waits for the disk. Predictions affect only what is prefetched.
-//! This module does no I/O.
+//! or memory, and costs one extra attention pass, which overlaps the wait for the disk. Predictions affect only what is
+//! prefetched. This module does no I/O.
 
 use super::meter::{LayerRecall, Tally};
 use crate::nn::{batch::Batch, forward::ForwardContext, outputs::LayerOutputs, router::Route};

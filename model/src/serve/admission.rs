@@ -1,4 +1,4 @@
-//! Admission control and preemption for the paged KV cache. Pure.
+//! Admission control and preemption for the paged KV cache. Does no I/O.
 //!
 //! [`Admission`] tracks each session's tokens and KV pages. Pages are allocated as a session grows, not reserved for
 //! its capacity.
@@ -8,10 +8,11 @@
 //! - A session waits for a prefix that another is prefilling, if that saves at least half of its own prefill.
 //! - A session may overtake one that waits for pages only by reserving its full capacity. A waiting session is
 //!   overtaken at most [`PASSES_MAX`] times.
-//! - When pages run out, the youngest session that can still grow is preempted, or else the youngest of all. The
-//!   oldest is never preempted, so it always finishes. Neither is a session in a batch.
+//! - When pages run out, the youngest session that can still grow is preempted, or else the youngest of all. The oldest
+//!   is never preempted, so it always finishes. A session is never preempted while it is in a batch.
 //! - A preempted session keeps its queue position, and recomputes whatever is no longer cached.
-//! - A page enters the prefix cache once its rows and all earlier ones were computed under a known expert arrangement.
+//! - A page enters the prefix cache once its rows and all earlier ones were computed under a known expert
+//!   *arrangement*, which identifies the kernel class and precision of every expert.
 //!
 //! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. A long request
 //! trades its oldest pages for new ones after every batch. If none is free, it waits or preempts like any session that
@@ -106,11 +107,12 @@ struct Pending {
     started: bool,
     /// Started at least once.
     begun: bool,
-    /// It preempted itself for lack of window pages. Readmitting it with shared pages would fail again at the same row.
+    /// Whether the request preempted itself for lack of window pages. Readmitting it with shared pages would fail again
+    /// at the same row.
     outgrew_shared: bool,
 }
 
-/// The arrangement that computed the rows after the cached pages.
+/// The arrangement under which the rows after the last cached page were computed.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Tail {
     #[default]
@@ -123,9 +125,9 @@ enum Tail {
 #[derive(Debug, Default)]
 struct Sequence {
     capacity: usize,
-    /// Sessions are ordered by this, and then by their ids.
+    /// Sessions are ordered by this, and then by their ids. A lower value counts as older.
     priority: u64,
-    /// The length that its prompt will reach, if that arrives in several requests.
+    /// The full length of the prompt, if it arrives in several requests.
     expected: usize,
     /// The longest prefix [match](Found::matching) so far, in tokens.
     matching: usize,
@@ -135,22 +137,22 @@ struct Sequence {
     cache_end: Option<usize>,
     /// See [`Terms::floor`].
     floor: Option<usize>,
-    /// It holds only the cached pages that it was resumed with, and has not been admitted yet.
+    /// Whether the session holds only the cached pages that it was resumed with, and has not been admitted yet.
     only_cached: bool,
     tokens: Vec<u32>,
     /// The number of tokens whose keys and values are in the KV cache.
     stored: usize,
     table: Tables,
-    /// The [key](Lineage::page_key) of each cached page that it has, or had before it was preempted.
+    /// The [key](Lineage::page_key) of each cached page that the session holds, or held before it was preempted.
     arrangements: Vec<u64>,
     tail: Tail,
     request: Option<Pending>,
     in_batch: bool,
     /// The session was dropped, and is removed when its batch ends.
     closed: bool,
-    /// Sessions that overtook it while it waited.
+    /// The number of sessions that overtook this one while it waited.
     passes: usize,
-    /// [`Admission::releases`] at its last attempt to be admitted.
+    /// The value of [`Admission::releases`] at the session's last attempt to be admitted.
     tried: u64,
     /// The pool that was exhausted at that attempt.
     shortage: Option<Shortage>,
@@ -215,14 +217,14 @@ impl Admission {
         Self::with_windows(kv_tokens, page_tokens, &[])
     }
 
-    /// With a further pool for each of `windows`.
+    /// Like [`new`](Self::new), with an additional pool for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
         let (evicted, sequences) = Default::default();
         Self { pages, role: Role::Whole, evicted, sequences, changed: false, releases: 1, preempted: 0 }
     }
 
-    /// With slots for recurrent layers, if there are any.
+    /// Adds state slots for recurrent layers if `has_state` is set.
     pub(crate) fn with_state(self, has_state: bool) -> Self {
         Self { pages: self.pages.with_state(has_state), ..self }
     }
@@ -290,8 +292,8 @@ impl Admission {
         }
     }
 
-    /// Replaces the pool with an empty one, while no session is in a batch. Returns the started requests, which wait
-    /// again.
+    /// Replaces the pool with an empty one. No session may be in a batch. Returns the started requests, which are
+    /// queued again.
     pub(crate) fn replace_pool(&mut self, kv_tokens: usize) -> Vec<RequestId> {
         let (mut sequences, mut stop) = (mem::take(&mut self.sequences), Vec::new());
         for sequence in sequences.values_mut() {
@@ -356,7 +358,8 @@ impl Admission {
         changes
     }
 
-    /// The chunk size for a session's next `rows`. Recurrent state can be saved only where a chunk ends.
+    /// The number of a session's next `rows` that go into one chunk. Recurrent state can be saved only where a chunk
+    /// ends, so the chunk may be shortened.
     pub(crate) fn chunk_rows(&self, session: SessionId, rows: usize) -> usize {
         let sequence = &self.sequences[&session];
         let rows = match sequence.floor.filter(|_| sequence.table.has_state()) {
@@ -447,7 +450,8 @@ impl Admission {
         self.pages.end(&mut sequence.table, sequence.stored);
         let settled = sequence.settled();
         if sequence.stored == sequence.tokens.len() {
-            // The window slides with the next request, so that rows of this batch can be rolled back for free.
+            // The window slides only at the next request, so that this batch's rows can be rolled back without
+            // recomputing.
             sequence.request.take_if(|request| request.started);
         } else if let Some(request) = sequence.request.as_mut().filter(|request| request.started)
             && self.pages.slide(&mut sequence.table, settled)
@@ -497,8 +501,8 @@ impl Admission {
     fn truncate(&mut self, sequence: &mut Sequence, past: usize) {
         let page_tokens = self.pages.page_tokens();
         if sequence.stored > past {
-            // If a window or recurrent state has moved on, nothing is left. The session is readmitted from the prefix
-            // cache.
+            // If a window or recurrent state has moved beyond `past`, no rows are kept. The session is then readmitted
+            // from the prefix cache.
             sequence.stored = self.pages.roll_back(&mut sequence.table, past);
             self.note_release();
         }
@@ -597,7 +601,8 @@ impl Admission {
             match youngest {
                 // This session is itself the victim.
                 _ if !is_oldest && youngest.is_none_or(|(grows, other, _)| (grows, other) < (true, rank)) => {
-                    // Other stages may need its rows. Older sessions take its pages when they need them.
+                    // In a pipeline, other stages may need its rows, so it waits instead. Older sessions preempt it
+                    // when they need its pages.
                     if self.role != Role::Whole {
                         sequence.shortage = Some(shortage);
                         return false;
@@ -613,7 +618,7 @@ impl Admission {
                     self.preempt(&mut other_sequence, stop);
                     self.sequences.insert(other, other_sequence);
                 }
-                // The victim is in a batch, and is preempted after it.
+                // The victim is in a batch, and is preempted once that batch ends.
                 _ => return false,
             }
         }

@@ -32,9 +32,10 @@ pub(super) struct BatchEntry {
     pub(super) watch: bool,
     /// The number of trailing rows that are unverified drafts.
     pub(super) drafts: usize,
-    /// For each draft, last first, the (row, expert) pairs computed remotely. Empty if there are none.
+    /// The number of remotely computed (row, expert) pairs of each draft, starting from the last draft. Empty if there
+    /// are none.
     pub(super) drafts_elsewhere: Vec<u64>,
-    /// Some expert was not computed by its usual host.
+    /// Whether any expert was computed by a fallback instead of its usual host.
     pub(super) has_fallback: bool,
     pub(super) advanced: Advanced,
     pub(super) routes: Routes,
@@ -74,7 +75,8 @@ pub(super) fn each_route(
     }
 }
 
-/// Counts a layer's routes, except those of drafts. Their sessions count them once they are accepted.
+/// Counts a layer's routes, except those of drafts. A draft's routes are counted by its session once the draft is
+/// accepted.
 pub(super) fn count_routes(entries: &[BatchEntry], layer: u16, mut routes: &[Vec<Route>], counts: &mut RoutedRows) {
     for entry in entries {
         counts.add(layer, &routes[..entry.chunk.rows - entry.drafts]);

@@ -49,9 +49,9 @@ const PROMPT_ROWS_BESIDE: usize = 64;
 const DECODE_ROWS_KEPT: usize = 32;
 /// Time without a batch after which an idle session is preempted, to break a deadlock.
 ///
-/// Sessions that fit the full pool together may not fit a window pool or the state slots, and one caller may own them
-/// all. In a pipeline, two sessions can each hold pages that the other waits for. A decoding session returns much
-/// sooner than this.
+/// Sessions that fit the full-attention pool together may not fit a window pool or the state slots. If one caller owns
+/// them all, none of them would ever close. In a pipeline, two sessions can each hold pages that the other waits for. A
+/// decoding session sends its next request much sooner than this.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
 
 /// The worker's next action after a turn.
@@ -67,7 +67,7 @@ pub(super) enum Turn {
 struct OpenRequest {
     session: SessionId,
     options: SessionOptions,
-    /// Position of its first token. Earlier ones may need recomputing.
+    /// Position of its first token. Earlier positions may need recomputing.
     past: usize,
     /// Position after its last token.
     end: usize,
@@ -86,7 +86,7 @@ pub(super) struct Batches {
     /// Round-robin order: the batch that has waited longest is first.
     in_flight: VecDeque<InFlightBatch>,
     next_id: u64,
-    /// No new batch starts, but those in flight finish.
+    /// While set, no new batch starts, but those in flight finish.
     paused: bool,
     /// A resume waits here while a cancelled request of its session is still in a batch.
     resumes: Vec<(Resume, JobReply<Resumed>)>,
@@ -94,7 +94,7 @@ pub(super) struct Batches {
     saved_rows: Option<SavedRows>,
     /// The time since which an idle session has blocked a request without any batch running.
     blocked_since: Option<Instant>,
-    /// For sessions that have drafts in recurrent layers.
+    /// The journals of sessions that have drafts in recurrent layers.
     journals: BTreeMap<SessionId, Journal>,
     load: Load,
 }
@@ -172,15 +172,15 @@ impl Batches {
         }
     }
 
-    /// A session's output rows at `positions`, and the lineage of everything that it holds. `None` if some are missing.
-    /// The last stage has no rows.
+    /// A session's output rows at `positions`, and the lineage of all the rows that it holds. `None` if some positions
+    /// are not stored. The last stage saves no rows, and returns an empty list.
     pub(super) fn saved(&self, session: SessionId, positions: Range<usize>) -> Option<(Vec<f32>, Lineage)> {
         let (table, key) = self.admission.stored(session, positions.end)?;
         let rows = self.saved_rows.as_ref().map(|saved| saved.read(table, positions));
         Some((rows.unwrap_or_default(), self.state.lineage(key)))
     }
 
-    /// A session's pages, if it holds `positions`.
+    /// A session's page table, if it stores its first `positions` positions.
     pub(super) fn pages(&self, session: SessionId, positions: usize) -> Option<&[u32]> {
         Some(self.admission.stored(session, positions)?.0)
     }
@@ -290,7 +290,7 @@ impl Batches {
     /// Fails every request, and clears all batches and KV pages. Sessions stay open. The caller must release the
     /// batches' claims.
     pub(super) fn fail_all(&mut self, error: impl Fn() -> EngineError) {
-        // The old scheduler may count requests as in flight that are in no batch.
+        // Replace the scheduler, which may count requests as in flight although they are in no batch.
         self.scheduler = Scheduler::new(self.scheduler.limits());
         self.in_flight.clear();
         self.admission.reset();
@@ -307,8 +307,8 @@ impl Batches {
         !self.in_flight.is_empty()
     }
 
-    /// Starts over with an empty pool, while no batch is in flight. Requests wait for pages again, or fail if they no
-    /// longer fit.
+    /// Replaces the pool with an empty one. No batch may be in flight. Requests wait for pages again, or fail if they
+    /// no longer fit.
     pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
         self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
         self.saved_rows.iter_mut().for_each(SavedRows::clear);
@@ -514,7 +514,7 @@ impl OpenRequest {
         }
     }
 
-    /// The receiver may have been dropped.
+    /// Replies with `error`, unless the receiver was dropped.
     fn fail(self, error: EngineError) {
         let _ = self.reply.send(Err(error));
     }

@@ -104,11 +104,11 @@ pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), Str
     }
 }
 
-/// The kernels of `executor` on a [selected](super::device::select) device. On the CPU they use `threads` threads, or
-/// one per core if that is 0. An emulated device computes nothing, and ignores the executor.
+/// Opens the kernels of `executor` on a [selected](super::device::select) device. On the CPU they use `threads`
+/// threads, or one per core if that is 0. An emulated device computes nothing, and ignores the executor.
 ///
 /// # Errors
-/// Why the device does not open.
+/// A message, if the device cannot be opened.
 pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Result<Box<dyn DynKernels>, String> {
     supports(executor, device)?;
     if let Some(gpu) = device.gpu() {
@@ -139,10 +139,10 @@ pub(crate) fn retire_this_thread(device: Device) {
     device.gpu().into_iter().for_each(reclaim::retire_this_thread);
 }
 
-/// The current memory of a resolved GPU, after reclaiming that of stopped engines. `None` for other devices, and if the
-/// driver does not report it or does not respond.
+/// The current memory of a resolved GPU, after reclaiming the memory of stopped engines. `None` for other devices, and
+/// if the driver does not report its memory or does not respond.
 pub fn memory(device: Device) -> Option<DeviceMemory> {
-    /// Querying these again would leak a thread each time.
+    /// Devices whose query timed out. Querying them again would leak a thread each time.
     static UNRESPONSIVE: Mutex<Vec<Device>> = Mutex::new(Vec::new());
     let unresponsive = || UNRESPONSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let gpu = device.gpu().filter(|_| probe(device).is_ok() && !unresponsive().contains(&device))?;

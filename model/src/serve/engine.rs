@@ -172,7 +172,7 @@ impl Engine {
         &self.footprint
     }
 
-    /// Whether the compute thread has ended, by a fault or because it was [shut down](Self::shut_down).
+    /// Whether the compute thread has ended, because of a fault or a [shutdown](Self::shut_down).
     pub fn is_stopped(&self) -> bool {
         self.queue.is_closed()
     }
@@ -232,7 +232,7 @@ impl Engine {
         stats
     }
 
-    /// Selects the expert predictor, and loads and saves the trained one.
+    /// The handle for selecting the expert predictor, and for loading and saving the trained one.
     pub fn predictor(&self) -> &PredictorHandle {
         &self.queue.state.predictor
     }
@@ -274,9 +274,9 @@ impl Engine {
         self.queue.state.busy.is_busy(Instant::now())
     }
 
-    /// Whether verifying drafts gives the same logits as single steps. This is false on burn, and with a wire format
-    /// that depends on the call. Under CPU offload, an expert's last bits depend on the device that has it, with or
-    /// without drafts.
+    /// Whether verifying drafts gives the same logits as single steps. This is false with the burn executor, and with a
+    /// wire format that depends on the call. CPU offload is not taken into account: there, the last bits of an expert's
+    /// output depend on the device that computes it, with or without drafts.
     pub fn is_batch_invariant(&self) -> bool {
         self.queue.state.is_batch_invariant()
     }
@@ -332,8 +332,8 @@ impl Engine {
         self.queue.state.set_source(source);
     }
 
-    /// Loads the trunk from the blobs of its parts: exact, base, or base and refine. Bytes are used in place on the
-    /// CPU.
+    /// Loads the trunk from the blobs of its parts. Each part has an exact blob, a base slice, or base and refine
+    /// slices. On the CPU, the bytes are used in place.
     pub async fn load_trunk(&self, parts: Vec<impl Into<PartBlobs>>) -> Result<(), EngineError> {
         let parts = parts.into_iter().enumerate();
         let parts = parts.map(|(index, blobs)| Tensors::parse_part(blobs.into(), &format!("trunk part {index}")));
@@ -498,7 +498,7 @@ impl Engine {
         Ok(SessionId(self.next_session.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Divides decoding sessions into `stages` batches, so that every stage of their route has one to compute. The
+    /// Divides decoding sessions into `stages` batches, so that every stage of their route has a batch to compute. The
     /// default is 1 for an engine that runs all layers, and 2 for any other.
     pub fn set_pipeline_depth(&self, stages: usize) {
         self.queue.state.set_pipeline_depth(stages);
@@ -521,8 +521,8 @@ impl Engine {
         self.sum_adapted_experts(call, format, &[]).await
     }
 
-    /// Like [`sum_experts`](Self::sum_experts), with an adapter entry for each row, or no entries. An adapter needs
-    /// only the call's layer.
+    /// Like [`sum_experts`](Self::sum_experts), with LoRA adapters. `adapters` has one entry per row, or is empty. An
+    /// adapter needs only the call's layer.
     pub async fn sum_adapted_experts(
         &self,
         call: ExpertCall,

@@ -43,7 +43,7 @@ pub enum EngineError {
     Call(String),
     #[error("the compute thread cannot be started: {0}")]
     Start(String),
-    /// The job failed. The compute thread continues, or later jobs report why it could not.
+    /// The job failed. The compute thread continues if it can recover; otherwise later jobs report its fault.
     #[error("the compute thread panicked during this request: {0}")]
     Panicked(String),
     /// The compute thread has ended permanently.

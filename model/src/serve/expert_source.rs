@@ -21,14 +21,14 @@ pub trait ExpertSource: Send + Sync {
     /// precision. Called for every batch.
     fn arrangement(&self) -> Arrangement;
 
-    /// The token fusion and pruning for a prompt that begins now: the first advance of a
-    /// [`Session`](super::session::Session). It is ignored unless pages and batches hold whole
+    /// The token fusion and pruning for a prompt that begins now. A prompt is the first advance of a
+    /// [`Session`](super::session::Session). The result is ignored unless pages and batches hold whole
     /// [windows](crate::lossy::WINDOW_TOKENS), as they do by default.
     fn reduction(&self) -> Reduction {
         Reduction::OFF
     }
 
-    /// Whether a row travels with the same precision in any call. Drafts are verified only if so.
+    /// Whether a row's wire precision is independent of the call that it is in. Drafts are verified only if so.
     fn is_batch_invariant(&self) -> bool {
         true
     }
@@ -73,7 +73,7 @@ pub struct ExpertOutputs {
 pub struct Share {
     /// The host's kernel class and precision, or `None` if it was this machine.
     pub elsewhere: Option<String>,
-    /// The host was a fallback for the usual one, so its outputs must not enter the prefix cache.
+    /// Whether the host was a fallback for the usual one. Its outputs must then not enter the prefix cache.
     pub is_fallback: bool,
     pub slots: Vec<u32>,
 }

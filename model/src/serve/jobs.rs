@@ -94,8 +94,8 @@ pub(crate) enum Job {
     Wake,
 }
 
-/// A change that invalidates every page of the KV pool. It is made between batches, and sessions are recomputed after
-/// it.
+/// A change that invalidates every page of the KV pool. It is applied between batches, and sessions are then
+/// recomputed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reconfiguration {
     ResizeKv { tokens: usize },
@@ -126,7 +126,7 @@ impl JobQueue {
         self.state.watchdog.unless_hung(asked).await.unwrap_or_else(|| Err(self.state.stopped()))
     }
 
-    /// Drafts of the MTP layer; none on any failure.
+    /// Requests drafts from the MTP layer. Returns an empty list on any failure.
     pub(crate) async fn propose(&self, session: SessionId, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
         if !self.state.has_mtp() || token as usize >= self.state.config.vocab_size {
             return Vec::new();

@@ -25,7 +25,7 @@ impl Lineage {
         Self(hash(causes).max(2))
     }
 
-    /// Derives a distinct lineage for the same input computed under `cause`.
+    /// Mixes `cause` into this lineage. `UNCACHEABLE` stays unchanged.
     pub(super) fn under(self, cause: &impl Hash) -> Self {
         if self == Self::UNCACHEABLE { self } else { Self::of(&(self, cause)) }
     }

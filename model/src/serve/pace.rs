@@ -1,4 +1,4 @@
-//! Estimates expert throughput while serving. Pure: durations are arguments.
+//! Estimates expert throughput while serving. It reads no clock: durations are arguments.
 //!
 //! [`Pace`] corrects the startup benchmark for other programs, thermal throttling and concurrent requests. It uses
 //! exponential moving averages, so no single call has much weight.
@@ -20,11 +20,11 @@ const PROMPT_ROWS: f64 = 16.0;
 /// The experts computed in one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Work {
-    /// Their number, in routed-expert widths.
+    /// The number of experts, in units of a routed expert's width.
     pub experts: f64,
     /// Their bytes, by precision.
     pub bytes: [f64; 3],
-    /// Rows that passed through them, by precision.
+    /// The rows computed, by precision. Each is weighted by its expert's relative width.
     pub rows: [f64; 3],
 }
 
@@ -41,9 +41,9 @@ impl Work {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
     measured: Option<ExpertSpeed>,
-    /// Decode bandwidth in bytes, by precision.
+    /// Weight bytes read per second in decode, by precision.
     reading: [Recent; 3],
-    /// Prefill rate in rows, normalized to exact weights.
+    /// Rows per second in prefill, normalized to exact weights.
     rows: Recent,
     /// Speedup of Q4 and Q8 weights over exact ones.
     pub(crate) prefill_speedup: [f64; 2],

@@ -32,7 +32,7 @@ impl PageTable {
 /// The prefix-cache key: everything that a page's contents depend on.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Contents {
-    /// The cache number of the previous page; 0 for the first page of a sequence.
+    /// The [`Cached::number`] of the previous page; 0 for the first page of a sequence.
     after: u64,
     /// See [`EngineState::arrangement`](super::state::EngineState::arrangement).
     arrangement: u64,
@@ -47,7 +47,7 @@ impl Contents {
 
 #[derive(Debug)]
 struct Cached<T> {
-    /// Unique, and never reused.
+    /// Identifies this cache entry. A number is never reused.
     number: u64,
     contents: Arc<Contents>,
     note: T,
@@ -165,7 +165,8 @@ impl<T> Pages<T> {
         self.cache_contents(table, index, Contents { after, arrangement, tokens: tokens.into() }, note);
     }
 
-    /// Like [`cache`](Self::cache), for a page whose contents a `key` from another pool [identifies](Self::cached).
+    /// Like [`cache`](Self::cache), but identifies the page by `key`, the [key](Self::cached) of a page in another
+    /// pool.
     pub(super) fn cache_under(&mut self, table: &mut PageTable, index: usize, key: u64, note: T) {
         self.cache_contents(table, index, Contents::of_key(key), note);
     }
@@ -187,7 +188,7 @@ impl<T> Pages<T> {
         self.pages[page as usize].cached = Some(Cached { number: self.clock, contents, note, unused: 0 });
     }
 
-    /// Whether the `index`-th page of a table is cached: it must not be written.
+    /// Whether page `index` of a table is cached, and therefore read-only.
     pub fn is_cached(&self, table: &PageTable, index: usize) -> bool {
         table.0.get(index).is_some_and(|page| self.number(*page).is_some())
     }
@@ -214,7 +215,7 @@ impl<T> Pages<T> {
         (cached.number, &cached.note)
     }
 
-    /// Whether a page still has this [key](Self::cached).
+    /// Whether the page with this [key](Self::cached) is still cached.
     pub(super) fn is_current(&self, key: u64) -> bool {
         self.numbers.contains(&key)
     }
@@ -244,7 +245,7 @@ impl<T> Pages<T> {
         }
     }
 
-    /// Evicts the least recently used page, or the oldest minor one.
+    /// Evicts the least recently used page, or the oldest minor page if those exceed their [share](MINOR_SHARE).
     fn evict(&mut self) -> u32 {
         let minor = self.minor.first().filter(|_| self.minor.len() * MINOR_SHARE > self.unused.len());
         let oldest = minor.and_then(|at| self.unused.remove_entry(at)).or_else(|| self.unused.pop_first());

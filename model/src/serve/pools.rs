@@ -1,9 +1,10 @@
 //! The pools of an engine: pages for full attention and for each sliding window, and slots for recurrent layers.
 //!
-//! The full pool has a page for every position of a session, and identifies prefixes for all pools: a window page is
-//! cached under the full page of the same positions. In a window pool, a session holds only the pages from the start of
-//! its window onwards, and at most [`Window::session_pages`]. A prefix is a hit only if the window pages at its end are
-//! still cached, and recurrent layers have a [snapshot](super::state_pool) there.
+//! The *full pool* serves full attention. It has a page for every position of a session, and identifies prefixes for
+//! all pools: a window page is cached under the key of the full-pool page for the same positions. In a window pool, a
+//! session holds only the pages from the start of its window onwards, and at most [`Window::session_pages`]. A prefix
+//! is a hit only if the window pages at its end are still cached, and recurrent layers have a
+//! [snapshot](super::state_pool) there.
 //!
 //! One long reply would flush the small pool of a [costly](Window::is_costly) window. That pool therefore prefers to
 //! keep the pages before a session's [forks](Forks).
@@ -108,7 +109,7 @@ impl Pools {
         Self { windows: windows.into_iter().map(pool).collect(), full, state: None }
     }
 
-    /// With slots for recurrent layers, if there are any.
+    /// Adds state slots for recurrent layers if `has_state` is set.
     pub(super) fn with_state(self, has_state: bool) -> Self {
         let size = StateSlots::for_tokens(self.full.total() * self.page_tokens());
         Self { state: has_state.then(|| StatePool::new(size, self.page_tokens())), ..self }
@@ -248,8 +249,8 @@ impl Pools {
         }
     }
 
-    /// Ends a batch that computed up to `position`. Its full pages must already be [cached](Self::cache) where
-    /// possible.
+    /// Ends a batch that computed up to `position`. The pages that it filled must already be [cached](Self::cache)
+    /// where possible.
     pub(super) fn end(&mut self, tables: &mut Tables, position: usize) {
         if tables.state.as_mut().is_some_and(|table| !table.end_tentative(position)) {
             self.commit(tables, position);

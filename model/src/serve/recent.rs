@@ -1,4 +1,4 @@
-//! An exponential moving average of throughput. Pure: times are arguments.
+//! An exponential moving average of throughput. It reads no clock: times are arguments.
 //!
 //! The average expires after a long pause, because old samples say little about a device or link.
 

@@ -22,7 +22,7 @@ pub struct SessionOptions {
     pub adapter: RowAdapter,
     /// Replaces the router's choice of experts.
     pub(super) gate: Option<Arc<CostGate>>,
-    /// A session sets this when its prompt arrives.
+    /// The prompt's fusion and pruning, which the session sets on its first advance.
     pub(super) prompt: Option<ReducedPrompt>,
     is_uncached: bool,
     pub(super) continues: Option<PromptTreatment>,
@@ -42,7 +42,8 @@ impl SessionOptions {
         self
     }
 
-    /// For a session that recomputes an `earlier` one, reply included: it fuses and prunes exactly the same rows.
+    /// Makes the session fuse and prune exactly the same rows as an `earlier` one, whose prompt and reply it
+    /// recomputes.
     #[must_use]
     pub fn continuing(mut self, earlier: Option<PromptTreatment>) -> Self {
         self.continues = earlier;
@@ -71,7 +72,7 @@ impl SessionOptions {
 /// A request's admission parameters, besides its tokens.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
-    /// Lower is older. Sessions of equal priority are ordered by their ids.
+    /// A lower value counts as older. Sessions of equal priority are ordered by their ids.
     pub(crate) priority: u64,
     /// Lineage of the input, including the [options](SessionOptions::lineage).
     pub(crate) upstream: Lineage,
@@ -80,7 +81,7 @@ pub(crate) struct Terms {
     pub(crate) cache_end: Option<usize>,
     /// See [`Verify::floor`]. The prefix cache, sliding windows and committed recurrent state never advance past it.
     pub(crate) floor: Option<usize>,
-    /// The number of trailing rows to compute even if they are cached. The last row always is.
+    /// The number of trailing rows to compute even if they are cached. The last row is always computed.
     pub(crate) sampled: usize,
 }
 
@@ -108,7 +109,7 @@ pub(crate) struct Advance {
     /// Position of the first new token.
     pub(crate) past: usize,
     pub(crate) tokens: Vec<u32>,
-    /// A row for each token, where the engine does not have the model's first layer.
+    /// The hidden row of each token, if the engine does not have the model's first layer.
     pub(crate) rows: Option<Vec<f32>>,
     pub(crate) kind: StepKind,
 }

@@ -96,9 +96,9 @@ pub struct Resumed {
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Ran {
-    /// It has logits only on the last stage.
+    /// Contains logits only on the last stage.
     pub advanced: Advanced,
-    /// `[tokens, residual_width]`, or nothing on the last stage.
+    /// The output rows, `[tokens, residual_width]`. Empty on the last stage.
     pub rows: Vec<f32>,
     /// Lineage of all rows that the session has returned or held since it was resumed.
     pub lineage: Lineage,

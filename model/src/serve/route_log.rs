@@ -14,7 +14,7 @@ pub(super) struct RouteLog {
     verified: usize,
     /// Unconfirmed rows with their positions, ascending. The engine has not counted them.
     drafts: VecDeque<(usize, Row)>,
-    /// The latest final rows. Those beyond [`CHUNK_ROWS`] are dropped if nobody takes them.
+    /// The latest final rows that have not been taken yet. Only the last [`CHUNK_ROWS`] are kept.
     decoded: VecDeque<Row>,
 }
 
@@ -29,7 +29,7 @@ impl RouteLog {
         self.drafts.retain(|(at, _)| *at < position);
     }
 
-    /// Counts the drafts among the session's first `verified` rows.
+    /// Adds the drafts among the session's first `verified` rows to the engine's routing counts.
     pub(super) fn confirm(&mut self, verified: usize, state: &EngineState) {
         self.verified = self.verified.max(verified);
         let accepted = self.drafts.partition_point(|(position, _)| *position < verified);
@@ -42,7 +42,8 @@ impl RouteLog {
         self.decoded.drain(..self.decoded.len().saturating_sub(CHUNK_ROWS));
     }
 
-    /// Takes the `routes` of the last rows of a step up to `end`. The engine has counted those before `verified`.
+    /// Records the `routes` of the last rows of a step that ends at `end`. The engine has already counted the rows
+    /// before `verified`.
     pub(super) fn record(&mut self, routes: Routes, end: usize, verified: usize, state: &EngineState) {
         self.confirm(verified.min(end), state);
         let rows = routes.iter().map(Vec::len).max().unwrap_or(0);

@@ -36,7 +36,7 @@ impl SavedRows {
         }
     }
 
-    /// The rows of `positions`, all of which were written.
+    /// The rows at `positions`, which must all have been written.
     pub(super) fn read(&self, table: &[u32], positions: Range<usize>) -> Vec<f32> {
         let mut rows = Vec::with_capacity(positions.len() * self.width);
         for (page, values) in positions.map(|position| self.locate(table, position)) {

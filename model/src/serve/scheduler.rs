@@ -1,4 +1,4 @@
-//! Forms batches from queued requests, with chunked prefill. Pure: the time is an argument.
+//! Forms batches from queued requests, with chunked prefill. It reads no clock: the time is an argument.
 //!
 //! Callers submit row counts, take batches from [`Scheduler::next`], and report how each ended. A batch reads every
 //! weight once for all its rows, so it includes every ready request that fits: decode first, then prefill chunks.
@@ -30,8 +30,8 @@ mod pipeline;
 const FEW_ROWS: usize = 8;
 /// The minimum prefill chunk. A smaller one would read all weights for very little work.
 const PREFILL_CHUNK_MIN: usize = 16;
-/// Bounds on the wait for returning sessions, which is half the last batch's duration. The minimum covers handing over
-/// a token on a busy machine, and the maximum is imperceptible.
+/// Bounds on the wait for sessions to submit their next token, which is half the last batch's duration. The minimum
+/// covers passing a token between threads on a busy machine, and the maximum is imperceptible.
 const BATCH_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 const BATCH_TIMEOUT_MAX: Duration = Duration::from_millis(10);
 
@@ -70,7 +70,7 @@ struct QueuedRequest {
     session: SessionId,
     /// Rows remaining.
     rows: usize,
-    /// Its last batch failed with other requests in it, so it is retried alone.
+    /// Whether it is retried alone, because its last batch failed with other requests in it.
     alone: bool,
     /// Every chunk but the last has a multiple of this many rows.
     multiple: usize,
@@ -113,8 +113,8 @@ impl Limits {
         let mut chunks = Vec::new();
         let mut left = room - PREFILL_CHUNK_MIN.min(beside).min(room / 2);
         for request in few {
-            // Strict FIFO: a request that does not fit is first next time. Only the first is split, if the limit is
-            // tiny.
+            // Strict FIFO: a request that does not fit goes first in the next batch. Only the first request is ever
+            // split, which happens if the row limit is tiny.
             let rows = if chunks.is_empty() { request.rows.min(left) } else { request.rows };
             if rows == 0 || rows > left {
                 break;
@@ -129,7 +129,7 @@ impl Limits {
     }
 }
 
-/// Divides `room` rows among the first few of `long`, max-min fairly.
+/// Divides `room` rows among the first few prompts in `long`, with max-min fairness.
 fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
     let mut sharing: Vec<&QueuedRequest> = long.iter().take((room / PREFILL_CHUNK_MIN).max(1)).copied().collect();
     sharing.sort_by_key(|request| request.rows);
@@ -298,7 +298,8 @@ impl Scheduler {
                     self.expected.insert(request.session, now + timeout);
                     done.push(chunk.request);
                 }
-                // The next stage is waiting for this chunk. A longer request would hold up all others.
+                // The next stage is waiting for this request, so finish it first. A request longer than a batch does
+                // not get this priority, since it would delay all others.
                 rows if self.pipeline.is_some() && rows <= self.limits.rows => {
                     self.waiting.insert(0, QueuedRequest { rows, alone: false, ..request });
                 }

@@ -82,7 +82,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let (config, layer) = (spec.config(), &spec.layers()[layer]);
     let floats = |values: usize| 4 * values as u64;
     let per_row = |values: usize| floats(CHUNK_ROWS * values);
-    // The input of a matmul is kept in 8 bits too, with a scale for each group.
+    // The input of a matmul also has an int8 copy, with a scale for each group.
     let input = |values: usize| per_row(values) / 16 * 21;
     let (width, outputs) = match &layer.feed_forward {
         FeedForward::Sparse(experts) => {
@@ -150,7 +150,7 @@ mod tests {
             let buffers = Footprint::of_spec(&spec).buffer_bytes(CHUNK_ROWS);
             (overhead_bytes(&Pools::cuda(card_gib << 30), ExecutorKind::Tuned, &spec) + buffers) >> 20
         };
-        // A 6 GiB card has pages of 24, 96 and 384 MiB. Only the large model's attention needs one of the last.
+        // A 6 GiB card has pages of 24, 96 and 384 MiB. Only the large model's attention needs a 384 MiB page.
         assert!((24 + 16..384).contains(&mib(small, 6)), "{}", mib(small, 6));
         assert!((24 + 96 + 384 + 256..1024).contains(&mib(large, 6)), "{}", mib(large, 6));
         assert!(mib(large, 12) > mib(large, 6));

@@ -52,7 +52,8 @@ impl Session {
         self.options.prompt.map(|_| self.reduced)
     }
 
-    /// For a session that [continues](SessionOptions::continuing) this one. It is known after the first advance.
+    /// The fusion and pruning of this session's prompt, to pass to [`SessionOptions::continuing`]. It is known after
+    /// the first advance.
     pub fn prompt_treatment(&self) -> PromptTreatment {
         PromptTreatment(self.options.prompt)
     }
@@ -68,9 +69,9 @@ impl Session {
         Ok((ran.advanced, ran.routes))
     }
 
-    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Drafts stay out of the prefix
-    /// cache and the routing counts until a later step or [`confirm`](Self::confirm) declares them final. Replacing
-    /// them recomputes nothing.
+    /// Truncates the session to `position`, and computes `tokens` from there. Drafts stay out of the prefix cache and
+    /// the routing counts until a later step or [`confirm`](Self::confirm) declares them final. Replacing drafts does
+    /// not recompute earlier rows.
     ///
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     pub async fn verify(&mut self, position: usize, tokens: &[u32], verify: Verify) -> Result<Verified, EngineError> {
@@ -83,7 +84,7 @@ impl Session {
         Ok(step)
     }
 
-    /// Declares the first `verified` of the tokens that the session holds final.
+    /// Marks the session's first `verified` tokens as final.
     pub fn confirm(&mut self, verified: usize) {
         self.routes.confirm(verified.min(self.used), &self.queue.state);
     }

@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ExecutorKind {
-    /// coel's own kernels. A row has the same bits alone and in any batch.
+    /// coel's own kernels. A row's result is bit-identical whether it is computed alone or in any batch.
     #[default]
     Tuned,
     /// burn's tensor operations. The last bits of a result may depend on its batch.
     Burn,
 }
 
-/// Text that names no [`ExecutorKind`].
+/// The error from parsing an unknown [`ExecutorKind`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an executor; expected tuned or burn")]
 #[non_exhaustive]
@@ -64,7 +64,7 @@ impl EngineSetup {
         Self { layers: Some(layers), ..self }
     }
 
-    /// For an engine that only holds experts and serves calls to them. It has no trunk and no KV pool.
+    /// Configures an engine that only holds experts and serves calls to them. It has no trunk and no KV pool.
     pub fn without_layers(self) -> Self {
         self.with_layers(0..0)
     }

@@ -26,7 +26,8 @@ use crate::nn::batch::{DecodeError, Want, check_tokens};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StageError {
-    /// The session lacks earlier positions and cannot recompute them. [`StageSession::resume`] tells what is left.
+    /// The session lacks earlier positions and cannot recompute them. [`StageSession::resume`] reports how many are
+    /// still held.
     #[error("the session's KV cache was evicted")]
     Evicted,
     #[error(transparent)]
@@ -60,7 +61,7 @@ impl StageSession {
         }
     }
 
-    /// The most tokens that it can hold.
+    /// The maximum length, in tokens.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
@@ -69,7 +70,7 @@ impl StageSession {
         self.queue.state.layers()
     }
 
-    /// The number of positions that were computed or found. The engine may have evicted them since.
+    /// The number of positions that were computed or found in the prefix cache. The engine may have evicted them since.
     pub fn held(&self) -> usize {
         self.tokens.len()
     }
@@ -84,9 +85,9 @@ impl StageSession {
         self.lineage
     }
 
-    /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets the rest. It computes
-    /// nothing and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all of
-    /// `tokens`, which are final.
+    /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and discards the rest. It
+    /// computes nothing and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all
+    /// of `tokens`, which must not include drafts.
     ///
     /// Held positions yield no logits, so leave out the tokens whose logits are needed. The first stage ignores
     /// `upstream`.
@@ -106,15 +107,15 @@ impl StageSession {
         Ok(resumed)
     }
 
-    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Every stage but the first also
-    /// takes the previous stage's `rows` for them, with their lineage. Only the last stage reads `want`.
+    /// Truncates the session to `position`, and computes `tokens` from there. Every stage but the first also takes the
+    /// previous stage's `rows` for these tokens, with their lineage. Only the last stage reads `want`.
     ///
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     ///
     /// # Errors
-    /// [`StageError::Evicted`] if a later stage was preempted or cannot roll back to `position`: it is inside a cached
-    /// page, behind a sliding window, or has no recurrent state. [`EngineError::Call`] if the input is of the wrong
-    /// kind for this stage.
+    /// [`StageError::Evicted`] if a stage other than the first was preempted or cannot roll back to `position`. A
+    /// rollback fails if the position is inside a cached page, is behind a sliding window, or has no recurrent state.
+    /// [`EngineError::Call`] if the input is of the wrong kind for this stage.
     pub async fn run(
         &mut self,
         position: usize,
@@ -150,7 +151,7 @@ impl StageSession {
         Ok(step)
     }
 
-    /// Declares the first `verified` of the [held](Self::held) tokens final.
+    /// Marks the first `verified` [held](Self::held) tokens as final.
     pub fn confirm(&mut self, verified: usize) {
         self.routes.confirm(verified.min(self.tokens.len()), &self.queue.state);
     }

@@ -82,7 +82,7 @@ pub(crate) struct Accounts {
     pub(crate) mtp_bytes: u64,
     /// Resident experts.
     pub(crate) in_memory: BTreeMap<ExpertId, HeldExpert>,
-    /// Their total size.
+    /// The total size of the resident experts.
     pub(crate) in_memory_bytes: u64,
     /// Experts on disk, loaded on demand.
     pub(crate) on_disk: BTreeMap<ExpertId, HeldExpert>,
@@ -92,8 +92,8 @@ pub(crate) struct Accounts {
     layers: Range<usize>,
     /// The number of held experts in these layers.
     held_count: usize,
-    /// XOR of the hashes of their ids, precisions and sizes. The size distinguishes two quantizations with the same
-    /// label.
+    /// XOR of the hashes of those experts' ids, precisions and sizes. The size distinguishes two quantizations with the
+    /// same label.
     held_hash: u64,
     held_changes: u64,
 }
@@ -137,7 +137,7 @@ struct Locked {
     trunk_identity: u64,
     /// Sessions that were dropped since the compute thread last asked, each with the number of its final rows.
     closed: Vec<(SessionId, usize)>,
-    /// The last panic of the compute thread that it survived.
+    /// The message of the last panic that the compute thread survived.
     panicked: Option<String>,
     /// The fault that ended the compute thread.
     fault: Option<String>,
@@ -285,7 +285,8 @@ impl EngineState {
         Arrangement { id: bias.map_or(id, |bias| hash(&(id, bias))), changes }
     }
 
-    /// The fusion and pruning for a prompt that begins now. An engine with all of its experts has nothing to save.
+    /// The fusion and pruning for a prompt that begins now. Off if the engine holds all its experts, since it sends no
+    /// rows.
     pub(crate) fn reduction(&self) -> Reduction {
         let EngineOptions { page_tokens, rows_max, .. } = self.options;
         let has_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;

@@ -1,19 +1,20 @@
-//! Allocates slots for recurrent state, and caches snapshots of it. Pure.
+//! Allocates slots for recurrent state, and caches snapshots of it. Does no I/O.
 //!
 //! Recurrent state cannot be truncated, and a step that overwrote it could not be repeated. A batch therefore reads a
 //! session's committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch
 //! succeeds. Until the next batch begins, the first slot can still undo that batch.
 //!
 //! A batch with drafts is *tentative*, and commits nothing. Its inputs to the recurrence go into a
-//! [journal](crate::nn::journal), from which later batches replay the rows that are kept.
+//! [journal](crate::nn::journal), from which later batches replay the accepted rows.
 //!
 //! A slot that is committed at the end of a cached page becomes a *snapshot*, under the key of that page. It is never
-//! written again, and any session with the same prefix can continue from it. Slots are large, so few snapshots survive:
+//! written again, and any session with the same prefix can continue from it. Slots are large, so only a few snapshots
+//! are kept, and *minor* ones tend to be evicted before *major* ones:
 //!
 //! | Snapshot | Rank | Serves |
 //! |---|---|---|
 //! | shortly before the end of a prompt | major | the next turn, if the template rewrites the reply; a repeated prompt |
-//! | where a prompt leaves the cached pages | major | a shared system prompt |
+//! | where a prompt diverges from the prefix cache | major | a shared system prompt |
 //! | a session's latest | minor, and major once the session ends | the next turn, if the template keeps the reply; failover |
 //! | one every [`STRIDE`] tokens, [thinned](StatePool::thin) later | minor | a prefix that ends anywhere else |
 
@@ -21,10 +22,10 @@ use std::ops::Range;
 
 use coel_common::slots::StateSlots;
 
-/// The most tokens between two snapshots of a session, while slots last.
+/// The most tokens between two snapshots of a session, as long as enough slots are free.
 const STRIDE: usize = 256;
-/// The next turn may render this many of a prompt's last tokens differently: the assistant's header, or an opening
-/// `<think>`.
+/// The next turn may render this many of a prompt's last tokens differently, such as the assistant's header or an
+/// opening `<think>`.
 const PROMPT_MARGIN: usize = 16;
 /// Cutting a chunk for a snapshot costs one more pass over the weights, so it has to save at least this many tokens.
 const GAIN_MIN: usize = 64;
@@ -33,7 +34,7 @@ const MINOR_SHARE: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
 struct Snapshot {
-    /// The [key](super::pages::Pages::cached) of the full page that ends where this state is.
+    /// The [key](super::pages::Pages::cached) of the full-pool page that ends at this state's position.
     key: u64,
     is_major: bool,
     used_at: u64,
@@ -58,7 +59,7 @@ struct Mark {
 /// The positions at which other prompts are likely to diverge from a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Forks {
-    /// The position at which it diverged from the prefix cache.
+    /// The position at which the session diverged from the prefix cache.
     pub(super) cached: usize,
     pub(super) prompt_end: usize,
 }
@@ -82,17 +83,18 @@ pub(super) enum Pass {
 /// A session's slots.
 #[derive(Debug, Default)]
 pub(super) struct StateTable {
-    /// Whether two slots are reserved for it. Until then, it has at most the snapshot that it found.
+    /// Whether two slots are reserved for the session. Until then, it holds at most the snapshot that it found in the
+    /// cache.
     is_running: bool,
     /// The number of tokens that `committed` covers.
     position: usize,
-    /// `None` at position 0.
+    /// The slot with the committed state. `None` at position 0.
     committed: Option<u32>,
-    /// The slot that its batch writes, or else the one that its latest batch read.
+    /// The slot that the session's current batch writes, or else the one that its latest batch read.
     other: Option<u32>,
     /// Start position of its latest batch, while that batch can be undone.
     undo: Option<usize>,
-    /// The rows after `position` that are in the session's journal.
+    /// The number of rows after `position` that are in the session's journal.
     journaled: usize,
     /// Whether its current or latest batch has drafts.
     is_tentative: bool,
@@ -105,11 +107,12 @@ pub(super) struct StateTable {
     replaced: Option<Mark>,
     /// The position of the last snapshot that was not dropped.
     kept: usize,
-    /// The minor snapshots that it kept during prefill, in order. Some may be evicted or major by now.
+    /// The minor snapshots that the session kept during prefill, in order. Some may have been evicted or promoted to
+    /// major since.
     of_prompt: Vec<Mark>,
     /// The minor snapshots that it kept during decode.
     of_reply: Vec<Mark>,
-    /// The key of the last snapshot that it made major.
+    /// The key of the last snapshot that the session promoted to major.
     major: Option<u64>,
 }
 
@@ -129,7 +132,7 @@ impl StateTable {
         [self.committed.unwrap_or(write), write]
     }
 
-    /// The last position up to `limit` that it can go back to.
+    /// The last position up to `limit` that the session can roll back to.
     pub(super) fn reachable(&self, limit: usize) -> Option<usize> {
         let journaled = limit.clamp(self.position, self.position + self.journaled);
         [Some(journaled), self.undo].into_iter().flatten().find(|position| *position <= limit)
@@ -180,14 +183,14 @@ impl StatePool {
         self.running < self.size.sessions()
     }
 
-    /// Whether a session can continue from the end of the page with this key. Waiting sessions may pin only as many
-    /// slots as running ones can spare.
+    /// Whether a session can continue from the end of the page with this key. Sessions that are not running yet may pin
+    /// only the slots that are not reserved for running ones.
     pub(super) fn offers(&self, key: u64) -> bool {
         let awaited = || self.slots.iter().filter(|slot| slot.waiting > 0).count();
         self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || awaited() < self.size.snapshots())
     }
 
-    /// A table at the end of the pages with these `keys`, the last of which the pool [offers](Self::offers).
+    /// A table positioned at the end of the pages with these `keys`. The pool must [offer](Self::offers) the last key.
     pub(super) fn find(&mut self, keys: &[u64]) -> StateTable {
         let position = keys.len() * self.page_tokens;
         let mut table = StateTable { position, kept: position, ..StateTable::default() };
@@ -203,7 +206,7 @@ impl StatePool {
         table
     }
 
-    /// Reserves a table's slots, if it has not yet. The pool must [have space](Self::has_space).
+    /// Reserves a table's slots, unless they are already reserved. The pool must [have space](Self::has_space).
     pub(super) fn start(&mut self, table: &mut StateTable) {
         if std::mem::replace(&mut table.is_running, true) {
             return;
@@ -230,8 +233,8 @@ impl StatePool {
         position - position % self.page_tokens
     }
 
-    /// Allocates the slot that a running table's batch of these `rows` will write. `is_cached` tells whether a page
-    /// still has a key.
+    /// Allocates the slot that a running table's batch of these `rows` will write. `is_cached` tells whether the page
+    /// with a given key is still cached.
     pub(super) fn begin(
         &mut self,
         table: &mut StateTable,
@@ -328,7 +331,8 @@ impl StatePool {
         }
     }
 
-    /// The least valuable slot that is in no table. Running tables have at most two each, so there is one.
+    /// The least valuable slot that is in no table. Running tables hold at most two slots each, so such a slot always
+    /// exists.
     fn evict(&self, is_cached: impl Fn(u64) -> bool) -> usize {
         let unused = || self.slots.iter().enumerate().filter(|(_, slot)| slot.tables == 0);
         let minors = unused().filter(|(_, slot)| !slot.is_major()).count();
@@ -340,9 +344,9 @@ impl StatePool {
         unused().min_by_key(|(_, slot)| value(slot)).expect("a slot is reserved for every batch").0
     }
 
-    /// If the `oldest` slot is a minor snapshot of the table's own prompt, picks which of that prompt's snapshots to
-    /// evict instead. With plain LRU, a long question or reply would displace all snapshots of the system prompt before
-    /// it.
+    /// If the `oldest` slot is a minor snapshot of the table's own prompt, picks another of the table's minor snapshots
+    /// to evict instead. With plain LRU, a long question or reply would displace all snapshots of the system prompt
+    /// that precedes it.
     fn thin(&self, table: &mut StateTable, oldest: usize) -> Option<usize> {
         let is_spare = |slot: usize| self.slots[slot].tables == 0 && !self.slots[slot].is_major();
         table.of_prompt.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));

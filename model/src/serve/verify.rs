@@ -28,7 +28,7 @@ pub struct Verify {
     pub verified: usize,
     /// The number of trailing rows whose logits are returned. Only the last stage reads this.
     pub sampled: usize,
-    /// As in [`Want::Top`](crate::nn::batch::Want::Top), for each of them.
+    /// As in [`Want::Top`](crate::nn::batch::Want::Top), for each sampled row.
     pub top: Option<usize>,
 }
 
@@ -36,7 +36,7 @@ pub struct Verify {
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Verified {
-    /// Without logits and routes.
+    /// The step's result, without logits and routes.
     pub ran: Ran,
     /// The logits and shortlist of each sampled row. A draft also has its own `pairs_elsewhere`.
     pub sampled: Vec<Advanced>,

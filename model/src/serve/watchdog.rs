@@ -87,7 +87,8 @@ pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
 struct Step {
     /// Time beyond the limit that this step may take.
     grace: Duration,
-    /// The ticks since it began. A process that is suspended does not tick, so that time does not count.
+    /// The time since the step began, summed over ticks. A suspended process does not tick, so that time does not
+    /// count.
     taken: Duration,
 }
 

@@ -71,7 +71,7 @@ pub(super) fn start_with(
     }
     let (ready, started) = sync_mpsc::channel();
     let run = move || {
-        // An emulated device sleeps, and must wake on time.
+        // An emulated device simulates compute by sleeping and must wake on time, so it keeps its priority.
         let yielding = (state.options.low_priority && !matches!(device, Device::Emulated { .. })).then(|| {
             lower_priority();
             Yielding::new(device, &state)
@@ -178,7 +178,7 @@ fn run(
     }
     // Reject new jobs before dropping the device, which can be slow if it is lost.
     queue.close();
-    // Unlike dropping the queue, this also waits for jobs that are being sent.
+    // Drain the queue. Unlike dropping it, this also waits for jobs that are still being sent.
     while block_on(queue.recv()).is_some() {}
     let state = worker.executor.state();
     state.watchdog.rest();
@@ -211,7 +211,7 @@ struct Worker {
     remote_calls: RemoteCalls,
     /// The reply to a disk cache resize, which is sent once the cache fits its new budget.
     shrinking: Option<JobReply<()>>,
-    /// Applied once no batch is in flight.
+    /// Pending changes, which are applied once no batch is in flight.
     reconfigurations: VecDeque<(Reconfiguration, JobReply<()>)>,
 }
 

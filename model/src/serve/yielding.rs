@@ -17,8 +17,8 @@ pub(super) struct Yielding {
     guest: Guest,
     is_foreground: bool,
     threads: usize,
-    /// The maximum thread count, if the pool can be resized. Tuned CPU kernels can be: they own no tensors, and their
-    /// results do not depend on the thread count.
+    /// The maximum thread count, if the thread pool can be resized. That is the case for the tuned CPU kernels, which
+    /// own no tensors and whose results do not depend on the thread count.
     resizes_up_to: Option<usize>,
 }
 
@@ -34,7 +34,7 @@ impl Yielding {
         Self { guest: Guest::new(is_tuned || !on_cpu), is_foreground: false, threads, resizes_up_to }
     }
 
-    /// To be called between two rounds.
+    /// Pauses and resizes the thread pool as the load of other programs requires. Call it between two rounds.
     pub(super) fn give_way(&mut self, executor: &mut Executor) {
         let state = executor.state();
         self.guest.give_way(self.threads, |paused| {
@@ -47,7 +47,7 @@ impl Yielding {
         }
         let threads_max = if is_foreground { usize::MAX } else { self.guest.threads_max() };
         let threads = self.resizes_up_to.map_or(self.threads, |most| most.min(threads_max));
-        // macOS and Windows yield by priority instead of pauses. A new pool inherits it.
+        // macOS and Windows yield by priority instead of by pausing. A new thread pool inherits the priority.
         let has_new_priority = priority::switch_to(if is_foreground { NICE_FAIR } else { NICE_LOW });
         let needs_new_pool = has_new_priority && self.resizes_up_to.is_some();
         if std::mem::replace(&mut self.threads, threads) != threads || needs_new_pool {

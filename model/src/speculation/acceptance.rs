@@ -1,23 +1,24 @@
-//! Tracks a drafter's acceptance rate, and pauses it when drafting does not pay off. Pure.
+//! Tracks a drafter's acceptance rate, and pauses the drafter when it does not pay off.
 
 use super::costs::{Costs, Median};
 
 /// Learning rate and range of the log-odds correction.
 const BIAS_RATE: f32 = 0.2;
 const BIAS_RANGE: (f32, f32) = (-8.0, 3.0);
-/// The hit rate is a running mean. These are the weight of its prior and its maximum span, in drafts.
+/// The weight of the hit rate's prior, and the maximum span of its running mean, both in drafts.
 const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
 const HIT_RATE_ASSUMED: f32 = 0.7;
 /// The most drafts that a model is asked for at once.
 const DRAFTS_MAX: usize = 8;
-/// An unprofitable drafter gets this many calls between pauses. The first includes catching up with the sequence.
+/// An unprofitable drafter gets this many calls between pauses. The first call is slow, since the drafter must catch up
+/// with the sequence.
 const TRIAL_CALLS: usize = 4;
 /// The length of the first pause, in tokens. Each further pause is twice as long.
 const PAUSE_TOKENS: usize = 48;
 
 /// The statistics of one drafter in one completion.
 pub(super) struct Acceptance {
-    /// Added to the log-odds that the drafter states.
+    /// A correction that is added to the log-odds of the drafter's own probabilities.
     bias: f32,
     hit_rate: f32,
     drafts: f32,
@@ -42,8 +43,8 @@ impl Default for Acceptance {
 }
 
 impl Acceptance {
-    /// The probability that a draft is accepted if those before it are. `stated` is the drafter's own, and may be any
-    /// value.
+    /// The probability that a draft is accepted, given that those before it are. `stated` is the drafter's own
+    /// probability, which may be out of range or NaN.
     pub fn chance(&self, stated: f32) -> f32 {
         let stated = if stated > 0.001 { stated.min(0.995) } else { 0.001 };
         stated / (stated + (1.0 - stated) * (-self.bias).exp())

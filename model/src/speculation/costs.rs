@@ -1,10 +1,10 @@
-//! A cost model for verification windows, which picks the size with the most tokens per second. Pure; times are in
-//! seconds.
+//! A cost model for verification windows, which picks the size with the most tokens per second. It reads no clock.
+//! Times are in seconds.
 
 use std::collections::VecDeque;
 
-/// The cost of a second row relative to the first, until it is measured. This is about right for a small MoE model on a
-/// CPU.
+/// The default *slope*: the cost of a second row relative to the first, until it is measured. This is about right for a
+/// small MoE model on a CPU.
 const SLOPE_ASSUMED: f32 = 0.4;
 const SLOPE_MIN: f32 = 0.02;
 /// Later rows cost less, because they share experts with earlier ones.
@@ -42,11 +42,11 @@ impl Median {
 #[derive(Clone, Copy)]
 pub(super) struct Pass {
     pub rows: usize,
-    /// Summed over the stages.
+    /// Compute time, summed over the stages.
     pub compute: f32,
     /// Compute time of the slowest stage.
     pub slowest: f32,
-    /// Round-trip time, unless it was queued behind another window.
+    /// Round-trip time. `None` if the pass was queued behind another window.
     pub latency: Option<f32>,
 }
 
@@ -92,15 +92,16 @@ impl Measurements {
                 self.slope.add(SLOPE_ASSUMED);
             }
         } else if let Some(step) = self.step.get().filter(|_| load <= 1) {
-            // Rows also take time on slow links, and a stage cannot compute a window ahead as it can a single step.
+            // Use the latency if it exceeds the compute time: extra rows take time on slow links, and a stage can
+            // compute a single step ahead of time, but not a window.
             let cost = pass.latency.zip(self.link.get()).map_or(compute, |(latency, link)| compute.max(latency - link));
             self.slope.add(slope_of(cost / step, pass.rows).max(SLOPE_MIN));
             self.single_passes = 0;
         }
     }
 
-    /// `None` until a single row has been measured. With `overlaps`, a window can be sent before the previous one is
-    /// answered.
+    /// The current cost estimates, or `None` until a single-row pass has been measured. With `overlaps`, a window can
+    /// be sent before the previous one is answered.
     pub fn costs(&self, load: usize, overlaps: bool) -> Option<Costs> {
         let (step, slope, link, share) = (self.step.get()?, self.slope.get()?, self.link.get()?, self.share.get()?);
         let is_probe = slope > 2.0 * SLOPE_ASSUMED && self.single_passes >= PROBE_PASSES && load <= 1;
@@ -112,7 +113,7 @@ impl Measurements {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Costs {
-    /// The compute time of a single row, in the batches that it currently shares.
+    /// The compute time of a single-row pass, under the current load.
     step: f32,
     slope: f32,
     rows_max: usize,
@@ -126,12 +127,13 @@ pub(super) struct Costs {
 }
 
 impl Costs {
-    /// For a window that no other will follow.
+    /// The costs of a window that no other window overlaps.
     pub fn serial(self) -> Self {
         Self { overlaps: false, ..self }
     }
 
-    /// Extra rows delay every session in the batch, so their cost is multiplied by the load.
+    /// The compute time of a window of `rows`. Extra rows delay every session in the batch, so their cost is multiplied
+    /// by the load.
     fn compute(&self, rows: usize) -> f32 {
         let batch = |rows| relative_cost(self.slope, rows);
         self.step * (1.0 + self.load as f32 * (batch(self.load + rows - 1) / batch(self.load) - 1.0))
@@ -157,8 +159,8 @@ impl Costs {
         best.1
     }
 
-    /// Whether to send another window while windows of `in_flight` rows are pending. `reach` is the probability that it
-    /// will still be valid.
+    /// Whether to send another window while windows of `in_flight` rows are pending. `reach` is the probability that
+    /// all drafts before the new window are accepted.
     pub fn may_follow(&self, in_flight: &[usize], reach: f32) -> bool {
         let queued: f32 = in_flight.iter().map(|rows| self.share * self.compute(*rows)).sum();
         let would_idle = in_flight.first().is_none_or(|oldest| queued <= FILL * (self.compute(*oldest) + self.link));
@@ -174,7 +176,7 @@ pub(super) mod tests {
         Pass { rows, compute, slowest: compute / 2.0, latency: Some(compute + link) }
     }
 
-    /// Two equal stages, on which a step takes 1 and a second row `slope` more.
+    /// Measurements of two equal stages, on which a step takes 1 s and a second row `slope` more.
     pub fn measured(slope: f32, link: f32) -> Measurements {
         let mut measurements = Measurements::default();
         measurements.add(pass(1, 1.0, link), 1);

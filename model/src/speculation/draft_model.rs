@@ -34,9 +34,10 @@ use crate::{
     text::{model::TextModel, tokenizer::Tokenizer},
 };
 
-/// The size of the KV cache. A session that would outgrow it starts again from half as many tokens.
+/// The size of the KV cache. A session that would outgrow it restarts from the latest half of its context.
 const CONTEXT_TOKENS: usize = 2048;
-/// Tokens sampled to compare two vocabularies. Every request does that, and a missed difference costs only speed.
+/// The number of tokens sampled to compare two vocabularies. Every request compares them, and a missed difference costs
+/// only speed.
 const SAMPLED_TOKENS: usize = 1024;
 /// Tolerance for vocabulary differences, since models of one family differ in their padding and special tokens.
 const DIFFERING_PERCENT_MAX: usize = 1;
@@ -47,10 +48,10 @@ const LOGIT_RANGE: f32 = 12.0;
 #[derive(Clone, Copy, Debug)]
 pub struct DraftSetup {
     pub device: Device,
-    /// 0 is one per physical core.
+    /// 0 means one per physical core.
     pub threads: usize,
     pub low_priority: bool,
-    /// The flag that limits the device's memory, and its bytes.
+    /// The name of the command-line flag that limits the device's memory, and the limit in bytes.
     pub budget: Option<(&'static str, u64)>,
 }
 
@@ -113,8 +114,10 @@ impl DraftModel {
         self.bytes
     }
 
+    /// Checks that the vocabulary matches the `target` model's.
+    ///
     /// # Errors
-    /// Describes how its vocabulary differs from the `target` model's. The message starts with `--draft`.
+    /// Describes how the vocabularies differ. The message starts with `--draft`.
     pub fn check(&self, target: &Tokenizer) -> Result<(), String> {
         let (own_size, target_size) = (self.vocab_size, target.vocab_size());
         let mut differing = self.samples.iter().filter(|(token, text)| target.token_bytes(*token) != text);
@@ -129,7 +132,7 @@ impl DraftModel {
         Err(format!("--draft cannot be used for a model with another vocabulary: {difference}"))
     }
 
-    /// A drafter for one completion of the `target` model, if that passes [`check`](Self::check).
+    /// A drafter for one completion of the `target` model. `None` if [`check`](Self::check) fails.
     pub fn drafter(&self, target: &Tokenizer) -> Option<Box<dyn Drafter>> {
         self.check(target).ok()?;
         Some(Box::new(ModelDrafter { model: self.clone(), session: None, start: 0, held: Vec::new() }))
@@ -138,7 +141,7 @@ impl DraftModel {
 
 struct ModelDrafter {
     model: DraftModel,
-    /// Present once this completion has taken the model.
+    /// Set once this completion has exclusive use of the model.
     session: Option<Session>,
     /// The position in the completion at which the session begins.
     start: usize,
@@ -160,7 +163,7 @@ impl ModelDrafter {
             *session = engine.open_session(capacity)?;
             (self.start, self.held) = (request.verified.saturating_sub(capacity / 2), Vec::new());
         }
-        // A token that only the target has is replaced by the last one here.
+        // Clamp token ids that only the target's vocabulary has.
         let mut tokens: Vec<_> =
             request.tokens[self.start..].iter().map(|token| (*token).min(*vocab_size as u32 - 1)).collect();
         let common = self.held.iter().zip(&tokens).take_while(|(held, token)| held == token).count();

@@ -2,7 +2,7 @@
 
 use std::{future::ready, pin::Pin};
 
-/// Tokens, each with its probability given those before it.
+/// A future of draft tokens, each with its probability given those before it.
 pub type Drafting<'a> = Pin<Box<dyn Future<Output = Vec<(u32, f32)>> + Send + 'a>>;
 
 #[derive(Clone, Copy, Debug)]
@@ -19,14 +19,15 @@ pub struct DraftRequest<'a> {
 
 /// Proposes the next tokens of one completion. Many tokens may pass between calls.
 pub trait Drafter: Send {
-    /// A drafter that fails returns nothing.
+    /// Drafts the tokens that follow the request's. Returns an empty list on failure.
     fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a>;
 
-    /// Receives the drafts that the backend proposed for `position` and after.
+    /// Receives the drafts that the backend proposed, which start at `position`.
     fn offer(&mut self, _position: usize, _proposed: Vec<(u32, f32)>) {}
 }
 
-/// The MTP layer runs where the hidden rows are, so its drafts arrive with the previous window's verdict.
+/// Relays the MTP layer's drafts. The layer runs on the last stage, which has the hidden rows, so its drafts arrive
+/// with the previous window's verdict.
 #[derive(Default)]
 pub(super) struct Mtp {
     position: usize,

@@ -1,4 +1,4 @@
-//! Suffix lookup: drafts what followed earlier occurrences of the sequence's last tokens.
+//! Suffix (prompt) lookup: drafts the tokens that followed earlier occurrences of the sequence's suffix.
 //!
 //! Occurrences vote on each token, and a longer match has more weight. Hash chains find them, so the work for a draft
 //! does not grow with the context.

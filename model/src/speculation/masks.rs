@@ -1,9 +1,10 @@
-//! A grammar mask for each row in flight, from a copy of the reply's constraint that runs ahead over the drafts.
+//! Computes a grammar mask for each row in flight, using a copy of the reply's constraint that runs ahead over the
+//! drafts.
 
 use crate::text::grammar::{Allowed, Constraint};
 
 pub(crate) struct Masks {
-    /// `None` after a grammar error. If the reply reaches that token, its own constraint reports the error.
+    /// `None` after a grammar error. If the reply reaches that token, the reply's own constraint reports the error.
     constraint: Option<Constraint>,
     /// The latest row's mask. `None` before the first row, whose token the constraint has already accepted.
     latest: Option<Allowed>,

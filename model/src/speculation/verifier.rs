@@ -16,15 +16,15 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub struct Verifier {
     pub vocab: usize,
-    /// The most drafts in flight, which its sessions share.
+    /// The most drafts in flight, which the backend's sessions share.
     pub unverified_max: usize,
-    /// The most positions that it holds.
+    /// The most positions that the session can hold.
     pub capacity: usize,
-    /// Sessions on its busiest engine, this one included.
+    /// Sessions on the backend's busiest engine, this one included.
     pub load: usize,
     pub has_mtp: bool,
-    /// Set if it accepts several windows at a time: the compute time of its latest pass summed over all stages, and on
-    /// the slowest stage.
+    /// Set if the backend accepts several windows at a time. The values are the compute time of its latest pass summed
+    /// over all stages, and that of the slowest stage.
     pub stages: Option<(Duration, Duration)>,
 }
 

@@ -25,9 +25,10 @@ use crate::text::{
 
 /// Enough to fill a few stages behind slow links.
 const WINDOWS_MAX: usize = 8;
-/// With more sessions, a batch already shares its weights, and a draft costs about as much as a token.
+/// Speculation is off above this many sessions. A batch then already amortizes its weight reads, so a draft costs about
+/// as much as a token.
 const LOAD_MAX: usize = 4;
-/// If lookup is this likely to have the next token, no model is asked.
+/// If lookup's first draft is at least this likely to be accepted, the draft model or MTP layer is not asked.
 const CONFIDENT: f32 = 0.75;
 /// Drafting stops below these probabilities, by drafter. Lookup's is lower because it is nearly free.
 const FLOORS: [f32; 2] = [0.05, 0.3];
@@ -61,20 +62,20 @@ struct Guess {
 #[derive(Clone, Copy)]
 struct Shape {
     rows: usize,
-    /// The number of MTP drafts to return with its verdict. They follow its last sample, so no window can be sent after
-    /// it.
+    /// The number of MTP drafts to return with the window's verdict. They follow its last sample, so no other window
+    /// can be sent before that verdict arrives.
     proposals: usize,
 }
 
 /// The pass that is being timed.
 struct Timed {
     rows: usize,
-    /// `None` if it was sent behind another.
+    /// `None` if it was queued behind another window.
     sent_at: Option<Instant>,
     proposing: Duration,
 }
 
-/// The speculation of one completion.
+/// The speculative decoding state of one completion.
 pub struct Speculation {
     is_on: bool,
     uses_mtp: bool,
@@ -82,7 +83,7 @@ pub struct Speculation {
     drafters: [Box<dyn Drafter>; 2],
     records: [Acceptance; 2],
     measurements: Measurements,
-    /// As of the latest plan, if that could speculate.
+    /// The costs as of the latest plan. `None` if that plan could not speculate.
     costs: Option<Costs>,
     timed: Option<Timed>,
     /// The `verified` tokens, then the drafts in flight.
@@ -100,7 +101,7 @@ impl Speculation {
         Self { is_on: false, ..Self::on() }
     }
 
-    /// With suffix lookup, and the MTP layer if the backend has one.
+    /// Enables speculation with suffix lookup, and with the MTP layer if the backend has one.
     pub fn on() -> Self {
         Self {
             is_on: true,
@@ -127,7 +128,7 @@ impl Speculation {
         self
     }
 
-    /// Passes and drafters are timed with `clock`. With a simulated one, the same request has the same windows.
+    /// Times passes and drafters with `clock`. With a simulated clock, the windows of a request are deterministic.
     #[must_use]
     pub fn with_clock(self, clock: fn() -> Instant) -> Self {
         Self { clock, ..self }
@@ -216,7 +217,7 @@ impl Speculation {
         self.measurements.add(pass, verifier.load);
     }
 
-    /// Whether to send another window, which is valid if the first `guesses` are right.
+    /// Whether to send another window, which is useful only if the first `guesses` guesses are accepted.
     fn may_send(&self, costs: Costs, guesses: usize) -> bool {
         let windows = || self.in_flight.iter().chain(&self.planned);
         let Some(last) = windows().next_back() else { return true };
@@ -225,7 +226,7 @@ impl Speculation {
         last.proposals == 0 && rows.len() < WINDOWS_MAX && costs.may_follow(&rows, reach)
     }
 
-    /// The drafts of lookup or of the model, whichever promise more tokens.
+    /// The drafts of lookup or of the model, whichever have more expected accepted tokens.
     async fn draft(&mut self, costs: Costs, count: usize) -> Vec<Guess> {
         let found = self.ask(LOOKUP, count).await;
         let wanted = if self.uses_mtp { count } else { self.records[MODEL].wanted(costs, self.verified).min(count) };
@@ -247,7 +248,7 @@ impl Speculation {
         drafts.into_iter().take(count).map(|(token, stated)| Guess { token, stated, drafter }).collect()
     }
 
-    /// Plans windows over the first `room` guesses, and returns which guesses they add.
+    /// Plans windows over the first `room` guesses, and returns the range of guesses that the new windows cover.
     fn split(&mut self, costs: Costs, verifier: &Verifier, room: usize) -> Range<usize> {
         let chances: Vec<_> = self.guesses.iter().map(|guess| self.chance(guess)).collect();
         let (room, rows_max) = (room.min(chances.len()), score_rows_max(verifier.vocab).min(WINDOW_ROWS_MAX));
@@ -267,8 +268,8 @@ impl Speculation {
         self.drafts_in_flight()..covered
     }
 
-    /// Sends the planned rows for which there are `masks`. If no window is in flight then, the caller runs an ordinary
-    /// step.
+    /// Returns the planned windows, cut to the rows for which there are `masks`, and records them as in flight. If no
+    /// window is in flight afterwards, the caller runs an ordinary step.
     pub(crate) fn send(&mut self, sequence: &Sequence, masks: Vec<Option<Allowed>>) -> Vec<Window> {
         let sent_at = self.is_idle().then(self.clock);
         let (mut masks, mut windows) = (masks.into_iter(), Vec::new());

@@ -1,8 +1,8 @@
 //! Makes compute threads yield the CPU to other programs, as a [`Throttle`] decides.
 //!
-//! A nice value counts only within one autogroup or cgroup and cannot be undone, and lowering the group's weight would
-//! also slow heartbeats and the user's shell. So the threads pause by themselves, between two steps, where they hold no
-//! lock. [`Foreground`] work is exempt.
+//! Priorities are not enough. A nice value counts only within one autogroup or cgroup and cannot be undone, and
+//! lowering the group's weight would also slow heartbeats and the user's shell. The threads therefore pause voluntarily
+//! between two steps, where they hold no lock. [`Foreground`] work is exempt.
 
 use std::{
     cell::RefCell,
@@ -36,7 +36,7 @@ pub(crate) const NICE_LOW: i32 = 10;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Yields {
     Never,
-    /// Work for other machines, and background work.
+    /// Only work for other machines and background work yield.
     #[default]
     ExceptForeground,
     Always,
@@ -46,7 +46,7 @@ pub enum Yields {
 #[derive(Clone, Default)]
 pub struct Foreground(Option<Arc<Probe>>);
 
-/// Released types that hold a [`Foreground`] must stay unwind safe.
+/// `RefUnwindSafe`, because released types that hold a [`Foreground`] must stay unwind safe.
 type Probe = dyn Fn() -> bool + Send + Sync + RefUnwindSafe;
 
 impl Foreground {
@@ -92,8 +92,8 @@ pub fn threads_or_default(threads: usize) -> usize {
     if threads == 0 { physical_cores() } else { threads }
 }
 
-/// Pauses for other programs while `is_wanted` holds, if this process yields. Background work on `threads` threads
-/// calls it between steps.
+/// Pauses for other programs while `is_wanted` holds, if this process yields. Background work calls this between steps,
+/// with the number of `threads` that it uses.
 pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     thread_local! {
         static GUEST: RefCell<Option<Guest>> = const { RefCell::new(None) };
@@ -107,12 +107,12 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     }
 }
 
-/// Runs `work` at the priority of the compute threads, so that it shares a CPU with them and does not displace them.
+/// Runs `work` at the priority of the compute threads, so that it shares a CPU with them instead of preempting them.
 pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     if settings().1 == Yields::Never {
         return work();
     }
-    // A thread cannot raise its priority again.
+    // Use a temporary thread, since a thread cannot raise its priority again.
     let lowered = || {
         lower_priority();
         work()
@@ -123,7 +123,8 @@ pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 /// CPU accounting for one thread that drives low-priority work.
 pub(crate) struct Guest {
     throttle: Throttle,
-    /// Whether this thread does an equal part of the work. Otherwise the work is charged the whole process's CPU time.
+    /// Whether this thread does an equal share of the work, so that its CPU time is representative. Otherwise the work
+    /// is charged the whole process's CPU time.
     takes_part: bool,
     resumed: Duration,
     used: Option<Duration>,

@@ -1,4 +1,4 @@
-//! Decides how many threads low-priority work uses, and when it pauses for other programs. Pure.
+//! Decides how many threads low-priority work uses, and when it pauses for other programs. Does no I/O.
 //!
 //! The CPU usage of other programs shows their demand only if a CPU is idle or this work is paused. So while all CPUs
 //! are busy and other programs use some of them, the work pauses once a second to probe their demand. See
@@ -11,11 +11,11 @@ use coel_os::cores::Ticks;
 /// Long enough to span many of the kernel's 10 ms accounting ticks.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 const PROBE: Duration = Duration::from_millis(50);
-/// Other programs that use less than this part of one CPU are ignored.
+/// Other programs are ignored while they use less than this fraction of one CPU.
 const NOISE: f64 = 0.25;
-/// The machine is full if other programs leave less than this part of one CPU.
+/// The machine counts as full if other programs leave less than this fraction of one CPU idle.
 const FULL_BELOW: f64 = 0.3;
-/// The work's share of a fully loaded machine, and its maximum share of any one CPU there.
+/// The fraction of a full machine that the work keeps, and the most that it takes of any one CPU on such a machine.
 const KEPT: f64 = 1.0 / 32.0;
 const KEPT_OF_CPU_MAX: f64 = 1.0 / 8.0;
 /// CPU seconds that work may use unthrottled after an idle period.
@@ -81,7 +81,7 @@ impl Throttle {
         Some(Duration::from_secs_f64(owed).min(PROBE).min(to_next_second))
     }
 
-    /// Drops the rest of a pause.
+    /// Cancels the rest of a pause.
     pub fn forgive(&mut self) {
         (self.debt, self.is_probing) = (self.debt.min(BURST), false);
     }
@@ -99,7 +99,7 @@ impl Throttle {
         self.sample.map_or(1.0, |(_, (ticks, _))| ticks.cpus as f64)
     }
 
-    /// The share of the time that each of `threads` may compute, if that is limited.
+    /// The fraction of time that each of `threads` may compute, or `None` if there is no limit.
     fn duty(&self, threads: usize) -> Option<f64> {
         if self.cpus() - self.wanted < FULL_BELOW {
             return Some(KEPT_OF_CPU_MAX.min(KEPT * self.cpus() / threads as f64));

@@ -1,4 +1,4 @@
-//! Plans the reassembly of a checkpoint from its parts. Pure.
+//! Plans the reassembly of a checkpoint from its parts. Does no I/O.
 //!
 //! An [`Assembly`] lists the weight files, their headers and the destination of each part's tensors. Invariant: the
 //! files hold every tensor exactly once, so writing all parts in any order gives the checkpoint.
@@ -67,7 +67,7 @@ impl Assembly {
         let mut tensors: BTreeMap<_, _> = by_name.collect();
         for (whole, pieces) in published_fused(spec) {
             let pieces: Vec<_> = pieces.collect();
-            // An MXFP4 tensor is stored as two, whose names have these suffixes.
+            // An MXFP4 matrix is stored as two tensors, with the suffixes `_blocks` and `_scales`.
             for suffix in ["", "_blocks", "_scales"] {
                 let names = pieces.iter().map(|piece| format!("{}{suffix}", piece.name));
                 let is_there = |name: String| {
@@ -256,7 +256,7 @@ fn shards(tensors: Vec<Placed>, shard_bytes: u64) -> Vec<Vec<Placed>> {
     shards
 }
 
-/// In a file, wider types come first, so that every tensor is aligned.
+/// The rank of a tensor's element type by width. In a file, wider types come first, so that every tensor is aligned.
 fn width(tensor: &TensorRange) -> Option<usize> {
     let dtype = Entry::of(tensor).dtype;
     ["F16", "BF16", "I32", "F32", "I64"].iter().position(|wide| *wide == dtype)
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
     use crate::weights::{checkpoint::Checkpoint, parts::kinds, parts::parts};
 
-    /// These also store an image encoder, a prediction layer or constants. Only their text model is reassembled.
+    /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[
         "deepseek-v3",
         "deepseek-v4",

@@ -64,8 +64,8 @@ impl<'a> Bench<'a> {
         Ok(n as f64 / start.elapsed().as_secs_f64())
     }
 
-    /// Prefill time in seconds for a chat turn of `n` tokens: with all but `new` in the prefix cache, and with none
-    /// cached.
+    /// Prefill times in seconds for a chat turn of `n` tokens: first with all but `new` tokens in the prefix cache,
+    /// then with none cached.
     pub fn turn(&mut self, n: usize, new: usize) -> Result<[f64; 2], EngineError> {
         let (tokens, other) = (self.tokens(n), self.tokens(n));
         let run = |tokens: &[u32]| {
@@ -109,7 +109,7 @@ impl<'a> Bench<'a> {
         for turn in tokens.chunks(TURN_TOKENS) {
             timed += turn.len() - 1;
             for (session, took) in &mut sides {
-                // Not timed: the scheduler waits a while for the session that decoded last.
+                // The first token is not timed, because the scheduler briefly waits for the other session.
                 step_through(session, &turn[..1])?;
                 let start = Instant::now();
                 step_through(session, &turn[1..])?;

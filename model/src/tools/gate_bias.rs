@@ -1,4 +1,4 @@
-//! Fits per-layer router biases towards near experts, within a bound on KL divergence.
+//! Fits per-layer router biases towards *near* experts, which need no remote call, within a bound on KL divergence.
 //!
 //! Layers differ in what a bias saves and costs, so each is measured separately. Strengths are then chosen greedily by
 //! saving per unit of divergence, as if divergences were additive. Invariant: the result was measured to be within the
@@ -32,7 +32,7 @@ pub struct Fitted {
     pub strengths: Vec<f32>,
     /// Mean KL divergence from the unbiased model, in nats.
     pub kl_divergence: f64,
-    /// Mean number of layers in which a token needs a remote expert. The next field is the same without a bias.
+    /// Mean number of layers in which a token needs a remote expert. `remote_rounds_before` is the same without a bias.
     pub remote_rounds: f64,
     pub remote_rounds_before: f64,
 }

@@ -152,7 +152,8 @@ impl LocalModel {
     }
 
     /// Like [`open_with_executor`](Self::open_with_executor), for a tool that reads text files and holds `logit_rows`
-    /// rows of logits. The memory for both is taken off the budget. The KV cache is at most one context long.
+    /// rows of logits. The memory for reading and for the logits is subtracted from the budget. The KV cache is at most
+    /// one context long.
     pub fn open_for_texts(
         dir: &Path,
         options: &LocalOptions,
@@ -197,7 +198,8 @@ impl LocalModel {
         let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
         let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
-        // An adapter's weights are resident already. Their BF16 copy, a third of its bytes, is made on first use.
+        // An adapter's weights are already resident. Reserve memory for their BF16 copy, which is made on first use and
+        // takes a third of `adapter.bytes()`.
         let reserved = logit_rows.map_or(0, |rows| READING_BYTES + 4 * (rows * config.vocab_size) as u64)
             + adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);
         let process = resident_bytes() + reserved;
@@ -208,7 +210,7 @@ impl LocalModel {
         let device_reserved = adapter.as_ref().map_or(0, |adapter| adapter.device_bytes());
         let loader =
             Loader { folder: &folder, trunk, process, reserved, device_reserved, options, executor, loads_mtp };
-        // --vram asks for a GPU.
+        // With --vram, the user has asked for a GPU, so it is not benchmarked against the CPU.
         let workload = options
             .vram
             .is_none()
@@ -240,7 +242,7 @@ impl LocalModel {
 struct Loader<'a> {
     folder: &'a ModelFolder,
     trunk: Tensors,
-    /// Resident bytes of the process before the model was read, and `reserved`.
+    /// The process's resident bytes before the model was read, plus `reserved`.
     process: u64,
     /// Bytes that the caller will allocate later.
     reserved: u64,

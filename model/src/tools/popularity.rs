@@ -1,4 +1,4 @@
-//! Counts how often each expert is chosen on a calibration text, as placement's prior before there is traffic.
+//! Counts how often each expert is chosen on a calibration text. Placement uses the counts until there is real traffic.
 //!
 //! Invariant: a layer's counts sum to the number of tokens times `num_experts_per_tok`. A dense layer has no counts.
 

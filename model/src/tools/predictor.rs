@@ -50,11 +50,11 @@ impl PredictorChoice {
         Self { mode: PredictorMode::Trained, file: self.file.clone() }
     }
 
-    /// Selects this predictor for a model that was opened from `dir`. Without a file, the folder's own is used if it
-    /// has one. Returns the file that was loaded.
+    /// Selects this predictor for a model that was opened from `dir`. If no file was named, the model's [default
+    /// file](default_file) is used if it exists. Returns the file that was loaded.
     ///
     /// # Errors
-    /// If the named file cannot be used. The folder's file only causes a warning.
+    /// If the named file cannot be used. An unusable default file only causes a warning.
     pub fn apply(&self, engine: &Engine, dir: &Path) -> Result<Option<PathBuf>, PredictorError> {
         let predictor = engine.predictor();
         predictor.select(self.mode);
@@ -160,7 +160,7 @@ fn run_windows(
         }
         let mut session = engine.open_session(window.len())?;
         for rows in window.chunks(BATCH_ROWS) {
-            // Watched rows are never skipped, by the prefix cache or in the last layer.
+            // Watch the routes, so that no row is skipped by the prefix cache or in the last layer.
             block_on(session.advance_watched(rows, Want::Nothing))?;
             require_trained(engine)?;
             tokens += rows.len();
@@ -198,7 +198,7 @@ fn input_error(files: &[PathBuf], why: &str) -> EvalError {
     EvalError::Input { file: names.join(", "), why: why.into() }
 }
 
-/// Decoding with one predictor.
+/// Decode measurements with one predictor.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct DecodeFigures {
@@ -248,7 +248,8 @@ pub fn passages(
     passages.collect()
 }
 
-/// Prefills the first `prompt` tokens of `passage`, and times the others one by one. Afterwards it empties the caches.
+/// Prefills the first `prompt` tokens of `passage`, and times decoding the rest. Afterwards it empties the KV cache and
+/// the disk cache.
 ///
 /// # Errors
 /// [`EvalError`], including when the trained predictor was selected and does not fit.

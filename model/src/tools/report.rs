@@ -1,6 +1,6 @@
 //! The output of `coel bench --report`: this machine's versions, the GPU self-check, and speed.
 //!
-//! A report is most useful when something is broken, so a failure becomes a part of it instead of ending it.
+//! A report is most useful when something is broken, so a failure is recorded in the report instead of aborting it.
 
 use std::fmt;
 
@@ -49,7 +49,7 @@ struct Gpu {
     device: String,
     name: String,
     driver: String,
-    /// Before the model was loaded. Known only for the selected device.
+    /// Free memory before the model was loaded. Known only for the selected device.
     free_bytes: Option<u64>,
     total_bytes: Option<u64>,
     rated_gb_s: Option<f64>,
@@ -90,7 +90,7 @@ impl DeviceReport {
         });
         let (self_check, gpus) = (self_check.collect(), gpus(selected.unwrap_or(asked), selected.is_some()));
         let speed = selection.as_ref().map_err(ToString::to_string).and_then(|selection| {
-            // First, while the memory is still free.
+            // Measure the bandwidth first, while the memory is still free.
             let reference = speed::reference_gb_s(selection.device, threads)?;
             let engine = start(selection.device, speed::KV_TOKENS)?;
             if engine.device() != selection.device {

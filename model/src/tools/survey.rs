@@ -44,7 +44,7 @@ use crate::{
     system::guest::{compute_threads, favors_foreground, give_way, lower_priority},
 };
 
-/// Four more bits divide a squared error by this.
+/// The factor by which the four extra bits of Q8 reduce the squared error of Q4.
 const Q8_GAIN: f64 = 256.0;
 
 /// Per-expert usage and quantization error.
@@ -68,7 +68,7 @@ pub struct Loss {
     pub q8: f32,
 }
 
-/// Everything that an import measures.
+/// All results of the calibration that runs when a model is imported.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Calibration {
@@ -171,7 +171,7 @@ impl Calibration {
     }
 }
 
-/// Runs `work` on a thread of its own, whose priority and pool end with it.
+/// Runs `work` on a temporary low-priority thread with its own thread pool, so the caller's priority is unchanged.
 fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels) -> T + Send) -> T {
     std::thread::scope(|scope| {
         let run = || {
@@ -183,8 +183,8 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
     })
 }
 
-/// A dense model is not run, since it has nothing to measure. Wire costs are measured only if there are experts and
-/// tokens and `wires` is [`Trial::all`]. Otherwise defaults are assumed.
+/// Runs a calibration. A dense model is skipped, since it has nothing to measure. Wire costs are measured only if there
+/// are experts and tokens, and `wires` is [`Trial::all`]. Otherwise defaults are assumed.
 fn run(
     kernels: &mut dyn DynKernels,
     spec: &ModelSpec,
@@ -262,7 +262,7 @@ fn measure(
     let (d, surveyed) = (spec.config().hidden_size, batches.len() - wires.len());
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
     calls[surveyed..].iter_mut().zip(&mut *wires).for_each(|(call, wire)| wire.send(call, spec));
-    // With several streams, an output is added to each of them.
+    // Use the mean energy per residual stream, since an output is added to each stream.
     let per_stream = |row: &[f32]| energy(row) / (row.len() / d) as f64;
     let energies = batches[..surveyed]
         .iter()

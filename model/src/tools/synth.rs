@@ -230,7 +230,7 @@ enum Fill {
 }
 
 impl Fill {
-    /// BF16 would round the indices of experts.
+    /// The element type. Expert indices are F32, because BF16 would round them.
     fn dtype(&self, usual: DType) -> DType {
         if matches!(self, Self::Experts { .. }) { DType::F32 } else { usual }
     }

@@ -42,7 +42,7 @@ pub fn check<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), Eva
     })
 }
 
-/// Converts an error that may name `path` already.
+/// Converts an I/O error, removing `path` from its message if it is already there.
 pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> EvalError {
     move |error| {
         let (file, message) = (path.display().to_string(), fault::without_errno(&error.to_string()));

@@ -73,7 +73,7 @@ pub(crate) fn record_windows<'a>(
 }
 
 /// Writes the trace of `files` to `out`, as [`RouteTrace::write`] would, without holding it in memory. Returns the
-/// number of tokens. `out` is not touched before all text has been traced.
+/// number of tokens. `out` is not touched until all text has been traced.
 ///
 /// # Errors
 /// [`EvalError`], including when there is no text.

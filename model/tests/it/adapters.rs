@@ -1,4 +1,4 @@
-//! Sessions with LoRA adapters, against the same model with the adapter merged into its weights.
+//! Compares sessions with LoRA adapters against the same model with the adapter merged into its weights.
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +46,7 @@ use crate::{
     support::{bits, rng},
 };
 
-/// It has dense layers, and layers with routed and shared experts.
+/// A model with dense layers, and layers with routed and shared experts.
 const MIXED: &str = "qwen2-moe-step-2";
 const PROMPT: usize = 14;
 
@@ -73,7 +73,7 @@ impl Model {
         }
     }
 
-    /// Random updates of several ranks. It leaves out a quarter of the targets, and which ones depends on `seed`.
+    /// An adapter with random updates of several ranks. It leaves out a quarter of the targets, chosen by `seed`.
     fn adapter(&self, seed: u8) -> Adapter {
         let (mut adapter, mut rng) = (Adapter::new(&self.spec), rng(seed.into()));
         let experts = (0..self.spec.config().num_experts as u16).flat_map(Target::of_expert);
@@ -249,7 +249,7 @@ fn check_against_merged(model: &Model, name: &str, bound: f32) {
     assert!(effect > 0.2, "{name}: the adapter changes the logits only by {effect}");
 }
 
-/// Checks that each sequence of a mixed batch has the bits that it has alone on `reference`.
+/// Checks that each sequence of a mixed batch is bit-identical to running it alone on `reference`.
 #[track_caller]
 fn check_bits(model: &Model, engine: &Engine, reference: &Engine) {
     let sequences = model.sequences();
@@ -300,7 +300,7 @@ fn pytorch() -> Tensors {
     Tensors::parse(WeightBytes::map(path.as_ref()).unwrap(), "reference").unwrap()
 }
 
-/// One for each mixer and activation beyond those of [`MIXED`].
+/// One family for each mixer and activation that [`MIXED`] lacks.
 const EXTENDED: [&str; 5] = ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "qwen4-exp"];
 
 #[test]
@@ -352,7 +352,7 @@ impl ExpertSource for Peer {
     }
 }
 
-/// Checks bits in a batch, with all experts in one engine and with half of them on a peer.
+/// Checks that batching changes no bit, with all experts in one engine and with half of them on a peer.
 fn check_batches_and_peers(model: &Model) {
     let host = model.engine();
     check_bits(model, &host, &host);
@@ -376,7 +376,7 @@ fn a_row_has_the_same_bits_alone_in_a_mixed_batch_and_with_remote_experts() {
 #[test]
 fn adapters_apply_to_experts_on_disk() {
     let model = Model::open(MIXED);
-    // About three of the eight experts of a layer.
+    // The cache holds about three of the eight experts of a layer.
     let on_disk =
         Model { options: EngineOptions { disk_cache_bytes: 100_000, ..model.options.clone() }, ..model.clone() };
     let engine = on_disk.engine();
@@ -408,7 +408,7 @@ fn each_version_has_its_own_prefix_cache() {
     let (engine, prompt) = (model.engine(), tokens(0));
     let mut seen = Vec::new();
     for cached in [0, 12] {
-        // Loaded anew each time: the version is the key, not the address.
+        // Reload the adapters each time, to check that the cache key is the version and not the address.
         for adapter in [model.loaded(1), None, model.loaded(2)] {
             let mut session = engine.with_sessions(with(&adapter)).open_session(32).unwrap();
             let advanced = block_on(session.advance(&prompt, Want::Last)).unwrap();

@@ -1,4 +1,4 @@
-//! Experts that move from memory to disk and back while the engine serves, and the memory they take meanwhile.
+//! Tests moving experts between memory and disk while the engine serves, and the memory accounting during the moves.
 
 use coel_model::{
     nn::batch::Want,
@@ -11,7 +11,7 @@ use coel_model::{
 
 use crate::whole::checkpoint;
 
-/// An expert of the bundled model in memory: three runs of whole pages, at most.
+/// The largest disk cache buffer of one expert of the bundled model: three page-aligned runs.
 const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 fn start(checkpoint: &Checkpoint) -> Engine {
@@ -52,7 +52,7 @@ fn moving_experts_to_disk_and_back_is_bit_exact() {
     assert!(logits(&engine) == expected && engine.offload_stats().misses > misses);
     assert!(engine.offload_stats().bytes_in_memory <= 8 * EXPERT);
 
-    // A larger budget is used; a smaller one gives memory back.
+    // The cache grows into a larger budget, and frees memory under a smaller one.
     block_on(engine.set_disk_cache_bytes(40 * EXPERT)).unwrap();
     assert!(logits(&engine) == expected);
     assert!(engine.offload_stats().bytes_in_memory > 8 * EXPERT);
@@ -76,7 +76,7 @@ fn tensors_are_read_from_pieces_of_a_file() {
     let checkpoint = checkpoint();
     let file = WeightBytes::map(&checkpoint.weight_files()[0]).unwrap();
     let id = layout::experts(checkpoint.config()).last().unwrap();
-    // The two pieces meet between two tensors.
+    // Split the file at the boundary between two tensors.
     let cut = checkpoint.expert(id).iter().map(|(_, view)| view.offset as usize).max().unwrap();
     let pieces = |cut: usize| [file.slice(0..cut).unwrap(), file.slice(cut..file.len()).unwrap()];
     let lying = Tensors::parse_pieces(&pieces(cut), "pieces").unwrap();

@@ -1,4 +1,4 @@
-//! CPU offload beside a hardware or software GPU. The module `gpu` says which tests are skipped where.
+//! Tests CPU offload with a hardware or software GPU. The tests are skipped if `gpu()` finds no device.
 //!
 //! The GPU and the CPU are different kernel classes, so results are compared within a tolerance. `worker/tests`
 //! compares them bit for bit within one class.
@@ -29,9 +29,9 @@ use crate::{
     whole::{self, checkpoint},
 };
 
-/// An expert of the bundled model, exact.
+/// The bytes of one expert of the bundled model, at exact precision.
 const EXPERT: u64 = 3 * 96 * 256 * 2;
-/// The same expert in a buffer of the disk cache: three runs of whole pages, at most.
+/// The largest disk cache buffer of the same expert: three page-aligned runs.
 const EXPERT_BUFFER: u64 = EXPERT + 3 * 2 * 4096;
 const EXPERTS: u64 = 6 * 24;
 
@@ -165,7 +165,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
     for engine in [&whole, &engine] {
         block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
     }
-    // The weights are sliced on loading, into this process's memory, which is freed while they are on the GPU.
+    // The weights are sliced on load, into anonymous memory that is freed while they are on the GPU.
     let load = |precision| {
         for id in layout::experts(checkpoint.config()) {
             for engine in [&whole, &engine] {
@@ -196,7 +196,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
     let (device, ledger) = (engine.offload_stats().device, engine.memory());
     assert!(device.experts <= 24 && device.bytes <= ledger.expert_bytes, "{device:?}");
     assert_eq!(ledger.cpu_offload_bytes, ledger.expert_bytes - device.bytes);
-    // A call from a peer, with experts in both memories.
+    // Simulate a peer's call that needs experts in both GPU and host memory.
     let rows: Vec<f32> = (0..4 * 256).map(|index| (index % 13) as f32 / 16.0 - 0.4).collect();
     let calls: Vec<(u16, Vec<u32>)> = (0..16).map(|expert| (23 - expert, vec![u32::from(expert) % 4])).collect();
     let [found, expected] =

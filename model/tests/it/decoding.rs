@@ -1,4 +1,4 @@
-//! The decoder: exactness, and its reaction to misuse.
+//! Tests that the forward pass is bit-exact, and that it rejects invalid input.
 
 use coel_model::{
     kernels::{
@@ -70,7 +70,8 @@ fn chunked_prefill_is_bit_exact() {
     assert!(bits(&pieces[599 * 4096..]) == bits(&whole_prompt));
 }
 
-/// Checks sessions at different positions, some with a prompt and some with one token, on pages of these sizes.
+/// Checks that batched sessions match unbatched ones, for each of `page_sizes`. The sessions are at different
+/// positions, and mix prefill with decode.
 fn check_computed_together(make: impl Fn() -> Box<dyn DynKernels>, checkpoint: &Checkpoint, page_sizes: &[usize]) {
     let vocab = checkpoint.config().vocab_size as u32;
     let pasts = [0, 5, 31, 32, 33, 70, 0, 1];
@@ -138,7 +139,7 @@ fn every_instruction_set_gives_the_same_bits() {
     }
 }
 
-/// Both kernel classes on a model of the given shape.
+/// Checks that the CPU and GPU kernels agree on a model of the given shape.
 #[track_caller]
 fn check_classes_agree(changes: Value, dtype: DType) {
     let (_dir, checkpoint) = synthetic(changes, dtype);
@@ -243,7 +244,7 @@ fn rollback_is_bit_exact() {
     let mut whole = Whole::with_pages(Box::new(CpuKernels::default()), &checkpoint, 3);
     let mut solo = whole.solo(8);
     whole.advance(&mut solo, &[1, 2, 3, 4, 5], Want::Last, |_| {});
-    // A batch that is dropped leaves no trace either.
+    // A dropped batch has no effect either.
     let lost = whole.context().begin(vec![solo.chunk(&[6], Want::Last)]).unwrap();
     drop(lost);
     solo.used = 2;

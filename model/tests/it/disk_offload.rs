@@ -1,4 +1,4 @@
-//! Experts on disk: the same bits as in memory, the budget, and files that cannot be read.
+//! Tests disk offload: bit-identical results, the memory budget, and unreadable files.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ use coel_model::{
 
 use crate::whole::checkpoint;
 
-/// An expert of the bundled model in memory: three runs of whole pages, at most.
+/// The largest disk cache buffer of one expert of the bundled model: three page-aligned runs.
 const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 fn start(checkpoint: &Checkpoint, disk_cache_bytes: u64) -> Engine {
@@ -97,8 +97,8 @@ fn any_budget_gives_the_same_bits() {
         assert_eq!(stats.on_disk, 144, "{stats:?}");
         assert!(stats.in_memory as u64 * engine.footprint().expert_bytes <= experts * EXPERT, "{stats:?}");
         assert!(stats.misses > 0 && stats.bytes_read > 0, "{stats:?}");
-        // 36 batches decode one row each. They predict a layer only if the layer before it waits: up to five layers
-        // each.
+        // 36 batches decode one row each. A layer is predicted only if the layer before it waits, so each batch
+        // predicts up to five layers.
         let pairs: u64 = stats.recall.iter().map(|layer| layer.late.pairs).sum();
         let most = (12 + 1 + 20 + 3) * 5 * 4;
         assert!(if experts == 1 { pairs == most } else { (1..=most).contains(&pairs) }, "{stats:?}");
@@ -236,7 +236,7 @@ fn sliced() -> (tempfile::TempDir, PathBuf) {
 
 #[test]
 fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
-    // Slices: each expert is a file of its own.
+    // Use slices, so that each expert has a file of its own.
     let (_dir, slices) = sliced();
     let folder = ModelFolder::open(&slices).unwrap();
     let engine = start(&checkpoint(), 10 * EXPERT);
@@ -246,7 +246,7 @@ fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
     }
     let expected = follow(&engine, 40, 2, 1);
 
-    // The experts of one layer: a prompt needs many of them, a single row four.
+    // Damage the experts of layer 2 that token 7 does not use. A longer prompt needs many of them.
     let file = |index: u16| slices.join(format!("layer.2.expert.{index}.base.safetensors"));
     let mut session = engine.open_session(1).unwrap();
     let (_, routes) = block_on(session.advance_watched(&[7], Want::Last)).unwrap();

@@ -1,4 +1,4 @@
-//! Steps with drafts: accepted rows have the bits of one pass, and rejected ones leave no trace.
+//! Tests steps with drafts: accepted rows are bit-identical to a single pass, and rejected rows have no effect.
 
 use std::{slice, sync::Arc, thread};
 
@@ -71,8 +71,8 @@ impl Reference {
         Self { name: name.into(), tokens, logits, routed: engine.take_routed_rows().rows }
     }
 
-    /// Decodes the text in rounds of several windows, with right drafts and then wrong ones. Returns the number of rows
-    /// sent.
+    /// Decodes the text in rounds of several windows, each round with correct drafts followed by wrong ones. Returns
+    /// the number of rows sent.
     fn decode(&self, engines: &[Engine], seed: u64) -> u64 {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut sessions: Vec<_> = engines.iter().map(|engine| engine.open_stage(100, seed).unwrap()).collect();
@@ -94,7 +94,7 @@ impl Reference {
             }
             sent += drafted.len() - held;
             held = right;
-            // As after a failover.
+            // Sometimes resume the sessions, as after a failover.
             if random.random_ratio(1, 5) {
                 sessions.iter_mut().fold(Lineage::TOKENS, |upstream, session| {
                     let resumed = block_on(session.resume(&self.tokens[..held], upstream)).unwrap();
@@ -111,7 +111,7 @@ impl Reference {
     fn check(&self, engines: &[Engine], seed: u64) {
         let (sent, case) = (self.decode(engines, seed), format!("{}, seed {seed}", self.name));
         for engine in engines {
-            // The counts of a round are published after its replies.
+            // The worker publishes a round's counters after its replies, so wait for two more rounds.
             let mut idle = engine.open_stage(1, 0).unwrap();
             (0..2).for_each(|_| _ = block_on(idle.resume(&[], Lineage::TOKENS)).unwrap());
             let activity = engine.activity();
@@ -132,7 +132,7 @@ fn every_family_rolls_drafts_back_on_one_engine_and_on_stages() {
         reference.check(slice::from_ref(&engine), seed);
         let next_turn = block_on(engine.open_session(LENGTH).unwrap().advance(&reference.tokens, Want::Last)).unwrap();
         assert!(next_turn.logits == reference.logits[LENGTH - 1], "{name}");
-        // Batches of five rows cut some windows.
+        // A limit of five rows per batch splits some windows.
         let stages = chain(&checkpoint, &every_boundary(&checkpoint), &EngineOptions { rows_max: 5, ..options() });
         reference.check(&stages, 100 + seed);
     }

@@ -1,4 +1,4 @@
-//! The engine: accounting, refusals, and the same bits as a bare decoder.
+//! Tests the engine's memory accounting and input validation, and that its results match a bare forward pass.
 
 use coel_model::{
     kernels::{cpu::CpuKernels, kv::KvPrecision},
@@ -34,7 +34,7 @@ fn small() -> (tempfile::TempDir, Checkpoint) {
     (dir, checkpoint)
 }
 
-/// Greedy tokens after each of `prompts`, in batches of one row after the batches of the prompt.
+/// The `count` greedy tokens after each of `prompts`, computed one sequence at a time without an engine.
 fn greedy_alone(checkpoint: &Checkpoint, prompts: &[Vec<u32>], count: usize) -> Vec<Vec<u32>> {
     let mut whole = Whole::new(CpuKernels::default(), checkpoint);
     let mut follow = |prompt: &Vec<u32>| {
@@ -72,7 +72,8 @@ fn eight_threads_get_the_tokens_each_would_get_alone() {
             let (mut input, mut chosen) = (prompt.clone(), Vec::new());
             while chosen.len() < 10 {
                 let advanced = block_on(session.advance(&input, Want::Last)).unwrap();
-                // Of the last of six layers, only what the logits need.
+                // Five layers compute four experts for every row. The sixth and last computes them only for the last
+                // row.
                 assert_eq!(advanced.pairs_here, 20 * input.len() as u64 + 4);
                 chosen.push(greedy(&advanced.logits));
                 input = vec![greedy(&advanced.logits)];
@@ -90,7 +91,7 @@ fn eight_threads_get_the_tokens_each_would_get_alone() {
     }
 }
 
-/// Waits until the compute thread has noticed which sessions are gone.
+/// The pages in use, after waiting for the compute thread to free those of dropped sessions.
 fn pages_used_at_rest(engine: &Engine) -> usize {
     for _ in 0..1000 {
         if engine.activity().pages_used == 0 {

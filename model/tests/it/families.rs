@@ -1,5 +1,5 @@
-//! Every family that the decoder runs: tiny checkpoints against results that transformers computed from them, and the
-//! tensor names of each family. `scripts/make_references.py` makes the checkpoints and the results.
+//! Tests every supported family: its tiny checkpoint against the results of transformers, and its tensor names.
+//! `scripts/make_references.py` generates the checkpoints and the results.
 
 use std::{
     collections::BTreeMap,
@@ -207,7 +207,7 @@ fn tokens_and_logits(name: &str, file: &str) -> (Vec<u32>, Vec<f32>) {
     (tokens.collect(), reference.floats("logits").unwrap().1)
 }
 
-/// Sessions share batches in which only some of them complete a group.
+/// Sessions share batches in which only some of them complete a pooled group of positions.
 #[test]
 fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
     for name in ["qwen4-exp", "deepseek-v4"] {
@@ -237,7 +237,7 @@ fn sparse_attention_matches_transformers_in_a_long_context() {
         ("qwen4-exp", ExecutorKind::Tuned),
         ("deepseek-v4", ExecutorKind::Burn),
         ("deepseek-v4", ExecutorKind::Tuned),
-        // It has groups of 128 tokens. The tuned MXFP4 kernel rounds its inputs.
+        // This model has groups of 128 tokens. Only burn runs it, because the tuned MXFP4 kernel rounds its inputs.
         ("../quantized/deepseek-v4-fp4", ExecutorKind::Burn),
     ] {
         let dir = with_field(name, "max_position_embeddings", CONTEXT.into());
@@ -310,14 +310,14 @@ fn a_changed_field_fails_the_reference_check() {
     assert!(same.passed, "Mixtral has no such field: {same:?}");
 }
 
-/// Fields as the `config.json` of published checkpoints spells them, before transformers 5.
+/// Uses the `config.json` key names of published checkpoints, from before transformers 5.
 #[test]
 fn published_spellings_mean_the_same() {
     for name in FAMILIES.iter() {
         let today = fs::read_to_string(family(name).join("config.json")).unwrap();
         let mut older: Value = serde_json::from_str(&today).unwrap();
         let keys = older.as_object_mut().unwrap();
-        // The other files have the form in which their families were first published.
+        // Skip files without this key, which already have the form in which their families were published.
         let Some(rope) = keys.remove("rope_parameters").filter(|rope| rope["rope_theta"].is_number()) else { continue };
         if let Some(share) = rope.get("partial_rotary_factor") {
             keys.insert("partial_rotary_factor".into(), share.clone());
@@ -480,7 +480,8 @@ fn missing_and_unused_tensors_are_named_as_the_family_spells_them() {
 
 #[test]
 fn another_familys_tensors_are_refused() {
-    // Qwen3 normalises each head, OLMoE the whole projection: the same name, another shape.
+    // Qwen3 normalizes each head and OLMoE the whole projection, so their tensors have the same name but different
+    // shapes.
     let qwen3 = json!({"architectures": ["Qwen3MoeForCausalLM"], "intermediate_size": 19});
     let error = open_changed(&json!({"architectures": ["OlmoeForCausalLM"], "intermediate_size": 19}), |tensors| {
         *tensors =

@@ -1,4 +1,4 @@
-//! Model folders: slices on disk, resumed and damaged; random checkpoints; what fits where.
+//! Tests model folders: slicing to disk, resuming and repairing it, random checkpoints, and memory estimates.
 
 use std::{fs, io, path::Path};
 
@@ -182,7 +182,7 @@ fn damaged_files_of_a_complete_folder_are_regenerated() {
     fs::write(path(short), b"short").unwrap();
     let [gone, config] = ["layer.0.expert.3.base.safetensors", "config.json"];
     fs::remove_file(path(gone)).unwrap();
-    // Another checkpoint of this shape repairs nothing and damages nothing.
+    // Slicing another checkpoint of the same shape is refused, and changes no file.
     let before = fs::read(path(flipped)).unwrap();
     check_names(slice_checkpoint(small(6).path(), out.path(), |_, _| {}).unwrap_err(), &["another model"]);
     assert!(fs::read(path(flipped)).unwrap() == before && !path(gone).exists());
@@ -238,7 +238,7 @@ fn a_flipped_bit_in_a_slice_is_found() {
 fn a_file_damaged_while_slicing_was_interrupted_is_made_again() {
     let (from, whole, out) = (small(5), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     slice_checkpoint(from.path(), whole.path(), |_, _| {}).unwrap();
-    // The head's file is the last one.
+    // Fail on the head's file, which is written last.
     std::os::unix::fs::symlink("/dev/full", out.path().join("head.base.safetensors.partial")).unwrap();
     slice_checkpoint(from.path(), out.path(), |_, _| {}).unwrap_err();
     let name = "layer.1.base.safetensors";

@@ -1,5 +1,5 @@
-//! GGUF files give the logits that transformers computed from the checkpoints that they were converted from.
-//! `scripts/make_gguf_goldens.py` makes those in `tests/gguf` with llama.cpp's converter.
+//! Tests that GGUF files give the logits that transformers computed from their source checkpoints.
+//! `scripts/make_gguf_goldens.py` generates the files in `tests/gguf` with llama.cpp's converter.
 
 use std::{
     fs,
@@ -98,7 +98,7 @@ fn q8_0(block: &[f32]) -> impl Iterator<Item = u8> {
     half::f16::from_f32(scale).to_le_bytes().into_iter().chain(levels)
 }
 
-/// Rounding changes a few close routes, whereas a wrong matmul would make them random.
+/// Rounding changes a few nearly tied routes, whereas a wrong matmul would make the routes random.
 #[test]
 fn tables_and_stream_mixers_may_be_quantized_too() {
     for name in ["qwen3-next", "qwen4-exp", "deepseek-v4-fp4"] {
@@ -131,7 +131,7 @@ fn tables_and_stream_mixers_may_be_quantized_too() {
     }
 }
 
-/// The script checks these families against llama.cpp's converter too, but their files are not kept.
+/// `make_gguf_goldens.py` checks these families against llama.cpp's converter too, but their files are not committed.
 #[test]
 fn the_other_families_match_transformers() {
     let dir = tempfile::tempdir().unwrap();
@@ -142,7 +142,7 @@ fn the_other_families_match_transformers() {
     }
 }
 
-/// A pull opens a sparse file that has only these bytes.
+/// Pulling a remote model opens a sparse file that has only these bytes.
 #[test]
 fn header_and_small_ranges_give_the_whole_configuration() {
     let dir = tempfile::tempdir().unwrap();
@@ -161,7 +161,7 @@ fn header_and_small_ranges_give_the_whole_configuration() {
     }
 }
 
-/// The fuzz target's samples are Llama files; this reaches the keys of the other architectures.
+/// The fuzz target's samples are Llama files, so this test covers the keys of the other architectures.
 #[test]
 fn changed_settings_are_refused_or_read() {
     let mut random = ChaCha8Rng::seed_from_u64(1);

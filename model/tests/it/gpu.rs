@@ -1,5 +1,5 @@
-//! The bundled model on a GPU, in hardware or software, against the reference and the CPU. The tests of the
-//! kernels themselves are in `model/gpu`.
+//! Compares models on a hardware or software GPU with the reference and the CPU. The tests of the kernels themselves
+//! are in `model/gpu`.
 
 use std::{
     fs,
@@ -158,9 +158,10 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
         let engine = LocalModel::open_with(&dir, &options).unwrap().engine;
         let sparse = engine.config().sparse_layers().count() as u64;
         let dense = engine.config().num_hidden_layers as u64 - sparse;
-        // The routes and the logits are joined, eight buffers at a time.
+        // The routes and the logits are concatenated for readback, eight buffers per launch.
         let joins = if sparse > 1 { (sparse + 1).div_ceil(8) } else { 0 };
-        // Beside the layers: the first norm and the head. Uploads: the token's row, its pages, its angles.
+        // Two launches are outside the layers: the first norm and the head. The three uploads are the token's row, its
+        // page table and its angles.
         let expected = QueueCounts { launches: of_layer * sparse + 10 * dense + 2 + joins, uploads: 3, round_trips: 1 };
         assert_eq!(counts_of_a_token(&engine), expected, "{} {trunk} {experts}", dir.display());
     }
@@ -181,7 +182,7 @@ fn device_and_host_reduction_give_the_same_bits_and_routes() {
     }
 }
 
-/// Serves the experts of a layer that norms their sum.
+/// An expert host for a layer that applies an RMS norm to the experts' sum.
 struct NormedHost(Engine);
 
 impl ExpertSource for NormedHost {
@@ -230,7 +231,7 @@ fn several_streams_give_the_cpus_logits_in_one_round_trip_and_the_same_bits_in_a
     if gpu().is_none() {
         return;
     }
-    // Enough for the indexers to leave groups out.
+    // Enough tokens that the indexers must drop some groups.
     let tokens = Vec::from_iter((0..18).map(|index| 13 * index + 5));
     for name in ["qwen4-exp", "deepseek-v4"] {
         let [cpu, gpu] =
@@ -266,7 +267,7 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
         block_on(session.advance(&[5, 17, 200], Want::Last)).unwrap();
         let before = engine.activity().device;
         let draft = block_on(session.propose(3, 9, 1))[0];
-        // The second window follows unverified rows, which recurrent layers join with its own.
+        // The second window follows unverified rows, which recurrent layers prepend to the window's own.
         for at in [3, 5] {
             block_on(session.verify(at, &[9, 7], Verify::new(4, 2, None))).unwrap();
         }
@@ -280,7 +281,7 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
 #[test]
 fn a_shortlist_gives_the_tokens_and_errors_that_all_logits_give() {
     let Some(mut kernels) = gpu() else { return };
-    // Vocabularies: smaller than a shortlist, with a last block of one token, and Qwen's.
+    // Vocabulary sizes: one smaller than a shortlist, one whose last block has a single token, and Qwen's.
     for vocab in [7, 4097, 151_936] {
         let noise = |token: usize| (token as f32 * 12.9898).sin();
         let rows: [&dyn Fn(usize) -> f32; 7] = [
@@ -322,7 +323,7 @@ fn sessions_get_their_own_shortlists_unless_one_needs_all_logits() {
     for other in [Want::Nothing, Want::Last, Want::Top(1000)] {
         let wants = [Want::Top(1), Want::Top(8), other, Want::Top(3)];
         let mut asked = [0, 1, 2, 3].map(|token| Box::pin(ask(token, wants[token as usize])));
-        // The first poll sends a request, so all are under way together.
+        // The first poll submits a request, so all four are in flight together.
         let polled = asked.each_mut().map(|asked| asked.as_mut().poll(&mut Context::from_waker(Waker::noop())));
         let answers = polled.into_iter().zip(asked).map(|(polled, asked)| match polled {
             Poll::Ready(advanced) => advanced,

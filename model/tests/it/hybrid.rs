@@ -24,7 +24,7 @@ use crate::{
 
 const LENGTH: usize = 90;
 
-/// A golden checkpoint, with the logits of [`LENGTH`] tokens from one batch.
+/// A golden checkpoint, with the logits of [`LENGTH`] tokens computed in one pass.
 struct Case {
     name: String,
     checkpoint: Checkpoint,
@@ -106,7 +106,7 @@ fn chunks_batches_and_the_prefix_cache_change_no_bit() {
         block_on(engine.resize_kv(256)).unwrap();
         case.check(&mut session, [87]);
 
-        // More sessions than there are slots for, in chunks shorter than a convolution.
+        // Run more sessions than there are state slots for, in chunks shorter than the convolution kernel.
         let engine = case.engine(EngineOptions { kv_tokens: 256, page_tokens: 4, rows_max: 19, ..options() });
         thread::scope(|scope| {
             for first in 1..=4 {
@@ -153,7 +153,7 @@ fn prefetching_from_disk_does_not_advance_the_state() {
     }
 }
 
-/// The batch has passed every mixer when the experts of the last layer turn out to be missing.
+/// The batch fails only after running every mixer, because the missing experts are in the last layer.
 #[test]
 fn a_failed_step_can_be_retried() {
     for case in Case::all(|layer| has_state(layer) && layer.experts().is_some()) {
@@ -177,7 +177,8 @@ fn truncating_rolls_back_the_state() {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
             let mut session = start(&case.checkpoint, options(), executor).open_session(128).unwrap();
             last(&mut session, &case.tokens[..83]);
-            // Truncate to the last batch, into it, to a snapshot's page, before any snapshot, and to the start.
+            // Truncate to the start of the last batch, to before it, to a snapshot's page, to before any snapshot, and
+            // to 0.
             for kept in [83, 82, 70, 40, 0] {
                 last(&mut session, &[7, 8, 9]);
                 session.truncate(kept).unwrap();
@@ -191,7 +192,7 @@ fn truncating_rolls_back_the_state() {
     }
 }
 
-/// After a failover, the stages that survive have already computed the token that is sent again.
+/// After a failover, the surviving stages have already computed the token that is sent again.
 #[test]
 fn surviving_stages_repeat_one_step_while_a_lost_one_is_rebuilt() {
     for case in Case::new_families() {

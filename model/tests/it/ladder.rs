@@ -1,4 +1,5 @@
-//! One engine with weights from several GGUF files of the same model.
+//! Tests one engine with weights from several GGUF quantizations of the same model. Each file is a *rung* of the
+//! model's precision ladder.
 
 use bytes::BytesMut;
 use coel_model::{
@@ -72,7 +73,7 @@ fn rungs_are_swapped_paged_and_reported_under_their_labels() {
     let raised = run(&engine).logits;
     assert!(raised == run(&plain).logits && raised != mixed.logits);
 
-    // A rung that is added can take over the label of another.
+    // A new rung can reuse another's precision label, and must still invalidate the prefix cache.
     let id = ExpertId { layer: 0, index: 0 };
     load(&engine, id, expert(id, Q8).labelled(slot(id)), false);
     assert_eq!(run(&engine).cached_tokens, 0);

@@ -43,7 +43,7 @@ fn no_memory_size_includes_a_table() {
     assert_eq!(engine.footprint().trunk_bytes, values * folder.config().dtype.size() as u64);
 }
 
-/// As a node loads them: the table's exact blobs are mapped, and the other parts are in memory.
+/// Loads the parts as a node does: the table's exact blobs are mapped, and the other parts are in memory.
 #[test]
 fn rows_are_read_from_blobs_as_they_are_needed() {
     let checkpoint = Checkpoint::open(&family("qwen4-exp")).unwrap();

@@ -1,4 +1,4 @@
-//! Parts as blobs: ordinary safetensors files that together give back the model.
+//! Tests that the blobs of a model's parts are ordinary safetensors files, and together reproduce the model.
 
 use std::{collections::BTreeSet, fs};
 
@@ -107,7 +107,7 @@ fn an_exact_blob_gives_its_part_and_its_slices_again() {
         let of_blob = sliced(&found, &[WeightBytes::from(bytes.clone())][..]);
         assert!(of_blob == sliced(part, &files[..]));
 
-        // Anything else is refused: shorter, longer, another header, a slice.
+        // Other bytes are refused: a truncated or extended blob, a slice, and a modified header.
         assert!(
             of(&bytes[..bytes.len() - 1]).is_err()
                 && of(&bytes[..7]).is_err()

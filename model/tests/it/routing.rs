@@ -1,4 +1,5 @@
-//! Routes, plans and sums on a GPU against the host's. Choices, steps and sums are equal bit for bit.
+//! Compares routing and expert sums on a GPU with the host's. Chosen experts, rounding steps and sums must be
+//! bit-identical.
 
 use coel_model::{
     gpu::kernels::TensorCores,

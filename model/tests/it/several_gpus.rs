@@ -35,8 +35,8 @@ use crate::whole;
 /// Set in a child process that has two software devices.
 const IS_CHILD: &str = "COEL_TEST_HAS_TWO_LAVAPIPES";
 
-/// Two devices, or `None` once `test` has passed in a child process that has them. Vulkan lists its drivers once per
-/// process.
+/// Returns two devices. If this process lacks them, runs `test` in a child process that has two, and returns `None`. A
+/// child is needed because Vulkan lists its drivers only once per process.
 fn two_devices(test: &str) -> Option<[Device; 2]> {
     if env::var_os(IS_CHILD).is_some() {
         return Some([0, 1].map(Device::Vulkan));
@@ -81,7 +81,7 @@ fn a_chain_over_two_gpus_has_the_bits_of_one_and_returns_its_memory() {
     let Some(devices) = two_devices("a_chain_over_two_gpus_has_the_bits_of_one_and_returns_its_memory") else { return };
     let model = Checkpoint::open(&whole::fixture()).unwrap();
     let layers = model.spec().layers().len();
-    // Only the mock's free memory is free of noise, and only while no other test uses it.
+    // Free memory is reproducible only on the CUDA mock, and only while no other test uses it.
     let free = || devices.map(|device| env::var_os("MOCK_CUDA_HOME").map(|_| device::memory(device).unwrap().free));
     let at_first = free();
 

@@ -1,4 +1,4 @@
-//! Slices: encoders, blobs, and a model that computes with them.
+//! Tests slice encoders, slice blobs, and models that compute with slices.
 
 use std::{fs, path::PathBuf};
 
@@ -42,13 +42,14 @@ type Encoded = Result<(Vec<u8>, Vec<u8>), EncodeError>;
 
 fn encode(encoder: Encoder, dtype: DType, bytes: &[u8], cols: usize) -> Encoded {
     let groups = cols / GROUP;
-    // The buffers start dirty, so that padding that is not written shows.
+    // Prefill the buffers with junk, to detect padding that is not written.
     let (mut base, mut refine) = (vec![0xa5; groups * BASE_CELL], vec![0x5a; groups * REFINE_CELL]);
     encoder.block(dtype, bytes, cols, &mut base, &mut refine)?;
     Ok((base, refine))
 }
 
-/// Weights of all kinds: ordinary, of one value, spread over all scales, raw bits (finite or not), and on ties.
+/// A group of weights: ordinary ones at many scales, constant, zero, subnormal, large, raw bits (finite or not), or
+/// rounding ties.
 fn group() -> impl Strategy<Value = Vec<f32>> {
     let scaled = |exponent: i32| {
         vec(-1.0f32..1.0, GROUP).prop_map(move |w| w.iter().map(|w| w * 10f32.powi(exponent)).collect())
@@ -190,7 +191,8 @@ fn squared_error(exact: &[f32], found: &[f32]) -> f64 {
     exact.iter().zip(found).map(|(exact, found)| f64::from(exact - found).powi(2)).sum()
 }
 
-/// The block formats of other engines, as those define them: 32 weights, f16 constants.
+/// `values` after a round trip through Q4_1 and Q8_0 as llama.cpp defines them: blocks of 32 weights with f16
+/// constants.
 fn other_formats(values: &[f32]) -> (Vec<f32>, Vec<f32>) {
     let rounded = |value: f32| f16::from_f32(value).to_f32();
     let (mut four, mut eight) = (Vec::new(), Vec::new());
@@ -328,7 +330,7 @@ fn malformed_slices_are_refused() {
     check(replace(&base, r#"format":"3""#, r#"format":"2""#), None, &["format \"2\"", "reads 3"]);
     check(replace(&base, r#"slice":"base""#, r#"slice":"bass""#), None, &["bass", "no slice"]);
     check(replace(&base, "coel.slice", "coel.slide"), None, &["U8"]);
-    // 2 x 2 x 288 bytes in another shape.
+    // The same 2 x 2 x 288 bytes, in other shapes.
     check(replace(&base, "[2,2,288]", "[4,1,288]"), Some(refine.clone()), &["a.q_proj.weight", "refine"]);
     check(replace(&base, "[2,2,288]", "[2,4,144]"), None, &["a.q_proj.weight", "U8"]);
     check(base.clone(), Some(base.clone()), &["refine slice does not go with"]);

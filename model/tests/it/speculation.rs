@@ -55,7 +55,7 @@ fn speculation() -> Speculation {
     Speculation::on().with_clock(|| *START)
 }
 
-/// Drafts a known sequence. Lookup alone finds little in the output of random weights.
+/// A drafter that proposes a known sequence. Lookup alone finds few matches in the output of random weights.
 struct Oracle(Vec<u32>);
 
 impl Drafter for Oracle {

@@ -1,4 +1,4 @@
-//! Engines that run a range of layers: a chain of them has the bits of one engine.
+//! Tests engines that run a range of layers. A chain of them must be bit-identical to one engine.
 
 use std::{fs, ops::Range, thread};
 
@@ -33,7 +33,7 @@ fn options(kv_tokens: usize) -> EngineOptions {
 }
 
 impl Chain {
-    /// On the CPU, with a new engine at each of `splits`.
+    /// A chain on the CPU, with a stage boundary at each of `splits`.
     fn new(checkpoint: &Checkpoint, splits: &[usize], kv_tokens: usize) -> Self {
         Self::on(Device::Cpu, ExecutorKind::Tuned, checkpoint, splits, &options(kv_tokens))
     }
@@ -59,7 +59,7 @@ impl Chain {
         Route::open(&self.0, 128, 0)
     }
 
-    /// A prompt, some decoding, and a rollback into a cached page.
+    /// Runs a prompt, some decoding, and a rollback into a cached page. Returns all the logits.
     fn converse(&self, salt: u32) -> Vec<f32> {
         let (mut route, tokens) = (self.open(), tokens(60, salt));
         let mut logits = advance(&mut route, 0, &tokens[..41], Want::All);
@@ -186,7 +186,8 @@ fn only_the_stage_that_lost_its_pages_computes_them_again() {
     for lost in 0..2 * stages {
         let (engine, at) = (&chain.0[lost % stages], 50 + lost);
         block_on(engine.resize_kv(128)).unwrap();
-        // First the session is evicted. Then it is replaced, as in a failover.
+        // In the first pass over the stages, the session is only evicted. In the second it is also replaced, as in a
+        // failover.
         if lost >= stages {
             route.sessions[lost - stages] = engine.open_stage(128, 0).unwrap();
         }
@@ -262,7 +263,8 @@ fn a_live_session_is_resumed_with_its_partial_page_and_shares_its_full_ones() {
     assert_eq!((resume(&mut other, 11), other.lineage()), ((8, 8), ran.lineage));
     assert!(block_on(other.saved(3..8)).unwrap() == ran.rows[3 * width..8 * width]);
 
-    // A cached page is not written again, and the stage lacks the input of its earlier rows.
+    // A rollback into a cached page fails: the page is read-only, and the stage lacks the input to recompute its
+    // earlier rows.
     let row = Some(ran.rows[6 * width..7 * width].to_vec());
     assert!(matches!(block_on(last.run(6, &tokens[6..7], row, ran.lineage, Want::Last)), Err(StageError::Evicted)));
     assert_eq!(resume(&mut last, 6), (4, 0));

@@ -1,4 +1,4 @@
-//! Calibration counts and measurements, against an engine that computes them independently.
+//! Compares calibration's counts and measurements with those of an engine, which computes them independently.
 
 use std::collections::BTreeSet;
 
@@ -166,7 +166,7 @@ fn overflowing_weights_give_no_non_finite_loss() {
     let tokens = &tokens(&whole)[..300];
     let counts = run(&mut Slicing::of(&whole), tokens, 2).unwrap().counts;
     let chosen = counts[0].iter().position(|rows| *rows > 20).unwrap();
-    // The last matrix of an expert that is used is filled with the largest bf16 number.
+    // Fill the down projection of a frequently used expert with the largest BF16 number.
     let dir = tempfile::tempdir().unwrap();
     for (name, path) in whole.files() {
         std::fs::copy(path, dir.path().join(name)).unwrap();
@@ -212,7 +212,7 @@ fn calibrate_matches_survey_and_measures_wire_costs() {
         nats["exact"] == 0.0 && 0.0 < nats["bf16"] && nats["bf16"] < nats["int6"] && 4.0 * nats["int6"] < nats["int4"],
         "{nats:?}"
     );
-    // Differences save bytes on this model, and merging does not beat rounding.
+    // Difference coding saves bytes on this model, and merging rows saves less than coarser rounding.
     let reduction = LossySettings::default().resolve("auto".parse().unwrap(), Some((&costs, &lossy)));
     assert_eq!(reduction.fuse().to_string(), "1", "{lossy:?}");
     assert!(lossy.to_map()["prune:saved"] > 0.0 && lossy.to_map()["prune:kl"] > 0.0, "{lossy:?}");

@@ -1,4 +1,4 @@
-//! Small checkpoints of any shape, with weights from a seed, written as folders.
+//! Writes small checkpoint folders of any shape, with seeded random weights.
 
 use std::{fs, path::Path};
 

@@ -1,4 +1,4 @@
-//! The bundled checkpoint, and batches driven without an engine.
+//! Test helpers: the bundled checkpoint, and a forward pass that runs without an engine.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,7 +28,7 @@ pub fn checkpoint() -> Checkpoint {
     Checkpoint::open(&fixture()).expect("the bundled checkpoint opens")
 }
 
-/// A whole model on one kernel class, its experts served in place.
+/// A whole model on one set of kernels, with all experts local.
 pub struct Whole {
     pub kernels: Box<dyn DynKernels>,
     pub trunk: Trunk,
@@ -59,7 +59,7 @@ impl Whole {
         Self::with_pages(Box::new(kernels), checkpoint, 32)
     }
 
-    /// With a cache of 4096 tokens on pages of this size.
+    /// A model with a KV cache of 4096 tokens, in pages of `page_tokens`.
     pub fn with_pages(kernels: Box<dyn DynKernels>, checkpoint: &Checkpoint, page_tokens: usize) -> Self {
         Self::build(kernels, checkpoint, page_tokens, checkpoint.trunk(), |id| checkpoint.expert(id))
     }

@@ -1,4 +1,5 @@
-//! Sliding-window layers in an engine, which reuses their old pages, against a bare decoder that keeps every page.
+//! Compares sliding-window layers in an engine, which reuses their old pages, with a bare forward pass that keeps every
+//! page.
 
 use std::fs;
 
@@ -95,7 +96,8 @@ fn the_ledger_and_the_budget_count_the_smaller_pool() {
     let (checkpoint, _dir) = lengthened("mixtral-window");
     let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, EngineOptions::default());
     let per_token = engine.footprint().kv_bytes_per_token(KvPrecision::F32);
-    // A session needs one page for the window of 7 and nine for a batch. The pool has those and a quarter of the rest.
+    // A session needs one page for the window of 7 tokens and nine for a batch. The pool has those ten and a quarter of
+    // the remaining pages.
     for (tokens, stored) in [(128, 128), (8192, (10 + 246 / 4) * 32)] {
         block_on(engine.resize_kv(tokens)).unwrap();
         assert_eq!((engine.kv_tokens(), engine.memory().kv_bytes_reserved), (tokens, stored * per_token));

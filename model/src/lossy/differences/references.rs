@@ -13,7 +13,8 @@ const REFERENCE_BITS: f32 = 24.0;
 /// Numbers are clamped to this magnitude for the search, so that [`DOT_BLOCK`] products fit an i32.
 const CLAMP: i32 = 1023;
 const DOT_BLOCK: usize = 1024;
-/// The variance of rounding, for each value. A prediction is rounded too, so an error below this saves nothing more.
+/// The variance of the rounding error per value. A prediction is rounded too, so reducing its error below this saves
+/// nothing.
 const NOISE: f32 = 1.0 / 12.0;
 
 /// An earlier row and its weight in a prediction.
@@ -64,8 +65,8 @@ impl Search {
     /// Greedily adds the reference that most reduces the latest row's error, while it saves more bits than it costs.
     #[inline(always)]
     fn choose(&self) -> Vec<Reference> {
-        // Indexed by rows back, and with the chosen rows projected out: dot products with the latest row, and squared
-        // lengths.
+        // Both `products` and `left` are indexed by distance from the latest row, and have the chosen rows projected
+        // out. They hold dot products with the latest row, and squared lengths.
         let mut products = self.products.last().cloned().unwrap_or_default();
         let lengths: Vec<f32> = (0..products.len()).map(|back| self.product(back, back)).collect();
         let mut left = lengths.clone();

@@ -17,7 +17,7 @@ pub(crate) struct Interpreted {
     width: usize,
     residual_width: usize,
     residual_multiplier: f32,
-    /// By layer.
+    /// Indexed by layer.
     is_recurrent: Vec<bool>,
 }
 

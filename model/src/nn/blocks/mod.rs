@@ -1,7 +1,7 @@
 //! The blocks of a range of layers on a device, for either executor.
 //!
-//! [`Fused`] composes them from the tuned kernels. [`Interpreted`] delegates to the decoder of kernels that interpret
-//! layer specs themselves. Routed experts are not included: their weighted sum is an input.
+//! [`Fused`] composes them from the tuned kernels. [`Interpreted`] delegates to a backend's own decoder, which
+//! interprets the layer specs. Routed experts are not included: their weighted sum is an input.
 
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceWork, DynKernels,
@@ -26,7 +26,7 @@ mod interpreted;
 
 pub(super) const ADAPTS: &str = "only an engine's own kernels get adapters, and all of them support adapters";
 
-/// Gated blocks over rows of `x`, with an entry of `terms` for each of `work`.
+/// Runs gated feed-forward blocks over rows of `x`. `terms` has the LoRA terms for each entry of `work`.
 pub(crate) fn gated(
     kernels: &mut dyn DynKernels,
     x: &DeviceRows,
@@ -82,7 +82,7 @@ impl Sequences<'_> {
 pub(crate) struct ExpertResults<'a> {
     /// The weighted sum of the routed experts, `[n, d]`.
     pub(crate) routed: Vec<f32>,
-    /// The shared expert's output, if it ran with them.
+    /// The shared expert's output, if it ran with the routed experts.
     pub(crate) shared: Option<&'a [f32]>,
 }
 
@@ -103,13 +103,13 @@ pub(crate) trait Blocks: Send {
     /// Converts a downloaded residual stream to the host's scale.
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32>;
 
-    /// The first half of a layer.
+    /// The first half of a layer: attention or its recurrent replacement.
     fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream, of: Sequences<'_>) -> Stream;
 
     /// The router's logits, `[n, experts]`, from the result of [`mix`](Self::mix).
     fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream) -> DeviceRows;
 
-    /// Each row's routes, ascending. `selector` is the layer's.
+    /// Each row's routes, ascending by expert. `selector` must belong to the layer.
     fn choose(
         &self,
         kernels: &mut dyn DynKernels,

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use crate::nn::batch::{CHUNK_ROWS, SequenceChunk};
 
-/// The rows of the two batches that can be in flight.
+/// Enough for the rows of the two batches that can be in flight.
 const RECENT_MAX: usize = 2 * CHUNK_ROWS;
 
 pub(super) struct FinalRows {
@@ -14,7 +14,7 @@ pub(super) struct FinalRows {
     zeros: Vec<f32>,
     /// `[pages, d]`
     page_ends: Vec<f32>,
-    /// By page and offset, the oldest first.
+    /// Rows with their page and offset, oldest first.
     recent: VecDeque<((usize, usize), Vec<f32>)>,
 }
 
@@ -31,7 +31,7 @@ impl FinalRows {
         (pages[position / self.page_tokens] as usize, position % self.page_tokens)
     }
 
-    /// The row before `position`. It is zero at the start of a sequence, and if it was not kept.
+    /// The row before `position`. All zeros at the start of a sequence, or if the row was not kept.
     pub(super) fn before(&self, pages: &[u32], position: usize) -> &[f32] {
         let d = self.zeros.len();
         match position.checked_sub(1).map(|last| self.slot(pages, last)) {

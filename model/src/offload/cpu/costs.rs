@@ -45,7 +45,7 @@ impl Costs {
         take(&mut self.computing[class(rows)], bytes, seconds);
     }
 
-    /// Whether moving an expert to the device takes less time than computing it on the CPU for `rows` rows.
+    /// Whether uploading an expert takes less time than computing it on the CPU for `rows` rows.
     pub(super) fn is_upload_cheaper(&self, rows: usize) -> bool {
         // More rows never cost less: the time for fewer rows is a lower bound.
         let known = self.computing[..=class(rows as f64)].iter().rev().find_map(|mean| *mean);

@@ -18,7 +18,7 @@ use coel_weights::layout::ExpertId;
 
 /// Hysteresis: the factor by which an expert's score must exceed those of its victims.
 const MARGIN: f64 = 2.0;
-/// The most promotions per layer that cost more than computing the expert on the CPU.
+/// The limit, per layer, on promotions whose upload costs more than computing the expert on the CPU.
 const SWAPS_MAX: usize = 2;
 
 /// An expert that a layer needs.
@@ -42,9 +42,9 @@ pub(super) enum Move {
 /// Counts of needed experts, by where they were computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Uses {
-    /// On the device already.
+    /// Already on the device.
     pub(crate) hits: u64,
-    /// Promoted for the layer.
+    /// Promoted on demand, and then computed on the device.
     pub(crate) promoted: u64,
     /// Computed by the CPU.
     pub(crate) on_cpu: u64,
@@ -152,8 +152,8 @@ impl DeviceCache {
         moves
     }
 
-    /// Returns the moves for predicted experts in host memory. `ids` has the likeliest first. Each is scored as if it
-    /// had been used once more.
+    /// Returns the moves that promote predicted experts from host memory. `ids` is sorted by descending probability.
+    /// Each expert is scored as if it had been used once more.
     pub(super) fn prefetch(&mut self, ids: &[ExpertId]) -> Vec<Move> {
         for id in ids {
             self.cache.predict(*id);

@@ -59,7 +59,7 @@ pub(crate) struct CpuOffload {
     kernels: Option<CpuKernels>,
     threads: usize,
     promoted_bytes: u64,
-    /// Bytes on the GPU of experts that are on disk.
+    /// The GPU memory taken by promoted copies of disk-offloaded experts, in bytes.
     on_disk_bytes: u64,
 }
 
@@ -106,7 +106,7 @@ impl CpuOffload {
         self.promoted_bytes
     }
 
-    /// Bytes on the GPU of experts that are on disk.
+    /// The GPU memory taken by promoted copies of disk-offloaded experts, in bytes.
     pub(crate) fn on_disk_bytes(&self) -> u64 {
         self.on_disk_bytes
     }

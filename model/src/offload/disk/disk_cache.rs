@@ -7,8 +7,8 @@
 //! A use is weighted by the fraction of the batch's rows that it served. A prompt that scans all experts once therefore
 //! barely raises their scores, and experts that are used token after token stay resident.
 //!
-//! With the trained predictor, a [`Forecast`] orders evictions instead. It does not cover peers' calls, so scores take
-//! over while there are any.
+//! With the trained predictor, a [`Forecast`] orders evictions instead. The forecast does not cover peers' calls, so
+//! scores take over for a while after each such call.
 //!
 //! Resident and in-flight bytes never exceed the capacity. A needed expert either arrives or fails, and is not evicted
 //! before it is computed. A prefetch displaces only experts that have a lower score and that no claim predicts. This
@@ -48,7 +48,7 @@ pub(super) enum Effect {
     Read { id: ExpertId, load: LoadId, urgent: bool },
     /// Raise a prefetch to urgent, because a claim now waits for it.
     Prioritize(LoadId),
-    /// Cancel a load that no claim wants any more. Its end must still be reported.
+    /// Cancel a load that no claim wants any more. The driver must still report how the load ended.
     Abandon(LoadId),
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Effect {
 pub(super) enum Arrival {
     /// The expert is in memory now.
     Kept(ExpertId),
-    /// The expert was removed or replaced. The load's memory is free.
+    /// The expert was removed or replaced during the load, so the load's reservation was freed.
     Discarded,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct DiskCache {
     unused_prefetches: BTreeSet<ExpertId>,
     counts: Counts,
     forecast: Forecast,
-    /// Ticks for which the forecast is ignored, after a use that it did not cover.
+    /// The remaining ticks for which the forecast is ignored, after a use that it did not cover.
     forecast_pause: u32,
     effects: Vec<Effect>,
 }
@@ -132,8 +132,8 @@ impl DiskCache {
         self.cache.capacity()
     }
 
-    /// Sets the capacity. If usage exceeds it, the coldest experts are evicted at once and needed ones after they are
-    /// computed. Until then, usage stays above the capacity.
+    /// Sets the capacity. If usage exceeds it, unpinned experts are evicted at once, coldest first, and pinned ones
+    /// after they are computed. Until then, usage stays above the capacity.
     pub(super) fn set_capacity(&mut self, capacity: u64) {
         self.cache.set_capacity(capacity);
         self.pump();
@@ -329,8 +329,8 @@ impl DiskCache {
         arrival
     }
 
-    /// Records that a load was cancelled or `failed`. A failure removes the expert from all claims, and those that
-    /// needed it are returned.
+    /// Records that a load was cancelled or `failed`. A failure removes the expert from all claims. Returns the claims
+    /// that needed it.
     pub(super) fn load_aborted(&mut self, load_id: LoadId, failed: bool) -> Vec<ClaimId> {
         let Some((Load { id, reservation, .. }, is_current)) = self.end_load(load_id) else { return Vec::new() };
         self.cache.cancel(reservation);

@@ -1,9 +1,9 @@
 //! Disk offload: streams experts from disk through a bounded memory cache.
 //!
 //! [`DiskOffload`] is the driver. It holds the read plans, the buffers of resident experts and the reader threads. It
-//! applies the decisions of the [`DiskCache`] and reports back how loads ended. Every buffer is with the readers, holds
-//! an expert that the sink has, or is free. The [`CacheSink`] turns loaded tensors into weights, in place or by copying
-//! them to a device. Batches and peers' calls both appear here only as claims.
+//! applies the decisions of the [`DiskCache`] and reports back how loads ended. Every buffer is either lent to a reader
+//! thread, holding a resident expert, or free. The [`CacheSink`] turns loaded tensors into weights, in place or by
+//! copying them to a device. Batches and peers' calls both appear here only as claims.
 //!
 //! Dependencies: this driver → `disk_cache` → [`Cache`](super::cache) → [`Score`](super::score); this driver →
 //! `readers` → `read_plan`.
@@ -55,7 +55,7 @@ struct OnDisk {
 
 pub(crate) struct DiskOffload {
     cache: DiskCache,
-    /// The cache's capacity and `predictor_bytes` together.
+    /// The sum of the cache's capacity and `predictor_bytes`.
     budget: u64,
     predictor_bytes: u64,
     on_disk: HashMap<ExpertId, OnDisk>,
@@ -117,7 +117,7 @@ impl DiskOffload {
         self.on_disk.entry(id).and_modify(|on_disk| on_disk.is_copied = true);
     }
 
-    /// Sets the budget in bytes. A smaller one takes effect as experts that are needed now are computed.
+    /// Sets the budget in bytes. If it is lowered, pinned experts are evicted only after they are computed.
     pub(crate) fn set_budget(&mut self, budget: u64, sink: &mut dyn CacheSink) {
         let capacity = budget.saturating_sub(self.predictor_bytes);
         self.budget = budget;
@@ -186,7 +186,7 @@ impl DiskOffload {
         self.cache.tick();
     }
 
-    /// Pins the experts that `claim` needs now, and reads those that are not in memory in this order.
+    /// Pins the experts that `claim` needs now. Those that are not in memory are read in the order of `ids`.
     pub(crate) fn need(&mut self, claim: ClaimId, ids: &[ExpertId], sink: &mut dyn CacheSink) {
         self.cache.need(claim, ids.iter().copied());
         self.carry_out(sink);
@@ -198,8 +198,8 @@ impl DiskOffload {
         self.carry_out(sink);
     }
 
-    /// Records that `claim` is at `layer`, with each expert's probability of use on that layer's next visits. These
-    /// order evictions.
+    /// Records that `claim` is at `layer`, with each expert's probability of use on that layer's next visits. The
+    /// probabilities determine the eviction order.
     pub(crate) fn forecast(&mut self, claim: ClaimId, layer: u16, outlooks: Vec<Outlook>) {
         self.cache.forecast(claim, layer, outlooks);
     }
@@ -296,7 +296,7 @@ impl DiskOffload {
             // The tensors were checked when the expert was added, and shapes do not change with the bytes.
             tracing::error!("{id}: {error}");
         }
-        // A fresh buffer takes no memory until the next read.
+        // The sink copied the weights, so free the buffer's pages. A fresh buffer takes no memory until the next read.
         if on_disk.is_copied
             && let Some(unused) = Arc::get_mut(&mut buffer)
             && let Ok(fresh) = Buffer::new(unused.as_slice().len())

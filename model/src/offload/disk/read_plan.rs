@@ -2,8 +2,8 @@
 //!
 //! A [`ReadPlan`] lists the runs of bytes to read and the position of each tensor in the buffer. Runs are page-aligned
 //! in both the file and the buffer, so they can bypass the page cache. Tensors that are close together in a file share
-//! a run. A filled buffer has the same tensor bytes as the plan's source; otherwise filling returns an error that names
-//! the file. This module does not decide when to read.
+//! a run. Filling a buffer either reproduces the bytes of the source tensors or returns an error that names the file.
+//! This module does not decide when to read.
 
 use std::{
     fs::File,
@@ -88,7 +88,7 @@ impl ReadPlan {
         Ok(Self { runs, tensors: bare, ranges })
     }
 
-    /// Bytes of the buffer that the plan fills: whole pages.
+    /// The size of the buffer that the plan fills, a multiple of the page size.
     pub(super) fn buffer_bytes(&self) -> u64 {
         self.runs.last().map_or(PAGE, Run::end).max(PAGE) as u64
     }

@@ -64,7 +64,7 @@ impl Queue {
 }
 
 impl Pool {
-    /// Nothing that holds this lock can panic half-way, so a poisoned queue is still consistent.
+    /// Locks the queue. No critical section can panic midway, so a poisoned queue is still consistent.
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -152,7 +152,7 @@ impl Drop for Readers {
         drop(queue);
         self.pool.changed.notify_all();
         for thread in self.threads.drain(..) {
-            // The panic hook has reported a thread that panicked.
+            // The panic hook has already reported any panic.
             let _ = thread.join();
         }
     }

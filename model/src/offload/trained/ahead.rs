@@ -28,7 +28,8 @@ const SLOPE_RATE: f32 = 0.01;
 #[non_exhaustive]
 pub enum Horizon {
     One,
-    /// The prior also includes the next layer's attention. Used if the layer has to wait for several experts anyway.
+    /// One layer ahead, with a prior that also runs the next layer's attention. Used if the current layer has to wait
+    /// for several experts anyway.
     OneWithAttention,
     Two,
     Four,
@@ -52,11 +53,11 @@ impl Horizon {
 pub struct Recall {
     /// The (row, expert) pairs that were chosen.
     pub pairs: u64,
-    /// Those among the top k of the untrained prior.
+    /// The chosen pairs that were among the top k of the untrained prior.
     pub prior: u64,
-    /// Those among the top k of the prediction.
+    /// The chosen pairs that were among the top k of the prediction.
     pub trained: u64,
-    /// Those among its top [`widened(k)`](Self::widened).
+    /// The chosen pairs that were among the top [`widened(k)`](Self::widened) of the prediction.
     pub trained_wide: u64,
 }
 
@@ -103,7 +104,7 @@ pub(crate) struct Guess {
     prior: Vec<f32>,
     /// By expert, the probability that some row needs it.
     pub needs: Vec<f32>,
-    /// For each row, its top k.
+    /// The predicted top k experts of each row.
     pub routes: Vec<Vec<Route>>,
 }
 
@@ -135,7 +136,8 @@ impl Head {
         [&mut correction.weights, &mut prior.mean, &mut logits.mean, std::slice::from_mut(slope)]
     }
 
-    /// `prior` has the target router's logits for the known state of all rows.
+    /// Predicts the routes of layer `target`. `prior` has that layer's router logits for the current hidden state of
+    /// all rows.
     pub fn guess(&mut self, from: &Source<'_>, horizon: Horizon, target: usize, prior: &[f32], top_k: usize) -> Guess {
         let (experts, first_row) = (from.missing.len(), from.first_row);
         let (inputs, routes) = Default::default();
@@ -165,8 +167,9 @@ impl Head {
         guess
     }
 
-    /// Trains on the target layer's `logits` and `routes`. `trained_rows` is the number of rows learned so far; with
-    /// `None`, only recall is counted. Each row is counted before it is trained on, as in decoding.
+    /// Trains on the target layer's `logits` and `routes`. `trained_rows` is the number of rows trained on so far; with
+    /// `None`, only recall is counted. Each row's recall is counted before training on that row, as it would be in
+    /// decoding.
     pub fn learn(
         &mut self,
         guess: &Guess,

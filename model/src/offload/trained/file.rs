@@ -5,7 +5,7 @@
 //! | `coelpred` | 8 bytes |
 //! | format, hidden size, experts, top k, number of layers | u64 each |
 //! | for each layer: its index, the hash of its router, the rows it has learned from | u64 each |
-//! | and its parameters, whose number follows from the number of experts | f32 each |
+//! | followed by that layer's parameters, whose count depends on the number of experts | f32 each |
 //! | FNV-1a of everything before | u64 |
 //!
 //! A file may have any subset of a model's layers, and an engine loads those that it runs. No allocation is sized by a
@@ -35,7 +35,7 @@ pub enum PredictorError {
     NotInUse,
 }
 
-/// FNV-1a, 64 bits. It is stored, so unlike the standard library's hash it must never change.
+/// A 64-bit FNV-1a hash. The value is stored in files, so the standard library's unstable hash cannot be used.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Checksum(u64);
 

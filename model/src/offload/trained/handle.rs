@@ -1,7 +1,7 @@
 //! The predictor of an engine, shared by its handles and its compute thread.
 //!
 //! Handles select a mode, and load and save weights. The compute thread decides before each batch whether the trained
-//! predictor runs. Its weights exist only while it does, and then their memory is part of a budget.
+//! predictor runs. Its weights are allocated only while it runs, and count against a memory budget.
 
 use std::{
     fs::{self, File},
@@ -20,7 +20,8 @@ use super::{
     network::{Network, Shape},
 };
 
-/// The predictor may take at most 1/N of the disk cache: in auto mode, and when selected explicitly.
+/// The predictor may take at most 1/N of the disk cache. N is `AUTO_SHARE` in auto mode, and `TRAINED_SHARE` when the
+/// predictor is selected explicitly.
 const AUTO_SHARE: u64 = 16;
 const TRAINED_SHARE: u64 = 2;
 
@@ -31,9 +32,9 @@ pub(crate) struct Offload {
     pub disk_cache_bytes: u64,
     /// The part of that budget that must remain for experts.
     pub disk_cache_bytes_min: u64,
-    /// Some experts are in host memory beside a GPU.
+    /// Whether a GPU engine has offloaded some experts to the CPU.
     pub to_cpu: bool,
-    /// Recall is being measured, whatever is offloaded.
+    /// Whether recall is being measured, which needs predictions even if nothing is offloaded.
     pub is_measuring: bool,
 }
 
@@ -67,7 +68,7 @@ impl Default for PredictorHandle {
 }
 
 impl PredictorHandle {
-    /// The weights only affect speed, so they are usable after a panic.
+    /// Ignores poisoning: the weights affect only speed, so they are still usable after a panic.
     fn lock(&self) -> MutexGuard<'_, Shared> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -112,8 +113,9 @@ impl PredictorHandle {
         Horizon::ALL.into_iter().zip(recall).collect()
     }
 
-    /// Replaces the weights with those of `file`, which is checked against the engine's layers. Returns their
-    /// [`trained_tokens`](Self::trained_tokens). They are dropped again if the next batch does not use them.
+    /// Replaces the weights with those of `file`, which is checked against the engine's layers. Returns the new
+    /// [`trained_tokens`](Self::trained_tokens). The weights are dropped if the trained predictor does not run in the
+    /// next batch.
     pub fn load(&self, file: &Path) -> Result<u64, PredictorError> {
         let shape = self.lock().shape.clone().ok_or(PredictorError::NotInUse)?;
         let read = File::open(file).and_then(|opened| file::read(BufReader::new(opened), &shape));

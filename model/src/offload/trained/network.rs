@@ -17,7 +17,8 @@ pub(crate) struct Shape {
     pub hidden: usize,
     pub experts: usize,
     pub top_k: usize,
-    /// For each layer with experts, a hash of its router. Routers are never quantized, so it holds at every precision.
+    /// For each MoE layer, a hash of the first row of its router. Routers are never quantized, so the hash is the same
+    /// at every precision.
     pub routers: BTreeMap<usize, u64>,
 }
 
@@ -44,7 +45,7 @@ impl Shape {
     }
 }
 
-/// The models that predict from one layer.
+/// The models that make predictions from one layer's state.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Layer {
     /// The number of rows trained on.
@@ -64,7 +65,7 @@ impl Layer {
         ((values + NextToken::pending_size(experts)) * size_of::<f32>()) as u64
     }
 
-    /// Everything that is stored, in the order of the file.
+    /// All stored parameters, in file order.
     pub fn parameters(&mut self) -> impl Iterator<Item = &mut f32> {
         self.heads.iter_mut().flat_map(Head::parameters).chain(self.next_token.parameters()).flatten()
     }
@@ -76,7 +77,7 @@ pub(crate) struct Network {
     pub(super) layers: BTreeMap<usize, Layer>,
     /// Disables training.
     pub(super) is_frozen: bool,
-    /// By horizon.
+    /// Indexed by horizon.
     pub(super) recall: [Recall; Horizon::ALL.len()],
 }
 
@@ -97,7 +98,7 @@ impl Network {
         self.layers.range(layer + 1..).nth(horizon.layers() - 1).map(|(target, _)| *target)
     }
 
-    /// `prior` has the logits of the [target](Self::target)'s router.
+    /// Predicts the routes of the [target](Self::target) layer, whose router logits are in `prior`.
     pub fn guess(&mut self, from: &Source<'_>, horizon: Horizon, prior: &[f32]) -> Option<Guess> {
         let target = self.target(from.layer, horizon)?;
         let head = &mut self.layers.get_mut(&from.layer)?.heads[horizon as usize];

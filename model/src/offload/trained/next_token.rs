@@ -6,8 +6,8 @@
 use super::linear::{Centering, Linear, either};
 use crate::{nn::router::Route, offload::forecast::Outlook};
 
-/// The hidden state is folded to this many inputs. The full state predicts no better, and its weights would take memory
-/// from the experts.
+/// The hidden state is reduced to this many inputs by summing its chunks. The full state predicts no better, and its
+/// weights would take memory from the experts.
 const FOLDED: usize = 256;
 /// Input scales.
 const STATE_LENGTH: f32 = 2.0;
@@ -30,7 +30,7 @@ pub(crate) struct Run {
 /// A prediction that awaits the sequence's next row.
 #[derive(Clone, Debug, PartialEq)]
 struct Pending {
-    /// The successor's sequence and position.
+    /// The sequence and position of that next row.
     awaits: (u64, usize),
     inputs: Vec<f32>,
     predicted: Vec<f32>,
@@ -60,7 +60,7 @@ impl NextToken {
         (FOLDED + experts + 2) * experts + FOLDED
     }
 
-    /// The most values held besides the parameters.
+    /// The most f32 values that pending predictions hold, in addition to the parameters.
     pub fn pending_size(experts: usize) -> usize {
         SEQUENCES_MAX * (FOLDED + 2 * experts)
     }

@@ -1,4 +1,4 @@
-//! The predictor on synthetic routing that has a known structure, its file, and the choice of mode.
+//! Tests the predictor on synthetic routing with a known structure, its file format, and the choice of mode.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -23,7 +23,7 @@ fn routes(logits: &[f32]) -> Vec<Vec<Route>> {
     logits.chunks_exact(EXPERTS).map(|row| route(&mut row.to_vec(), TOP_K, true)).collect()
 }
 
-/// One token through layers 0 and 1. Returns the guess, and layer 1's routes.
+/// Runs one token through layers 0 and 1. Returns the guess, and layer 1's routes.
 fn step(network: &mut Network, own: &[f32], prior: &[f32], real: &[f32]) -> (Guess, Vec<Vec<Route>>) {
     let (first, second) = (routes(own), routes(real));
     let from = Source { layer: 0, first_row: 0, logits: own, routes: &first, missing: &[true; EXPERTS], is_used: true };
@@ -32,8 +32,8 @@ fn step(network: &mut Network, own: &[f32], prior: &[f32], real: &[f32]) -> (Gue
     (guess, second)
 }
 
-/// Layer 1's logits are the prior plus layer 0's in reverse order. Returns the recall of the prior and of the
-/// prediction.
+/// Trains on tokens whose layer 1 logits are the prior plus layer 0's logits in reverse order. Returns the recall of
+/// the prior and of the prediction.
 fn learn_reversed(network: &mut Network, tokens: usize) -> [f64; 2] {
     let rng = &mut ChaCha8Rng::seed_from_u64(tokens as u64);
     for _ in 0..tokens {
@@ -90,7 +90,8 @@ fn targets_skip_dense_layers_and_end_with_the_stage() {
     assert_eq!(Horizon::ALL.map(|horizon| network.target(9, horizon)), [Some(11), Some(11), None, None]);
 }
 
-/// A token of a sequence that alternates between experts 0 to 3 and 4 to 7. Returns the outlooks of experts 0 and 4.
+/// Observes one token of a sequence that alternates between experts 0 to 3 and 4 to 7. Returns the outlooks of experts
+/// 0 and 4.
 fn alternate(network: &mut Network, sequence: u64, position: usize) -> [f32; 2] {
     let half = position % 2;
     let row = Vec::from_iter((0..HIDDEN).map(|index| f32::from(index % 2 == half)));

@@ -16,7 +16,7 @@ impl Sequence {
 }
 
 impl Admission {
-    /// Like [`close`](Self::close), for a session whose first `verified` rows have turned out final.
+    /// Like [`close`](Self::close), for a session whose first `verified` rows are now known to be final.
     pub(crate) fn close_verified(&mut self, session: SessionId, verified: usize) {
         if let Some(Sequence { floor: Some(floor), .. }) = self.sequences.get_mut(&session) {
             *floor = verified.max(*floor);

@@ -1,8 +1,8 @@
 //! Admission on the stages of a pipeline.
 //!
 //! A request holds pages on several engines, so two requests can each hold what the other waits for. All stages order
-//! requests by the same priority, and none takes pages from an older request for a younger one. The oldest therefore
-//! keeps what it has and eventually gets what it lacks, on every stage (wound-wait).
+//! requests by the same priority, and none takes pages from an older request for a younger one. The oldest request
+//! therefore keeps its pages and eventually gets the rest, on every stage (wound-wait).
 
 use std::mem;
 
@@ -26,7 +26,7 @@ pub(crate) struct Held {
     pub(crate) tokens: usize,
     /// The part of `tokens` that was just found in the prefix cache.
     pub(crate) cached: usize,
-    /// The page key that all its rows were computed under or, if it has no rows, that new ones would get.
+    /// The page key that all its rows were computed under or, if it has no rows, the key that new rows would get.
     pub(crate) key: Option<u64>,
     pub(crate) origin: Origin,
 }
@@ -54,8 +54,8 @@ impl Admission {
         self.sequences.get(&session).is_some_and(|sequence| sequence.in_batch)
     }
 
-    /// Truncates or extends a session to the longest prefix of the tokens that it or the prefix cache holds. The
-    /// session must be in no batch and have no request.
+    /// Sets a session to the longest prefix of `resume.tokens` that the session itself or the prefix cache holds. The
+    /// session must not be in a batch or have a request.
     pub(crate) fn resume(&mut self, resume: &Resume, arrangement: u64) -> Held {
         let Resume { session, capacity, terms, tokens } = resume;
         let (page_tokens, key) = (self.pages.page_tokens(), terms.upstream.page_key(arrangement));

@@ -143,7 +143,7 @@ fn a_session_waits_for_a_shared_prefix_in_prefill() {
     assert_eq!(sim.admit(), []);
     sim.end(1, 24);
     assert_eq!(sim.admit(), [], "the most of what is left is still being computed");
-    // The waiting session computes the rest itself once the other closes.
+    // The waiting session computes the rest itself once the first session closes.
     sim.admission.close(SessionId(1));
     assert_eq!(sim.admit(), [(2, 16)]);
     sim.run(2, &prompt);
@@ -198,7 +198,7 @@ fn the_youngest_session_is_preempted_and_resumes() {
     }
     assert_eq!(sim.admit().len(), 3, "17 pages each");
     (1..=3).for_each(|session| sim.run(session, &each[session as usize - 1][..4]));
-    // The first session grows and preempts the third, although that has started.
+    // The first session grows and preempts the third, even though the third has already started.
     sim.ask(3, 100, 4, &each[2][4..5]);
     assert_eq!(sim.admit(), [(3, 1)]);
     sim.ask(1, 100, 4, &each[0][4..80]);
@@ -273,7 +273,7 @@ proptest! {
                 break;
             }
             prop_assert!(!sim.started.is_empty(), "somebody can go on: {:?}", left);
-            // Up to two are in a batch together.
+            // Put up to two sessions in one batch.
             let mut batch = BTreeSet::new();
             for (pick, rows, arrangement) in picks.by_ref().take(2) {
                 let (id, (session, wanted)) = pick.get(&sim.started.iter().collect::<Vec<_>>()).to_owned();

@@ -1,4 +1,4 @@
-//! The selection policy for `--device auto`. Pure: a [`Machine`] supplies the facts.
+//! The selection policy for `--device auto`. It does no I/O: a [`Machine`] answers its hardware queries.
 
 use coel_gpu::hardware::{GpuKind, Unavailable};
 
@@ -44,7 +44,7 @@ pub(super) enum Cause {
     Absent,
     /// There is a GPU, but it is not the right choice here.
     Unsuitable,
-    /// A GPU would be used if something were fixed.
+    /// There is a GPU that would be used if it worked.
     Faulty,
 }
 
@@ -54,7 +54,8 @@ pub(super) enum Cause {
 pub struct Selection {
     /// Never [`Device::Auto`].
     pub device: Device,
-    /// In the order in which they were tried, each with the reason. Device 0 stands for an API that lists no GPU.
+    /// The skipped devices in the order in which they were tried, each with the reason. Device 0 stands for an API that
+    /// lists no GPU.
     pub skipped: Vec<(Device, String)>,
     /// One for each of `skipped`.
     pub(super) causes: Vec<Cause>,
@@ -128,7 +129,7 @@ fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: G
     }
     let (gpu, cpu) = (machine.time(device).map_err(faulty)?, machine.time(Device::Cpu).map_err(faulty)?);
     let (decode, prefill) = (cpu.decode_s / gpu.decode_s, cpu.prefill_s / gpu.prefill_s);
-    // The GPU must not be slower in either phase, since some requests are dominated by it.
+    // The GPU must not be slower in either phase, since either can dominate a request.
     if decode.min(prefill) >= 1.0 && SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
         return Ok(());
     }

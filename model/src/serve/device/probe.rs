@@ -34,7 +34,7 @@ pub(crate) fn examine(device: Device, executor: ExecutorKind) -> Result<SelfChec
     })
 }
 
-/// Runs a short measurement on a selected device, within the limit for one step.
+/// Runs a short measurement on a selected device, under the watchdog's timeout for one step.
 pub(crate) fn with_kernels<T: Send + 'static>(
     device: Device,
     executor: ExecutorKind,
@@ -114,7 +114,7 @@ pub fn select_for(
     }
 }
 
-/// Logs a selection, unless an earlier one for another model was the same.
+/// Logs a selection, unless the same selection was already logged for another model.
 fn logged(selection: Selection) -> Selection {
     static LOGGED: Memo<Selection, ()> = Memo::new();
     LOGGED.get(selection.clone(), || log(&selection));

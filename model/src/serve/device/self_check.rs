@@ -75,7 +75,7 @@ const CASES: [Case; 5] = [
         kv: KvPrecision::F32,
         tolerance: 1e-3,
     },
-    // Activations are rounded to 8 bits here, so a difference in the last bit can grow to a whole step.
+    // Activations are rounded to 8 bits here, so a difference in the last bit can grow to a whole quantization step.
     Case {
         name: "quantized",
         family: ["qwen3_moe", "Qwen3MoeForCausalLM"],
@@ -86,7 +86,7 @@ const CASES: [Case; 5] = [
         kv: KvPrecision::F16,
         tolerance: 2e-2,
     },
-    // In these, only the head's input is rounded to 8 bits.
+    // In the remaining cases, only the head's input is rounded to 8 bits.
     Case {
         name: "recurrent",
         family: ["qwen3_5_moe_text", "Qwen3_5MoeForCausalLM"],
@@ -224,7 +224,7 @@ fn compare(case: &Case, expected: &Outputs, found: &Outputs) -> [Comparison; 2] 
     })
 }
 
-/// The largest difference between the CPU's logits and those that were found, relative to the CPU's largest.
+/// The largest difference between the CPU's logits and the `found` ones, relative to the CPU's largest logit.
 fn error(expected: &[f32], found: &Advanced) -> f32 {
     let highest = |logits: &[f32]| logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
     let wanted: Vec<f32> = match &found.shortlist {
@@ -293,7 +293,7 @@ impl Model {
         Self { spec, kv: case.kv, trunk, experts }
     }
 
-    /// Runs the model in an engine, whose memory is ready to be reclaimed afterwards.
+    /// Runs the model in a temporary engine. The engine's memory can be reclaimed once this returns.
     fn run(&self, device: Device, executor: ExecutorKind) -> Result<Outputs, EngineError> {
         let options =
             EngineOptions { kv_tokens: 64, page_tokens: PAGE_TOKENS, kv: self.kv, ..EngineOptions::default() };
@@ -377,7 +377,7 @@ mod tests {
         Tensors::merge([others, other]).unwrap()
     }
 
-    /// A wrong kernel acts like wrong weights, so every tensor must be able to fail the check.
+    /// A faulty kernel has the same effect as wrong weights, so changing any tensor must fail the check.
     #[test]
     fn a_change_in_any_tensor_fails_the_check() {
         for case in CASES.iter().chain([&GATED_STREAMS, &MIXED_STREAMS]) {

@@ -18,12 +18,12 @@ use super::{
     workload::{MatrixGroup, Phase, TensorType, Workload},
 };
 
-/// The maximum size of a sample, which exceeds the caches of most processors.
+/// The maximum size of a sample. It is larger than the caches of most processors.
 const SAMPLE_BYTES: f64 = (64 << 20) as f64;
 /// The most multiplications of one call, which bounds the time that a slow device takes.
 const CALL_PRODUCTS: usize = 1 << 30;
-/// The target duration of a pass, unless it covers a whole step sooner. Like a token, a pass synchronizes with the
-/// device once, and that wait must not dominate.
+/// The target duration of a timed pass. A pass is shorter if it already covers all weights of a forward step. Like a
+/// forward step, a pass synchronizes with the device once, and that wait must not dominate.
 const PASS: Duration = Duration::from_millis(10);
 /// Passes are repeated for this long and the fastest counts, since a GPU needs time to raise its clock and other
 /// programs use the CPU.
@@ -39,7 +39,8 @@ pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> Toke
     times
 }
 
-/// Gated blocks of one type and shape: at least one, and otherwise no more bytes than a token reads.
+/// Gated blocks of one type and shape. There is at least one block, but otherwise the sample is no larger than the
+/// weights that a token reads.
 struct Sample {
     blocks: Vec<DeviceExpert>,
     hidden: usize,
@@ -102,7 +103,7 @@ impl Sample {
 }
 
 fn weight(kind: TensorType, rows: usize, cols: usize) -> Option<Weight> {
-    // A small, normal number in every float type.
+    // Bytes of 0x3c give a small, normal number in every float type.
     let filled = |bytes: usize| mapped(&vec![0x3c; bytes]);
     match kind {
         TensorType::Float(dtype) => {

@@ -1,4 +1,4 @@
-//! One token's matmuls grouped by tensor type, which `--device auto` benchmarks. Pure.
+//! One token's matmuls grouped by tensor type, which `--device auto` benchmarks.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ pub(super) struct MatrixGroup {
 pub(super) struct Phase {
     /// The number of weights that a token is multiplied with.
     pub(super) weights: usize,
-    /// The blocks of one call, and the rows of each.
+    /// The number of blocks in one kernel call. Each block computes `rows` rows.
     pub(super) blocks: usize,
     pub(super) rows: usize,
 }
@@ -107,7 +107,7 @@ impl Workload {
     }
 
     /// The workload of a model whose weights have not been fetched. For the trunk and for all experts, `held` has the
-    /// name of their precision or rung, and their bytes if known.
+    /// name of their precision or GGUF quantization, and their bytes if known.
     pub fn inferred(spec: &ModelSpec, held: [(&str, Option<u64>); 2], threads: usize) -> Self {
         let [trunk, experts] = tensors(spec).map(|tensors| tensors.iter().map(weights).sum::<usize>() as f64);
         let counts = [trunk, experts * spec.config().num_experts as f64];

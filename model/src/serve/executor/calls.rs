@@ -22,7 +22,7 @@ use crate::{
 /// A call in progress.
 pub(crate) struct PendingCall {
     call: RemoteCall,
-    /// Pins experts that are on disk, if some are.
+    /// Pins the call's disk-offloaded experts. `None` if it has none.
     claim: Option<ClaimId>,
     /// The outputs of each expert, once computed.
     outputs: Vec<Option<Vec<f32>>>,
@@ -88,7 +88,7 @@ impl Executor {
                 *output = Some(self.run_experts(call, place..place + 1)?);
             }
         }
-        // Only after the loop: the call may name an expert more than once.
+        // Unpin experts only after the loop, because the call may name an expert more than once.
         let whole = (rows.len() / self.state.config.hidden_size).max(1);
         for id in ready {
             let used: usize = experts.iter().filter(|call| call.0 == id.index).map(|call| call.1.len()).sum();

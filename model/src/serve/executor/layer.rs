@@ -89,8 +89,9 @@ impl Executor {
         }
     }
 
-    /// Computes the dense layers that a batch starts with. Prefill runs one layer per turn, so that jobs are served and
-    /// it can be cancelled in between. A small batch runs all layers at once, because every turn ends with a GPU flush.
+    /// Computes the dense layers that a batch starts with. Prefill runs one layer per turn, so that other jobs are
+    /// served and the request can be cancelled in between. A small batch runs all layers at once, because every turn
+    /// ends with a GPU flush.
     fn step_dense(&mut self, batch: &mut Batch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         self.queue(|context| {
             if batch.rows() > FEW_ROWS && context.is_at_dense_layer(batch) {
@@ -251,7 +252,7 @@ impl Executor {
         for (layer, routes) in batch.batch.take_passed() {
             self.state.routed(|routed| count_routes(&batch.entries, layer, &routes, routed));
             self.note_routes(&mut batch.entries, layer, &routes);
-            // All are on the device, so this only raises their scores.
+            // All these experts are already on the device, so this only raises their cache scores.
             self.promote_for_batch(&mut batch.entries, layer, &routes, |_| true);
         }
     }

@@ -137,7 +137,7 @@ impl Executor {
         }
     }
 
-    /// The new kernels must be of the same class, and accept the tensors of the old ones.
+    /// Swaps the kernels. The new ones must be of the same class, and accept the tensors of the old ones.
     pub(crate) fn replace_kernels(&mut self, kernels: Box<dyn DynKernels>) {
         self.kernels = kernels;
     }
@@ -199,7 +199,7 @@ impl Executor {
         }
         self.compute(|executor| {
             let device = executor.measure_device(token);
-            // An engine without experts in its own layers may be given any of the model's.
+            // An engine without experts in its own layers may be assigned any expert of the model.
             let of_model = executor.state.config.sparse_layers().count() * executor.state.config.num_experts;
             let experts = Some(executor.state.routed_experts()).filter(|own| *own > 0).unwrap_or(of_model);
             let all = (experts * token.expert_bytes()) as f64;
@@ -225,7 +225,7 @@ impl Executor {
         speed
     }
 
-    /// For a model without experts, a layer's feed-forward block counts as one expert.
+    /// Benchmarks a model without experts. A layer's feed-forward block counts as one expert.
     fn measure_dense_speed(&mut self, blocks: TokenExperts) -> Result<ExpertSpeed, EngineError> {
         let width = blocks.intermediate_size;
         let token = TokenExperts { intermediate_size: width.min(MEASURED_WIDTH_MAX), ..blocks };
@@ -295,7 +295,7 @@ impl Executor {
             if let Some((cpu, kernels, experts)) = self.cpu() {
                 cpu.add(id, weights, precision, kernels, experts);
             }
-            // Some of it may have been copied to the device.
+            // If the mapped file became unreadable, invalid weights may already have been copied to the device.
             if let Err(lost) = tensors.intact() {
                 self.drop_expert(id);
                 return Err(lost.into());
@@ -351,7 +351,8 @@ impl Executor {
         self.note_disk();
     }
 
-    /// Whether the disk cache fits its budget. Pinned experts can keep it above, and the ledger then counts the excess.
+    /// Whether the disk cache fits its budget. Pinned experts can keep it over budget, and the ledger then counts the
+    /// excess.
     pub(crate) fn is_disk_cache_within_budget(&self) -> bool {
         self.note_disk();
         self.disk.as_ref().is_none_or(|disk| disk.bytes() <= disk.capacity())
@@ -407,8 +408,8 @@ impl Executor {
         self.cpu.is_some()
     }
 
-    /// Promotes experts from host memory to the GPU where that pays off, and returns those left to the CPU. `needs`
-    /// gives each expert's count of the layer's `rows`.
+    /// Promotes experts from host memory to the GPU where that pays off, and returns those left to the CPU. `needs` has
+    /// the number of rows routed to each expert, out of the layer's `rows`.
     fn promote(&mut self, needs: &[(ExpertId, usize)], rows: usize) -> Vec<ExpertId> {
         let Some((cpu, kernels, experts)) = self.cpu() else { return Vec::new() };
         let in_memory = |id: &ExpertId| experts.contains_key(id) || cpu.weights(*id).is_some();
@@ -632,7 +633,7 @@ impl Executor {
         if let Some(on_cpu) = on_cpu {
             add(&mut outputs.sums, &weighted, &on_cpu);
         }
-        // The host did not wait for device-routed experts, so the elapsed time is not theirs.
+        // The host did not wait for device-routed experts, so the elapsed time is not a valid throughput sample.
         if batch.is_on_device() {
             return Ok(outputs);
         }

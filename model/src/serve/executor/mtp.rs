@@ -42,7 +42,7 @@ impl Executor {
         self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, pages, held, token, count)).unwrap_or_default()
     }
 
-    /// A failure unloads the layer, and fails no request.
+    /// Runs `work` on the MTP layer, if it is loaded. A failure unloads the layer, but fails no request.
     fn with_mtp<T>(&mut self, work: impl FnOnce(&mut Mtp, &mut dyn DynKernels, &Trunk) -> T) -> Option<T> {
         self.mtp.as_ref()?;
         let computed = self.compute(|executor| {

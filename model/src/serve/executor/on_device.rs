@@ -41,7 +41,8 @@ impl Executor {
         Ok(Step::NeedExperts)
     }
 
-    /// Waits for the layer's routes. The device computes its experts meanwhile, unless it pays to promote others first.
+    /// Waits for the layer's routes. The device computes its resident experts meanwhile, except in prefill under CPU
+    /// offload, where other experts may be promoted first.
     pub(super) fn read_routes(&mut self, batch: &mut Batch) -> Result<Option<Launched>, EngineError> {
         if !batch.is_on_device() {
             return Ok(None);

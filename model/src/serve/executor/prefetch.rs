@@ -1,7 +1,8 @@
 //! Predicts a batch's experts, to drive disk prefetch, cache eviction and GPU promotion.
 //!
-//! Lookahead predicts the next layer while this one waits. The trained predictor works in every layer: it forecasts the
-//! next token's experts before this layer's are read, and the coming layers' once the experts in memory are computed.
+//! Lookahead predicts the next layer while the current one waits. The trained predictor runs in every layer. Before the
+//! layer's experts are read, it forecasts that layer's experts for the next token. Once the resident experts are
+//! computed, it predicts the experts of the following layers.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ use crate::{
     },
 };
 
-/// The minimum probability for prefetching an expert. A wrong read costs the disk as much as a needed one.
+/// The minimum probability for prefetching an expert. A wrong prefetch takes as much disk bandwidth as a needed read.
 const CONFIDENCE: f32 = 0.85;
 /// Lookahead through attention needs at least this many pending reads to hide its cost.
 const ATTENTION_READS_MIN: usize = 4;
@@ -36,7 +37,7 @@ impl Executor {
         let config = &state.config;
         let offload = Offload {
             disk_cache_bytes: self.disk.as_ref().map_or(0, |disk| disk.budget()),
-            // An expert in f32, with ample space for padding.
+            // Enough for one expert in f32, with ample space for padding.
             disk_cache_bytes_min: (16 * config.hidden_size * config.moe_intermediate_size) as u64,
             to_cpu: self.cpu.as_ref().is_some_and(CpuOffload::holds_any),
             is_measuring: state.options.measure_recall,
@@ -95,12 +96,13 @@ impl Executor {
         }
     }
 
-    /// The next layer with experts, if predicting it can be of use.
+    /// The next MoE layer, if prediction is enabled.
     fn predicted_layer(&self, batch: &InFlightBatch) -> Option<usize> {
         self.sparse_layer_from(usize::from(batch.batch.layer()) + 1).filter(|_| self.predicts())
     }
 
-    /// Predicts only while the layer waits for experts. Otherwise the next router runs just as soon.
+    /// Runs lookahead, but only while the layer waits for experts. Without a wait, the real routes of the next layer
+    /// are known just as soon.
     fn look_ahead(&mut self, batch: &mut InFlightBatch, next: usize, layer: &PendingLayer) -> Result<(), EngineError> {
         let (measured, nearly_all) = (self.state.options.measure_recall, self.needs_nearly_all(batch));
         batch.prediction.layer = next;

@@ -51,7 +51,7 @@ fn eviction_is_lru_and_takes_later_pages_first() {
         pages.cache(&mut table, 1, 0, &[9; 2], ());
         pages.cut(&mut table, 0);
     }
-    // The first one is used again.
+    // Reuse the first sequence, which makes it the most recently used.
     let mut again = pages.find(&[1, 1, 9, 9], |_| 0, |()| {});
     pages.cut(&mut again, 0);
     let mut left = |count| {

@@ -19,7 +19,7 @@ use super::{
 
 /// A session that misses this many of its turns no longer counts as decoding.
 const TURNS_MISSED_MAX: u64 = 2;
-/// Bounds the first stage's wait, in batch durations, whatever depth a peer claims.
+/// Bounds the first stage's wait, in batch durations, whatever pipeline depth a peer reports.
 const WAITED_BATCHES_MAX: usize = 16;
 /// A stage may poll for a returning session for this many times the duration of its batch, and at most for
 /// [`POLL_MAX`].
@@ -33,7 +33,7 @@ pub(super) struct Pipeline {
     is_first: bool,
     /// The number of batches with decoding sessions so far.
     batches: u64,
-    /// Decoding sessions that have not come back yet, each with the number of its batch.
+    /// Decoding sessions that have not returned from the other stages, each with the number of its last batch here.
     away: BTreeMap<SessionId, u64>,
     /// The duration of the latest batch without prompts.
     took: Duration,
@@ -79,13 +79,13 @@ impl Pipeline {
         }
     }
 
-    /// Forms a batch of at most `room` rows from `ready`, which are in the order of service. It may be empty.
+    /// Forms a batch of at most `room` rows from `ready`, which is in queue order. The batch may be empty.
     pub(super) fn next(&mut self, limits: Limits, room: usize, ready: &[QueuedRequest], now: Instant) -> Decision {
         let (mut decoding, prompts): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
             ready.iter().partition(|request| request.is_decode());
         let (sessions, depth) = (decoding.len() + self.away.len(), self.depth as u64);
         let group = sessions.div_ceil(self.depth);
-        // The sessions of the latest `depth - 1` batches are meant to be on the other stages.
+        // The sessions of the latest `depth - 1` batches are expected to be on the other stages still.
         let is_any_due = self.away.values().any(|batch| self.batches - batch + 1 >= depth);
         if (1..group).contains(&decoding.len()) && is_any_due {
             let deadline = *self.waiting_since.get_or_insert(now) + self.timeout(!prompts.is_empty());

@@ -88,7 +88,7 @@ fn a_batch_waits_briefly_and_once_for_returning_sessions() {
     }
     let chunks: Vec<_> = (1..=8).map(|session| ScheduledChunk { request: RequestId(200 + session), rows: 1 }).collect();
     sim.complete(&chunks, 12 * MS);
-    // One does not return. The others wait half a batch's duration, and only once.
+    // Session 8 does not return. The others wait half a batch's duration, and only once.
     (1..=7).for_each(|session| _ = sim.ask(session, 1));
     assert_eq!(sim.scheduler.next(sim.now), Decision::WaitUntil(sim.now + 6 * MS));
     sim.now += 6 * MS;

@@ -36,7 +36,8 @@ fn a_device_that_never_opens_fails_the_start() {
     assert!(matches!(&error, EngineError::Start(why) if why.starts_with(MESSAGE)), "{error}");
 }
 
-/// Blocks the compute thread inside a layer. The first barrier wait signals that, and the second releases it.
+/// Blocks the compute thread inside a layer. The first barrier wait signals that the thread has arrived, and the second
+/// releases it.
 struct Trap(Barrier);
 
 impl ExpertSource for Trap {
@@ -68,7 +69,7 @@ fn a_layer_that_never_ends_fails_its_request_and_the_engine() {
         assert!(matches!(&error, EngineError::Failed(why) if why.starts_with(MESSAGE)), "{error}");
     }
     assert!(engine.is_stopped());
-    // A driver that comes back does not revive the engine.
+    // The engine stays failed even if the driver returns.
     trap.0.wait();
     compute_thread.join().unwrap();
 }

@@ -63,7 +63,8 @@ impl Bench {
         Self::with(Box::new(CpuKernels::default()), None)
     }
 
-    /// With a device budget for experts. The rest use CPU offload, which has the same kernel class here.
+    /// A bench with a device budget for experts. The other experts use CPU offload, which has the same kernel class
+    /// here.
     fn with_device_budget(device_expert_bytes: Option<u64>) -> Self {
         Self::with(Box::new(CpuKernels::default()), device_expert_bytes)
     }
@@ -226,7 +227,7 @@ fn a_missing_expert_fails_only_its_requests_and_keeps_their_sessions() {
     let mut bench = Bench::new();
     let inputs = [tokens(3, 1), tokens(2, 2), tokens(2, 3)];
     let expected = inputs.clone().map(|input| bench.alone(&input));
-    // An expert of layer 4 that only the first needs.
+    // Find an expert of layer 4 that only the first request needs.
     let others: Vec<u16> = [1, 2].iter().flat_map(|index| used(&expected[*index].1, 4)).collect();
     let missing = used(&expected[0].1, 4).into_iter().find(|expert| !others.contains(expert)).expect("routes differ");
     bench.drop_expert(4, missing);
@@ -499,7 +500,7 @@ fn cpu_offload_is_bit_identical_within_a_kernel_class() {
 fn a_call_combines_device_and_offloaded_experts() {
     let hidden = 256;
     let rows: Vec<f32> = (0..5 * hidden).map(|index| (index % 17) as f32 / 16.0 - 0.5).collect();
-    // One expert twice, and one without rows.
+    // The call names one expert twice, and one without rows.
     let calls = vec![(7, vec![0, 2]), (3, vec![1]), (23, vec![]), (7, vec![4]), (0, vec![3])];
     let run = |bench: &mut Bench| compute(bench, 2, rows.clone(), calls.clone());
     let expected = run(&mut Bench::new());
@@ -647,7 +648,7 @@ fn a_panic_fails_running_requests_but_not_later_ones() {
     let (mut bench, switches) = Faulty::bench();
     let (short, long) = (tokens(20, 4), tokens(300, 5));
     let expected = [bench.alone(&short).0, bench.alone(&long).0];
-    // One full batch, one shared batch, and a batch with more rows queued.
+    // The cases: a full batch, a shared batch, and a batch with more rows queued.
     for prompts in [vec![256], vec![30, 30, 30], vec![300, 1]] {
         let mut requests: Vec<_> =
             prompts.iter().zip(0..).map(|(count, salt)| bench.ask(bench.open(320), &tokens(*count, salt))).collect();
@@ -704,7 +705,7 @@ fn a_panic_while_moving_experts_ends_the_thread_with_a_fault() {
     let switches = Arc::new(Switches::default());
     let inner = Box::new(CpuKernels::default());
     let kernels = Box::new(Faulty { inner, switches: switches.clone() });
-    // Some experts are on the device: the next one to be loaded is promoted.
+    // The expert that is reloaded below is on the device, so its replacement is promoted at once.
     let mut bench = Bench::with(kernels, Some(40 * 3 * 96 * 256 * 2));
     let id = ExpertId { layer: 0, index: 0 };
     let engine = bench.engine.clone();

@@ -18,7 +18,7 @@ pub struct TextReport {
     /// Tokens whose probability was counted.
     pub predicted: usize,
     pub window: usize,
-    /// exp of the mean negative log-likelihood.
+    /// The exponential of the mean negative log-likelihood.
     pub perplexity: f64,
     /// Set if the model was compared with the exact one.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
@@ -61,8 +61,8 @@ impl TextReport {
     }
 }
 
-/// Cuts the tokens of a whole file into consecutive windows without overlap. The first token of each window is not
-/// predicted; a last window of one token contributes nothing. The file is read as it is needed, and may be a pipe.
+/// Measures perplexity on a whole file, in consecutive windows without overlap. The first token of each window is not
+/// predicted, so a last window of one token contributes nothing. The file is read incrementally, and may be a pipe.
 pub fn eval_text(model: &LocalModel, file: &Path, window: usize) -> Result<TextReport, EvalError> {
     measure(model, None, file, window)
 }

@@ -1,7 +1,7 @@
 //! Measures the effect of fusion and pruning on predictions and on prefill traffic.
 //!
 //! Both apply only to prompts, whose own predictions are never used. Each window of a text is therefore split like a
-//! request, into a prompt and a scored continuation. Every row sees only earlier ones.
+//! request, into a prompt and a scored continuation. Attention is causal, so no row sees later ones.
 
 use std::path::Path;
 
@@ -16,11 +16,11 @@ use crate::{
     tools::text_file::TextTokens,
 };
 
-/// A model whose experts are computed over a wire.
+/// A model whose experts are computed remotely, through the wire encoding.
 pub trait RemoteExperts {
     fn model(&self) -> &LocalModel;
 
-    /// Applies `reduction` to later prompts, which must not find earlier ones in the prefix cache.
+    /// Applies `reduction` to subsequent prompts. They must not reuse the prefix cache of earlier prompts.
     fn set_reduction(&self, reduction: Reduction);
 
     /// The bytes of all calls and replies so far.
@@ -48,8 +48,8 @@ struct Totals {
     rows: ReducedRows,
 }
 
-/// Measures each of `reductions` against `exact`, the same model with all its experts, which runs once for all of them.
-/// The first `prompt` tokens of each `window` are its prompt. A shorter window is cut in the same proportion.
+/// Measures each of `reductions` against `exact`, the same model with all its experts local, which runs once for all of
+/// them. The first `prompt` tokens of each `window` are its prompt. A shorter window is split in the same proportion.
 pub fn eval_prompts(
     remote: &impl RemoteExperts,
     exact: &LocalModel,

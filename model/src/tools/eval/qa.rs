@@ -20,7 +20,7 @@ pub const ANSWER_TOKENS_MAX: usize = 40;
 /// The fraction of answers that must equal the reference's to pass.
 pub const REFERENCE_SHARE_MIN: f64 = 0.995;
 
-/// Longest line. The file itself may have any length.
+/// The maximum length of a line. The file itself may have any length.
 const LINE_BYTES_MAX: u64 = 4 << 20;
 
 /// One line of the file.
@@ -93,7 +93,7 @@ fn parse(line: &[u8]) -> Result<Option<Question>, String> {
     if line.len() as u64 > LINE_BYTES_MAX {
         return Err(format!("it is longer than {} MiB; {FORM}", LINE_BYTES_MAX >> 20));
     }
-    // Files that were concatenated have a byte order mark each.
+    // In concatenated files, any line may start with a byte order mark.
     let line = String::from_utf8_lossy(line);
     let line = line.trim_start_matches('\u{feff}').trim();
     if line.is_empty() {

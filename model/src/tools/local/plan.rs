@@ -1,4 +1,4 @@
-//! Decides where a local model's weights go and how long its context is, from the options and the GPU's memory. Pure.
+//! Decides where a local model's weights go and how long its context is, from the options and the GPU's memory.
 
 use super::LocalOptions;
 use crate::budget::{
@@ -92,7 +92,7 @@ mod tests {
     /// Trunk, buffers and overhead.
     const FIXED: u64 = 10_000 + 500 + 1500;
 
-    /// A token of KV cache takes one byte.
+    /// A mock model in which a token of KV cache takes one byte.
     fn needs(tokens: usize) -> Needs {
         Needs {
             process: 100,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn plan(free: u64, options: LocalOptions) -> Result<(usize, Memories), DeviceTooSmall> {
-        // A total of 0 leaves no headroom.
+        // A total of 0 makes the default headroom 0.
         let gpu = GpuMemory { overhead: 1500, ..GpuMemory::discrete(free, 0) };
         MemoryPlan::on_gpu(&options, CONTEXT, gpu, needs).map(|plan| (plan.kv_tokens, plan.memories))
     }

@@ -1,4 +1,4 @@
-//! The precisions at which the local tools hold a model that is quantized already. Pure.
+//! Resolves the precisions at which the local tools load a model that is already quantized.
 
 use coel_weights::{
     folder::ModelFolder,
@@ -24,7 +24,8 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    /// Resolves the precisions that were asked for. It changes nothing for a model that is not quantized.
+    /// Resolves the requested precisions. For a model that is not quantized they are unchanged, except that experts
+    /// that cannot be sliced stay exact.
     ///
     /// # Errors
     /// [`TooPrecise`].
@@ -66,7 +67,8 @@ impl Resolved {
     }
 }
 
-/// Compares actual sizes, since a file's type name can mislead: the experts of a Q8_0 file of gpt-oss are MXFP4.
+/// Whether Q4 slices of the experts or of the trunk are smaller than the stored weights. A file's type name can
+/// mislead: the experts of a Q8_0 file of gpt-oss are MXFP4.
 fn is_q4_smaller(parts: &[Part], of_experts: bool) -> bool {
     let parts: Vec<_> = parts.iter().filter(|part| part.expert().is_some() == of_experts).cloned().collect();
     let exact: u64 = parts.iter().map(Part::data_bytes).sum();

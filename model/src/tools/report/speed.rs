@@ -1,6 +1,6 @@
 //! Decode and prefill speed of an engine, and the memory bandwidth that decoding is compared with.
 //!
-//! Devices differ in speed by a factor of thousands, so the length of each measurement follows the device.
+//! Devices differ in speed by a factor of thousands, so the size of each measurement adapts to the device.
 
 use std::time::Instant;
 

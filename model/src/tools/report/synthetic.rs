@@ -1,7 +1,7 @@
 //! The model that a report measures by default: a sixth of Qwen1.5-MoE-A2.7B, with random Q4 weights made in memory.
 //!
-//! It has 4 of the 24 layers and a sixth of the vocabulary, so a token costs a sixth of the whole model's. The cells
-//! are random bytes, because quantizing real numbers would take a minute on a small machine.
+//! It has 4 of the 24 layers and a sixth of the vocabulary, so a token costs a sixth as much as in the whole model. The
+//! quantized values are random bytes, because quantizing floats would take a minute on a small machine.
 
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{

@@ -45,7 +45,7 @@ impl Trial {
         rounded.into_iter().chain(CALIBRATED.map(|reduction| Self { reduction, ..Self::default() })).collect()
     }
 
-    /// The first row of a window whose prediction counts. A reduction treats the rows up to there as a prompt.
+    /// The first row of a window whose prediction is scored. A reduction treats the rows before it as a prompt.
     fn first_scored(&self, rows: usize) -> usize {
         if self.reduction.is_lossy() { rows * 3 / 4 } else { 0 }
     }
@@ -59,7 +59,8 @@ impl Trial {
             ReducedPrompt::new(self.reduction, first_scored + 1, 1).filter(|_| usize::from(call.layer) + 1 < layers);
         let spans = [Span { position: 0, rows, prompt }];
         if self.reduction.prunes_below().is_some() {
-            // With every expert remote, few rows would be light enough, and the divergence would read too low.
+            // Treat only every second expert as remote. With all remote, few rows would have little enough weight to be
+            // pruned, and the divergence would be underestimated.
             let (is_remote, mut remote) = (|expert: u16| expert.is_multiple_of(2), call.clone());
             remote.retain(is_remote);
             self.reduced = ReducedCall::new(&mut remote, &mut Vec::new(), &spans, spec);

@@ -25,7 +25,8 @@ pub(super) struct Attention {
     eps: f32,
     clip: Option<f32>,
     window: Option<usize>,
-    /// Multiplies scores. `None` in a plain layer, whose rotary table carries any difference from `1 / sqrt(head_dim)`.
+    /// Multiplies attention scores. `None` in a plain layer, where the kernel uses `1 / sqrt(head_dim)` and any other
+    /// factor is folded into the rotary table.
     scale: Option<f32>,
     /// An index into the batch's angles.
     rope: usize,

@@ -18,7 +18,7 @@ const PAIRS: Pairs = Pairs::Trailing;
 
 pub(super) struct Compressed {
     spec: CompressedAttention,
-    /// Project the layer's input to the compressed queries, and to the row that is both key and value.
+    /// The projections from the layer's input to the compressed queries, and to the row that is both key and value.
     inputs: [Projection; 2],
     query_norm: Norm,
     query: Projection,

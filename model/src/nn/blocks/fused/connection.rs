@@ -17,7 +17,8 @@ use super::{
     loader::{Loader, Norm, Projection, project},
 };
 
-/// The start of a block, or of the output head. See [`Mixing`] for the forms with several streams.
+/// Computes the input of a block, or of the output head, from the residual stream. See [`Mixing`] for the variants with
+/// several streams.
 pub(super) enum Connection {
     Single(Norm),
     Gated(Box<Gated>),

@@ -22,7 +22,7 @@ use crate::nn::{adapter::block_rows, blocks::gated};
 pub(super) mod on_device;
 
 pub(crate) struct FeedForward {
-    /// Gives the input of the dense block, or of the routed experts.
+    /// Computes the input of the dense block, or of the routed experts.
     pub(super) input: Connection,
     block: Block,
     output_norm: Option<Norm>,
@@ -35,7 +35,7 @@ enum Block {
     Sparse(Box<Sparse>),
 }
 
-/// A block with routed experts, which are held elsewhere.
+/// The router and shared expert of an MoE block. The routed experts are held elsewhere.
 struct Sparse {
     spec: config::Router,
     /// Set if the router has its own input norm instead of reading the experts' input.
@@ -113,7 +113,7 @@ impl Sparse {
         }
     }
 
-    /// The routed experts' sum joined with the shared expert's output.
+    /// Combines the routed experts' sum with the shared expert's output.
     fn joined(
         &self,
         kernels: &mut dyn DynKernels,

@@ -1,4 +1,4 @@
-//! Pooling groups of positions and choosing among them, for both kinds of sparse attention.
+//! Pools groups of positions and selects the top groups, for indexed and compressed attention.
 
 use coel_kernels::{
     DeviceRows, DeviceVector, DynKernels,
@@ -36,7 +36,7 @@ impl Pairs {
     }
 }
 
-/// Keeps one row for each group of positions.
+/// Compresses each group of positions into one cached row.
 pub(super) struct Pool {
     pub(super) spec: config::Pool,
     value: Projection,
@@ -65,8 +65,8 @@ impl Pool {
         [&self.value].into_iter().chain(&self.gate)
     }
 
-    /// Takes this pool's outputs from `projected` and stores them in the cache `inputs`. Then pools the groups that
-    /// they complete into the cache `pooled`, which it returns.
+    /// Takes this pool's outputs from `projected` and stores them in the cache `inputs`. Then pools each newly
+    /// completed group into the cache `pooled`, and returns that cache.
     pub(super) fn append<'a>(
         &self,
         kernels: &mut dyn DynKernels,
@@ -90,8 +90,8 @@ impl Pool {
     }
 }
 
-/// Chooses the groups that a row attends to. It leaves out the constant factors of scores, which do not change their
-/// order.
+/// Chooses the groups that a row attends to. Constant factors are left out of the scores, since they do not change the
+/// ranking.
 pub(super) struct Indexer {
     pub(super) keys: Pool,
     query: Projection,
@@ -111,8 +111,8 @@ impl Indexer {
         }
     }
 
-    /// Stores keys from the next outputs of `projected`, and returns each row's chosen groups. `None` while every row
-    /// can keep all its visible groups.
+    /// Stores keys from the next outputs of `projected`, and returns each row's chosen groups. `None` if no row sees
+    /// more than `top_k` groups, so that there is nothing to choose.
     pub(super) fn choose(
         &self,
         kernels: &mut dyn DynKernels,

@@ -14,9 +14,10 @@ use crate::nn::rope::{Rope, Ropes};
 
 pub(super) struct Latent {
     spec: LatentAttention,
-    /// Project the layer's input to the queries or their compressed form, and to the compressed keys and values.
+    /// The projections from the layer's input to the queries or their compressed form, and to the compressed keys and
+    /// values.
     inputs: [Projection; 2],
-    /// From compressed queries to queries.
+    /// The up-projection of compressed queries, with its input norm.
     query_up: Option<(Norm, Projection)>,
     latent_norm: Norm,
     key_up: DeviceMatrix,

@@ -100,7 +100,7 @@ impl Loader<'_> {
         self.weights.vector(role).map(|values| self.kernels.vector(values))
     }
 
-    /// With the `bias`, if the layer has it.
+    /// Loads a projection, with its `bias` if the layer has one.
     pub(super) fn projection(&self, matrix: Role, bias: impl Into<Option<Role>>) -> Projection {
         Projection { matrix: self.matrix(matrix), bias: bias.into().and_then(|bias| self.vector(bias)), role: matrix }
     }

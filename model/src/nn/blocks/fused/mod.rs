@@ -1,4 +1,4 @@
-//! Layer specs composed from the tuned kernels.
+//! Implements layer specs with the tuned kernels.
 //!
 //! Each residual addition is fused with the norm that follows it, so a layer ends by computing the next layer's input:
 //! its first norm, or its mix of several streams. All matrices stay packed.
@@ -103,7 +103,7 @@ pub(crate) struct Fused {
     width: usize,
     streams: usize,
     embedding_scale: f32,
-    /// Gives the output head's input. In a range that ends earlier, that input is not used.
+    /// Computes the output head's input. If the range ends before the model's last layer, the result is unused.
     last: Connection,
     head: Option<DeviceMatrix>,
     softcap: Option<f32>,
@@ -170,7 +170,8 @@ impl Fused {
         self.layer(self.first).input.read(kernels, residual)
     }
 
-    /// Writes the cache of `layer` for its input `x`. Attention is skipped if it is a separate kernel.
+    /// Writes the cache of `layer` for its input `x`. Attention itself is skipped where it is a separate kernel from
+    /// the cache write.
     pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
         match &self.layer(layer).mixer {
             Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),
@@ -180,7 +181,7 @@ impl Fused {
         }
     }
 
-    /// `None` for a layer without one, or outside the range.
+    /// The shared expert of `layer`. `None` if the layer has none or is outside the range.
     pub(crate) fn shared(&self, layer: usize) -> Option<&SharedExpert> {
         self.layers.get(layer.checked_sub(self.first)?)?.feed_forward.shared()
     }
@@ -194,12 +195,13 @@ impl Fused {
         self.layer(layer).feed_forward.scores(kernels, residual, None)
     }
 
-    /// The second half of `layer`.
+    /// The feed-forward half of `layer`.
     pub(crate) fn block(&self, layer: usize) -> &FeedForward {
         &self.layer(layer).feed_forward
     }
 
-    /// Ends `layer` on a device that has routed it. `others` are the sums of the experts that were computed elsewhere.
+    /// Finishes `layer` on the device that routed it. `others` are the sums of the experts that were computed
+    /// elsewhere.
     pub(crate) fn add_up(
         &self,
         kernels: &mut dyn DynKernels,

@@ -60,7 +60,7 @@ impl World {
                 }
                 Effect::Prioritize(load) | Effect::Abandon(load) => assert!(self.loads.contains_key(&load)),
             }
-            // Only reads take memory; a smaller capacity takes effect over time.
+            // Check only after reads: they alone take memory, and usage may exceed a capacity that was just lowered.
             let loading: u64 = self.loads.values().map(|(_, bytes)| bytes).sum();
             let held: u64 = self.memory.iter().map(|id| self.sizes[id]).sum();
             let grows = matches!(effect, Effect::Read { .. });
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// A replaced expert may have two loads in flight.
+    /// Whether the expert has a load in flight. A replaced expert may have two.
     fn removed_once(&self, id: ExpertId) -> bool {
         self.loads.values().any(|(other, _)| *other == id)
     }
@@ -183,7 +183,7 @@ fn a_scan_does_not_evict_hot_experts() {
     let all: Vec<u16> = (0..30).collect();
     world.cache.tick();
     world.need(2, &all);
-    // A prompt's rows: each expert gets few of them.
+    // Simulate prefill, in which each expert serves a small fraction of the rows.
     for _ in 0..1000 {
         for id in world.cache.ready(ClaimId(2)) {
             world.needs.get_mut(&ClaimId(2)).unwrap().remove(&id);
@@ -228,7 +228,7 @@ fn a_prefetch_is_abandoned_or_becomes_urgent() {
     let effects = world.cache.effects();
     let read = Effect::Read { id: id(5), load: load(2), urgent: true };
     assert_eq!(effects, [Effect::Prioritize(load(1)), Effect::Abandon(load(0)), read]);
-    // Cancelled, then needed: it is read again once the first load has ended.
+    // Expert 3 is needed after its prefetch was cancelled. It is read again once the cancelled load has ended.
     world.loads.insert(load(2), (id(5), 10));
     world.cache.need(ClaimId(2), [id(3)]);
     assert!(world.cache.effects().is_empty());
@@ -335,7 +335,7 @@ proptest! {
                 }
                 Move::Replace(index, bytes) => {
                     let id = id(index);
-                    // Its old loads keep their memory until they end.
+                    // Loads of the replaced expert keep their memory until they end.
                     prop_assert!(world.cache.add(id, bytes));
                     let replaced = world.cache.effects();
                     let (evictions, others): (Vec<_>, Vec<_>) =

@@ -20,11 +20,11 @@ struct Client {
 
 struct World {
     admission: Admission,
-    /// Full attention first.
+    /// The window size of each pool, starting with full attention.
     windows: Vec<usize>,
-    /// By pool, page and position on the page.
+    /// Keyed by pool, page and position on the page.
     memory: BTreeMap<(usize, u32, usize), u64>,
-    /// By slot.
+    /// Keyed by slot.
     states: BTreeMap<u32, u64>,
     capacity: usize,
     /// `Request::every_row` for subsequent requests.

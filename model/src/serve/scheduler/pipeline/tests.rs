@@ -1,4 +1,4 @@
-//! Rings of schedulers in simulated time.
+//! Tests pipelines of schedulers, connected in a ring, in simulated time.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ struct Ring {
     stages: Vec<Stage>,
     epoch: Instant,
     now_us: u64,
-    /// By arrival time and id: the stage, the session and its rows.
+    /// Requests in transit, keyed by arrival time and id: the target stage, the session and its rows.
     in_transit: BTreeMap<(u64, RequestId), (usize, SessionId, usize)>,
     sessions: BTreeMap<RequestId, (SessionId, usize)>,
     /// Sessions that send nothing more, without closing.
@@ -50,7 +50,7 @@ impl Ring {
         Self { stages, epoch: Instant::now(), now_us: 0, in_transit, sessions, stalled, tokens: 0 }
     }
 
-    /// With `sessions` that start to decode `gap_us` apart.
+    /// A ring with `sessions` sessions that start to decode `gap_us` apart.
     fn decoding(model_shares: &[f64], sessions: u64, gap_us: u64) -> Self {
         let mut ring = Self::new(model_shares);
         (0..sessions).for_each(|session| ring.send(session * gap_us, 0, SessionId(session), 1));

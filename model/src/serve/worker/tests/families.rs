@@ -55,8 +55,8 @@ fn an_idle_session_gives_up_its_window_pages_after_a_grace_period() {
 fn a_prompt_that_runs_out_of_window_pages_keeps_its_rows() {
     let long = prompt(768, 1);
     let expected = bench_of("qwen2-moe-windows", 976).0.alone(&long);
-    // The window's pool has 28 pages. The long prompt takes 18, and two short ones share one of those and take five
-    // each.
+    // The window's pool has 28 pages. The long prompt takes 18. Two short prompts share one of those pages, and take
+    // five more each.
     let (mut bench, _dir) = bench_of("qwen2-moe-windows", 976);
     let mut request = bench.ask(bench.open(768), &long);
     bench.round();

@@ -94,7 +94,7 @@ fn the_prefix_cache_is_keyed_by_expert_precision() {
     // The result includes the precisions of cached rows, since the new rows may use no Q4 expert.
     let again = warm(&mut bench, &first);
     assert_eq!((again.cached_tokens, again.precisions.contains(&Precision::Q4)), (32, true));
-    // After a change in the middle of a prompt, its rows are mixed and must not be cached.
+    // If precisions change in the middle of a prompt, its rows have mixed origins and must not be cached.
     let mut request = bench.ask(bench.open(300), &third);
     (0..3).for_each(|_| _ = bench.round());
     hold(&mut bench, Precision::Exact);
@@ -133,7 +133,7 @@ fn remote_rows_are_reused_only_under_the_same_arrangement() {
     let (mut bench, mut host, _) = apart();
     let source = Arc::new(MockSource::default());
     bench.engine.set_source(source.clone());
-    // Outputs of another class differ in their last bits.
+    // Simulate another kernel class, whose outputs differ in their last bits.
     let mut run = |turn: &[u32], cold: bool, class: &str, is_fallback: bool| {
         let answer = || {
             let asked = source.held.take();

@@ -1,4 +1,4 @@
-//! Chains of workers in simulated time.
+//! Tests pipelines of workers in simulated time.
 
 use std::{cell::RefCell, pin::pin, time::Duration};
 
@@ -15,13 +15,13 @@ use route::Route;
 
 /// Time between two rounds of every worker.
 const TICK: Duration = Duration::from_millis(20);
-/// Many times what any test needs.
+/// A limit for detecting deadlocks, far above what any test needs.
 const TICKS_MAX: usize = 100_000;
 
 struct Chain(Vec<Bench>);
 
 impl Chain {
-    /// One worker for each of `kv_tokens`. The last one runs all layers that are left.
+    /// One worker for each of `kv_tokens`. Each runs one layer, except the last, which runs all remaining layers.
     fn new(family: &str, kv_tokens: &[usize]) -> Self {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family);
         let now = Instant::now();
@@ -82,7 +82,7 @@ async fn sleep(mut ticks: usize) {
     poll_fn(|_| ticks.checked_sub(1).map(|left| ticks = left).map_or(Poll::Ready(()), |()| Poll::Pending)).await;
 }
 
-/// All sequences share their first two pages.
+/// A token sequence whose first two pages are the same for every `salt`.
 fn text(count: usize, salt: u32) -> Vec<u32> {
     (0..count as u32).map(|index| (index * 13 + if index < 8 { 0 } else { salt * 31 }) % 317).collect()
 }

@@ -74,8 +74,8 @@ impl FeedForward {
         routing(kernels).scored_route(own.as_ref().unwrap_or(x), step_rows, router, scoring)
     }
 
-    /// Launches the shared expert and the pairs of resident experts. `held` has an entry for every expert of `layer`,
-    /// by index.
+    /// Launches the shared expert and the (row, expert) pairs of resident experts. `held` has an entry for every expert
+    /// of `layer`, by index.
     pub(crate) fn launch(
         &self,
         kernels: &mut dyn DynKernels,

@@ -3,7 +3,7 @@
 use super::*;
 use crate::serve::requests::Resume;
 
-/// With the twelve slots of a node's smallest pool.
+/// A world with twelve state slots, as in a node's smallest pool.
 fn world() -> World {
     World::new(8000, &[]).with_state(true)
 }
