@@ -616,7 +616,7 @@ mod tests {
     use crate::weights::checkpoint::Checkpoint;
 
     #[test]
-    fn pages_are_taken_whole_or_not_at_all() {
+    fn deprecated_page_allocation_is_all_or_nothing() {
         let mut pool = pages::Pages::for_tokens(128, 32);
         assert_eq!(pool.take(129), Err(pages::Short::Ever { tokens: 128 }));
         let table = pool.take(65).unwrap();
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_functions_and_messages_keep_their_meaning() {
+    fn deprecated_kernel_functions_and_message_parsing_still_work() {
         let mut cpu = CpuKernels::default();
         assert!(kernels::works(&mut cpu));
         assert_eq!(kernels::download(cpu.upload(vec![1.0, 2.0, 3.0, 4.0], 2)), [1.0, 2.0, 3.0, 4.0]);
@@ -635,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn outputs_by_slot_give_the_logits_of_the_current_interface() {
+    fn deprecated_outputs_by_slot_match_the_current_api() {
         let checkpoint =
             Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families/mixtral")).unwrap();
         let (config, mut cpu) = (checkpoint.config(), CpuKernels::default());

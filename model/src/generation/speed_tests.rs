@@ -136,7 +136,7 @@ impl Driver for Masked {
 }
 
 #[test]
-fn no_window_passes_the_reasoning_budget_and_drafts_go_on_after_it() {
+fn speculation_respects_the_reasoning_budget_and_continues_after_it() {
     let prompt = 1001..=1000 + PROMPT as u32;
     let script: Vec<_> = prompt.clone().chain(prompt).collect();
     let closing = fixture().encode("\n</think>", false).unwrap();
@@ -177,7 +177,7 @@ fn check(setup: Setup, period: u32, least: f32) {
 }
 
 #[test]
-fn a_copy_is_faster_and_more_so_with_windows_in_flight() {
+fn lookup_speeds_up_copied_text_and_pipelined_windows_add_more() {
     check(ONE, u32::MAX, 2.8);
     // With one window in flight, the next two speedups could reach only 3.4 and 5.6.
     check(Setup { stages: 2, ..ONE }, u32::MAX, 4.5);
@@ -195,7 +195,7 @@ fn speculation_backs_off_from_wrong_drafts_costly_rows_and_load() {
 }
 
 #[test]
-fn mtp_drafts_new_text_unless_it_is_wrong() {
+fn mtp_speeds_up_new_text_and_costs_little_when_wrong() {
     for stages in [1, 2] {
         check(Setup { stages, mtp: Some(true), ..ONE }, 1, 2.0);
         check(Setup { stages, mtp: Some(false), ..ONE }, 1, 0.97);

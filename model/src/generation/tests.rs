@@ -132,7 +132,7 @@ fn a_new_session_is_given_the_whole_sequence() {
 }
 
 #[test]
-fn a_guide_masks_all_logits_and_follows_the_tokens() {
+fn a_guide_constrains_the_output_and_disables_shortlists() {
     let (text, mut driver, sequence) = setup(9, None);
     let guide = text.constrain(&Form::Regex("yes".into())).unwrap();
     let (_, reason) = block_on(generate(&mut driver, sequence, guide, None)).unwrap();

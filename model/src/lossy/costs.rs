@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_are_stored_beside_those_of_rounding() {
+    fn lossy_costs_round_trip_in_the_same_map_as_wire_costs() {
         let costs =
             LossyCosts::measured(0.2, [Measured { saved: 0.1, nats: 1e-3 }, Measured { saved: 0.3, nats: 0.5 }]);
         let mut map = rounding().to_map();

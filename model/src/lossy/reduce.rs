@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_takes_the_scaled_output_of_a_similar_one_for_the_same_expert() {
+    fn a_fused_row_reuses_the_scaled_output_of_a_similar_row() {
         let rows = [row([4.0, 2.0], 0, 0.5), row([1.0, 0.4], 0, 1.0), row([4.0, 2.0], 1, 0.5), row([2.0, 4.0], 0, 0.5)];
         let (sums, counts) = outputs(0, &rows, &[span(1, 4, 100)]);
         assert_eq!(sums, [2.0, 1.0, 4.0, 2.0, 4.0, 2.0, 1.0, 2.0]);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_router_does_not_panic() {
+    fn nan_router_logits_do_not_panic() {
         let gate = CostGate::new(vec![vec![0.0, 1.0, 0.0, 0.0]], vec![0.0]);
         assert_eq!(gate.route(0, &mut [f32::NAN; 4], &Selector::softmax(2, true)).len(), 2);
     }

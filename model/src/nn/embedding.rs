@@ -130,7 +130,7 @@ mod tests {
     use coel_weights::{folder::ModelFolder, layout::EMBED, slices::Precision};
 
     #[test]
-    fn a_table_on_disk_has_the_same_rows() {
+    fn embeddings_on_disk_match_those_in_memory() {
         let dir = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture"));
         let folder = ModelFolder::open(dir).unwrap();
         let trunk = folder.trunk(Precision::Exact).unwrap();

@@ -71,7 +71,7 @@ mod tests {
     /// Qwen3-30B-A3B with the YaRN that its model card recommends, as transformers 5.27 computes it
     /// (`_compute_yarn_parameters`).
     #[test]
-    fn yarns_frequencies_are_those_of_transformers() {
+    fn yarn_frequencies_match_transformers() {
         let config = r#"{"architectures": ["Qwen3MoeForCausalLM"], "vocab_size": 151936, "hidden_size": 2048, "num_hidden_layers": 48,
             "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "max_position_embeddings": 40960,
             "rms_norm_eps": 1e-6, "rope_theta": 1000000.0, "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768,

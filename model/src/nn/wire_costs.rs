@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_accepts_what_a_mode_accepts_and_keeps_its_budget() {
+    fn wire_settings_parse_like_modes_and_keep_their_budget() {
         for text in
             ["exact", "high", "auto:int6", "auto", "auto:0", "auto:2e-4", "auto:inf", "auto:-1", "auto:nan", "int3"]
         {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_are_stored_whole_or_not_at_all() {
+    fn wire_costs_round_trip_unless_they_are_not_finite() {
         let costs = WireCosts::measured([1e-4, 2e-4, 3e-3, 4e-2]);
         assert_eq!(WireCosts::from_map(&costs.to_map()), Some(costs));
         assert_eq!(WireCosts::from_map(&WireCosts::measured([f32::NAN; 4]).to_map()), None);

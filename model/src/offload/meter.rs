@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_readings_are_subtracted() {
+    fn since_subtracts_counters_and_add_restores_them() {
         let tally = |(pairs, found)| Tally { pairs, found };
         let recall = |early, late| LayerRecall { early: tally(early), late: tally(late) };
         let before =

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overhead_follows_the_model_and_the_card() {
+    fn gpu_overhead_grows_with_model_and_card_size() {
         let small = include_str!("../../fixture/config.json");
         let large = r#"{"model_type": "qwen2_moe", "max_position_embeddings": 32768}"#;
         let mib = |config, card_gib: u64| {

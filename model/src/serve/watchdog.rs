@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_counts_ticks_and_not_the_clock() {
+    fn timeouts_count_ticks_instead_of_wall_time() {
         let mut waits = Vec::new();
         let result = in_ticks::<()>(19 * SECOND / 2, |tick| {
             waits.push(tick);

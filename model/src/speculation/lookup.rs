@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_match_wins_and_then_the_latest() {
+    fn lookup_prefers_the_longest_match_then_the_latest() {
         let hidden = format!("a long passage.12345{} a long passage.", "e.x e.y e.z ".repeat(CHAIN_MAX));
         for (text, expected) in [
             ("a", ""),

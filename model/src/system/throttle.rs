@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_follows_load_that_begins_or_ends() {
+    fn a_node_adapts_when_other_load_starts_or_stops() {
         assert!(simulate(4, 1, |second| if second < 9 { 4.0 } else { 0.0 }).0 > 3.999);
         assert!(simulate(4, 1, |second| if second < 9 { 0.0 } else { 4.0 }).0 < 0.2);
     }

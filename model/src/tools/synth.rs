@@ -359,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shapes_with_tables_load_with_any_number_of_layers() {
+    fn shapes_with_lookup_tables_load_with_any_number_of_layers() {
         for (like, layers) in
             ["families/qwen4-exp", "quantized/deepseek-v4-fp4"].into_iter().flat_map(|like| [(like, 1), (like, 5)])
         {

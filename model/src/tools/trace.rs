@@ -126,7 +126,7 @@ mod tests {
     use crate::{serve::device::Device, tools::popularity::CALIBRATION_TEXT};
 
     #[test]
-    fn a_streamed_trace_is_that_of_the_whole_text() {
+    fn a_streamed_trace_matches_one_recorded_in_memory() {
         let model = LocalModel::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture"), Device::Cpu).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let [text, out] = ["text", "new/trace"].map(|name| folder.path().join(name));

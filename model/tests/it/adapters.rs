@@ -259,7 +259,7 @@ fn check_bits(model: &Model, engine: &Engine, reference: &Engine) {
 }
 
 #[test]
-fn an_adapter_computes_what_its_merged_weights_do() {
+fn an_adapter_matches_its_merged_weights() {
     for name in [MIXED, "granite-moe", "olmoe-clipped", "mixtral-wide-heads", "qwen3"] {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
             check_against_merged(&Model { executor, ..Model::open(name) }, name, 2e-5);
@@ -304,7 +304,7 @@ fn pytorch() -> Tensors {
 const EXTENDED: [&str; 5] = ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "qwen4-exp"];
 
 #[test]
-fn both_executors_have_the_losses_of_pytorch_with_an_adapter() {
+fn adapter_losses_match_pytorch_on_both_executors() {
     for name in pytorch().iter().filter_map(|(name, _)| name.strip_suffix(".losses")) {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
             check_against_pytorch(&Model { executor, ..Model::open(name) }, name);
@@ -313,7 +313,7 @@ fn both_executors_have_the_losses_of_pytorch_with_an_adapter() {
 }
 
 #[test]
-fn a_gpu_has_the_losses_of_pytorch_with_an_adapter() {
+fn a_gpu_matches_pytorch_losses_with_an_adapter() {
     if gpu::gpu().is_some() {
         for name in EXTENDED {
             check_against_pytorch(&Model { device: gpu::device(), ..Model::open(name) }, name);
@@ -388,7 +388,7 @@ fn adapters_apply_to_experts_on_disk() {
 }
 
 #[test]
-fn a_gpu_adds_the_terms_too() {
+fn a_gpu_matches_merged_weights_with_an_adapter() {
     if gpu::gpu().is_none() {
         return;
     }

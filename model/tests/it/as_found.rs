@@ -44,7 +44,7 @@ fn check_refused(dir: &Path, words: &[&str]) {
 }
 
 #[test]
-fn a_tied_head_may_be_stored_if_it_is_the_embeddings() {
+fn a_stored_tied_head_must_equal_the_embeddings() {
     let tied = json!({"tie_word_embeddings": true});
     let head = |tensors: &mut Vec<Stored>| {
         let mut head = tensors.iter().find(|tensor| tensor.name == layout::EMBED).unwrap().clone();
@@ -93,7 +93,7 @@ fn shard(dir: &Path) {
 }
 
 #[test]
-fn an_index_wins_over_a_stray_file() {
+fn a_complete_shard_index_takes_precedence_over_a_single_file() {
     let dir = folder(json!({}), |tensors| tensors.truncate(3));
     check_refused(dir.path(), &["missing"]);
     shard(dir.path());
@@ -140,13 +140,13 @@ fn pickled_weights_are_reported() {
 }
 
 #[test]
-fn a_family_need_not_name_its_architecture() {
+fn architecture_is_inferred_from_model_type() {
     let dir = folder(json!({"architectures": null, "model_type": "qwen2_moe"}), |_| {});
     assert_eq!(Checkpoint::open(dir.path()).unwrap().config().architecture.name(), "Qwen2MoeForCausalLM");
 }
 
 #[test]
-fn a_snapshot_of_hugging_faces_cache_is_a_checkpoint() {
+fn a_hugging_face_cache_snapshot_opens_as_a_checkpoint() {
     let cache = tempfile::tempdir().unwrap();
     let repository = cache.path().join("models--org--tiny");
     let (blobs, snapshot) = (repository.join("blobs"), repository.join("snapshots/0123abcd"));

@@ -51,7 +51,7 @@ fn a_whole_checkpoint_opens() {
 }
 
 #[test]
-fn broken_tensors_are_named() {
+fn errors_name_the_broken_tensor() {
     let missing = open_changed(|tensors| tensors.retain(|tensor| tensor.name != SOME));
     check_names(missing.unwrap_err(), &["model.safetensors", SOME, "missing"]);
 
@@ -76,7 +76,7 @@ fn broken_tensors_are_named() {
 }
 
 #[test]
-fn broken_files_are_named() {
+fn errors_name_the_broken_file() {
     let dir = tempfile::tempdir().unwrap();
     check_names(Checkpoint::open(dir.path()).unwrap_err(), &["config.json", "folder"]);
     let config = synth::config(json!({}));
@@ -121,7 +121,7 @@ fn bundled_configuration_parses_with_legacy_keys() {
 }
 
 #[test]
-fn shards_are_one_checkpoint() {
+fn a_sharded_checkpoint_matches_the_single_file() {
     let dir = tempfile::tempdir().unwrap();
     let single = checkpoint();
     let mut shards: BTreeMap<String, Vec<Stored>> = BTreeMap::new();
@@ -168,7 +168,7 @@ fn shards_are_one_checkpoint() {
 }
 
 #[test]
-fn the_other_files_are_listed() {
+fn files_lists_the_config_tokenizer_and_template() {
     let names: Vec<String> = checkpoint().files().into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"]);
 }

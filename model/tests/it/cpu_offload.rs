@@ -83,7 +83,7 @@ fn cpu_class(precision: Precision) -> String {
 }
 
 #[test]
-fn a_third_on_the_gpu_matches_the_reference() {
+fn a_third_of_the_experts_on_the_gpu_matches_the_reference() {
     if gpu().is_none() {
         return;
     }

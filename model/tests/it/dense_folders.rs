@@ -29,7 +29,7 @@ fn logits(dir: &Path, precision: Precision) -> Vec<f32> {
 }
 
 #[test]
-fn a_sliced_folder_computes_what_slicing_while_loading_does() {
+fn a_sliced_dense_folder_matches_slicing_on_load() {
     for name in ["llama", "llama-tied"] {
         let out = tempfile::tempdir().unwrap();
         slice_checkpoint(&family(name), out.path(), |_, _| {}).unwrap();

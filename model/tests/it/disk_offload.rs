@@ -235,7 +235,7 @@ fn sliced() -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
+fn a_missing_file_fails_only_its_requests_and_is_named_in_the_error() {
     // Use slices, so that each expert has a file of its own.
     let (_dir, slices) = sliced();
     let folder = ModelFolder::open(&slices).unwrap();

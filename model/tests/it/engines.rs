@@ -55,7 +55,7 @@ fn greedy(logits: &[f32]) -> u32 {
 }
 
 #[test]
-fn eight_threads_get_the_tokens_each_would_get_alone() {
+fn concurrent_sessions_match_sequential_decoding() {
     let checkpoint = checkpoint();
     let prompts: Vec<Vec<u32>> = (0..8u32)
         .map(|salt| (0..3 + 37 * salt).map(|index| (index * index * 7 + index * 31 + salt * 97) % 4096).collect())
@@ -103,7 +103,7 @@ fn pages_used_at_rest(engine: &Engine) -> usize {
 }
 
 #[test]
-fn sessions_share_a_pool_that_holds_one_of_them() {
+fn concurrent_sessions_finish_in_a_pool_that_fits_only_one() {
     let (_dir, checkpoint) = small();
     let engine = start_with(&checkpoint, EngineOptions { kv_tokens: 100, page_tokens: 20, ..EngineOptions::default() });
     assert!(matches!(engine.open_session(1), Err(EngineError::NoTrunk)));

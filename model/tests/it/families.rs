@@ -170,7 +170,7 @@ fn logits_at(checkpoint: &Checkpoint, precision: Precision, step: usize) -> Vec<
 }
 
 #[test]
-fn prefill_has_the_bits_of_decode() {
+fn prefill_is_bit_identical_to_decode() {
     let quantized = ["../quantized/deepseek-v3-fp8", "../quantized/deepseek-v4-fp4", "../quantized/gpt-oss-mxfp4"];
     for name in FAMILIES.iter().map(String::as_str).chain(quantized) {
         let checkpoint = open(name);
@@ -312,7 +312,7 @@ fn a_changed_field_fails_the_reference_check() {
 
 /// Uses the `config.json` key names of published checkpoints, from before transformers 5.
 #[test]
-fn published_spellings_mean_the_same() {
+fn legacy_config_keys_parse_to_the_same_spec() {
     for name in FAMILIES.iter() {
         let today = fs::read_to_string(family(name).join("config.json")).unwrap();
         let mut older: Value = serde_json::from_str(&today).unwrap();
@@ -532,7 +532,7 @@ fn fused(checkpoint: &Checkpoint) -> Vec<Stored> {
 }
 
 #[test]
-fn experts_in_one_tensor_are_cut_in_place() {
+fn fused_expert_tensors_are_split_without_copying() {
     for name in FAMILIES.iter() {
         let single = open(name);
         // Qwen3-VL is published with transposed experts, which are copied as they load.

@@ -69,7 +69,7 @@ fn assert_same(left: &Tensors, right: &Tensors) {
 }
 
 #[test]
-fn a_sliced_folder_gives_what_slicing_while_loading_gives() {
+fn a_sliced_folder_matches_slicing_on_load() {
     let (from, out) = (small(5), tempfile::tempdir().unwrap());
     let mut seen = Vec::new();
     slice_checkpoint(from.path(), out.path(), |done, total| seen.push((done, total))).unwrap();
@@ -197,7 +197,7 @@ fn damaged_files_of_a_complete_folder_are_regenerated() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_full_disk_leaves_nothing_half_done() {
+fn a_full_disk_leaves_no_partial_files() {
     let (from, out) = (small(5), tempfile::tempdir().unwrap());
     for name in ["layer.1.base.safetensors", "layer.1.expert.2.refine.safetensors", "config.json", "slices.json"] {
         // Every write to this path fails, as on a full disk.
@@ -235,7 +235,7 @@ fn a_flipped_bit_in_a_slice_is_found() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_file_damaged_while_slicing_was_interrupted_is_made_again() {
+fn resumed_slicing_regenerates_a_damaged_file() {
     let (from, whole, out) = (small(5), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     slice_checkpoint(from.path(), whole.path(), |_, _| {}).unwrap();
     // Fail on the head's file, which is written last.
@@ -249,7 +249,7 @@ fn a_file_damaged_while_slicing_was_interrupted_is_made_again() {
 }
 
 #[test]
-fn damaged_folders_are_named() {
+fn errors_name_the_damage_in_a_sliced_folder() {
     let (from, out) = (small(5), tempfile::tempdir().unwrap());
     slice_checkpoint(from.path(), out.path(), |_, _| {}).unwrap();
     let path = |name: &str| out.path().join(name);
@@ -340,7 +340,7 @@ fn random_checkpoints_are_the_same_for_the_same_seed() {
 }
 
 #[test]
-fn random_slices_are_the_slices_of_the_random_checkpoint() {
+fn write_sliced_matches_slicing_the_random_checkpoint() {
     let recipe = SynthSpec::new(&fixture().display().to_string(), Some(1), 3).unwrap();
     let [exact, sliced, direct] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     recipe.write(exact.path(), |_, _| {}).unwrap();
@@ -359,7 +359,7 @@ fn random_slices_are_the_slices_of_the_random_checkpoint() {
 }
 
 #[test]
-fn the_named_shape_is_the_published_one() {
+fn the_built_in_qwen_shape_has_the_published_parameter_count() {
     let recipe = SynthSpec::new("qwen1.5-moe-a2.7b", None, 0).unwrap();
     assert_eq!(recipe.weight_bytes(), 2 * 14_315_784_192, "parameters as published");
     let quarter = SynthSpec::new("qwen1.5-moe-a2.7b", Some(6), 0).unwrap();

@@ -163,7 +163,7 @@ fn header_and_small_ranges_give_the_whole_configuration() {
 
 /// The fuzz target's samples are Llama files, so this test covers the keys of the other architectures.
 #[test]
-fn changed_settings_are_refused_or_read() {
+fn corrupt_metadata_values_never_panic() {
     let mut random = ChaCha8Rng::seed_from_u64(1);
     for name in CONVERTED {
         let file = fs::read(converted(name)).unwrap();

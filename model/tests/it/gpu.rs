@@ -66,7 +66,7 @@ fn the_bundled_model_matches_the_reference() {
 }
 
 #[test]
-fn windows_yarn_multipliers_and_normed_sums_are_those_of_the_reference() {
+fn sliding_windows_yarn_multipliers_and_normed_sums_match_the_reference() {
     if gpu().is_none() {
         return;
     }
@@ -227,7 +227,7 @@ fn a_normed_sum_has_the_same_bits_wherever_its_experts_are() {
 }
 
 #[test]
-fn several_streams_give_the_cpus_logits_in_one_round_trip_and_the_same_bits_in_any_chunks() {
+fn multi_stream_models_match_the_cpu_and_take_one_round_trip_per_chunk() {
     if gpu().is_none() {
         return;
     }
@@ -279,7 +279,7 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
 }
 
 #[test]
-fn a_shortlist_gives_the_tokens_and_errors_that_all_logits_give() {
+fn a_shortlist_samples_the_same_tokens_and_errors_as_all_logits() {
     let Some(mut kernels) = gpu() else { return };
     // Vocabulary sizes: one smaller than a shortlist, one whose last block has a single token, and Qwen's.
     for vocab in [7, 4097, 151_936] {

@@ -240,7 +240,7 @@ fn with_long_context(name: &str, folder: &Path) -> Checkpoint {
 
 /// The reply is longer than the pools of the short windows, which have 17 pages.
 #[test]
-fn a_long_reply_leaves_the_end_of_its_prompt_in_the_side_caches() {
+fn side_caches_keep_the_end_of_a_prompt_after_a_long_reply() {
     for name in ["qwen4-exp", "deepseek-v4"] {
         let folder = tempfile::tempdir().unwrap();
         let (checkpoint, options) =

@@ -34,7 +34,7 @@ fn local(trunk: Precision) -> LocalModel {
 }
 
 #[test]
-fn no_memory_size_includes_a_table() {
+fn memory_accounting_excludes_ngram_tables() {
     let (folder, engine) = (ModelFolder::open(&family("qwen4-exp")).unwrap(), local(Precision::Exact).engine);
     let values: u64 =
         layout::trunk_tensors(folder.spec()).iter().map(|tensor| tensor.shape.iter().product::<usize>() as u64).sum();

@@ -90,7 +90,7 @@ fn sliced(part: &Part, source: &(impl ReadAt + ?Sized)) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn an_exact_blob_gives_its_part_and_its_slices_again() {
+fn a_part_and_its_slices_are_recovered_from_its_exact_blob() {
     let checkpoint = checkpoint();
     let files: Vec<_> = checkpoint.weight_files().iter().map(|path| fs::File::open(path).unwrap()).collect();
     for part in parts(&checkpoint).iter().step_by(13) {

@@ -40,7 +40,7 @@ fn run(engine: &Engine) -> (Vec<f32>, usize) {
 }
 
 #[test]
-fn a_gate_bias_moves_the_choice_and_keeps_each_routers_weights() {
+fn a_gate_bias_favors_near_experts_and_keeps_router_weights() {
     for name in ["gpt-oss", "gemma4", "deepseek-v3", "deepseek-v4"] {
         let checkpoint = open(&format!("families/{name}"));
         let config = checkpoint.config();
@@ -62,7 +62,7 @@ fn a_gate_bias_moves_the_choice_and_keeps_each_routers_weights() {
 }
 
 #[test]
-fn routes_by_token_are_predicted_exactly_and_no_gate_changes_them() {
+fn hashed_routes_are_predicted_exactly_and_no_gate_changes_them() {
     let checkpoint = open("families/deepseek-v4");
     let (config, tokens) = (checkpoint.config(), tokens(LENGTH, 1));
     let engine =

@@ -158,7 +158,7 @@ fn encode_errors_give_cause_and_position() {
 }
 
 #[test]
-fn slicing_a_matrix_is_slicing_its_blocks() {
+fn slice_matrix_matches_encoding_each_block() {
     let (rows, cols) = (37, 64);
     let values: Vec<f32> = (0..rows * cols).map(|index| (index as f32 * 0.7).sin()).collect();
     let matrix = Matrix::new(pack(&values, DType::BF16).into(), DType::BF16, rows, cols).unwrap();
@@ -209,7 +209,7 @@ fn other_formats(values: &[f32]) -> (Vec<f32>, Vec<f32>) {
 }
 
 #[test]
-fn the_error_on_gaussian_weights_is_below_that_of_the_usual_formats() {
+fn the_error_on_gaussian_weights_is_below_q4_1_and_q8_0() {
     let (rows, cols) = (512, 1024);
     let values = gaussian(rows * cols);
     let matrix = Matrix::new(pack(&values, DType::F32).into(), DType::F32, rows, cols).unwrap();
@@ -352,7 +352,7 @@ fn sliced_parts() -> Vec<(Part, PartBlobs)> {
 }
 
 #[test]
-fn an_engine_holds_experts_in_any_form() {
+fn an_engine_loads_experts_at_every_precision() {
     let checkpoint = checkpoint();
     let parts = sliced_parts();
     let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), EngineOptions::default()).unwrap();

@@ -110,7 +110,7 @@ pub fn every_boundary(checkpoint: &Checkpoint) -> Vec<usize> {
 }
 
 #[test]
-fn any_split_of_any_family_has_the_bits_of_one_engine() {
+fn any_split_of_any_family_is_bit_identical_to_one_engine() {
     let folders = fs::read_dir(family("")).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     for folder in folders {
         let checkpoint = Checkpoint::open(&folder).unwrap();
@@ -133,7 +133,7 @@ fn any_split_of_any_family_has_the_bits_of_one_engine() {
 }
 
 #[test]
-fn a_chain_on_a_gpu_has_the_bits_of_one_engine() {
+fn a_chain_on_a_gpu_is_bit_identical_to_one_engine() {
     if gpu::gpu().is_none() {
         return;
     }

@@ -42,7 +42,7 @@ fn reference(kernels: Box<dyn DynKernels>, checkpoint: &Checkpoint, tokens: &[u3
 }
 
 #[test]
-fn a_session_longer_than_its_window_pool_has_the_bits_of_a_full_cache() {
+fn a_session_longer_than_its_window_pool_matches_a_full_cache() {
     for (name, page_tokens) in [("mixtral-window", 32), ("qwen2-moe-windows", 3), ("qwen2-windows", 16)] {
         let ((checkpoint, _dir), tokens) = (lengthened(name), tokens(1200, 1));
         let expected = reference(Box::new(CpuKernels::default()), &checkpoint, &tokens);
@@ -92,7 +92,7 @@ fn burn_reads_no_page_before_the_window() {
 }
 
 #[test]
-fn the_ledger_and_the_budget_count_the_smaller_pool() {
+fn ledger_and_footprint_count_the_smaller_window_pool() {
     let (checkpoint, _dir) = lengthened("mixtral-window");
     let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, EngineOptions::default());
     let per_token = engine.footprint().kv_bytes_per_token(KvPrecision::F32);

@@ -29,7 +29,7 @@ fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, t
 }
 
 #[test]
-fn logits_are_those_of_llama_cpp() {
+fn mtp_logits_match_llama_cpp() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp");
     let names = ["qwen3_5-moe", "qwen3_5", "qwen3-next", "glm4-moe", "glm4-moe-lite"];
     for (name, suffix) in names.into_iter().flat_map(|name| [(name, ""), (name, ".gguf")]) {

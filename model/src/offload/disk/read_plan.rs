@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_is_named() {
+    fn read_errors_name_the_file() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["config.json", "model.safetensors"] {
             std::fs::copy(fixture().join(name), dir.path().join(name)).unwrap();

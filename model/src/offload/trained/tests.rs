@@ -53,7 +53,7 @@ fn trained(shape: &Shape) -> Network {
 }
 
 #[test]
-fn it_starts_at_the_prior_and_learns_what_the_prior_misses() {
+fn predictor_starts_at_the_prior_and_improves_with_training() {
     let mut frozen = Network::new(&shape(&[0, 1]));
     frozen.is_frozen = true;
     let [prior, recall] = learn_reversed(&mut frozen, 200);
@@ -63,7 +63,7 @@ fn it_starts_at_the_prior_and_learns_what_the_prior_misses() {
 }
 
 #[test]
-fn confidence_follows_how_often_predictions_come_true() {
+fn predicted_probabilities_are_calibrated() {
     let confident = |noise: f32| {
         let (mut network, rng) = (Network::new(&shape(&[0, 1])), &mut ChaCha8Rng::seed_from_u64(1));
         let (mut sure, mut right) = (0, 0);
@@ -145,7 +145,7 @@ fn stored(shape: &Shape, network: &Network) -> Vec<u8> {
 }
 
 #[test]
-fn a_stage_takes_its_layers_from_a_file() {
+fn a_stage_loads_only_its_layers_from_a_predictor_file() {
     let (whole, stage) = (shape(&[0, 1, 2]), shape(&[0, 1, 5]));
     let network = trained(&whole);
     let bytes = stored(&whole, &network);

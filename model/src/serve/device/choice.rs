@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_must_beat_the_cpu_on_the_model_and_lose_in_neither_phase() {
+    fn a_gpu_must_be_faster_overall_and_no_slower_in_decode_or_prefill() {
         let desktop = |speedups: &[[f64; 2]]| Fake {
             cuda: vec![Discrete; speedups.len().max(1)],
             knows_model: true,

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_type_has_a_sample_whatever_the_shape() {
+    fn every_tensor_type_can_be_sampled_at_odd_shapes() {
         let sliced = [Precision::Q4, Precision::Q8].map(TensorType::Sliced);
         let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
         for kind in Encoding::ALL.iter().copied().map(TensorType::Packed).chain(sliced) {

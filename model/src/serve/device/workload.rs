@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_is_timed_on_the_types_that_it_is_held_in() {
+    fn a_workload_has_the_models_tensor_types() {
         let (gguf, plain) = (open("tests/gguf/gpt-oss-mxfp4.gguf"), open("fixture"));
         let exact = [Precision::Exact; 2];
         assert!(matches!(kinds(&Workload::of_folder(&gguf, exact, 0))[..], [Float(_), .., Packed(MXFP4)]));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_its_own_experts_and_a_prompt_skips_the_head() {
+    fn decode_reads_only_top_k_experts_and_prefill_skips_the_head() {
         let [trunk, experts] = Workload::typical().parts[..] else { panic!("one type in each group") };
         assert_eq!(trunk.phases[0].weights - trunk.phases[1].weights, 151_936 * 2048);
         let weights = 24 * 4 * 3 * 2048 * 1408;

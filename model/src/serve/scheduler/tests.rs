@@ -133,7 +133,7 @@ fn a_long_prefill_is_chunked_alongside_decode() {
 }
 
 #[test]
-fn prompts_alone_fill_the_batch_and_share_it() {
+fn without_decode_prompts_share_the_whole_batch_fairly() {
     let mut sim = sim();
     sim.ask(1, 1000);
     let (chunks, shown) = sim.launch();
@@ -189,7 +189,7 @@ fn requests_of_a_failed_batch_are_retried_alone() {
 }
 
 #[test]
-fn a_session_stays_in_one_batch_after_a_cancellation() {
+fn a_session_is_never_in_two_batches_after_a_cancellation() {
     let mut sim = sim();
     let first = sim.ask(1, 300);
     let (chunks, _) = sim.launch();
@@ -321,7 +321,7 @@ proptest! {
 }
 
 #[test]
-fn prompts_with_windows_are_cut_only_between_them_and_all_make_progress() {
+fn fused_prompts_split_only_at_window_boundaries_and_all_progress() {
     let mut sim = sim();
     for session in 1..=3 {
         sim.scheduler.submit_in_multiples(RequestId(session), SessionId(session), 70, 32);

@@ -684,7 +684,7 @@ fn a_panic_in_a_peers_call_does_not_affect_later_calls() {
 }
 
 #[test]
-fn an_expert_whose_replacement_panics_stays_as_it_was() {
+fn a_panic_while_replacing_an_expert_keeps_the_old_one() {
     let (mut bench, switches) = Faulty::bench();
     let id = ExpertId { layer: 1, index: 2 };
     let expected = bench.alone(&tokens(20, 4)).0;

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_alone_bounds_both_memories() {
+    fn without_vram_the_memory_budget_covers_host_and_gpu() {
         let with = |free, memory| {
             plan(free, LocalOptions { memory: Some(memory), kv_tokens: Some(1000), ..LocalOptions::default() })
         };

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_those_of_the_normal_distribution() {
+    fn quantiles_match_the_normal_distribution() {
         let upper = upper_quantiles();
         // From tables: quantiles of 0.5 + (i + 0.5) / 65536.
         for (index, expected) in [(0, 1.912_406e-5), (16384, 0.674_513_8), (32767, 4.324_919_0)] {

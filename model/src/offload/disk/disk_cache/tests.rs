@@ -200,7 +200,7 @@ fn a_scan_does_not_evict_hot_experts() {
 }
 
 #[test]
-fn a_prefetch_displaces_colder_experts_and_no_needed_one() {
+fn a_prefetch_evicts_only_colder_unclaimed_experts() {
     let mut world = World::new(30, (0..9).map(|index| (index, 10)));
     for _ in 0..5 {
         world.use_once(&[0, 1]);
@@ -315,7 +315,7 @@ proptest! {
 
     /// Usage never exceeds the capacity, no needed expert is evicted, and every needed expert arrives.
     #[test]
-    fn any_history_keeps_the_capacity_and_ends_with_everything_computed(capacity in 6u64..40, moves in moves()) {
+    fn random_operations_respect_the_capacity_and_serve_every_claim(capacity in 6u64..40, moves in moves()) {
         let mut world = World::new(capacity, (0..24).map(|index| (index, 1 + u64::from(index) % 5)));
         for step in moves {
             match step {

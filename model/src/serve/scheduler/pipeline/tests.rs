@@ -184,7 +184,7 @@ fn prompt_chunks_are_computed_whole_and_in_order() {
 }
 
 #[test]
-fn beside_decoding_sessions_a_chunk_is_computed_in_equal_parts() {
+fn prefill_alongside_decode_is_split_into_equal_chunks() {
     let mut ring = Ring::decoding(&[0.5, 0.5], 1, 0);
     ring.run(1);
     ring.send(0, 0, SessionId(1), 200);

@@ -37,7 +37,7 @@ fn a_window_can_be_cancelled_after_any_layer() {
 }
 
 #[test]
-fn a_window_is_scheduled_as_decode_and_idle_sessions_are_no_load() {
+fn drafts_are_scheduled_as_decode_and_idle_sessions_are_not_active() {
     let ((mut bench, _dir), text) = (bench_of("mixtral", 1024), prompt(40, 1));
     let mut session = bench.open(100);
     finish(&mut bench, session.advance(&text[..10], Want::Last));

@@ -61,7 +61,7 @@ fn a_later_turn_computes_only_new_tokens_and_matches_a_cold_run() {
 }
 
 #[test]
-fn windows_slide_over_cached_pages_as_over_others() {
+fn prefix_cache_hits_match_a_cold_run_with_sliding_windows() {
     for family in ["mixtral-window", "qwen2-moe-windows"] {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family);
         let mut bench = Bench::over(&dir, Box::new(CpuKernels::default()), None, 512);
@@ -191,7 +191,7 @@ fn rows_computed_during_a_short_outage_are_not_cached() {
 }
 
 #[test]
-fn rows_that_are_computed_again_have_no_logits() {
+fn recomputed_rows_skip_the_output_head() {
     let (mut bench, switches) = Faulty::bench();
     let all = tokens(45, 3);
     let scored = |bench: &mut Bench, mut session: Session, tokens: &[u32]| {
