@@ -8,7 +8,7 @@ pub struct Rotary<'a, V> {
     pub eps: f32,
     /// Clamps queries, keys and values to `-clip..=clip`.
     pub clip: Option<f32>,
-    /// One position for each row.
+    /// The angles at each row's position.
     pub angles: &'a Angles,
 }
 

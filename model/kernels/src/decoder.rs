@@ -1,8 +1,8 @@
-//! The boundary for executors that compute whole layers from their specs.
+//! The interface of executors that compute whole layers from their specs.
 //!
 //! The engine normally composes a layer from the fused operations of [`Kernels`](crate::Kernels). Kernels that provide
 //! an [`Interpreter`] define each block themselves. The engine still schedules batches, manages cache pages and runs
-//! routed experts, here or on peers.
+//! routed experts, locally or on peers.
 
 use std::ops::Range;
 
@@ -39,8 +39,8 @@ impl<'a> Mixing<'a> {
     }
 }
 
-/// A range of layers on a device. Layers have their index in the whole model. Residual rows have
-/// [`residual_width`](ModelSpec::residual_width) values, and the inputs and outputs of blocks `hidden_size`.
+/// A range of layers on a device. Layer indices refer to the whole model. Residual rows have
+/// [`residual_width`](ModelSpec::residual_width) values, and the inputs and outputs of blocks have `hidden_size`.
 pub trait Decoder: Send {
     /// The residual stream for rows of the embedding table.
     fn embed(&self, rows: DeviceRows) -> DeviceRows;
@@ -58,7 +58,7 @@ pub trait Decoder: Send {
     ) -> [DeviceRows; 2];
 
     /// Like [`mix`](Self::mix), for a recurrent layer, whose state is in layer `slot` of a
-    /// [`state_cache`](crate::Kernels::state_cache). `None` where the decoder has no recurrent layers.
+    /// [`state_cache`](crate::Kernels::state_cache). `None` if the decoder does not support recurrent layers.
     fn recurrent_mix(
         &self,
         _layer: usize,
@@ -70,7 +70,8 @@ pub trait Decoder: Send {
         None
     }
 
-    /// Like [`mix`](Self::mix), for a layer of any kind. `None` where the decoder does not support something in `of`.
+    /// Like [`mix`](Self::mix), for a layer of any kind. `None` if the decoder does not support one of the inputs in
+    /// `of`.
     #[doc(hidden)]
     fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
         let Mixing { cache, slot, spans, states, adapted, sides, .. } = of;
@@ -104,7 +105,7 @@ pub trait Decoder: Send {
         routed: Option<DeviceRows>,
     ) -> DeviceRows;
 
-    /// Like [`mix`](Self::mix), with the terms of the `adapted` rows. `None` where the decoder does not support
+    /// Like [`mix`](Self::mix), plus the LoRA terms of the `adapted` rows. `None` if the decoder does not support
     /// adapters.
     fn adapted_mix(
         &self,
@@ -118,7 +119,7 @@ pub trait Decoder: Send {
         None
     }
 
-    /// Like [`feed_forward`](Self::feed_forward), with the terms of the `adapted` rows. `None` where the decoder does
+    /// Like [`feed_forward`](Self::feed_forward), plus the LoRA terms of the `adapted` rows. `None` if the decoder does
     /// not support adapters.
     fn adapted_feed_forward(
         &self,

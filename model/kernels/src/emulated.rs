@@ -170,7 +170,8 @@ impl Kernels for EmulatedKernels {
         self.cpu.append(cache, layer, spans, qkv, rotary)
     }
 
-    /// Really computed: it is cheap compared with the experts, and its cost then grows with the context.
+    /// Runs the real CPU kernel. Attention is cheap compared with the experts, and this way its cost grows with the
+    /// context.
     fn attention(
         &mut self,
         q: Rows<Self>,
@@ -226,7 +227,7 @@ impl Kernels for EmulatedKernels {
         self.cpu.state_cache(shape)
     }
 
-    /// Really computed, like attention, so that a wrong state changes the completion.
+    /// Runs the real CPU kernel, like attention, so that a wrong state changes the completion.
     fn delta_net(
         &mut self,
         cache: &mut Self::Cache,

@@ -1,5 +1,5 @@
-//! Attention over groups of consecutive positions: where a group's row is stored, and the arguments of pooling and
-//! attending.
+//! Types for attention over groups of consecutive positions: the paging of group rows, and the arguments of pooling and
+//! attention.
 //!
 //! Group `g` has the positions `g * ratio..(g + 1) * ratio`, and a row at position `p` sees the first `(p + 1) / ratio`
 //! groups. A cache with a row per group is a latent cache in which group `g` takes the place of position `g`.
@@ -52,7 +52,7 @@ impl GroupPages {
     }
 }
 
-/// The groups whose last position is in `span`, as a span that counts groups. It may have no rows.
+/// The groups whose last position is in `span`, as a span whose `past` and `rows` count groups. It may be empty.
 pub fn completed<'a>(span: &Span<'a>, ratio: usize) -> Span<'a> {
     let past = span.past / ratio;
     Span { rows: (span.past + span.rows) / ratio - past, past, pages: span.pages }
@@ -62,7 +62,7 @@ pub fn completed<'a>(span: &Span<'a>, ratio: usize) -> Span<'a> {
 pub struct Pooling<'a, V> {
     pub ratio: usize,
     /// Whether values and logits have two halves. A group then pools the first half at the previous group's positions,
-    /// and the second half at its own. It needs a `bias`.
+    /// and the second half at its own. Requires a `bias`.
     pub overlap: bool,
     /// Without a bias, pooling is the mean. With one, a stored row is `width` values followed by their logits, and each
     /// column is weighted by a softmax over positions. The bias is `[ratio, width]`, and is added to the logits by
@@ -82,9 +82,9 @@ pub struct Groups<'a, R, C> {
     pub ratio: usize,
     /// The result of `top_groups`. `None` gives the same bits as a list of all groups that a row sees.
     pub chosen: Option<&'a R>,
-    /// The cache of pooled rows, the layer in it, and spans with its page tables. It has the width and precision of the
-    /// main cache. A row attends to its window and then to the groups' pooled rows.
+    /// The cache of pooled rows, the layer's index in it, and spans with its page tables. This cache has the same width
+    /// and precision as the main one. A row attends to its sliding window and then to the groups' pooled rows.
     ///
-    /// If `None`, a row attends to every position of the groups, and then to those of its own incomplete group.
+    /// If `None`, a row attends to every position of the groups, and then to the positions of its own incomplete group.
     pub pooled: Option<(&'a C, usize, &'a [Span<'a>])>,
 }

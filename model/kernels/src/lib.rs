@@ -126,7 +126,7 @@ pub trait Kernels: Send + 'static {
         weight.bytes() as u64
     }
 
-    /// Preallocates device memory for later matrices, so that together they take no more than this.
+    /// Preallocates `bytes` of device memory, from which later matrices are allocated.
     fn reserve(&self, _bytes: u64) {}
 
     /// Blocks until the device has finished all queued work.

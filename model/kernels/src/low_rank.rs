@@ -1,7 +1,7 @@
 //! LoRA terms, which adapters add to a matrix's outputs: `W x + B (A x)`.
 //!
 //! The weights stay in host memory and belong to no device, so an expert can move between a GPU and the CPU without
-//! them. Kernels that need another form, a device copy or BF16, make it on first use.
+//! them. Kernels that need another form, such as a device copy or BF16, create it on first use.
 //!
 //! The terms of a sliced expert read int8 activations, as the expert does. A peer that receives only those therefore
 //! computes the same bits.
@@ -72,7 +72,7 @@ impl LowRank {
         Self::split(a, bt, rank, scale).map(|[whole]| whole)
     }
 
-    /// Like [`new`](Self::new), for `N` equally tall matrices that were adapted as one, such as a fused gate and up
+    /// Like [`new`](Self::new), for `N` matrices of equal shape that were adapted as one, such as a fused gate and up
     /// projection. The pairs share `A`.
     pub fn split<const N: usize>(a: &[f32], bt: &[f32], rank: usize, scale: f32) -> Option<[Self; N]> {
         let divides = |values: &[f32], parts| !values.is_empty() && values.len().is_multiple_of(parts);
@@ -109,8 +109,8 @@ impl LowRank {
     }
 }
 
-/// The host memory of `pairs`, with the BF16 copies that the CPU may make. A shared `A` of consecutive pairs counts
-/// once.
+/// The host memory that `pairs` use, including the BF16 copies that the CPU may make. An `A` that consecutive pairs
+/// share is counted once.
 pub fn bytes<'a>(pairs: impl IntoIterator<Item = &'a LowRank>) -> u64 {
     let mut previous: Option<&LowRank> = None;
     let exact = pairs.into_iter().map(|pair| {
@@ -151,7 +151,7 @@ impl LayerPairs {
 /// Consecutive rows of a batch, and their adapter's pairs for a layer.
 pub type AdaptedRows<'a> = (Range<usize>, &'a LayerPairs);
 
-/// A pair that adds to some rows of one of an operation's matrices.
+/// A LoRA pair applied to one of an operation's matrices, for a range of batch rows.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Term<'a> {
@@ -166,7 +166,7 @@ impl<'a> Term<'a> {
         Self { matrix, pair, rows }
     }
 
-    /// The terms of `adapted` rows for the matrices whose pairs `select` lists.
+    /// The terms of the `adapted` rows. `select` returns an adapter's pair for each of the operation's matrices.
     pub fn all<const N: usize>(
         adapted: &[AdaptedRows<'a>],
         select: impl Fn(&'a LayerPairs) -> [Option<&'a LowRank>; N],

@@ -50,7 +50,7 @@ pub fn silu(x: f32) -> f32 {
 /// The hyperbolic tangent, within a few units in the last place.
 #[inline(always)]
 pub fn tanh(x: f32) -> f32 {
-    // Near zero the quotient cancels, so the Taylor series takes over.
+    // Near zero, `1 - e` suffers from cancellation, so the Taylor series is used there.
     let s = x * x;
     let series = x + x * s * (-1.0 / 3.0 + s * (2.0 / 15.0 + s * (-17.0 / 315.0 + s * (62.0 / 2835.0))));
     let e = exp(-2.0 * x.abs());

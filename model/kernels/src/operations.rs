@@ -1,12 +1,12 @@
 //! The operations of a decoder layer, declared once.
 //!
 //! Each declaration becomes a method of [`Kernels`](crate::Kernels), a method of [`DynKernels`](crate::DynKernels), and
-//! the call from the second to the first. `handle![Rows]` is the device's own tensor type in `Kernels` and the erased
-//! one in `DynKernels`.
+//! the code that forwards from `DynKernels` to `Kernels`. `handle![Rows]` is the device's own tensor type in `Kernels`
+//! and the erased one in `DynKernels`.
 //!
-//! To add an operation, declare it here and implement it for each device. Give it a body that uses other operations:
-//! both traits are public, so a method without a default would break their implementations elsewhere. Where that is
-//! impossible, the default is [`unsupported`], and the loader checks `has_extended_operations` or
+//! To add an operation, declare it here and implement it for each device. Give it a default body that uses other
+//! operations: both traits are public, so a method without a default would break external implementations. If other
+//! operations cannot express it, the default is [`unsupported`], and the loader checks `has_extended_operations` or
 //! `has_stream_operations`.
 
 /// The default of an operation that other operations cannot express.
@@ -18,7 +18,7 @@ pub(crate) fn unsupported(operation: &str) -> ! {
 macro_rules! operations {
     ($generate:ident) => {
         $generate! {
-            /// `values` as `[values.len() / width, width]`.
+            /// Uploads `values` as `[values.len() / width, width]`.
             fn upload(self: &Self, values: Vec<f32>, width: usize) -> handle![Rows];
 
             /// The values of `rows`, row-major; waits for the device.
@@ -27,7 +27,7 @@ macro_rules! operations {
             /// Concatenates the row ranges `(first, count)` of `rows`. `ranges` must not be empty.
             fn select(self: &Self, rows: &handle![Rows], ranges: &[(usize, usize)]) -> handle![Rows];
 
-            /// For each matrix, with its bias, `x [n, in] -> [n, out]`.
+            /// Multiplies `x [n, in]` by each matrix and adds its bias, giving `[n, out]` each.
             fn linears(
                 self: &mut Self,
                 x: &handle![Rows],
@@ -101,13 +101,14 @@ macro_rules! operations {
             /// row. There must be at least one row in total, and all must be within `x`.
             fn experts(self: &mut Self, x: &handle![Rows], work: &[handle![Work]]) -> handle![Rows];
 
-            /// Whether the device implements the operations below that have no default, partial rotation in `append`,
-            /// and per-head `rms_norm`. If not, layers that need any of these are refused at load.
+            /// Whether the device implements the operations from `head_linear` to `delta_net`, partial rotation in
+            /// `append`, and per-head `rms_norm`. If not, layers that need any of these are refused at load.
             fn has_extended_operations(self: &Self) -> bool {
                 false
             };
 
-            /// The values `first..first + count` of every `run` values: `x [n, runs * run] -> [n, runs * count]`.
+            /// Keeps the values `first..first + count` of each chunk of `run` values: `x [n, runs * run] -> [n, runs *
+            /// count]`.
             fn columns(self: &mut Self, x: &handle![Rows], run: usize, first: usize, count: usize) -> handle![Rows] {
                 let values = self.download(x.clone());
                 let kept: Vec<_> = values.chunks_exact(run).map(|run| &run[first..first + count]).collect();
@@ -177,7 +178,8 @@ macro_rules! operations {
 
             /// Gated DeltaNet between its input and output projections: convolution, delta rule and gated norm. Takes
             /// the projections `qkv [n, channels]`, `z [n, value_heads * value_dim]`, `b` and `a [n, value_heads]` of
-            /// the rows of `spans`, and returns the shape of `z`. Splitting a span in two changes no bit.
+            /// the rows of `spans`. The result has the shape of `z`, and is bit-identical however a sequence is split
+            /// into spans.
             fn delta_net(
                 self: &mut Self,
                 _cache: &mut handle![Cache],
@@ -228,8 +230,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("store_rows")
             };
 
-            /// Pools each group that `spans` complete into one row, reading from a latent cache. They must complete at
-            /// least one.
+            /// Pools each group whose last position is in `spans` into one row, reading from a latent cache. There must
+            /// be at least one such group.
             #[doc(hidden)]
             fn pool_groups(
                 self: &mut Self,

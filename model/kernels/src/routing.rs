@@ -48,8 +48,8 @@ pub struct Scoring<'a> {
     pub ungated_shared: bool,
     /// Multiplies each expert's weight last, `[num_experts]`.
     pub expert_scales: Option<&'a DeviceVector>,
-    /// If set, a row's step follows the mean square of its `residual` instead of the mean exponent, and has at least
-    /// this exponent.
+    /// If set, a row's fixed-point step is derived from the mean square of its `residual` instead of the mean exponent.
+    /// The value is the step's minimum exponent.
     pub square_step_min: Option<i8>,
     /// Preselected experts for hash routing, `[n, top_k]`, distinct within a row and in any order. The scores then only
     /// weight them.
@@ -170,8 +170,8 @@ pub trait Routing {
         experts: &[Option<&DeviceExpert>],
     ) -> RoutedOutputs;
 
-    /// Like [`routed_experts`](Self::routed_experts), with the shared expert's terms for the `adapted` rows. `None`
-    /// where the device cannot add them.
+    /// Like [`routed_experts`](Self::routed_experts), plus the shared expert's LoRA terms for the `adapted` rows.
+    /// `None` if the device cannot add them.
     fn adapted_routed_experts(
         &mut self,
         _layer: usize,

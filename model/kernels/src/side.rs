@@ -26,7 +26,7 @@ pub enum Side {
     NgramInputs,
 }
 
-/// The rows of one layer's side cache.
+/// The shape of one layer's side cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SideShape {
     pub side: Side,
@@ -55,7 +55,7 @@ impl SideShape {
         attended.into_iter().chain(index).flatten().chain(ngrams).collect()
     }
 
-    /// The latent cache for one layer, beside a main cache of precision `kv`.
+    /// The shape of this side cache for one layer, given the precision `kv` of the main cache.
     pub fn cache_shape(self, pages: usize, page_tokens: usize, kv: KvPrecision) -> CacheShape {
         // A row of inputs has values of different magnitudes, which one 8-bit scale cannot cover.
         let precision = if kv == KvPrecision::Q8 && self.window.is_some() { KvPrecision::F16 } else { kv };
@@ -70,7 +70,7 @@ pub struct Paged<'a> {
     pub cache: &'a mut DeviceCache,
     /// The layer's index in `cache`.
     pub slot: usize,
-    /// Measured in positions. In a cache with a row per group, their pages come from [`GroupPages::table`].
+    /// The spans count positions. In a cache with one row per group, their page tables come from [`GroupPages::table`].
     pub spans: Vec<Span<'a>>,
 }
 

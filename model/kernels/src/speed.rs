@@ -17,9 +17,10 @@ use coel_weights::{
 
 use crate::{DeviceExpert, DeviceWork, DynKernels, Gated};
 
-/// The most bytes read in one pass. It exceeds the caches of most processors.
+/// The most bytes read in one pass, unless one layer's experts are larger. It exceeds the caches of most processors.
 const BYTES_MAX: usize = 64 << 20;
-/// The most passes. The fastest one counts, because other programs may take CPU time. Slow devices run fewer.
+/// The maximum number of passes; slow devices run fewer. The fastest pass counts, because other programs may take CPU
+/// time.
 const PASSES: usize = 12;
 const MEASUREMENT_TIME_MAX: Duration = Duration::from_millis(60);
 /// Rows per expert in the prefill measurement. More would take too long on slow machines.

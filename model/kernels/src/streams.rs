@@ -21,7 +21,7 @@ impl Streams {
 /// Parameters that turn logits into the gates of [`Streams::Mixed`]. With `z = logit * scale + bias`, a row has, in
 /// order:
 ///
-/// - `pre [streams]`: `sigmoid(z) + eps`. The model's last read has only these.
+/// - `pre [streams]`: `sigmoid(z) + eps`. The final read, before the output head, has only these gates.
 /// - `post [streams]`: `2 * sigmoid(z)`.
 /// - `comb [streams, streams]`: the softmax of each row of `z`, plus `eps`. Each Sinkhorn iteration divides the rows
 ///   and then the columns by their sum plus `eps`. The first one skips the rows.

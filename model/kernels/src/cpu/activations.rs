@@ -36,25 +36,26 @@ pub struct Quantized {
     narrow: Vec<NarrowOffsets>,
 }
 
-/// Two i16, the first in the low bits. Without VNNI a dot product is kept as such a pair of *narrow sums*: one over the
-/// first two columns of every four, and one over the others.
+/// Two i16 packed into a word, the first in the low bits. Without VNNI, a dot product is accumulated in such a pair of
+/// *narrow sums*. Of every four columns, the first two go to the low sum and the last two to the high sum.
 type Pair = u32;
 
-/// Sums over each half of a group's values, for the packed types that are scaled by halves.
+/// Sums over each half of a group's values, for the packed types that have a scale per half group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Halves {
-    /// -32 times the sums: the initial accumulators of dot products with levels that are stored plus 32.
+    /// -32 times the sums. A dot product starts from this value to cancel the bias of levels that are stored plus 32.
     pub(super) offsets: [i32; 2],
     /// The sums themselves, which are multiplied by Q2_K's minimums.
     pub(super) sums: Pair,
 }
 
-/// Initial values of the narrow sums for each half of a group, modulo 2^16.
+/// Initial values of the narrow sums for each half of a group, modulo 2^16. They cancel the bias of stored levels.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NarrowOffsets {
     /// For levels that are stored plus 32.
     pub(super) six_bits: [Pair; 2],
-    /// For levels of up to [`Self::LEVEL_MAX`] that are stored plus 64. The first may have [`Self::CAN_OVERFLOW`] set.
+    /// For levels of up to [`Self::LEVEL_MAX`] that are stored plus 64. Element 0 also holds the [`Self::CAN_OVERFLOW`]
+    /// flag.
     pub(super) seven_bits: [Pair; 2],
 }
 
@@ -82,7 +83,7 @@ fn summarize(isa: Isa, values: &Values) -> (Halves, NarrowOffsets) {
     (halves, NarrowOffsets { six_bits, seven_bits: [first | flag, second] })
 }
 
-/// For each half of a group, the two narrow sums of its values, and then those of their magnitudes.
+/// For each half of a group: the two narrow sums of its values, then the two narrow sums of their magnitudes.
 fn narrow_sums(values: &Values) -> [[i16; 4]; 2] {
     [0, 16].map(|first| {
         let column = |at: usize| [0, 4, 8, 12].map(|quad| i16::from(values.0[first + quad + at]));
@@ -158,7 +159,7 @@ impl Quantized {
         self.reset(x.len() / cols, cols);
         let slots = self.slots();
         pool.each(slots.rows.div_ceil(ROWS_PER_TASK), 1, |_, part| {
-            // In the order of the layout, so that whole cache lines are written.
+            // Iterate in layout order, so that whole cache lines are written.
             for group in 0..cols / GROUP {
                 for row in part * ROWS_PER_TASK..slots.rows.min((part + 1) * ROWS_PER_TASK) {
                     // SAFETY: each row goes to one worker, and nothing is read until all have finished.
@@ -279,7 +280,7 @@ pub fn quantize(isa: Isa, x: &[f32; GROUP], values: &mut Values) -> Scale {
     }
 }
 
-/// [`quantize_body`] in four vectors; the conversion to integers rounds ties to even.
+/// [`quantize_body`] with four AVX2 vectors. The conversion to integers rounds ties to even.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
@@ -304,7 +305,7 @@ fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
     }
 }
 
-/// [`quantize_body`] in two vectors; the conversion to integers rounds ties to even.
+/// [`quantize_body`] with two AVX-512 vectors. The conversion to integers rounds ties to even.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl")]
 fn quantize_avx512(x: &[f32; GROUP], values: &mut Values) -> Scale {
@@ -336,7 +337,7 @@ fn scales(most: u32) -> Option<(f32, f32)> {
 
 #[inline(always)]
 fn quantize_body(x: &[f32; GROUP], values: &mut Values) -> Scale {
-    // Magnitudes compare like their bits, infinity and NaN above everything else.
+    // Magnitudes have the same order as their bit patterns, in which infinity and NaN are the largest.
     let most = x.iter().fold(0, |most, x| most.max(x.to_bits() & MAGNITUDE));
     let Some((step, scale)) = scales(most) else {
         *values = Values::default();

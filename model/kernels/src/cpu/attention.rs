@@ -32,7 +32,8 @@ use crate::{
 /// L2 cache at long contexts.
 const UNIT_ROWS: usize = 12;
 
-/// Query heads per unit: groups above the maximum are split, but never into parts below the minimum.
+/// Limits on query heads per unit. If more than the maximum share a KV head, they are split into equal parts of at
+/// least the minimum.
 const UNIT_HEADS_MAX: usize = 16;
 const UNIT_HEADS_MIN: usize = 4;
 
@@ -54,7 +55,7 @@ pub(super) struct Scratch {
     out: Vec<f32>,
 }
 
-/// Floats that start on a cache line, so that no load of whole lanes spans two lines.
+/// An f32 buffer aligned to a cache line, so that no 16-lane load crosses a line boundary.
 #[derive(Debug, Default)]
 struct Aligned {
     values: Vec<f32>,
@@ -76,7 +77,7 @@ impl Aligned {
     }
 }
 
-/// A few consecutive rows of one session against one head of keys and values.
+/// A unit of work: a few consecutive rows of one session against one KV head.
 #[derive(Clone, Copy, Debug)]
 struct Unit<'a> {
     span: Span<'a>,
@@ -136,7 +137,8 @@ impl Unit<'_> {
     }
 }
 
-/// Query heads per unit: all that share a KV head, unless they are too many or threads would be idle.
+/// The number of query heads per unit: all that share a KV head, or fewer if that exceeds [`UNIT_HEADS_MAX`] or leaves
+/// threads idle.
 fn unit_heads(shape: CacheShape, rows: usize, threads: usize) -> usize {
     let mut heads = shape.heads / shape.kv_heads;
     let smaller = (UNIT_HEADS_MIN..heads).rev().filter(move |part| heads.is_multiple_of(*part));
@@ -264,7 +266,7 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
         let stored = &head(index, half)[(positions.start - first) * row_bytes..][..positions.len() * row_bytes];
         Page { positions, stored, row_bytes }
     };
-    // Values follow the last page of keys.
+    // Prefetch in reading order: all pages of keys, then all pages of values.
     let order = [Half::Keys, Half::Values].into_iter().flat_map(|half| pages.clone().map(move |index| (index, half)));
     let mut upcoming = order.map(|(index, half)| head(index, half).as_ptr()).skip(1);
     let mut ahead = Prefetch::new(head(pages.start, Half::Keys), rows, &mut upcoming);
@@ -324,10 +326,11 @@ struct Page<'a> {
 
 /// Prefetches a quarter of each of the next four pages while one page is computed, spread evenly over that work.
 struct Prefetch {
-    /// The quarter to prefetch of each page, from the last quarter of the next page to the first of the farthest.
+    /// The start of the quarter to prefetch in each upcoming page: the last quarter of the next page, the third quarter
+    /// of the page after it, and so on.
     parts: [*const u8; STREAMS],
     part_bytes: usize,
-    /// Bytes of each part that were requested.
+    /// Bytes already prefetched from each part.
     done: usize,
     /// Work since the last prefetch, and the work between two prefetches, in stored bytes times query rows.
     work: usize,
@@ -414,7 +417,7 @@ unsafe fn score_rows<V: Lanes, S: Stored, const R: usize, const C: usize>(
     }
 }
 
-/// Dot products of the first `R` padded rows of `q` with the first `C` stored ones of `keys`.
+/// Dot products of the first `R` padded rows of `q` with the first `C` stored rows of `keys`.
 #[inline(always)]
 unsafe fn tile<V: Lanes, S: Stored, const R: usize, const C: usize>(
     q: *const f32,

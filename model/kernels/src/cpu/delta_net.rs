@@ -20,7 +20,7 @@ use crate::{
     recurrent::{DeltaNet, DeltaShape, L2_EPS, StateShape, StateSpan},
 };
 
-/// Vectors in a row of a strip. With 128 keys a strip has 16 KiB.
+/// SIMD vectors per row of a strip. With a `key_dim` of 128, a strip takes 16 KiB.
 const VECTORS: usize = 2;
 const STRIP: usize = VECTORS * LANES;
 /// Prefetch distance for a head's inputs, in rows. Their stride is too large for the hardware prefetcher.
@@ -28,20 +28,20 @@ const ROWS_AHEAD: usize = 4;
 
 /// Slots of recurrent state. Slots that were never written take no memory.
 ///
-/// For each layer a slot has the matrices, `[value_heads, strips, key_dim, STRIP]` padded with zeros, and then the
-/// window.
+/// For each layer, a slot holds the state matrices, `[value_heads, strips, key_dim, STRIP]` padded with zeros, followed
+/// by the convolution window.
 #[derive(Debug)]
 pub(super) struct StatePool {
     shape: StateShape,
     bytes: Buffer,
 }
 
-/// Values of one head's matrix, with its padding.
+/// The number of values in one head's state matrix, including padding.
 fn head_values(shape: DeltaShape) -> usize {
     shape.key_dim * shape.value_dim.next_multiple_of(STRIP)
 }
 
-/// Values of one layer in a slot, in whole cache lines.
+/// The number of values per layer in a slot, rounded up to whole cache lines.
 fn layer_values(shape: DeltaShape) -> usize {
     shape.value_heads * head_values(shape) + shape.window_values().next_multiple_of(LANES)
 }
@@ -86,7 +86,7 @@ struct Unit<'a> {
     head: usize,
     /// The span's rows of `qkv`, `z`, `b` and `a`.
     rows: [&'a [f32]; 4],
-    /// The window and the head's matrix before the first row; `None` for zeros.
+    /// The convolution window and the head's state matrix before the first row. `None` means all zeros.
     before: Option<(&'a [f32], &'a [f32])>,
 }
 
@@ -163,7 +163,7 @@ impl Unit<'_> {
         }
     }
 
-    /// The activated convolution of `row`, for `out.len()` channels from `first` on.
+    /// Computes the SiLU of the convolution at `row`, for `out.len()` channels starting at `first`.
     #[inline(always)]
     fn convolve(&self, row: usize, first: usize, out: &mut [f32]) {
         let (channels, taps) = (self.shape.channels(), self.shape.taps);
@@ -194,7 +194,7 @@ unsafe fn dot<V: Lanes>(a: &[f32], b: &[f32]) -> f32 {
 }
 
 per_isa! {
-    /// Leaves the unit's results in `scratch.outputs` and its matrix in `after`.
+    /// Writes the unit's outputs to `scratch.outputs` and its new state matrix to `after`.
     fn run(unit: &Unit<'_>, after: &mut [f32], scratch: &mut Scratch) = run_body
 }
 

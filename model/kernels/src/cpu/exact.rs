@@ -28,8 +28,8 @@ use coel_weights::{
 /// Rows of a packed matrix that are decoded at a time: whole tiles, and few enough to stay in cache.
 const ROWS_DECODED: usize = 4;
 
-/// Output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]`, into `sums`. Outputs past the matrix's last
-/// row are left as they are. A packed matrix gives the bits of its F32 copy.
+/// Computes output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]` into `sums`. Outputs past the matrix's
+/// last row are left unchanged. A packed matrix gives the same bits as its F32 copy.
 pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) {
     thread_local! {
         static DECODED: RefCell<Vec<f32>> = const { RefCell::new(Vec::new()) };
@@ -57,12 +57,13 @@ per_isa! {
 }
 
 per_isa! {
-    /// Whole rows of `len` weights times `rows` of `x [n, len]`, into lanes `lane..` of `sums`.
+    /// Multiplies weight rows of length `len` by `rows` of `x [n, len]`, and writes the results to lanes `lane..` of
+    /// `sums`.
     fn floats(weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], lane: usize, sums: &mut [Sums]) = floats_body
 }
 
 per_isa! {
-    /// The outputs of a stripe of a float matrix, or of one with [`lane_scales`], for the row `x`.
+    /// Computes a stripe's outputs for the single row `x`. The matrix must be float, or FP8 with [`lane_scales`].
     pub(super) fn stripe(stripe: Stripe<'_>, x: &[f32], sums: &mut Sums) = stripe_body
 }
 
@@ -70,7 +71,7 @@ per_isa! {
 /// execution to look past (measured on Zen 4).
 pub(super) const BYTES_AHEAD: usize = 512;
 
-/// A packed element type.
+/// The stored type of a float weight.
 pub(super) trait Element {
     const BYTES: usize;
 
@@ -133,7 +134,7 @@ unsafe fn decode_body<V: Lanes, const R: usize, const C: usize>(matrix: &Matrix,
     }
 }
 
-/// The scales of an FP8 matrix whose blocks are whole [`Lanes`].
+/// The scales of an FP8 matrix, if its block width and row length are both multiples of [`LANES`].
 #[inline]
 pub(super) fn lane_scales(matrix: &Matrix) -> Option<&BlockScales> {
     matrix.scales().filter(|scales| (scales.block()[1] | matrix.cols()).is_multiple_of(LANES))

@@ -7,8 +7,8 @@
 //!
 //! Stripes do not line up with groups, so striped gate and up matmuls run in an earlier region.
 //!
-//! LoRA terms of gate and up are computed by the first piece that needs them, or in a separate region for larger
-//! batches. Those of `down` are extra pieces of the last region.
+//! The LoRA terms of gate and up are computed by the first piece that needs them, or in a separate region for larger
+//! batches. The LoRA terms of `down` are extra pieces of the last region.
 
 use std::{cmp::Reverse, sync::OnceLock};
 
@@ -49,7 +49,7 @@ struct Gathered {
     rows: Quantized,
 }
 
-/// The hidden rows of one expert: f32 or int8, whichever its `down` reads.
+/// The hidden activations of one expert, as f32 or int8 depending on the input type of its `down` matrix.
 #[derive(Debug, Default)]
 struct Hidden {
     /// `[rows, width]`
@@ -239,7 +239,7 @@ fn job<'a>(weight: &Weight, pair: &'a LowRank, batch: Batch<'a>, rows: &'a [u32]
 /// See [`Item::terms`].
 type Terms = [Vec<f32>; 2];
 
-/// The terms for each of `pairs`, computed on the caller's thread unless there is a `pool`.
+/// Computes the gate and up LoRA terms for each of `pairs`, on `pool` if given and otherwise on the caller's thread.
 fn gate_up_terms(
     pool: Option<&mut Pool>,
     isa: Isa,

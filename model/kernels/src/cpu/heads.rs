@@ -15,8 +15,8 @@ use crate::{angles::Angles, rotation::Rotation};
 /// worker.
 const LARGE_HEAD: usize = 1 << 20;
 
-/// Applies rotary embedding to rows of `width` values. In each head of `head_dim` values, it rotates those from `first`
-/// on.
+/// Applies rotary embedding to rows of `width` values. In each head of `head_dim` values, the rotated part starts at
+/// index `first`.
 pub(super) fn rotate(values: &mut [f32], width: usize, head_dim: usize, first: usize, angles: &Angles) {
     for (row, values) in values.chunks_exact_mut(width).enumerate() {
         for head in values.chunks_exact_mut(head_dim) {

@@ -5,8 +5,8 @@
 
 pub use coel_weights::isa::{Isa, Level};
 
-/// Compiles `$body::<Lanes, R, C>` for every instruction set and calls the one asked for. `R` by `C` is the tile of
-/// accumulators that fits the set's registers; it has no influence on results.
+/// Compiles `$body::<Lanes, R, C>` for every instruction set, and defines a function that dispatches on an [`Isa`]. `R`
+/// by `C` is the tile of accumulators that fits the set's registers. It does not affect results.
 macro_rules! per_isa {
     ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) = $body:ident) => {
         $(#[$meta])*

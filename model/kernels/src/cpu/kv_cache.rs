@@ -31,7 +31,7 @@ pub enum Half {
 #[derive(Debug)]
 pub struct CpuCache {
     shape: CacheShape,
-    /// On huge pages where possible: attention reads a few kilobytes of each page of a session.
+    /// Uses huge pages where possible, because attention reads only a few kilobytes from each of many cache pages.
     bytes: Buffer,
     /// 2 for keys and values, 1 for a latent cache.
     halves: usize,
@@ -131,7 +131,7 @@ impl<'a> SessionRows<'a> {
 }
 
 per_isa! {
-    /// Converts stored `rows` to f32, each padded to whole lanes and `stride` values after the one before it.
+    /// Converts stored `rows` to f32. Output rows start `stride` values apart and are padded to whole lanes.
     pub(super) fn widen(shape: CacheShape, rows: &[&[u8]], stride: usize, out: &mut [f32]) = widen_body
 }
 
@@ -154,7 +154,7 @@ unsafe fn widen_body<V: Lanes, const R: usize, const C: usize>(
 
 #[inline(always)]
 unsafe fn widen_stored<V: Lanes, S: Stored>(dim: usize, rows: &[&[u8]], stride: usize, out: &mut [f32]) {
-    /// The rows may be scattered, which defeats hardware prefetch.
+    /// Prefetch distance in rows. The rows may be scattered, which defeats hardware prefetch.
     const ROWS_AHEAD: usize = 4;
     for (index, row) in rows.iter().enumerate() {
         assert!(row.len() == S::PRECISION.row_bytes(dim));
@@ -178,7 +178,7 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
         }
         KvPrecision::F16 => {
             let most = f16::MAX.to_f32();
-            // Slices are converted with vector instructions.
+            // Convert in chunks, because the slice conversion uses vector instructions.
             let (mut clamped, mut halves) = ([0.0; 64], [f16::ZERO; 64]);
             for (values, to) in values.chunks(64).zip(to.as_chunks_mut::<2>().0.chunks_mut(64)) {
                 clamped.iter_mut().zip(values).for_each(|(to, value)| *to = value.clamp(-most, most));
@@ -205,7 +205,7 @@ pub(super) trait Stored {
     /// Bytes of one stored value.
     const BYTES: usize;
 
-    /// Sixteen values at `at` of a stored row, zeros past its end.
+    /// Loads sixteen values of a stored row, starting at index `at`. Values past the row's end are zero.
     ///
     /// # Safety
     /// As [`Lanes`]. `row` is a whole stored row, and `at` is a multiple of sixteen within it.

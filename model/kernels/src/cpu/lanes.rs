@@ -20,28 +20,29 @@ pub trait Lanes: Copy {
     unsafe fn zero() -> Self;
     unsafe fn splat(value: f32) -> Self;
     unsafe fn load(from: *const f32) -> Self;
-    /// Sixteen packed BF16 values, converted exactly.
+    /// Loads sixteen little-endian BF16 values and converts them exactly.
     unsafe fn load_bf16(from: *const u8) -> Self;
-    /// Sixteen packed F16 values, converted exactly.
+    /// Loads sixteen little-endian F16 values and converts them exactly.
     unsafe fn load_f16(from: *const u8) -> Self;
-    /// Sixteen E4M3 values, divided by 256. Copying the bit fields into an F16 gives exactly that, even for subnormals.
+    /// Loads sixteen E4M3 values, divided by 256. The factor comes from copying the bit fields into an F16, which is
+    /// exact even for subnormals.
     #[inline(always)]
     unsafe fn load_e4m3(from: *const u8) -> Self {
         // SAFETY: `from` is readable for 16 elements, by the trait's contract, and so is the array.
         unsafe {
             let (bytes, mut halves) = (from.cast::<[i8; LANES]>().read(), [0; LANES]);
             for lane in 0..LANES {
-                // Sign extension sets the F16 exponent's top bit to the sign. The XOR clears it, except for NaN, where
-                // the addition carries and it ends up set.
+                // Sign extension copies the sign into the top bit of the F16 exponent, and the XOR clears that bit. For
+                // NaN, the addition carries into the bit, so the XOR sets it instead.
                 let fields = i16::from(bytes[lane]) << 7;
                 halves[lane] = (fields ^ (fields + 0x80) & 0x4000).to_le();
             }
             Self::load_f16(halves.as_ptr().cast())
         }
     }
-    /// Sixteen signed bytes.
+    /// Loads sixteen signed bytes as f32.
     unsafe fn load_i8(from: *const u8) -> Self;
-    /// Sixteen packed F32 values.
+    /// Loads sixteen little-endian F32 values.
     #[inline(always)]
     unsafe fn load_f32(from: *const u8) -> Self {
         match cfg!(target_endian = "little") {
@@ -61,7 +62,7 @@ pub trait Lanes: Copy {
     unsafe fn add_product(self, x: Self, w: Self) -> Self;
     /// Horizontal sum in the fixed tree order.
     unsafe fn sum(self) -> f32;
-    /// The [`sum`](Self::sum) of each.
+    /// The [`sum`](Self::sum) of each of four vectors.
     #[inline(always)]
     unsafe fn sums([a, b, c, d]: [Self; 4]) -> [f32; 4] {
         // SAFETY: the instruction set is enabled, by the trait's contract.

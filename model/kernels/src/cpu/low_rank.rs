@@ -2,8 +2,8 @@
 //!
 //! A term is computed into its own buffer and added to the matmul's output afterwards. It therefore runs as extra work
 //! items in the matmul's parallel region and leaves the base arithmetic unchanged. If the base matrix has an int8
-//! kernel, the factors are read as BF16, because decode is memory-bound and their rounding error is far below the
-//! matrix's.
+//! kernel, the LoRA factors are read as BF16: decode is memory-bound, and BF16 rounding error is far below the base
+//! matrix's quantization error.
 
 // Loops over tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -51,7 +51,7 @@ pub(super) struct Job<'a> {
 /// Some rows of a job, and their output buffer.
 pub(super) struct Piece<'a>(Job<'a>, Mutex<&'a mut [f32]>);
 
-/// Sizes each job's buffer to `[rows, outputs]`, and divides the work.
+/// Resizes each job's buffer to `[rows, outputs]`, and splits the jobs into pieces of up to [`PIECE_ROWS`] rows.
 pub(super) fn pieces<'a, 'j: 'a>(jobs: impl Iterator<Item = (Job<'j>, &'a mut Vec<f32>)>) -> Vec<Piece<'a>> {
     let pieces = jobs.flat_map(|(job, terms)| {
         terms.resize(job.rows.len() * job.pair.outputs(), 0.0);
@@ -151,7 +151,7 @@ unsafe fn widen_body<V: Lanes, const R: usize, const C: usize>(x: View<'_>, rows
 }
 
 per_isa! {
-    /// `out [n, outputs] = B shrunk`, where a row of `shrunk` begins every `stride` values.
+    /// Computes `out [n, outputs] = B shrunk`. `shrunk` is `A x`, with rows `stride` values apart.
     fn expand(b: &Matrix, shrunk: &[f32], stride: usize, out: &mut [f32]) = expand_body
 }
 
@@ -195,7 +195,7 @@ unsafe fn expand_rows<V: Lanes, E: Element, const R: usize>(
     }
 }
 
-/// Computes `R` rows. Each output is one chain of fused multiply-adds over the rank, so the tile size changes no bit.
+/// Computes `R` rows. Each output is one chain of fused multiply-adds over the rank, so results do not depend on `R`.
 #[inline(always)]
 unsafe fn expand_tile<V: Lanes, E: Element, const R: usize>(
     b: &Matrix,

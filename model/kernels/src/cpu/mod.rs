@@ -67,9 +67,9 @@ pub struct CpuKernels {
     hidden: feed_forward::Scratch,
     /// Each thread's buffers for attention; kept between calls.
     attention: Vec<attention::Scratch>,
-    /// The same for DeltaNet.
+    /// Each thread's buffers for DeltaNet; kept between calls.
     delta_net: Vec<delta_net::Scratch>,
-    /// The same for attention over groups.
+    /// Each thread's buffers for sparse attention; kept between calls.
     sparse: Vec<sparse::Scratch>,
 }
 
@@ -120,7 +120,7 @@ impl Default for CpuKernels {
 
 type FlexRows = Tensor<Flex, 2>;
 
-/// The tensor's memory, row-major: every tensor here is made by [`tensor`].
+/// The tensor's storage. It is row-major, because every tensor here is created by [`tensor`].
 fn storage(rows: &FlexRows) -> FlexTensor {
     primitive(rows.clone())
 }

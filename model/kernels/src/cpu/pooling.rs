@@ -40,7 +40,7 @@ pub(super) fn pool(isa: Isa, session: SessionRows<'_>, group: usize, how: &Pooli
 }
 
 per_isa! {
-    /// Each term has values, logits and the logits' bias.
+    /// Sums the values by column, weighted by a softmax over `terms`. Each term is `[values, logits, logit bias]`.
     fn softmax_sum(terms: &[[&[f32]; 3]], out: &mut [f32]) = softmax_sum_body
 }
 

@@ -62,7 +62,7 @@ unsafe fn add_whole_body<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Sixteen elements at `at` of a slice, zeros past its end.
+/// Loads sixteen elements of a slice, starting at index `at`. Elements past the slice's end are zero.
 ///
 /// # Safety
 /// As [`Lanes`].

@@ -138,7 +138,7 @@ pub(super) unsafe fn columns(
     output: Shares<'_, f32>,
 ) {
     let (&[row], Some(stripe)) = (rows, striped(weight).and_then(|matrix| Stripe::new(matrix, index))) else {
-        // SAFETY: blocks are disjoint, and no stripe has a row of a partial block.
+        // SAFETY: blocks are disjoint, and stripes never include the rows of a partial block.
         return unsafe {
             match rows.len() {
                 ..=CHUNK_ROWS_SMALL => block_columns::<CHUNK_ROWS_SMALL>(isa, linear, index, batch, rows, output),

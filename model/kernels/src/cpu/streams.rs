@@ -89,7 +89,7 @@ unsafe fn write_body<V: Lanes, const R: usize, const C: usize>(
 }
 
 per_isa! {
-    /// `value` for each stream, gated by how well its key and query agree. `out` starts as zeros.
+    /// Writes `value` to each stream, gated by the dot product of that stream's key and query. `out` starts as zeros.
     pub(super) fn ngram_gate(keys: &[f32], queries: &[f32], value: &[f32], out: &mut [f32]) = ngram_gate_body
 }
 

@@ -11,7 +11,8 @@ pub(super) const STREAMS: usize = 4;
 /// Consecutive rows that a stripe takes from each band.
 pub(super) const DEPTH: usize = BLOCK_ROWS / STREAMS;
 
-/// [`BLOCK_ROWS`] rows of a matrix. Lane `l` is row `l / STREAMS` of its part of band `l % STREAMS`.
+/// [`BLOCK_ROWS`] rows of a matrix, [`DEPTH`] from each band. Lane `l` is row `l / STREAMS` of those from band `l %
+/// STREAMS`.
 #[derive(Clone, Copy)]
 pub(super) struct Stripe<'a> {
     matrix: &'a Matrix,
@@ -28,7 +29,7 @@ impl<'a> Stripe<'a> {
         self.matrix
     }
 
-    /// The stripe that is read `count` stripes later, if the matrix `next` follows this one.
+    /// The stripe that is read `count` stripes later. Past the end of this matrix, it continues in `next`.
     pub(super) fn later(self, count: usize, next: Option<&'a Matrix>) -> Option<Self> {
         match (self.index + count).checked_sub(self.matrix.rows() / BLOCK_ROWS) {
             None => Self::new(self.matrix, self.index + count),
@@ -49,7 +50,7 @@ impl<'a> Stripe<'a> {
     }
 }
 
-/// The same position in the rows of a block or a stripe.
+/// Pointers to the same byte offset in each row of a block or a stripe.
 #[derive(Clone, Copy)]
 pub(super) struct Rows {
     first: *const u8,

@@ -167,7 +167,7 @@ impl Pool {
 
     /// Calls `f(index, row)` for every row of `width` values.
     pub(super) fn each_row(&mut self, values: &mut [f32], width: usize, f: &(dyn Fn(usize, &mut [f32]) + Sync)) {
-        /// Fewer values are not worth a second thread.
+        /// Values per work item. Fewer are not worth a second thread.
         const GRAIN: usize = 4096;
         let (count, shares) = (values.len() / width, Shares::of(values));
         // SAFETY: each piece has its own row.
@@ -175,8 +175,8 @@ impl Pool {
     }
 }
 
-/// A worker's remaining range, on its own cache line. A packed value can only recur with the same meaning, so
-/// compare-and-swap has no ABA problem.
+/// A worker's remaining range, packed into one word on its own cache line. Equal words always mean the same unclaimed
+/// pieces, so compare-and-swap has no ABA problem.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Run(AtomicU64);
@@ -319,7 +319,7 @@ impl<'a, T> Shares<'a, T> {
     /// Copies `values` to the elements from `first` on, which must be in bounds.
     ///
     /// # Safety
-    /// Nobody else reads or writes them meanwhile.
+    /// No other thread may access these elements during the call.
     #[inline(always)]
     pub(super) unsafe fn write(&self, first: usize, values: &[T])
     where
@@ -337,7 +337,7 @@ impl<'a, T> Shares<'a, T> {
     /// The elements `first..first + len`, which must be in bounds.
     ///
     /// # Safety
-    /// Nobody else reads or writes them while the result is used.
+    /// No other thread may access these elements while the result is in use.
     pub(super) unsafe fn part(&self, first: usize, len: usize) -> &'a mut [T] {
         assert!(first <= self.len && len <= self.len - first);
         // SAFETY: the assertion checks the bounds, and the caller guarantees exclusive access.
@@ -347,7 +347,7 @@ impl<'a, T> Shares<'a, T> {
     /// Like [`Self::part`], but read-only, so workers may overlap.
     ///
     /// # Safety
-    /// Nobody writes the elements while the result is used.
+    /// No thread may write these elements while the result is in use.
     pub(super) unsafe fn shared(&self, first: usize, len: usize) -> &'a [T]
     where
         T: Sync,

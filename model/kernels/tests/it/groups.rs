@@ -22,7 +22,7 @@ fn storable(n: usize, dim: usize, seed: u64) -> Vec<f32> {
     rows(n, dim, &mut rng(seed)).into_iter().enumerate().map(|value| level(value) / 64.0).collect()
 }
 
-/// The stored rows of two sessions, whose pages alternate and descend.
+/// The cached rows of two sessions, whose page numbers are interleaved and in descending order.
 struct Sessions {
     shape: CacheShape,
     tokens: usize,
@@ -50,7 +50,7 @@ impl Sessions {
         chunks.iter().map(|&(session, past, rows)| Span { rows, past, pages: &self.pages[session] }).collect()
     }
 
-    /// A latent cache for one head. With more heads, the values are the negated keys.
+    /// Builds the cache: a latent one if there is one KV head, otherwise a KV cache whose values are the negated keys.
     fn cache(&self, kernels: &mut dyn DynKernels) -> DeviceCache {
         let (dim, spans) = (self.shape.head_dim, self.spans(&[(0, 0, self.tokens), (1, 0, self.tokens)]));
         let keys = kernels.upload(self.keys.clone(), self.shape.kv_heads * dim);
@@ -81,8 +81,8 @@ fn inputs(kernels: &dyn DynKernels, chunks: &[Chunk], width: usize) -> DeviceRow
     kernels.upload(positions(chunks).into_iter().flat_map(|row| input(row, width)).collect(), width)
 }
 
-/// Checks `run` against `expected` for each row, and that all kernels give those bits for the batch and for its rows
-/// alone.
+/// Checks `run` against `expected` for each row. Also checks that all kernels give the same bits, both for the whole
+/// batch and for each row alone.
 #[track_caller]
 fn check<S>(
     chunks: &[Chunk],
@@ -157,7 +157,7 @@ fn pooling_follows_its_definition() {
     }
 }
 
-/// Scores are exact here, so their ties are too.
+/// The inputs give exactly representable scores, so the kernels and the reference see the same ties.
 #[test]
 fn the_indexer_keeps_the_best_groups_and_the_earlier_of_equal_ones() {
     let (ratio, dim) = (2, 5);

@@ -136,7 +136,7 @@ impl Attended {
         spans.iter().map(|span| out.by_ref().take(span.rows).flat_map(bits).collect()).collect()
     }
 
-    /// In f64, session by session.
+    /// The expected outputs of each session, computed in f64.
     fn reference(&self) -> Vec<Vec<f64>> {
         let (kv_heads, group, dim) = (self.kv_heads, self.group, self.dim);
         let heads = kv_heads * group;

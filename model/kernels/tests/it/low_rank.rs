@@ -61,7 +61,7 @@ fn adapted_experts_have_the_same_bits_in_any_batch_and_on_any_instruction_set() 
             up: Some(pair(&block.up, 17, rng)),
             down: Some(pair(&block.down, 8, rng)),
         };
-        // Row 0 without terms, and then `chosen` with them.
+        // Runs the expert on row 0 without LoRA terms, and then on the rows `chosen` with them.
         let adapted = |mut kernels: CpuKernels, chosen: &[u32]| {
             let (expert, x) = (&kernels.expert(block.clone()), kernels.upload(x.clone(), d));
             let work = [DeviceWork { expert, rows: &[0] }, DeviceWork { expert, rows: chosen }];

@@ -89,7 +89,7 @@ impl Delta {
                 rows.clone(),
                 DeltaNet::new(vectors.each_ref(), Self::EPS, self.tiled),
             );
-            // The other layer gets another state, in the same slots.
+            // Write a different state to the other layer of the same slots, to check that layers do not overlap.
             kernels.delta_net(&mut cache, 0, &spans, rows, DeltaNet::new(vectors.each_ref(), Self::EPS, !self.tiled));
             kernels.download(out)
         });
@@ -135,7 +135,7 @@ fn a_step_cannot_overwrite_the_state_that_it_reads() {
 
 const TOKENS: usize = 11;
 const PAGES: [u32; 3] = [2, 0, 1];
-/// Two ways to cut the tokens into calls, as `(past, rows)`.
+/// Two ways to split the tokens into calls, as `(past, rows)`.
 const SPLITS: [&[(usize, usize)]; 2] = [&[(0, TOKENS)], &[(0, 1), (1, 5), (6, 1), (7, 4)]];
 
 fn shape(heads: usize, kv_heads: usize, head_dim: usize) -> CacheShape {
@@ -170,7 +170,7 @@ fn attended(q: &[f64], seen: &[(Vec<f64>, Vec<f64>)], scale: f32, sink: f32) -> 
     (0..seen[0].1.len()).map(column).collect()
 }
 
-/// Checks `run` against `expected`, and that no split, instruction set or number of threads changes a bit.
+/// Checks `run` against `expected`, and that its bits are the same for every split, instruction set and thread count.
 fn check_splits(expected: &[f64], run: impl Fn(&mut dyn DynKernels, &[(usize, usize)]) -> Vec<f32>) {
     let whole = run(&mut oracle(), SPLITS[0]);
     check_near(&whole, expected);
@@ -249,7 +249,7 @@ fn latent_attention_mixes_the_normed_part_of_its_keys() {
 fn head_linear_uses_each_heads_matrix() {
     let rng = &mut rng(4);
     let packed = |rows, cols| Matrix::random(Encoding::Q8_0, rows, cols, 1).unwrap().into();
-    // The last heads are large enough for all threads to share each.
+    // In the last case, a head is large enough to be split across all threads.
     for (weight, heads, n) in
         [(weight(Precision::Exact, 60, 32, rng), 3, 5), (packed(60, 32), 3, 5), (packed(2048, 1024), 2, 2)]
     {

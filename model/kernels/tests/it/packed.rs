@@ -66,7 +66,7 @@ fn single_row_experts_match_batched_ones() {
     }
 }
 
-/// The streams of a stripe are in different blocks of scales, and the last block of a row is partial.
+/// The shape puts a stripe's streams in different scale blocks, and makes the last scale block of a row partial.
 #[test]
 fn single_row_fp8_matmul_matches_its_f32_copy() {
     let (x, matrix) = (rows(1, 272, &mut rng(5)), Matrix::random(Encoding::FP8, 300, 272, 1).unwrap());

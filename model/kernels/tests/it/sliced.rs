@@ -128,7 +128,7 @@ fn large_batch_matches_single_rows() {
 #[test]
 fn experts_take_their_rows_in_the_order_given() {
     let mut rng = rng(4);
-    // The width is not a multiple of the group size, which only exact matrices allow.
+    // The hidden width is not a multiple of the group size, so `down` must be exact.
     let odd = Gated {
         gate: weight(Precision::Exact, 50, 64, &mut rng),
         up: weight(Precision::Q4, 50, 64, &mut rng),

@@ -40,7 +40,7 @@ fn check<const N: usize>(
     all_kernels().for_each(|mut kernels| assert_eq!(bits(&output(&mut kernels)), bits(&found)));
 }
 
-/// The norm of each `D` values, with `weights` repeated as needed.
+/// The RMS norm of each chunk of `D` values, with `weights` repeated as needed.
 fn normed(x: &[f64], weights: &[f32]) -> Vec<f64> {
     let rms: Vec<_> = x.chunks(D).map(|x| (dot(x, x) / D as f64 + f64::from(EPS)).sqrt()).collect();
     (0..x.len()).map(|at| x[at] / rms[at / D] * f64::from(weights[at % weights.len()])).collect()

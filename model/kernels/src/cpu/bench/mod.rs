@@ -196,7 +196,8 @@ fn rate(time: Duration, mut work: impl FnMut(usize) -> usize) -> f64 {
     done as f64 / began.elapsed().as_secs_f64()
 }
 
-/// Reads a byte of every cache line, in as many streams per thread as a stripe has; returns the bytes of those lines.
+/// Reads one byte of every cache line, in [`STREAMS`] sequential streams per thread. Returns the total size of those
+/// lines.
 fn read(pool: &mut Pool, memory: &[u8]) -> usize {
     const PIECE: usize = 1 << 16;
     const AHEAD: usize = 1024;

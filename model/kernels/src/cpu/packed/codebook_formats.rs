@@ -1,8 +1,8 @@
 //! Reads the IQ1, IQ2 and IQ3 types, whose levels come from codebooks, into [`Cell`]s.
 //!
-//! Lookups dominate the cost, so an entry is compressed to one 32-bit word with a nibble for each column: the low
-//! nibbles are the first quad of a run of eight columns, and the high ones the second. Signs are merged into the
-//! nibbles, and a shuffle turns those into levels.
+//! Lookups dominate the cost, so a codebook entry is compressed to one 32-bit word with a nibble per column. In a run
+//! of eight columns, the low nibbles of the four bytes hold the first four columns and the high nibbles the last four.
+//! Signs are merged into the nibbles, and a byte shuffle maps the nibbles to levels.
 
 // The loops index several arrays at once and unroll to registers.
 #![allow(clippy::needless_range_loop)]
@@ -32,7 +32,7 @@ static IQ3_S: [u32; 512] = compress(&codebooks::IQ3_S, &IQ3_S_MAGNITUDES, 1);
 /// Maps a nibble to its level plus 32. The nibble's lowest bit is set if the entry's delta is negative.
 const IQ1_M_LEVELS: [u8; 16] = [25, 23, 0, 0, 33, 31, 0, 0, 41, 39, 0, 0, 0, 0, 0, 0];
 const IQ2_LEVELS: [u8; 16] = signed_levels(&IQ2_MAGNITUDES, 64, 1);
-// The levels of these two are halved and their scales doubled, so that twice as many products fit in a 16-bit sum.
+// IQ3 levels are halved and their scales doubled, so that twice as many products fit in a 16-bit sum.
 const IQ3_XXS_LEVELS: [u8; 16] = signed_levels(&IQ3_XXS_MAGNITUDES, 64, 2);
 const IQ3_S_LEVELS: [u8; 16] = signed_levels(&IQ3_S_MAGNITUDES, 15, 2);
 
@@ -162,7 +162,8 @@ const fn compress<const COLS: usize, const LEN: usize>(
     words
 }
 
-/// Maps a nibble to `(zero + level) / divisor`. Its top bit is the sign, and the others index `magnitudes`.
+/// Builds the table that maps a nibble to `(zero + level) / divisor`. The nibble's top bit is the sign, and its other
+/// bits index `magnitudes`.
 const fn signed_levels(magnitudes: &[i8], zero: i8, divisor: u8) -> [u8; 16] {
     let (mut table, mut at) = ([0; 16], 0);
     while at < magnitudes.len() {
@@ -199,7 +200,7 @@ unsafe fn join<V: Vector, const LEN: usize>(_table: &[u32; LEN], low: V, high: [
     }
 }
 
-/// The entries at `indices`, which [`join`] has made for the same table.
+/// Looks up the entries at `indices`, which must come from [`join`] with the same table.
 #[inline(always)]
 unsafe fn look_up<V: Vector>(table: &[u32], indices: &[V; 2]) -> [V; 4] {
     // SAFETY: the caller enables the instruction set, and `join` keeps the indices within the table.
@@ -230,7 +231,7 @@ unsafe fn with_signs<V: Vector>(runs: [V; 4], signs: V) -> [V; 4] {
     // SAFETY: the caller enables the instruction set.
     unsafe {
         each!(run in 0 1 2 3 => {
-            // Each nibble keeps its own column's bit, and the addition carries that to the top.
+            // Each nibble keeps its own column's sign bit, and the addition carries that bit to the top of the nibble.
             let own = pick(signs, [run as i8; 4]).and(V::splat(0x8844_2211));
             runs[run].or(own.add(V::splat(0x0044_6677)).and(bytes(0x88)))
         })

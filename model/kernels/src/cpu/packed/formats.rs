@@ -1,7 +1,7 @@
 //! Reads ggml's blocks into [`Cell`]s, several rows at once.
 //!
 //! [`Vector::words`] puts each row in its own lane. After that, levels and scales are unpacked with lane-wise shifts
-//! and masks, and a dot product needs no horizontal sum. `coel_weights::packed` states the layouts in scalar code.
+//! and masks, and a dot product needs no horizontal sum. `coel_weights::packed` defines the layouts in scalar code.
 
 // The loops index several arrays at once and unroll to registers.
 #![allow(clippy::needless_range_loop)]
@@ -50,7 +50,7 @@ impl<V: Copy> Cell<V> {
     }
 }
 
-/// Takes the cells of a block in ascending order.
+/// Receives the cells of a block in column order.
 pub(super) trait Sink<V: Copy> {
     /// # Safety
     /// As [`Vector`].
@@ -227,7 +227,7 @@ const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
 pub(super) unsafe fn fp4_scale<V: Vector>(word: V) -> V {
     // SAFETY: the caller enables the instruction set.
     unsafe {
-        // Codes 0 and 1 give subnormals, whose bits are the second operand of `max`.
+        // Codes 0 and 1 give subnormal scales. The second operand of `max` computes their bits.
         let code = word.and(V::splat(255));
         code.add(V::splat(u32::MAX)).shl(23).max(code.add(V::splat(1)).shl(21))
     }
@@ -256,7 +256,7 @@ pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4
 pub(super) struct KScales<V> {
     /// The factors that turn codes into a scale and an offset.
     units: [V; 2],
-    /// The codes of up to four groups, the next in the low byte.
+    /// The scale and minimum codes of up to four groups. The next group's code is in the low byte.
     codes: [V; 2],
     /// The codes of the last four groups.
     later: [V; 2],

@@ -96,8 +96,8 @@ macro_rules! kernel {
                     for first in (0..x.groups()).step_by(CHUNK) {
                         let groups = first..x.groups().min(first + CHUNK);
                         unpack::<F>(block, groups.clone(), &mut chunk);
-                        // Each chunk prefetches its share of a later block: `unpack` the first half, `multiply` the
-                        // second.
+                        // Each chunk prefetches its share of a later block. `unpack` covers the first half of that
+                        // share, and `multiply` the second.
                         let done = (groups.start + groups.end) * BLOCK_ROWS / 2;
                         multiply(&chunk, groups, Prefetch::new::<F>(block, done, BLOCK_ROWS / 2), x, rows, sums);
                     }
@@ -139,8 +139,8 @@ macro_rules! unpacker {
 
 pub(super) use {kernel, unpacker};
 
-/// Prefetches a later block of rows in address order while this one is computed. The hardware does not follow sixteen
-/// short interleaved rows. Requests are spread evenly over the work, since a burst of them stalls the core.
+/// Prefetches a later block of rows in address order while the current one is computed. The hardware prefetcher cannot
+/// track sixteen short interleaved rows. Requests are spread evenly over the work, since a burst stalls the core.
 #[derive(Clone, Copy)]
 pub(super) struct Prefetch {
     next: *const u8,
@@ -149,7 +149,8 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// `done` is the starting offset and `step` the advance per call, both in stored groups of one row.
+    /// `done` is the starting offset and `step` the advance per call. Their unit is the stored size of one group of one
+    /// row.
     #[inline(always)]
     pub(super) fn new<F: Format>(block: Block, done: usize, step: usize) -> Self {
         Self { next: block.ahead.at(bytes::<F>(done)).row(0), step: bytes::<F>(step) }
@@ -160,7 +161,7 @@ impl Prefetch {
         self.advance_in(self.step.div_ceil(64));
     }
 
-    /// Like [`Self::advance`], with a number of cache lines that the compiler knows.
+    /// Like [`Self::advance`], but with a line count that is a compile-time constant after inlining.
     #[inline(always)]
     fn advance_in(&mut self, lines: usize) {
         for line in 0..lines {
@@ -176,7 +177,7 @@ fn bytes<F: Format>(groups: usize) -> usize {
     (groups * GROUP * F::ENCODING.block_bytes()).div_ceil(F::ENCODING.block_cols())
 }
 
-/// Reads `groups` of the `part`th `V::LANES` rows of `block`.
+/// Passes `groups` to `sink`, for the `V::LANES` rows of `block` that start at row `part * V::LANES`.
 #[inline(always)]
 unsafe fn read<V: Vector, F: Format>(block: Block, part: usize, groups: Range<usize>, sink: &mut impl Sink<V>) {
     let (rows, each) = (block.rows.skip(part * V::LANES), F::ENCODING.block_cols() / GROUP);
@@ -228,7 +229,7 @@ pub(super) unsafe fn single<D: Dot, F: Format>(block: Block, x: View<'_>, row: u
     }
 }
 
-/// Unpacks `groups`, at most [`CHUNK`] of them and whole blocks, into the start of `chunk`.
+/// Unpacks `groups` into the start of `chunk`. They must be whole ggml blocks, and number at most [`CHUNK`].
 #[inline(always)]
 pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
     block: Block,
@@ -269,8 +270,8 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
     rows: &[u32],
     sums: &mut [Sums],
 ) {
-    // With 256-bit vectors a group does not fit the sixteen registers, so reusing it across tiles pays off only if it
-    // needs conversion.
+    // With 256-bit vectors, a group does not fit in the sixteen registers. Reusing a group across tiles then pays off
+    // only if its levels need conversion.
     if const { D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) } {
         const { assert!(R <= 4) };
         for (rows, sums) in rows.chunks(R).zip(sums.chunks_mut(R)) {
@@ -285,7 +286,7 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
                     _ => multiply_tile::<D, BITS, P, 4>(chunk, groups.clone(), prefetch, x, rows, sums),
                 }
             }
-            // The first tile has prefetched the chunk's share.
+            // The first tile has issued all of this chunk's prefetches.
             prefetch.step = 0;
         }
         return;
@@ -321,7 +322,8 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
         let mut tile = sums.read_unaligned();
         for (cells, group) in chunk.iter().zip(groups) {
             if prefetch.step > 0 {
-                // Half a group of a block has 32 bytes for each bit of a level, and its scales.
+                // Prefetch half the stored size of one group of sixteen rows: 32 bytes per level bit, plus a line for
+                // the scales.
                 prefetch.advance_in(usize::from(BITS & !WHOLE) / 2 + 1);
             }
             let cells = &*cells.as_ptr().cast();
@@ -364,10 +366,10 @@ unsafe fn convert<D: Dot, const BITS: u8, const P: usize>(cells: &[Cell<D::Vecto
     [cells, high]
 }
 
-/// One group of `P` vectors of rows, in the form that `D` multiplies.
+/// One group of columns for `P` vectors of matrix rows, in the form that `D` multiplies.
 struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
     cells: &'a [Cell<D::Vector>; P],
-    /// The high nibbles, where whole bytes would overflow a narrow sum.
+    /// The high nibbles of 8-bit levels. Used only with narrow sums, which whole bytes would overflow.
     high: &'a [Cell<D::Vector>; P],
 }
 
@@ -397,7 +399,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         (rows.1, sums.1)
     }
 
-    /// The arithmetic of one group.
+    /// Adds this group's products with `x` to `sums`.
     #[inline(always)]
     unsafe fn add_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set.
@@ -413,8 +415,8 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                     dots[r] = [D::Vector::splat((-4 * (x[r].halves.offsets[0] + x[r].halves.offsets[1])) as u32); P];
                 }
             }
-            // A narrow sum overflows once its quads' levels exceed 32767 / (2 * 127) = 129 in total. That allows eight
-            // quads of levels below 16, or four below 32.
+            // A narrow sum overflows once the largest levels of its quads add up to more than 32767 / (2 * 127) = 129.
+            // That allows eight quads with levels below 16, or four with levels below 32.
             if const { BITS == FIVE_BITS && D::NARROW } {
                 Self::add_quads::<R, 0, 4>(self.cells, 1, x, &mut dots);
                 Self::add_quads::<R, 4, 8>(self.cells, 1, x, &mut dots);
@@ -435,7 +437,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         }
     }
 
-    /// The arithmetic of one group of [`TWO_BITS`].
+    /// [`Self::add_to`] for [`TWO_BITS`].
     #[inline(always)]
     unsafe fn add_coded_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set, and these cells have codes.
@@ -458,7 +460,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         }
     }
 
-    /// The arithmetic of one group of [`SIX_BITS`] or [`SEVEN_BITS`].
+    /// [`Self::add_to`] for [`SIX_BITS`] and [`SEVEN_BITS`].
     #[inline(always)]
     unsafe fn add_halves_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set.
@@ -500,7 +502,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         }
     }
 
-    /// [`Self::half`] for [`SEVEN_BITS`], with narrow sums of a single quad.
+    /// Like [`Self::half`] for [`SEVEN_BITS`], but widens the narrow sums after every quad, so they cannot overflow.
     #[inline(always)]
     unsafe fn half_by_quads<const R: usize>(&self, half: usize, x: [Group<'_>; R]) -> Tile<D, P, R> {
         // SAFETY: the caller enables the instruction set.
@@ -566,7 +568,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         }
     }
 
-    /// `sums` plus the products of quads `FROM..TO`, as narrow or wide as `D` keeps them.
+    /// `sums` plus the products of quads `FROM..TO`. The sums are pairs of i16 if `D::NARROW`, and i32 otherwise.
     #[inline(always)]
     unsafe fn sum<const R: usize, const FROM: usize, const TO: usize>(
         cells: &[Cell<D::Vector>; P],

@@ -1,9 +1,9 @@
-//! Packed matrices times int8 rows, in place on ggml's block layouts.
+//! Matmul of packed matrices with int8 rows. Weights are read in place, in ggml's block layouts.
 //!
 //! An output is one f32 accumulator that starts at zero and runs over the groups of 32 columns in ascending order. Let
-//! `s` and `m` be a group's scale and minimum (see [`Encoding::levels`]), `d` and `d * sum` those of the activations,
-//! and `z` the number that makes the type's levels unsigned. With `D` the integer dot product of `levels + z` and the
-//! activations' values, a group does
+//! `s` and `m` be a group's scale and minimum (see [`Encoding::levels`]), `d` and `d * sum` the activations' scale and
+//! scaled sum, and `z` the bias that makes the type's levels unsigned. With `D` the integer dot product of `levels + z`
+//! and the activations' values, each group computes
 //!
 //! ```text
 //! acc = fma(D, s * d, acc)
@@ -13,15 +13,15 @@
 //! IQ2_XXS and IQ3_XXS have `z = 0` and omit the second line. In IQ1_S and the IQ3 types every `level + z` is even, and
 //! the first line uses `D / 2` and `2 * s`.
 //!
-//! Q3_K, Q6_K and the other codebook types are scaled by halves of a group. With `D0` and `D1` the dot products of the
-//! signed levels, they do
+//! Q3_K, Q6_K and the other codebook types have a scale for each half of a group. With `D0` and `D1` the halves' dot
+//! products over the signed levels, each group computes
 //!
 //! ```text
 //! acc = fma(fma(D1, s1, D0 * s0), d, acc)
 //! ```
 //!
-//! Q2_K's halves have the scales `u * c` and the minimums `v * n`, for integers `c` and `n`. With `S0` and `S1` the
-//! sums of the activations' values, it does
+//! In Q2_K, each half has the scale `u * c` and the minimum `v * n`, for integers `c` and `n`. With `S0` and `S1` the
+//! halves' sums of the activations' values, each group computes
 //!
 //! ```text
 //! acc = fma(fma(n0 * S0 + n1 * S1, -v, (c0 * D0 + c1 * D1) * u), d, acc)
@@ -29,7 +29,7 @@
 //!
 //! The dot products are below 2^24, so they convert exactly. No result depends on the batch or the instruction set.
 //! [`portable`] is the reference. The other sets transpose rows into vector lanes ([`formats`]) and share their loops
-//! ([`loops`]). On AVX2, `row_major` replaces them for single rows of the commonest types.
+//! ([`loops`]). On AVX2, `row_major` replaces those loops for a single input row and the most common types.
 
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::BLOCK_ROWS};
 
@@ -58,7 +58,7 @@ mod vector;
 #[cfg(target_arch = "x86_64")]
 mod x86;
 
-/// Minimum prefetch distance. A block of a narrow matrix takes less time than a memory access.
+/// Minimum prefetch distance. Computing one block of a narrow matrix takes less time than the memory latency.
 const AHEAD_BYTES_MIN: usize = 8192;
 
 /// [`BLOCK_ROWS`] rows of a matrix whose encoding has an integer kernel.
@@ -66,7 +66,7 @@ const AHEAD_BYTES_MIN: usize = 8192;
 struct Block {
     encoding: Encoding,
     rows: Rows,
-    /// The rows that are prefetched: later ones, or the same at the end of a matrix.
+    /// The rows to prefetch: a later block, or this block again at the end of a matrix.
     ahead: Rows,
 }
 
@@ -77,8 +77,8 @@ struct Block {
 /// entry of `sums` for each row.
 type Kernel = unsafe fn(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]);
 
-/// Output rows `16 * block..` of `matrix` for `rows` of `x`, into `sums`. Outputs past the matrix's last row are zero
-/// (or NaN, where `x` is).
+/// Computes output rows `16 * block..` of `matrix` for `rows` of `x` into `sums`. Outputs past the matrix's last row
+/// are zero, or NaN if the input row is not finite.
 pub(super) fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     // SAFETY: an `Isa` exists only for a set this machine has.
     unsafe { block_with(kernel(isa, matrix.encoding(), rows.len()), matrix, block, x, rows, sums) }
@@ -145,7 +145,7 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
     }
     let blocks_ahead = blocks_ahead(matrix);
     if block == 0 {
-        // No earlier block has prefetched these.
+        // The first blocks have no earlier block to prefetch them.
         (0..blocks_ahead * len).step_by(64).for_each(|at| fetch_far(bytes.as_ptr().wrapping_add(at)));
     }
     let ahead = if first + blocks_ahead * BLOCK_ROWS < matrix.rows() { blocks_ahead * len } else { 0 };

@@ -72,7 +72,7 @@ impl Dot for Sdot {
     type Vector = uint32x4_t;
     const SIGNED: bool = true;
 
-    /// The half of the group that has the quad.
+    /// Returns the 16-byte half of the group that contains `quad`.
     #[inline(always)]
     unsafe fn values(group: &Values, quad: usize) -> uint32x4_t {
         // SAFETY: both are 32 bytes, and every bit pattern is valid.
@@ -93,7 +93,7 @@ impl Dot for Sdot {
     }
 }
 
-/// Adds to each lane its four `levels` times the four values of word `WORD`.
+/// Adds to each lane the dot product of its four `levels` with the four bytes in word `WORD` of `values`.
 #[target_feature(enable = "dotprod")]
 #[inline]
 fn sdot<const WORD: u8>(mut sums: uint32x4_t, levels: uint32x4_t, values: uint32x4_t) -> uint32x4_t {

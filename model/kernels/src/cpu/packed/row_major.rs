@@ -18,7 +18,7 @@ use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
 
 type V = __m256i;
 
-/// Defines a [`Kernel`](super::Kernel) for one row from a function that adds one block of eight matrix rows to their
+/// Defines a single-row [`Kernel`](super::Kernel). `$add` adds one ggml block of each of eight matrix rows to their
 /// sums.
 macro_rules! kernel {
     ($name:ident, $encoding:ident, $add:expr) => {
@@ -89,7 +89,8 @@ fn prefetch(ahead: Rows, line: usize) {
     }
 }
 
-/// In each half, adds the last two words to the first two as 16-bit sums, and interleaves those of `a` and `b`.
+/// In each 128-bit half of `a` and `b`, adds the last two words to the first two as 16-bit sums. Interleaves the
+/// results.
 #[inline(always)]
 unsafe fn fold([a, b]: [V; 2]) -> V {
     // SAFETY: the caller enables the instruction set.
@@ -108,7 +109,7 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
     unsafe {
         prefetch(ahead, 0);
         let mut scales = KScales::<V>::read(block);
-        // All integer sums come first, so that the chain of float additions does not hold them up.
+        // Compute all integer sums first, so that they do not wait on the dependency chain of float additions.
         let mut late = *input;
         let sums = each!(pair in 0 1 2 3 => {
             prefetch(ahead, 1 + pair);
@@ -217,7 +218,7 @@ unsafe fn add_centered(sum: V, dots: V, scale: V, zero: f32, x: Group<'_>) -> V 
     }
 }
 
-/// Q3_K or Q6_K.
+/// Adds one block of Q3_K or Q6_K, the types with a scale per half group.
 #[inline(always)]
 unsafe fn add_halves<F: Format>(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) -> V {
     // SAFETY: the caller enables the instruction set, and every read ends within the block.
@@ -275,7 +276,7 @@ unsafe fn q3_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
     }
 }
 
-/// Four groups of one row.
+/// The levels of four groups of one row.
 #[inline(always)]
 unsafe fn q6_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
     // SAFETY: guaranteed by the caller.

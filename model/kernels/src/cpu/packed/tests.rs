@@ -3,7 +3,7 @@
 use super::*;
 use crate::cpu::{activations::Quantized, threads::Pool};
 
-/// Two blocks and a partial one.
+/// Two whole blocks of rows and a partial one.
 const ROWS: usize = 37;
 const BATCH: usize = 11;
 
@@ -27,7 +27,7 @@ fn integer_encodings() -> impl Iterator<Item = Encoding> {
     Encoding::ALL.iter().copied().filter(|encoding| encoding.has_integer_kernel())
 }
 
-/// `[rows.len(), ROWS]`
+/// Multiplies `matrix` by `rows` of `x`. Returns `[rows.len(), ROWS]`.
 fn product(kernel: Kernel, matrix: &Matrix, x: &Quantized, rows: &[u32]) -> Vec<Vec<f32>> {
     let mut outputs = vec![Vec::new(); rows.len()];
     for block in 0..ROWS.div_ceil(BLOCK_ROWS) {
@@ -40,7 +40,7 @@ fn product(kernel: Kernel, matrix: &Matrix, x: &Quantized, rows: &[u32]) -> Vec<
     outputs
 }
 
-/// Irregular rows, and rows 0 and 1 at the two extremes.
+/// A batch whose rows 0 and 1 quantize to all +127 and all -127. The other rows are pseudorandom.
 fn batch(cols: usize) -> Quantized {
     let value = |at: usize| match at / cols {
         0 => 1.0,
@@ -52,7 +52,7 @@ fn batch(cols: usize) -> Quantized {
     x
 }
 
-/// More than one chunk of columns, and a partial last chunk.
+/// A column count that gives one whole chunk and a partial one.
 fn cols(encoding: Encoding) -> usize {
     if encoding.block_cols() == 32 { 19 * 32 } else { 768 }
 }
@@ -80,8 +80,8 @@ fn every_kernel_gives_the_portable_bits_in_any_batch() {
     }
 }
 
-/// Rows of the largest levels would overflow a narrow sum over too many columns. Arbitrary bytes give subnormal, huge
-/// and non-finite scales.
+/// Rows of maximal levels overflow a narrow sum if it covers too many columns. The other rows are random bytes, which
+/// give subnormal, huge and non-finite scales.
 #[test]
 fn extreme_levels_and_scales_give_the_portable_bits() {
     for encoding in integer_encodings() {
@@ -107,7 +107,8 @@ fn extreme_levels_and_scales_give_the_portable_bits() {
     }
 }
 
-/// The largest IQ2 and IQ3 levels with the signs of the values, which grow past the limit of a narrow sum.
+/// Multiplies the largest IQ2 and IQ3 levels by values of the same sign, which grow from row to row until a narrow sum
+/// would overflow.
 #[test]
 fn narrow_sums_are_split_before_they_overflow() {
     let value = |at: usize| if at.is_multiple_of(32) { 127.0 } else { (at / 256) as f32 };

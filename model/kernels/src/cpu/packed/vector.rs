@@ -12,7 +12,7 @@ pub(super) trait Vector: Copy {
 
     /// Transposes 16 bytes of each of `LANES` rows: vector `k` has word `k` of every row.
     unsafe fn words(rows: Rows) -> [Self; 4];
-    /// The same for 32 bytes.
+    /// Like [`Self::words`], for 32 bytes of each row.
     #[inline(always)]
     unsafe fn eight_words(rows: Rows) -> [Self; 8] {
         // SAFETY: guaranteed by the caller.

@@ -109,7 +109,7 @@ impl Vector for __m512i {
         }
     }
 
-    /// Half as many loads as two calls of `words`.
+    /// Overridden to use half as many loads as two calls of `words`.
     #[inline(always)]
     unsafe fn eight_words(rows: Rows) -> [Self; 8] {
         // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
@@ -151,7 +151,7 @@ impl Vector for __m512i {
     }
 }
 
-/// Columns `4 * quad..` in every lane.
+/// Broadcasts the four values from column `4 * quad` on to every lane.
 #[inline(always)]
 unsafe fn broadcast<V: Vector>(group: &Values, quad: usize) -> V {
     // SAFETY: the caller enables the instruction set; a group is eight aligned words. The read is volatile so that a

@@ -36,8 +36,8 @@ pub(super) unsafe fn block_vnni(cells: Cells<'_>, x: View<'_>, rows: &[u32], sum
 
 /// Multiply-accumulate of unsigned levels and signed values.
 trait Dot {
-    /// Whether levels are whole bytes and sums have 32 bits. Otherwise sums have 16 bits, and the nibbles of each slice
-    /// are multiplied in a pass of their own: a group's sums stay within 8 * 2 * 15 * 127 = 30480.
+    /// Whether levels are whole bytes and sums have 32 bits. Otherwise sums have 16 bits, and each slice's nibbles are
+    /// multiplied in a separate pass, which keeps a group's sums within 8 * 2 * 15 * 127 = 30480.
     const WIDE: bool;
 
     unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i;
@@ -152,7 +152,7 @@ unsafe fn nibbles(cell: &[u8], quad: usize, high: bool) -> Halves {
     }
 }
 
-/// Scales and offsets.
+/// The scales and offsets of the cell's rows.
 #[inline(always)]
 unsafe fn constants(cell: Packed<'_>) -> Halves<(__m256, __m256)> {
     // SAFETY: the caller enables the instruction set; 32 bytes follow the nibbles.
@@ -213,7 +213,7 @@ unsafe fn pass<D: Dot, const R: usize>(
     }
 }
 
-/// The two fused multiply-adds of a group.
+/// Scales a group's dot products and adds them to `sums`, with two fused multiply-adds.
 #[inline(always)]
 unsafe fn add<const R: usize>(
     dots: [Halves; R],

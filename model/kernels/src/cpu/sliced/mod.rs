@@ -1,8 +1,9 @@
 //! Matmul of sliced (Q4 and Q8) matrices with int8 rows.
 //!
 //! All instruction sets use the same arithmetic. An output is one f32 accumulator that starts at zero and runs over the
-//! groups of a row in ascending order. Let `s` and `z` be the group's constants, `d` and `d * sum` those of the
-//! activations (see `activations`), and `D` the exact integer dot product of levels and values. Each group computes
+//! groups of a row in ascending order. Let `s` and `z` be the group's scale and zero point, `d` and `d * sum` the
+//! activations' scale and scaled sum (see `activations`), and `D` the exact integer dot product of levels and values.
+//! Each group computes
 //!
 //! ```text
 //! acc = fma(D, s * d, acc)
@@ -52,8 +53,8 @@ impl<'a> Cells<'a> {
     }
 }
 
-/// Output rows `16 * block..` of `matrix` for `rows` of `x`, into `sums`. Outputs past the matrix's last row are zero
-/// (or NaN, where `x` is).
+/// Computes output rows `16 * block..` of `matrix` for `rows` of `x` into `sums`. Outputs past the matrix's last row
+/// are zero, or NaN if the input row is not finite.
 pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     let cells = Cells::of(matrix, block);
     assert!(x.groups() == cells.groups && sums.len() == rows.len());

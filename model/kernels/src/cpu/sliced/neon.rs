@@ -30,7 +30,7 @@ pub(super) unsafe fn block_i8mm(cells: Cells<'_>, x: View<'_>, rows: &[u32], sum
     // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
     unsafe {
         match rows.len() {
-            // A matrix instruction takes two rows.
+            // `usmmla` multiplies two batch rows at a time, so a single row uses `sdot`.
             1 => block(cells, x, rows, sums),
             _ => unpacked::block::<[Mmla; 4]>(cells, x, rows, sums),
         }
@@ -159,7 +159,7 @@ impl Scaling {
         Self(scale, offset)
     }
 
-    /// The two fused multiply-adds of a group.
+    /// Scales a group's dot products and adds them to `sums`, with two fused multiply-adds.
     #[inline(always)]
     fn add(&self, dot: int32x4_t, (_, x): Group<'_>, sums: &mut [f32; 4]) {
         // SAFETY: every AArch64 machine has NEON; `sums` is one vector.
@@ -194,7 +194,7 @@ fn values((values, _): Group<'_>) -> [int8x16_t; 2] {
     unsafe { std::mem::transmute(values.0) }
 }
 
-/// Adds to each lane its four `levels` times the four values of word `WORD`.
+/// Adds to each lane the dot product of its four `levels` with the four bytes in word `WORD` of `values`.
 #[target_feature(enable = "dotprod")]
 #[inline]
 fn sdot<const WORD: u8>(mut sums: int32x4_t, levels: int8x16_t, values: int8x16_t) -> int32x4_t {

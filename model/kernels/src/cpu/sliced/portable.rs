@@ -3,7 +3,7 @@
 use super::{Cells, Sums, View};
 use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, constants::Constants};
 
-/// Bytes of a cell that hold four (or, by nibble, eight) columns of its rows.
+/// Bytes of a cell that hold eight columns of all its rows: four columns in the low nibbles and four in the high ones.
 const QUAD: usize = 4 * BLOCK_ROWS;
 
 /// A cell, unpacked.

@@ -28,7 +28,7 @@ pub(super) struct Packed<'a> {
 /// One group of one row of a batch.
 pub(super) type Group<'a> = (&'a Values, &'a Scale);
 
-/// An unpacked cell, and its product with rows.
+/// An unpacked cell that can be multiplied by rows of a batch.
 ///
 /// # Safety
 /// Call the methods only from a function that enables the instruction set.

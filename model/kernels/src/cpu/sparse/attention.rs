@@ -1,4 +1,4 @@
-//! Attention over chosen groups. A unit of work is some query heads of one row that share their keys.
+//! Attention over selected groups. A unit of work is one row and some of the query heads that share a KV head.
 
 // Loops over lanes index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -44,7 +44,7 @@ pub(in crate::cpu) fn attend_groups(
             whole.chain(end - end % ratio..end).map(stored).collect()
         }
     };
-    // Every unit widens the whole list, so heads are divided only where threads would be idle.
+    // Every unit converts all of the row's keys to f32, so heads are split across units only if threads would be idle.
     let sharing = heads / kv_heads;
     let together = sharing.div_ceil(pool.threads().div_ceil(n * kv_heads)).next_multiple_of(LANES);
     let parts = sharing.div_ceil(together);
@@ -73,7 +73,7 @@ pub(in crate::cpu) fn attend_groups(
 }
 
 per_isa! {
-    /// The softmax of each lane's scaled scores and its sink.
+    /// Replaces each lane's scores by the softmax of the scaled scores, with the lane's sink as an extra logit.
     fn softmax(scores: &mut [Line], scale: f32, sinks: [f32; LANES]) = softmax_body
 }
 

@@ -15,7 +15,8 @@ const UNIT_GROUPS: usize = 384;
 /// Rows whose scores are held at a time, which bounds the memory of long contexts.
 const CHUNK_ROWS: usize = 16;
 
-/// The best `count` groups of each row, `[n, count]`. `rows` has each row's keys and how many groups it sees.
+/// The top `count` groups of each row, `[n, count]`. `rows` has each row's cached keys and its number of visible
+/// groups.
 pub(in crate::cpu) fn top_groups(
     pool: &mut Pool,
     isa: Isa,
@@ -72,7 +73,8 @@ fn units(rows: &[(SessionRows<'_>, usize)], together: usize) -> Vec<[Range<usize
     units
 }
 
-/// Writes the indices of the highest scores in ascending order. Sums start from +0, so no score is -0.
+/// Writes the indices of the highest scores in ascending order. Scores are sums that start from +0, so none is -0,
+/// which `total_cmp` would rank below +0.
 fn keep_best(scores: &[f32], out: &mut [f32]) {
     let mut ranked: Vec<_> = scores.iter().copied().zip(0u32..).collect();
     if ranked.len() > out.len() {

@@ -1,4 +1,4 @@
-//! Products of stored rows with bands of sixteen queries.
+//! Multiplies cached rows with queries, in *bands* of sixteen queries: one per vector lane.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -14,7 +14,7 @@ use crate::{
     kv::CacheShape,
 };
 
-/// A multiple of the sums that any instruction set keeps in registers.
+/// A multiple of the number of accumulators that any instruction set keeps in registers.
 const TILE: usize = 12;
 /// Stored rows that are widened to f32 at a time.
 const BLOCK: usize = 4 * TILE;
@@ -24,7 +24,7 @@ const BLOCK: usize = 4 * TILE;
 #[repr(C, align(64))]
 pub(super) struct Line(pub(super) [f32; LANES]);
 
-/// A transposed matrix with a row for each query: `[bands, columns]` lines, with the columns padded to whole tiles.
+/// A matrix with one row per query, stored transposed as `[bands, columns]` lines. Columns are padded to whole tiles.
 #[derive(Debug, Default)]
 pub(super) struct Bands {
     lines: Vec<Line>,
@@ -54,12 +54,12 @@ pub(in crate::cpu) struct Scratch {
     /// The queries, and after [`mix`](Self::mix) their results.
     pub(super) heads: Bands,
     pub(super) scores: Bands,
-    /// A block of stored rows.
+    /// Up to [`BLOCK`] stored rows, converted to f32.
     wide: Vec<f32>,
 }
 
 impl Scratch {
-    /// Takes the queries `q [any, dim]`.
+    /// Transposes the queries `q [n, dim]` into `heads`.
     pub(super) fn load(&mut self, q: &[f32], dim: usize) {
         self.heads.zero(q.len().div_ceil(LANES * dim), dim);
         for (band, q) in self.heads.each().zip(q.chunks(LANES * dim)) {
@@ -69,7 +69,7 @@ impl Scratch {
         }
     }
 
-    /// Sets `scores` to the queries' dot products with `keys`, of which there is at least one.
+    /// Sets `scores` to the queries' dot products with `keys`, which must not be empty.
     pub(super) fn score(&mut self, isa: Isa, shape: CacheShape, keys: &[&[u8]]) {
         self.scores.zero(self.heads.each().len(), keys.len());
         for (block, keys) in keys.chunks(BLOCK).enumerate() {
