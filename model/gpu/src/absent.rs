@@ -1,6 +1,6 @@
-//! The backends that this build lacks. Their probes fail with the reason, so callers need no conditional code for them.
+//! Stubs for the backends that this build lacks. Their probes fail with the reason, so callers need no `cfg`.
 
-/// CUDA without the `gpu` feature, or elsewhere than on Linux and Windows.
+/// The CUDA stub, used without the `gpu` feature and on systems other than Linux and Windows.
 pub mod cuda {
     use crate::hardware::{CPU_ONLY, DeviceMemory, GpuInfo, Unavailable, has_nvidia_gpu};
 
@@ -27,7 +27,7 @@ pub mod cuda {
     }
 }
 
-/// Vulkan without the `gpu` feature.
+/// The Vulkan stub, used without the `gpu` feature.
 #[cfg(not(feature = "gpu"))]
 pub mod vulkan {
     use crate::hardware::{CPU_ONLY, DeviceMemory, GpuInfo, Unavailable};

@@ -1,9 +1,9 @@
 //! Slab allocator for weights in device memory.
 //!
 //! An [`Arena`] stores every matrix in a few large slabs, so one launch can read a layer's experts through a few
-//! bindings. A [`SlabRange`] is an allocation, freed on drop. The arena grows by the reserved amount, or otherwise by
-//! half its size within bounds. It never shrinks: later experts reuse freed ranges. Uploads pass through bounded
-//! staging buffers, so loading needs no second copy of a large matrix.
+//! bindings. A [`SlabRange`] is an allocation, freed on drop. After a reservation, the arena grows only as much as
+//! needed. Without one, it grows by half its size, within the slab size limits. It never shrinks: later experts reuse
+//! freed ranges. Uploads pass through bounded staging buffers, so loading needs no second copy of a large matrix.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -19,7 +19,7 @@ use crate::{
 /// Largest slab of a reservation, in bytes. A cached expert can be in any of these slabs, so one launch should bind
 /// them all.
 const RESERVED_SLAB_BYTES_MAX: u64 = 2 << 30;
-/// Smallest and largest slab outside a reservation, in bytes.
+/// Smallest and largest slab that is added on demand, in bytes.
 const SLAB_BYTES_MIN: u64 = 16 << 20;
 const SLAB_BYTES_MAX: u64 = 256 << 20;
 /// After a reservation, further slabs are multiples of this many bytes.
@@ -36,7 +36,7 @@ pub(crate) struct Arena {
     ranges: Arc<Mutex<Ranges>>,
     /// Bytes uploaded since the arena last waited for the device.
     ahead: usize,
-    /// Set by a reservation. The arena then grows only as much as needed.
+    /// Whether [`Self::reserve`] has been called. The arena then grows only as much as needed.
     bounded: bool,
 }
 
@@ -100,13 +100,13 @@ impl Arena {
         bytemuck::cast_slice(&queue.read(vec![words])()[0][..]).to_vec()
     }
 
-    /// The slab memory charged for a matrix of `bytes`. It includes a share of the tail that is wasted when a slab is
-    /// filled with matrices of this size.
+    /// The slab memory charged for a matrix of `bytes`. It includes the matrix's share of the space left over at the
+    /// end of a slab that is filled with matrices of this size.
     pub(crate) fn share(&self, bytes: u64) -> u64 {
         let slab = self.allocation_bytes_max() as u64;
         match slab / bytes.max(1) {
             0 => bytes.next_multiple_of(slab),
-            // With 64 or more per slab, the tail is negligible.
+            // With 64 or more matrices per slab, the leftover space is negligible.
             each @ 1..64 => slab / each,
             _ => bytes,
         }

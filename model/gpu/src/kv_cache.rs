@@ -36,20 +36,20 @@ pub(crate) struct PagedCache {
     /// Keys and values. In a latent cache both are the same buffer.
     layers: Vec<[Words; 2]>,
     is_latent: bool,
-    /// The latest batch's [`table`] and [`tiles`], shared by all layers: one entry for its rows, and one for the groups
-    /// that it completes.
+    /// The latest batch's [`table`] and [`tiles`], shared by all layers. One entry is for all of the batch's rows, and
+    /// the other for the rows that complete a group.
     spans: RefCell<Uploaded<2>>,
 }
 
-/// Pairs of tables on the device.
+/// An LRU cache of `N` pairs of uploaded tables, keyed by their contents.
 pub(crate) type Uploaded<const N: usize> = Memo<[Vec<u32>; 2], [Words; 2], N>;
 
 fn rows(spans: &[Span<'_>]) -> usize {
     spans.iter().map(|span| span.rows).sum()
 }
 
-/// Builds the page table. Each row that ends a group of `ratio` positions has its visible position count and the offset
-/// of its page list. The page lists of all sessions follow.
+/// Builds the page table. It has two words for each row that ends a group of `ratio` positions: the row's visible
+/// position count and the offset of its session's page list. The page lists follow.
 fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
     let spans = spans.iter().map(|span| completed(span, ratio));
     let rows: usize = spans.clone().map(|span| span.rows).sum();
@@ -140,7 +140,7 @@ impl PagedCache {
             ProjectedLaunch::new(values.arg(), norm.arg(), norm.len() as u32, heads as u32)
         };
         let (queries, [keys, values]) = (queue.empty(q.len()), &self.layers[layer]);
-        // SAFETY: pages of spans are pages of this cache, which the caller has checked.
+        // SAFETY: the caller has checked that the spans' pages are within this cache.
         unsafe {
             launch!(
                 append::append::Append,
@@ -183,7 +183,7 @@ impl PagedCache {
         let widths = [heads * rank, heads * 2 * half, head_dim];
         assert_eq!([&absorbed, &rotary, &compressed].map(Words::len), widths.map(|width| n * width));
         let queries = queue.empty(n * heads * head_dim);
-        // SAFETY: pages of spans are pages of this cache, which the caller has checked.
+        // SAFETY: the caller has checked that the spans' pages are within this cache.
         unsafe {
             launch!(
                 append::append_latent::AppendLatent,

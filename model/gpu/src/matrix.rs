@@ -94,7 +94,7 @@ impl Blocks {
         if rows == 0 || cols == 0 || !cols.is_multiple_of(GROUP) || !across.is_multiple_of(GROUP) {
             return None;
         }
-        // A range of another matrix's rows may begin inside a block. Every row then gets scales of its own.
+        // A row range of a larger matrix may start in the middle of a scale block. Scales are then stored per row.
         let down = if std::ptr::eq(scales.of_row(0), scales.of_row(down - 1)) { down } else { 1 };
         let scales = rows.div_ceil(down) * cols.div_ceil(across);
         Some(Self { scaled: [down, across], scales, ..Self::default() })
@@ -166,7 +166,7 @@ pub(crate) struct MatrixPart {
     pub(crate) place: SlabRange,
     /// The first word of its refine slice, if it has one.
     pub(crate) refine_at: u32,
-    /// The first word after its rows. The whole matrix's scales and bias are stored there.
+    /// The first word after the part's rows. Every part stores the whole matrix's scales and bias there.
     pub(crate) floats_at: u32,
 }
 

@@ -39,7 +39,7 @@ impl Pools {
         Self(pools)
     }
 
-    /// The pools that coel configures on Vulkan. CubeCL's own would reserve 512 MiB for a buffer of 33 MiB.
+    /// The pools that coel configures on Vulkan. CubeCL's default pools would reserve 512 MiB for a buffer of 33 MiB.
     pub fn vulkan() -> Self {
         let large = [32, 128, 256, 512, 1024, 2048].map(|mib| Pool { page: mib * MIB, buffer_max: mib * MIB });
         Self([Pool { page: 8 * MIB, buffer_max: MIB }].into_iter().chain(large).collect())
@@ -62,8 +62,8 @@ impl Pools {
     }
 
     /// The bytes that the pools reserve for `buffers`, which are live at the same time, and for the small buffers that
-    /// the kernels keep. Each size is a maximum: smaller batches leave pages behind in every smaller pool, and these
-    /// count too.
+    /// the queue caches. Each size is a maximum. Smaller batches leave pages allocated in every smaller pool, so those
+    /// pages are counted too.
     pub fn bytes_for(&self, buffers: &[u64]) -> u64 {
         let (kept_bytes, kept_count) = (4 * KEPT_WORDS_MAX as u64, KEPT_TOTAL_MAX / KEPT_WORDS_MAX + 1);
         let mut buffers: Vec<u64> = buffers.iter().copied().chain((0..kept_count).map(|_| kept_bytes)).collect();
@@ -82,7 +82,8 @@ impl Pools {
             reserved += pages.len() as u64 * pool.page;
             below = pool.buffer_max;
         }
-        // No pool takes these. Counting them makes the caller's budget fail before the allocation does.
+        // Add the buffers that are too large for any pool, so that the caller's budget check fails before their
+        // allocation does.
         reserved + buffers.iter().filter(|bytes| **bytes > below).sum::<u64>()
     }
 }

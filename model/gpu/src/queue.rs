@@ -109,7 +109,8 @@ impl<R: Runtime> Queue<R> {
             client.flush().map(|()| Words(handle))
         });
         reserved.unwrap_or_else(|_| {
-            // Allocation also fails on a lost device. Waiting raises that fault instead.
+            // Allocation also fails on a lost device. In that case the wait raises `Failed`, so it is not reported as
+            // `Full`.
             self.wait();
             DeviceFault::Full { bytes: 4 * words as u64 }.raise()
         })
@@ -199,8 +200,8 @@ struct Scratch {
     /// Recurring uploads, by their contents. No kernel writes to them.
     tables: HashMap<Vec<u32>, Words>,
     words: usize,
-    /// The fault count when the cache was created. A later fault may have hit an allocation, so it invalidates the
-    /// cache.
+    /// The fault count when the cache was created. A later fault invalidates the cache, because one of its allocations
+    /// may have failed.
     faults: u64,
 }
 
@@ -224,8 +225,8 @@ impl Scratch {
         kept.clone()
     }
 
-    /// Returns a buffer without other handles. Queued launches may still use it, which is safe because launches run in
-    /// order.
+    /// Returns a cached buffer that no other handle refers to, or allocates one. Queued launches may still use a cached
+    /// buffer, which is safe because launches run in order.
     fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
         self.forget_if_stale_or_full();
         if let Some(free) = self.buffers.get(&words).into_iter().flatten().find(|buffer| buffer.0.can_mut()) {
@@ -240,7 +241,7 @@ impl Scratch {
     }
 }
 
-/// An LRU cache of `N` device values. Entries are rebuilt after a fault, which may have hit their upload.
+/// An LRU cache of `N` device values. Entries are rebuilt after a fault, because their upload may have failed.
 #[derive(Debug)]
 pub(crate) struct Memo<K, V, const N: usize = 1>([Option<(K, u64, Arc<V>)>; N]);
 

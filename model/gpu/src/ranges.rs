@@ -29,7 +29,7 @@ impl Ranges {
         self.slabs.len() - 1
     }
 
-    /// The total of free words.
+    /// The total number of free words.
     pub(crate) fn free(&self) -> u64 {
         self.slabs.iter().flat_map(BTreeMap::values).map(|words| u64::from(*words)).sum()
     }

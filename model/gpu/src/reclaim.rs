@@ -1,8 +1,8 @@
 //! Releases the device memory of exited threads to the driver.
 //!
-//! CubeCL allocates separately for each thread that uses a device, and keeps that memory after the thread has ended. No
-//! other thread would reuse it. Its pinned and staging buffers in host memory cannot be freed at all, so the next
-//! thread on the device takes them over.
+//! CubeCL allocates separately for each thread that uses a device, and keeps that memory after the thread has ended,
+//! although no other thread reuses it. A thread's pinned and staging buffers in host memory cannot be freed at all, so
+//! the next thread on the device takes over its stream and reuses them.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -68,7 +68,7 @@ pub fn reclaim(gpu: Gpu) {
         match gpu {
             Gpu::Cuda(index) => clean(CudaRuntime::client(&CudaDevice::new(index)), stream),
             Gpu::Vulkan(number) => {
-                // A wait for a lost device never ends.
+                // Skip a lost device, because waiting for it would block forever.
                 if let Some(opened) = vulkan::open(number).ok().filter(|opened| opened.lost.get().is_none()) {
                     clean(WgpuRuntime::client(&opened.device), stream);
                 }
@@ -84,7 +84,7 @@ pub fn reuse_stream(gpu: Gpu) {
     if !watch::has_started()
         && let Some(stream) = cleaned(gpu).lock().unwrap_or_else(PoisonError::into_inner).pop()
     {
-        // SAFETY: the stream's thread has ended its work, and this thread has none on its own stream.
+        // SAFETY: the stream's thread has ended its work, and this thread has queued no work on its own stream.
         unsafe { StreamId::swap(stream) };
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 pub(crate) struct StatePool {
     shape: StateShape,
     layers: Vec<Words>,
-    /// The [`tables`] of the latest batch, for all of its layers.
+    /// The [`tables`] of the latest batch, shared by all layers.
     tables: Memo<[Vec<u32>; 2], [Words; 2]>,
 }
 

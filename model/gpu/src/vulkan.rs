@@ -82,7 +82,7 @@ pub fn probe(number: usize) -> Result<(), String> {
     pick(listed().len(), number)
 }
 
-/// The device of this number, which may be a software one.
+/// Describes device `number`, which may be a software renderer.
 pub fn describe(number: usize) -> Result<GpuInfo, String> {
     probe(number).map(|()| listed()[number].clone())
 }
@@ -109,7 +109,7 @@ fn may_have_gpu() -> bool {
     !cfg!(target_os = "linux") || nodes("/dev/dri", "renderD") || nodes("/dev", "nvidia") || nodes("/dev", "dxg")
 }
 
-/// Every device in the order of its number, provided that one of them is a real GPU.
+/// All devices in order of their numbers. Fails unless at least one is a real GPU.
 pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
     if !may_have_gpu() {
         return Err(Unavailable::new("there is no GPU device file in /dev", false));
@@ -167,7 +167,7 @@ pub fn open(number: usize) -> Result<Opened, String> {
 pub(crate) fn or_skip<T>(needed: Result<T, String>) -> Option<T> {
     let is_required = std::env::var_os("COEL_REQUIRE_VULKAN").is_some();
     if needed.is_err() && !is_required {
-        // The test harness hides what `eprintln!` writes.
+        // Write to stderr directly, because the test harness captures `eprintln!`.
         _ = std::io::Write::write_all(
             &mut std::io::stderr(),
             b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n",

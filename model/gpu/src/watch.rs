@@ -23,7 +23,7 @@ pub(crate) type Lost = Arc<OnceLock<String>>;
 
 /// Faults in this process so far.
 pub(crate) static FAULTS: AtomicU64 = AtomicU64::new(0);
-/// The first unreported panic on a device thread, keyed by the stream whose work it hit.
+/// The first unreported panic on a device thread, keyed by the stream whose work was running.
 static PANICS: LazyLock<Mutex<HashMap<StreamId, String>>> = LazyLock::new(Mutex::default);
 
 thread_local!(static HAS_STARTED: Cell<bool> = const { Cell::new(false) });

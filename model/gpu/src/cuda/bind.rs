@@ -1,6 +1,6 @@
 //! Makes cudarc and CubeCL use the NVRTC and the headers that coel has chosen. Neither has a setting for them.
 //!
-//! cudarc loads NVRTC once, by its name without a version, and CubeCL reads `CUDA_PATH` whenever it compiles.
+//! cudarc loads NVRTC once, by its unversioned name, and CubeCL reads `CUDA_PATH` whenever it compiles.
 
 use std::{ffi::c_void, path::Path};
 
@@ -18,7 +18,7 @@ pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), String> {
         use cudarc::nvrtc::sys::{culib, is_culib_present};
         is_culib_present().then(|| culib().get::<*mut c_void>(b"nvrtcVersion").ok().map(|symbol| *symbol)).flatten()
     };
-    // Without the alias, the dynamic loader may still have found the right file.
+    // Even if creating the alias failed, the dynamic loader may have found the right file.
     if used == Some(aliased.as_ref().unwrap_or(&nvrtc.library).address(c"nvrtcVersion")?) {
         return Ok(());
     }

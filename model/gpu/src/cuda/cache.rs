@@ -20,7 +20,7 @@ pub(super) fn folder(key: impl Hash) -> Option<PathBuf> {
     Some(folder)
 }
 
-/// `root`, or a folder to use instead if its `mma.h` does not compile.
+/// Returns `root` if its `mma.h` compiles, and otherwise a cache folder with repaired headers if one can be created.
 ///
 /// CubeCL includes `mma.h` in the tensor-core kernel, although the kernel does not use it. That header needs
 /// `crt/mma.h`, which NVIDIA packages with nvcc instead of with the other headers.

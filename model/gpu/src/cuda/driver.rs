@@ -55,7 +55,7 @@ fn failed(what: &'static str) -> impl Fn(DriverError) -> String {
     move |DriverError(code)| format!("the NVIDIA driver cannot {what} (CUDA error {})", code as u32)
 }
 
-/// A device that exists.
+/// A handle to a CUDA device that the driver lists.
 #[derive(Clone, Copy)]
 pub(super) struct Card(sys::CUdevice);
 
@@ -126,7 +126,7 @@ impl Card {
         self.make_current()?;
         let (free, total) = result::mem_get_info().map_err(failed("report free memory"))?;
         let is_integrated = self.is_integrated()?;
-        // On an integrated device the driver counts the page cache as used, although the kernel would give it up.
+        // On an integrated device, the driver counts the page cache as used, although the OS can reclaim it.
         let free = is_integrated.then(coel_os::machine::available_bytes).flatten().unwrap_or(free as u64);
         Ok(DeviceMemory::new(free, total as u64, is_integrated))
     }

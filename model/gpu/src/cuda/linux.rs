@@ -22,7 +22,7 @@ pub(super) fn builtins(version: Version) -> String {
     format!("libnvrtc-builtins.so.{version}")
 }
 
-/// The file of the library that defines `symbol`. Its name may have been a soname.
+/// The path of the loaded library that defines `symbol`. `_name` is not used, because it may be only a soname.
 pub(super) fn loaded_file(_name: &Path, symbol: *const c_void) -> Option<PathBuf> {
     let mut info = MaybeUninit::<libc::Dl_info>::zeroed();
     // SAFETY: `dladdr` accepts any address, and fills `info` when it succeeds.
@@ -46,7 +46,8 @@ pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
             descriptor => unsafe { File::from_raw_fd(descriptor) },
         };
         file.write_all(&empty_library(&header, name, target))?;
-        // Leak the descriptor: the loader would mistake a later file with the same number for this one.
+        // Leak the descriptor. The loader caches libraries by path, so it would mistake a later file with the same
+        // descriptor number for this one.
         Ok(file.into_raw_fd())
     };
     let descriptor = write().map_err(|error| error.to_string())?;
@@ -58,7 +59,7 @@ const HEADER_BYTES: usize = 64;
 const SEGMENT_BYTES: usize = 56;
 const SYMBOL_BYTES: usize = 24;
 
-/// A 64-bit shared object without code or symbols, for the same machine as the one whose ELF header is `like`.
+/// Builds a 64-bit shared object without code or symbols. Its target machine is taken from the ELF header `like`.
 fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<u8> {
     const DT_NULL: usize = 0;
     const DT_NEEDED: usize = 1;
@@ -74,7 +75,7 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
     const PAGE: usize = 1 << 16;
 
     let strings = [b"\0", soname.as_bytes(), b"\0", needed.as_os_str().as_bytes(), b"\0"].concat();
-    // One empty bucket, and a chain for the null symbol.
+    // The hash table: one empty bucket, and a chain for the null symbol.
     let hash = [1u32, 1, 0, 0].map(u32::to_ne_bytes).concat();
     let dynamic_at = HEADER_BYTES + SEGMENTS * SEGMENT_BYTES;
     let symbols_at = dynamic_at + DYNAMIC_BYTES;
@@ -137,7 +138,7 @@ mod tests {
     fn an_alias_wins_over_the_library_path() {
         let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
         let target = maps.split_whitespace().find(|word| word.ends_with("/libgcc_s.so.1")).unwrap();
-        // glibc installs a library of this name, and it has no such symbol.
+        // glibc installs a library of this name, which lacks this symbol.
         let (name, symbol) = ("libBrokenLocale.so.1", c"_Unwind_Resume");
         alias(name, Path::new(target)).unwrap();
         let address = |name| Library::open(Path::new(name)).unwrap().address(symbol).unwrap();

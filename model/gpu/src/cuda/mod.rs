@@ -58,11 +58,12 @@ pub fn probe(device: usize) -> Result<(), String> {
 
 /// The version and path of the NVRTC that a [`probe`] has selected, and its headers.
 pub fn compiler() -> Option<String> {
-    // Only a probe holds the lock for long, and it may hang.
+    // Do not block: only a probe holds the lock for long, and a probe may hang in the driver.
     TOOLCHAIN.try_lock().ok()?.as_ref().map(Toolchain::to_string)
 }
 
-/// A device's current memory. This creates the device's context if the process has none, so `free` excludes it.
+/// A device's current memory. This creates the device's context if the process has none, so `free` already accounts for
+/// the context's memory.
 pub fn memory(device: usize) -> Option<DeviceMemory> {
     Card::get(device).and_then(Card::memory).ok()
 }
@@ -78,8 +79,8 @@ pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// A writable folder in the user's cache. CubeCL keys kernels by name alone, so the folder name hashes the device,
-/// driver, compiler and source.
+/// A writable folder in the user's cache. CubeCL keys kernels by name alone, so the folder name is a hash of the device
+/// architecture, driver version, compiler and kernel sources.
 fn cache_folder(device: usize) -> Option<PathBuf> {
     probe(device).ok()?;
     let compiler = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.to_string();

@@ -35,12 +35,13 @@ impl Nvrtc {
         let file = file.ok_or("it does not report its version")?;
         let path = coel_os::path::canonicalize(file).map_err(|error| error.to_string())?;
         let version = Version(major as u32, minor as u32);
-        // NVRTC opens this by name when it compiles, and older releases do not search their own folder, so preload it.
+        // NVRTC opens its builtins library by name when it compiles. Older releases do not search their own folder, so
+        // preload it.
         let _ = Library::open(&path.with_file_name(system::builtins(version)));
         Ok(Self { library, path, version })
     }
 
-    /// The compute capabilities that it compiles for; empty if it does not say.
+    /// The compute capabilities that this NVRTC supports. Empty if it cannot list them.
     pub(super) fn architectures(&self) -> Vec<u32> {
         type List = unsafe extern "C" fn(*mut c_int) -> c_int;
         // SAFETY: these are the documented signatures, and the list is as long as NVRTC says.

@@ -10,7 +10,7 @@ use std::fmt;
 pub(super) struct Version(pub(super) u32, pub(super) u32);
 
 impl Version {
-    /// From the form that the driver and the headers use: 12040 is 12.4.
+    /// Decodes the integer form that the driver and the headers use: 12040 is 12.4.
     pub(super) fn decode(number: u32) -> Self {
         Self(number / 1000, number % 1000 / 10)
     }
@@ -38,8 +38,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// The reason that NVRTC `version` is unusable, phrased to follow its name. `architectures` is empty if NVRTC does
-    /// not list them.
+    /// The reason that NVRTC `version` is unusable, as a predicate such as "cannot compile for sm_61". `architectures`
+    /// is empty if NVRTC does not list them.
     pub(super) fn objection(self, version: Version, architectures: &[u32]) -> Option<String> {
         let Self { driver, architecture } = self;
         let is_dropped = version > LAST_BEFORE_13 && architecture < TURING;
@@ -52,7 +52,7 @@ impl Target {
         }
     }
 
-    /// The newest NVRTC that can be used. A driver that runs a device is never older than the device's first toolkit.
+    /// The newest usable NVRTC version. It is always new enough for the device, because the driver supports the device.
     fn best(self) -> Version {
         let newest = if self.driver == UNRELEASED { Version(12, 6) } else { self.driver };
         if self.architecture < TURING { newest.min(LAST_BEFORE_13) } else { newest }

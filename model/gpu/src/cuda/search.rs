@@ -59,7 +59,7 @@ pub(super) struct Places {
 impl Places {
     pub(super) fn of_this_machine() -> Self {
         let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        // A wheel installs coel in `bin` or `Scripts` of an environment, which need not be activated.
+        // A wheel installs coel in the `bin` or `Scripts` folder of a Python environment, which may not be activated.
         let own = env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.to_owned()));
         let environments = [variable("VIRTUAL_ENV"), variable("CONDA_PREFIX"), own].into_iter().flatten();
         let roots = if cfg!(windows) {
@@ -80,7 +80,7 @@ impl Places {
     pub(super) fn libraries(&self, names: &Names) -> Vec<PathBuf> {
         let in_folder = |folder: &Path| {
             let files = newest_first(folder, names.prefix).into_iter();
-            // Some releases include a second build of the same compiler.
+            // Skip `.alt.dll`, a second build of the same compiler that some releases include.
             let files = files.filter(|file| !file.to_string_lossy().ends_with(".alt.dll"));
             files.filter_map(|file| canonicalize(file).ok()).collect::<Vec<_>>()
         };
@@ -90,8 +90,8 @@ impl Places {
         distinct(asked.chain(names.sonames.iter().map(PathBuf::from)).chain(self.roots.iter().flat_map(in_root)))
     }
 
-    /// The folders that have [`HEADER`], for NVRTC `version` in the file `library`: those of that version first, then
-    /// those of its major version.
+    /// The folders that contain [`HEADER`], for NVRTC `version` at the path `library`. Headers of the same version come
+    /// first, then those of the same major version.
     pub(super) fn headers(&self, library: &Path, version: Version) -> Vec<PathBuf> {
         let (root, above) = (library.ancestors().nth(2), library.ancestors().nth(3));
         // Header locations relative to the library in a toolkit, in CUDA 11 and 12 wheels, and in /usr/lib/TRIPLE.
@@ -108,7 +108,8 @@ impl Places {
     }
 }
 
-/// The toolkits under the file system's root `system`, then the wheels of Python `environments` and of the system.
+/// The CUDA toolkits under the file system root `system`, then the wheels in the Python `environments` and in the
+/// system's Python.
 fn roots(system: &Path, environments: Vec<PathBuf>) -> Vec<PathBuf> {
     let mut roots = vec![system.join("usr/local/cuda"), system.join("opt/cuda")];
     roots.extend(["usr/local", "opt"].iter().flat_map(|folder| newest_first(&system.join(folder), "cuda-")));

@@ -11,13 +11,14 @@ use super::{
 
 pub(super) struct Toolchain {
     nvrtc: Nvrtc,
-    /// The folder above `include`.
+    /// The parent of the `include` folder.
     headers: PathBuf,
 }
 
 impl Toolchain {
-    /// The first installed NVRTC that suits `target` and compiles a kernel. A process can use only one, so one that
-    /// also suits `all_cards` is preferred. The error says why each one was refused, and what to install.
+    /// The first installed NVRTC that suits `target` and compiles a kernel. A process can load only one NVRTC, so a
+    /// candidate that also suits `all_cards` is preferred. The error says why each candidate was rejected, and what to
+    /// install.
     pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, String> {
         let mut for_target_only = None;
         let (mut tried, mut refusals, mut lacks_headers) = (Vec::new(), Vec::new(), None);
@@ -73,7 +74,7 @@ impl Toolchain {
         Ok(self)
     }
 
-    /// Whether it also compiles for another device.
+    /// Checks that this toolchain, which is already in use, can also compile for `target`.
     pub(super) fn suits(&self, target: Target) -> Result<(), String> {
         let advice = target.advice();
         suits(&self.nvrtc, target).map_err(|why| format!("{why}, and it is already in use for another GPU; {advice}"))
@@ -104,7 +105,7 @@ struct Refusal {
     is_header_missing: bool,
 }
 
-/// The first headers with which `nvrtc` compiles, or the failure with the most promising ones.
+/// The first header folder with which `nvrtc` compiles the test kernel. If none works, the error is the first folder's.
 fn headers(places: &Places, nvrtc: &Nvrtc, target: Target) -> Result<PathBuf, Refusal> {
     let mut failure = None;
     for root in places.headers(&nvrtc.path, nvrtc.version) {

@@ -25,7 +25,8 @@ pub(super) fn loaded_file(name: &Path, _symbol: *const c_void) -> Option<PathBuf
 /// Makes `LoadLibrary(name)` return the code of `target`, whatever `PATH` holds.
 ///
 /// The loader matches a name against the file names of loaded libraries before it searches, so this loads a copy with
-/// that name from the cache folder. A link would not do: the loader would recognize `target`, and keep its first name.
+/// that name from the cache folder. A link would not work: the loader would see that `target` is already loaded, and
+/// keep its original name.
 pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
     let copy = cached_copy(name, target).map_err(|error| format!("cannot copy it to the cache folder: {error}"))?;
     Library::open(&copy)

@@ -99,7 +99,8 @@ fn rotate(
     turn(head, 0usize, half, cos, sin);
 }
 
-/// Rotates the `2 * half` values of `head` from `from` on by the angles of row `CUBE_POS_Y`, between two barriers.
+/// Rotates the `2 * half` values of `head` that start at index `from`, by the angles of row `CUBE_POS_Y`. It has a
+/// barrier before and after.
 #[cube]
 fn turn(head: &mut SharedMemory<f32>, from: usize, half: usize, cos: &Array<f32>, sin: &Array<f32>) {
     sync_cube();
@@ -213,8 +214,9 @@ pub fn append_latent(
     }
 }
 
-/// Norms and rotates each head (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) without storing it. The `2 * half` values from
-/// `first` on are rotated, in pairs that are `apart` by 1 or by `half`. Sines are multiplied by `direction`.
+/// Norms and rotates each head (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) without caching it. The `2 * half` values
+/// starting at `first` are rotated in pairs. `apart` is the distance within a pair: 1 or `half`. Sines are multiplied
+/// by `direction`.
 #[cube(launch_unchecked)]
 pub fn rotate_heads(
     x: &Array<f32>,

@@ -8,8 +8,8 @@
 //! instead: see [`View`].
 //!
 //! A cube reads its run once for [`QUERIES`] queries: adjacent rows of a prompt, and heads that share a KV head. Large
-//! heads pass through shared memory in pieces, which changes no sum. A latent cache has no values, so the first
-//! `value_dim` elements of its keys are used instead.
+//! heads pass through shared memory in pieces, which does not change the summation order. A latent cache has no values,
+//! so the first `value_dim` elements of its keys are used instead.
 
 use cubecl::prelude::*;
 
@@ -26,8 +26,8 @@ pub const QUERIES: usize = 8;
 const LANES: usize = 16;
 /// Threads per query while scores are computed.
 const SHARE: usize = RUN / QUERIES;
-/// The most values of a head in shared memory at a time. With all queries, [`SHARE`] positions and the other arrays,
-/// this stays below the devices' 32 KiB.
+/// The most values of a head in shared memory at a time. It keeps all queries, [`SHARE`] positions and the other arrays
+/// below the 32 KiB shared memory limit.
 const PIECE: usize = 128;
 
 /// Cache precisions. A word holds one F32, two F16 or four Q8 values, and a Q8 row starts with its scale.
@@ -84,14 +84,14 @@ fn visible(pages: &Pages, row: usize, origin: usize, view: &View) -> (usize, usi
     (min(max(first, origin) - origin, RUN), min(max(end, origin) - origin, RUN))
 }
 
-/// The first run that a row sees.
+/// The index of the first run that is visible to a row.
 #[cube]
 fn first_run(pages: &Pages, row: usize, view: &View) -> usize {
     let (first, _end) = extent(view, pages.spans[2usize * row]);
     first / RUN
 }
 
-/// The stored row for `entry` of a row's list. The result is clamped to the cache, because `chosen` may hold garbage
+/// The cache position of `entry` in a row's list. The result is clamped to the cache, because `chosen` may hold garbage
 /// after a failed launch.
 #[cube]
 fn listed_position(pages: &Pages, row: usize, entry: u32, view: &View, chosen: &Array<u32>) -> usize {
@@ -212,7 +212,8 @@ fn total(sums: &mut Array<f32>) -> f32 {
 /// highest score, and the sum of exponentials.
 ///
 /// `tiles` has the first row of each tile, then the end of the last tile. `CUBE_POS_Y` selects a KV head and a group of
-/// eight of the tile's queries. If `listed`, each row is its own tile, and `tiles` has the rows' chosen groups instead.
+/// eight of the tile's queries. If `listed`, each row is its own tile, and `tiles` holds the rows' chosen groups
+/// instead.
 #[cube(launch_unchecked)]
 pub fn run(
     q: &Array<f32>,
@@ -379,7 +380,7 @@ pub fn run(
     }
 }
 
-/// The range of one view's partial results among those of a head.
+/// The index range of one view's runs among a head's partial results.
 #[cube]
 fn parts_of(view: &View, seen: u32) -> (usize, usize) {
     let (first, end) = extent(view, seen);

@@ -12,8 +12,8 @@
 //! A *span* is eight groups. An output has one partial sum per position in a span, and [`total`] adds the eight. Every
 //! kernel keeps this order, so a row has the same bits in any batch.
 //!
-//! The encoding is a field of the table and not a compile-time parameter. All threads of a cube take the same branch,
-//! and one launch serves matrices of different encodings.
+//! The encoding is a run-time field of the descriptor table, so one launch serves matrices of different encodings. All
+//! threads of a cube still take the same branch.
 
 use cubecl::prelude::*;
 
@@ -40,7 +40,7 @@ pub const Q5_K: usize = 10;
 pub const Q6_K: usize = 11;
 pub const IQ4_XS: usize = 12;
 
-/// Groups of a span, and the neighbouring threads that decode one each.
+/// Groups per span. As many adjacent threads decode a span, one group each.
 pub const SPAN: usize = 8;
 /// The index of the offset among a group's constants, after the scales of the terms.
 pub const OFFSET: usize = 3;
@@ -53,7 +53,8 @@ pub struct Layout {
     pub span_bytes: usize,
     pub terms: usize,
     encoding: usize,
-    /// The output's first byte after [`AT`], the block's first byte in the span, and the group's number in the block.
+    /// The byte offset of the output's matrix row from [`AT`], the byte offset of the block in the span, and the
+    /// group's index in the block.
     row: usize,
     block: usize,
     group: usize,
@@ -85,7 +86,7 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     let mut low = block_bytes - 16usize;
     let mut low_shift = 0u32;
     let mut low_mask = 0x0F0F_0F0Fu32;
-    // Its high bits, if any, are in 32 other bytes.
+    // A code's high bits, if any, are in 32 other bytes.
     let mut high = 0usize;
     let mut high_shift = g;
     let mut high_mask = 0u32;
@@ -141,8 +142,8 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     }
 }
 
-/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output gets `held` words
-/// there. Returns the byte offset of the copy.
+/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output has `held` words
+/// of shared memory. Returns the byte offset of the copy.
 #[cube]
 pub fn fetch_groups(
     product: &Product,
@@ -159,11 +160,11 @@ pub fn fetch_groups(
     4usize * to + start % 16usize
 }
 
-/// `count` words from byte `at` on.
+/// Reads `count` words starting at byte `at`, which need not be aligned.
 #[cube]
 fn unaligned(words: &SharedMemory<u32>, at: usize, #[comptime] count: usize) -> Array<u32> {
     let (first, shift) = (at / 4usize, (8usize * (at % 4usize)) as u32);
-    // A shift by 32 is undefined, but its factor is zero.
+    // Multiply instead of shifting left by `32 - shift`. A shift by 32 is undefined, while this factor wraps to zero.
     let factor = 2u32 << (31u32 - shift);
     let mut found = Array::<u32>::new(count);
     #[unroll]
@@ -208,7 +209,8 @@ fn read_levels(
         }
     }
     if layout.zero != 0u32 {
-        // With 128 added, no byte borrows from the next.
+        // Subtract `zero` from each byte. Adding 128 first prevents borrows between bytes, and the XOR removes it
+        // again.
         let lift = (128u32 - layout.zero) * ONES;
         #[unroll]
         for index in 0..8usize {
@@ -230,7 +232,8 @@ fn read_constants(words: &SharedMemory<u32>, block: usize, group: usize, encodin
         constants[half + 2usize] = select(encoding == Q4_1 || encoding == Q5_1, minimum, 0.0f32);
     }
     if encoding == Q4_K || encoding == Q5_K {
-        // Six bits each. The last four groups have their top two bits above those of the first four.
+        // Scales and minimums have six bits. The last four groups store their top two bits in the spare bits of the
+        // first four groups' bytes.
         let at = block + 4usize + group % 4usize;
         let (first, second, third) = (byte(words, at), byte(words, at + 4usize), byte(words, at + 8usize));
         let factor = select(g < 4u32, first & 63u32, (third & 15u32) | ((first >> 6u32) << 4u32));
@@ -291,7 +294,7 @@ pub fn decode(
         read_levels(words, codebooks, layout, block, &mut levels);
         read_constants(words, block, layout.group, layout.encoding, &mut constants);
     }
-    // Both differences are exact: an f16 times an integer of at most nine bits.
+    // Both differences are exact, because each is an f16 times an integer of at most nine bits.
     let (scales, offsets) = (constants[0usize] - constants[1usize], constants[2usize] - constants[OFFSET]);
     constants[0usize] = constants[1usize];
     constants[1usize] = scales;
@@ -299,7 +302,8 @@ pub fn decode(
     (levels, constants)
 }
 
-/// Adds the eight partial sums at `at`, which are `stride` words apart, in the order of shuffles by 4, 2 and 1.
+/// Adds the eight partial sums at `at`, which are `stride` words apart, in the same order as a butterfly reduction with
+/// shuffles by 4, 2 and 1.
 #[cube]
 pub fn total(sums: &SharedMemory<u32>, at: usize, #[comptime] stride: usize) -> f32 {
     let mut twos = Array::<f32>::new(4usize);

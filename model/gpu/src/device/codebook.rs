@@ -2,13 +2,13 @@
 //! codebook.
 //!
 //! An entry has the levels of eight columns in IQ1 and IQ2, four in IQ3, and two in IQ4 and MXFP4. IQ1, IQ2 and IQ3
-//! blocks also have a sign for each column: that of the level in IQ2 and IQ3, and that of a 1/8 offset in IQ1.
+//! blocks also have a sign for each column. In IQ2 and IQ3 it is the level's sign, and in IQ1 the sign of a 1/8 offset.
 
 use cubecl::prelude::*;
 
 use super::numbers::{byte, half_to_f32, spread_nibble, word};
 
-/// These continue the encodings of [`blocks`](super::blocks).
+/// Encoding ids, numbered after those in [`blocks`](super::blocks).
 pub const IQ1_S: usize = 13;
 pub const IQ1_M: usize = 14;
 pub const IQ2_XXS: usize = 15;
@@ -17,8 +17,8 @@ pub const IQ2_S: usize = 17;
 pub const IQ3_XXS: usize = 18;
 pub const IQ3_S: usize = 19;
 
-/// The levels of sixteen bytes of IQ4 or MXFP4. A byte's entry has its low nibble's level in byte 0, and the other in
-/// byte 2.
+/// Looks up the levels of sixteen bytes of IQ4 or MXFP4 nibbles. A byte's codebook entry has the low nibble's level in
+/// byte 0, and the high nibble's in byte 2.
 #[cube]
 pub fn look_up_nibbles(codebooks: &Array<u32>, encoding: usize, nibbles: &Array<u32>, levels: &mut Array<u32>) {
     let start = codebooks[encoding];
@@ -35,7 +35,7 @@ pub fn look_up_nibbles(codebooks: &Array<u32>, encoding: usize, nibbles: &Array<
     }
 }
 
-/// Sets the top bit of each byte of seven signs so that its parity is even.
+/// Each byte holds seven sign bits. Sets its top bit so that its parity is even.
 #[cube]
 fn with_parity(signs: u32) -> u32 {
     let fours = signs ^ (signs >> 4u32);
@@ -57,15 +57,15 @@ pub fn decode(
 ) {
     let g = group as u32;
     let mut scale = word(words, block) & 0xFFFFu32;
-    // Index i has its low bits in byte `low + i * low_step`, and the others from bit `i * high_step` of `high` on.
+    // Codebook index `i` has its low byte at `low + i * low_step`, and its high bits at bit `i * high_step` of `high`.
     let mut low = block + 2usize + 8usize * group;
     let low_step = select(encoding == IQ2_XS, 2usize, 1usize);
     let mut high = 0u32;
     let mut high_step = 1u32;
     let mut high_mask = 1u32;
-    // A bit for each column.
+    // One sign bit per column.
     let mut signs = 0u32;
-    // A nibble n for each half, whose scale is multiplied by `(2 * n + 1) * unit`.
+    // One nibble `n` per half of the group. That half's scale is multiplied by `(2 * n + 1) * unit`.
     let mut factors = 0u32;
     let mut unit = 0.125f32;
     if encoding == IQ1_S {
@@ -83,7 +83,7 @@ pub fn decode(
         scale = 0u32;
         for index in 0..4u32 {
             signs |= (((high >> (4u32 * index + 3u32)) & 1u32) * 0xFFu32) << (8u32 * index);
-            // The block's scale is in the top nibbles of the four 16-bit fields of factors.
+            // The block's f16 scale is split over the top nibbles of the four 16-bit words that hold the factors.
             scale |= (byte(words, block + 49usize + 2usize * index as usize) >> 4u32) << (4u32 * index);
         }
         let both = word(words, block + 48usize + 2usize * (group / 2usize)) >> (6u32 * (g % 2u32));
@@ -126,8 +126,8 @@ pub fn decode(
         let index = byte(words, low + entry as usize * low_step) | (top << 8u32);
         let four = codebooks[(start + (index << wide) + (wide & comptime!(part as u32))) as usize];
         let negative = spread_nibble(signs >> comptime!(4 * part as u32));
-        // IQ1's entries are `8 * level - 1`, and the sign adds 0 or 2. Others are positive. Nothing carries between
-        // bytes.
+        // IQ1 entries hold `8 * level - 1`, and the sign adds 0 or 2. The other types' entries are positive, and the
+        // sign negates them. Neither operation carries between bytes.
         let eighths = ((four ^ 0x8080_8080u32) + 0x0202_0202u32 - 2u32 * negative) ^ 0x8080_8080u32;
         levels[part] = select(encoding <= IQ1_M, eighths, (four ^ (negative * 0xFFu32)) + negative);
     }

@@ -1,8 +1,8 @@
 //! Gated DeltaNet in its recurrent form: the convolution, the delta rule and the gated norm.
 //!
 //! A layer's pool is `[slots, slot_values]`. A slot holds the convolution's window `[taps - 1, channels]`, then the
-//! matrices `[value_heads, key_dim, value_dim]`. Every token takes the same operations on an f32 state, so no bit
-//! depends on how a sequence is cut into spans.
+//! matrices `[value_heads, key_dim, value_dim]`. Every token takes the same operations on an f32 state, so results are
+//! bit-identical however a sequence is split into spans.
 
 use cubecl::prelude::*;
 
@@ -32,8 +32,8 @@ pub struct Rates {
     pub step_bias: Array<f32>,
 }
 
-/// The activated convolution of row `CUBE_POS_Y`, a thread for each channel. The last row of a span also writes the new
-/// window.
+/// Computes the SiLU of the convolution for row `CUBE_POS_Y`, with one thread per channel. The last row of a span also
+/// writes the new window.
 #[cube(launch_unchecked)]
 pub fn convolve(
     x: &Array<f32>,
@@ -69,8 +69,8 @@ pub fn convolve(
 
 /// The delta rule over span `CUBE_POS_Z` in value head `CUBE_POS_Y`. `x` is the output of [`convolve`].
 ///
-/// Columns of a head's matrix are independent, so each thread keeps one in registers for the whole span. The L2
-/// normalization of queries and keys is applied to the sums.
+/// Columns of a head's matrix are independent, so each thread keeps one in registers for the whole span. Queries and
+/// keys are not L2-normalized in place: their dot products are scaled instead.
 #[cube(launch_unchecked)]
 pub fn delta_rule(
     x: &Array<f32>,

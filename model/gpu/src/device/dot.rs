@@ -31,10 +31,10 @@ fn emit(scope: &mut Scope, variables: [cubecl::ir::Variable; 3], language: Langu
 
 /// `sum` plus the dot product of the signed bytes of `a` and `b`.
 #[cube]
-#[allow(unused_variables)] // Only the expansion reads them.
+#[allow(unused_variables)] // Only the macro expansion reads the arguments.
 pub fn dot4(a: u32, b: u32, sum: i32, #[comptime] language: Language) -> i32 {
     intrinsic!(|scope| {
-        // The copies also keep naga from declaring one Metal variable twice for an operand that is used twice.
+        // The copies also work around naga, which declares a Metal variable twice if an operand is used twice.
         let (a, b, sum) = (a.into_mut(scope), b.into_mut(scope), sum.into_mut(scope));
         emit(scope, [*a.expand, *b.expand, *sum.expand], language);
         sum

@@ -49,8 +49,8 @@ fn fp8_scale(product: &Product, tile: &Tile, output: usize, column: usize) -> u3
     slab_word(product, tile, field(product, tile, SCALES_AT) + down * across + column / width)
 }
 
-/// For FP8, shared memory starts with a lookup table of all codes, followed by each output's group scales and weights
-/// for one round.
+/// For FP8, shared memory starts with a lookup table of all [`CODES`] values. Each output then has [`SCALES`] group
+/// scales and its weights for one round of the loop.
 const CODES: usize = 256;
 const SCALES: usize = 16;
 

@@ -1,4 +1,4 @@
-//! The indexer of sparse attention: a score for each group of positions that a row sees, and the selection of the best.
+//! The sparse-attention indexer: scores each row's visible groups of positions and selects the top k.
 //!
 //! `CUBE_POS_Y` is the row, relative to `first_row`. Each row has `stride` scores, stored as order-preserving u32 keys.
 
@@ -18,7 +18,7 @@ const DIGITS: usize = 16;
 /// Stride of the digits' counts in shared memory, padded to avoid bank conflicts.
 const COUNTS: usize = THREADS + 1;
 
-/// A thread for each group, which keeps the group's key in registers for all heads.
+/// Scores each visible group with one thread, which keeps the group's key in registers for all heads.
 #[cube(launch_unchecked)]
 pub fn score_groups(
     q: &Array<f32>,
@@ -55,12 +55,12 @@ pub fn score_groups(
             }
             score += dot;
         }
-        // Both zeros get the key of the positive one.
+        // Map -0 to the sort key of +0, so that they tie.
         scores[(CUBE_POS_Y * stride) as usize + group] = select(score == 0.0f32, 0x8000_0000u32, key(score));
     }
 }
 
-/// The best `count` groups of each row in ascending order, and then -1. Ties go to the earlier group.
+/// Writes the top `count` groups of each row in ascending order, padded with -1. Ties go to the earlier group.
 ///
 /// A radix selection finds the lowest chosen score in eight passes, however large `count` is.
 #[cube(launch_unchecked)]

@@ -24,7 +24,7 @@ pub struct Parts {
     pub counts: Sequence<u32>,
 }
 
-/// Writes `parts` to `out` in order, from word `at` on. There is a thread for each word of the longest.
+/// Concatenates `parts` into `out`, starting at word `at`. It needs one thread per word of the longest part.
 #[cube(launch_unchecked)]
 pub fn join(parts: &Parts, out: &mut Array<u32>, at: u32) {
     let index = ABSOLUTE_POS;

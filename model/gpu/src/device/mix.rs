@@ -1,8 +1,8 @@
 //! The end of a layer: the weighted sum of a row's experts, the gated shared expert, the residual, and the next norm.
 //!
 //! Weighted outputs are rounded to integer multiples of the row's step and added exactly, as the host does in f64. Here
-//! a fixed-point sum is two words, `high * 2^24 + low`. It therefore has the same bits whichever of its terms this
-//! device computed.
+//! a fixed-point sum is two words, `high * 2^24 + low`. Because the addition is exact, the result does not depend on
+//! which experts ran on this device.
 
 use cubecl::prelude::*;
 
@@ -12,10 +12,10 @@ use super::{
     product::{LAUNCH, NONE, entries},
 };
 
-/// The bits in the low word, and the weight of the high word.
+/// The number of bits in the low word, and the place value of the high word.
 pub const LOW_BITS: i32 = 24;
 const HIGH: f32 = 16_777_216.0;
-/// `primitives::WHOLE_MAX`.
+/// The largest fixed-point term. Equals `coel_kernels::cpu::primitives::WHOLE_MAX`.
 const TERM_MAX: f32 = (1u64 << 46) as f32;
 
 /// `high * 2^24 + low`, rounded once; `low` is not negative.
@@ -34,7 +34,7 @@ fn rounded(high: i32, low: i32) -> f32 {
 /// For each row (`CUBE_POS_X`), writes the sum of its experts to `sum`, plus `residual` if `has_residual`. If `normed`,
 /// also writes the norm of that to `out`.
 ///
-/// `outputs` is `[n, top_k + 1, width]`. Only experts present in `table` count; it has `expert_words` words per expert.
+/// `outputs` is `[n, top_k + 1, width]`. Experts absent from `table`, which has `expert_words` words each, are skipped.
 /// If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
 #[cube(launch_unchecked)]
 pub fn mix(

@@ -1,9 +1,10 @@
 //! Batched matmul of sliced and ggml block matrices on integer tensor cores, bit-identical to [`sliced`](super::sliced)
 //! and [`packed`](super::packed).
 //!
-//! One `mma.m16n8k32` multiplies a cell (16 outputs by 32 columns) by a group of eight rows, exactly. A warp adds its
-//! groups in ascending order, in registers. For slices it takes all groups of one block of outputs. For block types,
-//! which are decoded to cells first, it takes one of the eight partial sums of two blocks.
+//! One `mma.m16n8k32` exactly multiplies a cell (16 outputs by 32 columns) by one group of eight rows. A warp adds its
+//! groups in ascending order, in registers. For sliced matrices, a warp handles all groups of one block of outputs. For
+//! ggml's block types, which are first decoded to cells, it computes one of the eight partial sums for two blocks of
+//! outputs.
 //!
 //! Thread `4 g + t` of a warp supplies word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`. It
 //! receives those two outputs for rows `2 t` and `2 t + 1`. The instruction permutes the columns, but equally in both
@@ -19,7 +20,7 @@ use super::{
 };
 
 const WARP: usize = 32;
-/// Output blocks and threads per cube for slices, the same for ggml's block types, and rows per cube.
+/// Output blocks and threads per cube: first for sliced matrices, then for ggml's block types. Both take `ROWS` rows.
 pub const BLOCKS: usize = 4;
 pub const THREADS: usize = BLOCKS * WARP;
 pub const PACKED_BLOCKS: usize = WARP / BLOCK;
@@ -28,7 +29,8 @@ pub const ROWS: usize = 32;
 /// Groups in shared memory at a time, and the row stride there. Padding here and below avoids bank conflicts.
 const ROUND: usize = SPAN;
 const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
-/// Words of an output's undecoded span. This fits Q8_0, the largest type, at any offset in a quad.
+/// Words of shared memory for an output's undecoded span. This fits Q8_0, the largest type, at any byte offset within a
+/// 16-byte quad.
 const SPAN_WORDS: usize = 73;
 /// Words per decoded group (even level words, odd level words, constants), and words for a warp's two cells.
 const DECODED: usize = 12;
@@ -39,7 +41,7 @@ const SUM_WORDS: usize = WARP + 4;
 /// saves a slow conversion.
 const FLOAT: i32 = 0x4B40_0000;
 
-/// The contents of cells.
+/// The format of the cells in shared memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Kind {
     Base,
@@ -293,7 +295,7 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
         while first < groups {
             let count = min(groups - first, SPAN);
             let span = fetch_groups(product, &tile, &layout, first, count, &mut words, SPAN_WORDS);
-            // This also ends the last round's reads of cells and inputs.
+            // This barrier also waits for the previous round's reads of cells and inputs.
             sync_cube();
             copy_row(product, &tile, source + first * GROUP_WORDS, count, &mut x, SPAN);
             if thread % SPAN < count {

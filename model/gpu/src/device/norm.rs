@@ -27,14 +27,14 @@ pub struct Norm {
     pub int8_at: u32,
 }
 
-/// The number of this thread's values in a cube-strided loop over `count`. A loop with a known trip count keeps several
-/// loads in flight.
+/// This thread's iteration count in a loop over `count` values with stride `CUBE_DIM`. A loop with a known trip count
+/// keeps several loads in flight.
 #[cube]
 pub fn turns(count: usize) -> usize {
     (count + CUBE_DIM as usize - 1usize - UNIT_POS as usize) / CUBE_DIM as usize
 }
 
-/// `mean(x^2)` of `width` values, for every thread of the cube.
+/// `mean(x^2)` of `width` values. Every thread of the cube gets the result.
 #[cube]
 pub fn mean_square(x: &Array<f32>, from: usize, width: usize) -> f32 {
     let mut held = SharedMemory::<f32>::new(HELD);
@@ -62,7 +62,7 @@ pub fn mean_square(x: &Array<f32>, from: usize, width: usize) -> f32 {
     tree(&lanes, 0usize) / f32::cast_from(width as u32)
 }
 
-/// `1 / sqrt(mean(x^2) + eps)` of `width` values, for every thread of the cube.
+/// `1 / sqrt(mean(x^2) + eps)` of `width` values. Every thread of the cube gets the result.
 #[cube]
 pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
     1.0f32 / f32::sqrt(mean_square(x, from, width) + eps)
@@ -98,7 +98,7 @@ pub fn rms_norm(x: &Array<f32>, norm: &Norm, out: &mut Array<u32>) {
     norm_row(x, norm, out);
 }
 
-/// `a + b` to `sum`, and its norm.
+/// Writes `a + b` to `sum`, and its norm to `out`.
 #[cube(launch_unchecked)]
 pub fn add_norm(a: &Array<f32>, b: &Array<f32>, norm: &Norm, sum: &mut Array<f32>, out: &mut Array<u32>) {
     for turn in 0..turns(norm.width as usize) {

@@ -2,7 +2,7 @@
 
 use cubecl::prelude::*;
 
-/// The f16 in the low half of `bits`, exactly.
+/// Converts the f16 in the low half of `bits` to f32, exactly.
 #[cube]
 pub fn half_to_f32(bits: u32) -> f32 {
     let sign = (bits & 0x8000u32) << 16u32;
@@ -29,7 +29,7 @@ pub fn f32_to_half(x: f32) -> u32 {
     select(none, 0x7E00u32, finite) | ((bits >> 16u32) & 0x8000u32)
 }
 
-/// `kernels::math::exp`.
+/// The device version of `coel_kernels::math::exp`.
 #[cube]
 pub fn exp(x: f32) -> f32 {
     let low = -87.0f32;
@@ -51,25 +51,25 @@ pub fn exp(x: f32) -> f32 {
     let second = f32::reinterpret(u32::cast_from(whole - half + 127i32) << 23u32);
     let value = mantissa * first * second;
     let value = select(x < low, 0.0f32, value);
-    // Not every shading language has infinity and NaN constants, and compilers may assume that compared values are
-    // finite.
+    // Produce infinity by overflow, and detect NaN by its bits. Not every shading language has constants for them, and
+    // compilers may assume that compared values are finite.
     let value = select(x > high, x * 3.0e38f32, value);
     select(u32::reinterpret(x) & 0x7FFF_FFFFu32 > 0x7F80_0000u32, x, value)
 }
 
-/// `kernels::math::silu`.
+/// The device version of `coel_kernels::math::silu`.
 #[cube]
 pub fn silu(x: f32) -> f32 {
     x / (1.0f32 + exp(-x))
 }
 
-/// `kernels::math::sigmoid`.
+/// The device version of `coel_kernels::math::sigmoid`.
 #[cube]
 pub fn sigmoid(x: f32) -> f32 {
     1.0f32 / (1.0f32 + exp(-x))
 }
 
-/// `kernels::math::tanh`.
+/// The device version of `coel_kernels::math::tanh`.
 #[cube]
 pub fn tanh(x: f32) -> f32 {
     let s = x * x;
@@ -80,7 +80,7 @@ pub fn tanh(x: f32) -> f32 {
     select(s < 0.0625f32, series, select(x < 0.0f32, -quotient, quotient))
 }
 
-/// `kernels::math::softplus`.
+/// The device version of `coel_kernels::math::softplus`.
 #[cube]
 pub fn softplus(x: f32) -> f32 {
     let e = exp(-f32::abs(x));

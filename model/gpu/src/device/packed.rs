@@ -17,7 +17,7 @@ use super::{
 pub const THREADS: usize = BLOCK * SPAN;
 /// The most bytes per output in shared memory at a time: three spans of Q6_K.
 const ROUND_BYTES: usize = 640;
-/// The words for those bytes at any offset in a quad. The number is odd to avoid bank conflicts.
+/// Words that hold [`ROUND_BYTES`] at any byte offset within a 16-byte quad. The number is odd to avoid bank conflicts.
 const HELD: usize = ROUND_BYTES / 4 + 5;
 
 /// `sum` plus the `terms` of a decoded group times the inputs at word `at`.
@@ -102,7 +102,7 @@ pub fn packed(
             sync_cube();
             first += round;
         }
-        // Thread `lane` of an output stores row `lane`.
+        // Among the eight threads of an output, thread `lane` stores the result of row `lane`.
         let mut result = 0.0f32;
         if comptime!(shuffles) {
             #[unroll]

@@ -1,8 +1,8 @@
 //! Indexing shared by the matmul kernels: a cube's matrix, its input rows and its output addresses.
 //!
-//! A *pair* is a row and an expert. A *unit* is some pairs of one expert. `CUBE_POS_Y` counts units, or tiles of units
-//! if the kernel takes fewer rows at a time. `CUBE_POS_Z` counts the parts of the expert's matrices, and `CUBE_POS_X`
-//! blocks of outputs. Plain projections are treated as one expert that gets every row.
+//! A *pair* is a row and an expert. A *unit* is a fixed-size batch of one expert's pairs. `CUBE_POS_Y` indexes units,
+//! or tiles within units if the kernel takes fewer rows at a time. `CUBE_POS_Z` indexes the parts of the expert's
+//! matrices, and `CUBE_POS_X` blocks of outputs. Plain projections are treated as one expert that gets every row.
 
 use cubecl::prelude::*;
 
@@ -16,7 +16,7 @@ pub const BLOCK: usize = 16;
 pub const ENTRY: usize = 19;
 /// The launch that computes the part, or [`NONE`] if the expert is not on the device.
 pub const LAUNCH: usize = 0;
-/// The index of its slab among that launch's bindings.
+/// The index of the part's slab among that launch's bindings.
 pub const SLAB: usize = 1;
 /// The offsets of the part and of its refine slice in the slab, in quads.
 pub const AT: usize = 2;
@@ -28,14 +28,14 @@ pub const FIRST: usize = 6;
 pub const WIDTH: usize = 7;
 /// The offset of the matrix's outputs, in multiples of [`Product::stride`].
 pub const OFFSET: usize = 8;
-/// The offset of its bias in the table, or [`NONE`].
+/// The offset of the matrix's bias in the table, or [`NONE`].
 pub const BIAS: usize = 9;
 /// The offset of an expert matrix's bias in the slab, in words, or [`NONE`].
 pub const OWN_BIAS: usize = 10;
 /// The number of heads in an input row, each of [`COLUMNS`] values, and the head that this entry reads.
 pub const HEADS: usize = 11;
 pub const HEAD: usize = 12;
-/// Stored rows between [`AT`] and its first output. Zero in a sliced matrix.
+/// The number of stored rows between [`AT`] and the entry's first output. Zero in a sliced matrix.
 pub const SKIPPED: usize = 13;
 /// For [block types](super::blocks): the encoding and the bytes of a block.
 pub const ENCODING: usize = 14;
@@ -46,7 +46,7 @@ pub const SCALE_ROWS: usize = 17;
 pub const SCALE_COLUMNS: usize = 18;
 pub const NONE: u32 = u32::MAX;
 
-/// Stages: projections of every row, and the two halves of experts.
+/// Matmul stages: a projection of every row, the experts' gate and up, and the experts' down.
 pub const LINEAR: u32 = 0;
 pub const GATE_UP: u32 = 1;
 pub const DOWN: u32 = 2;
@@ -64,7 +64,7 @@ pub struct Product {
     pub plan: Array<u32>,
     /// Each pair's row and the offset of its hidden values.
     pub pairs: Array<u32>,
-    /// Floats, and from word `int8_at` on their [int8 form](super::quantize).
+    /// The input as f32, followed at word `int8_at` by its [int8 form](super::quantize).
     pub x: Array<u32>,
     pub int8_at: u32,
     pub stage: u32,
@@ -166,7 +166,7 @@ pub fn slab_word(product: &Product, tile: &Tile, at: usize) -> u32 {
     found
 }
 
-/// The bias of one of the tile's outputs. Without one it is negative zero, whose addition changes no bit.
+/// The bias of one of the tile's outputs. If there is none, returns -0, which leaves any sum unchanged.
 #[cube]
 pub fn bias(product: &Product, tile: &Tile, output: usize) -> f32 {
     let output = field(product, tile, FIRST) + min(output, field(product, tile, OUTPUTS) - 1usize);

@@ -16,7 +16,7 @@ pub const STEP: usize = 8;
 pub const SUM: usize = 9;
 /// Threads of a cube that calls [`emit`].
 pub const THREADS: usize = 256;
-/// `activations::TINY`, as bits.
+/// The bits of `TINY` in `coel_kernels::cpu::activations`. A group with a smaller maximum is flushed to zero.
 const TINY: u32 = 0x0554_AD2E;
 
 /// The shared memory index of value `index`, padded so that groups start in different banks.
@@ -25,8 +25,8 @@ pub fn spread(index: usize) -> usize {
     index + index / GROUP
 }
 
-/// Quantizes `count` [`spread`] values in shared memory, which belong at index `first` of `out`. Each thread takes one
-/// group.
+/// Quantizes `count` values in shared memory, laid out by [`spread`], into the int8 form of `out` from value `first`
+/// on. Each thread takes one group.
 #[cube]
 pub fn put(held: &SharedMemory<f32>, first: usize, count: usize, out: &mut Array<u32>, int8_at: u32) {
     let group = UNIT_POS as usize;

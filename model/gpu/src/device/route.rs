@@ -1,7 +1,7 @@
 //! Selects experts from router logits, and sorts the routes into a work plan.
 //!
-//! Routes have the layout of `coel_kernels::routing::Routes`. They start with the expert of each pair, so for a single
-//! row they already are the plan.
+//! Routes have the layout of `coel_kernels::routing::Routes`. They start with the expert of each pair, so a single
+//! row's routes serve as its plan without sorting.
 
 use cubecl::prelude::*;
 
@@ -51,7 +51,8 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
     select(count == 0u32, 0i32, i32::cast_from(sum / max(count, 1u32)) - 127i32)
 }
 
-/// A nonzero sort key that is ordered like `x`. It gives every expert a distinct rank, even among NaNs.
+/// A nonzero integer sort key that is ordered like `x`. The order is total, so experts get distinct ranks even if
+/// scores are NaN.
 #[cube]
 pub fn key(x: f32) -> u32 {
     let bits = u32::reinterpret(x);

@@ -1,5 +1,5 @@
-//! Top-k token selection per block of the vocabulary. The results include the global top k, so the sampler needs no
-//! others.
+//! Top-k token selection per block of the vocabulary. The blocks' results together include the global top k, so the
+//! sampler needs no other logits.
 //!
 //! The order is the sampler's: by logit, with ties broken by id. Non-finite logits come first, so that the sampler sees
 //! and reports them.
@@ -32,7 +32,7 @@ fn likelier(keys: &SharedMemory<u32>, a: u32, b: u32) -> u32 {
 /// the last block has fewer than `count` tokens, its first token is repeated.
 #[cube(launch_unchecked)]
 pub fn shortlist(logits: &Array<u32>, pairs: &mut Array<u32>, vocab: u32, count: u32) {
-    // Zero for a token that is taken, or beyond the vocabulary.
+    // The key is zero for a token that was already selected or is beyond the vocabulary.
     let mut keys = SharedMemory::<u32>::new(BLOCK);
     let mut of_threads = SharedMemory::<u32>::new(THREADS);
     let mut of_columns = SharedMemory::<u32>::new(SIDE);

@@ -1,4 +1,4 @@
-//! Kernels for side caches: storing rows, and pooling or convolving those of nearby positions.
+//! Kernels for side caches: storing rows, and pooling or convolving the rows of nearby positions.
 //!
 //! `CUBE_POS_Y` is a row of the page table, and `CUBE_POS_X` a range of columns.
 

@@ -17,7 +17,7 @@ use super::{
     quantize::{GROUP, GROUP_WORDS, STEP, SUM},
 };
 
-/// Quads of a base and of a refine cell. The constants follow the nibbles.
+/// The size of a base cell and of a refine cell, in quads. In a base cell, the constants follow the nibbles.
 pub const BASE: usize = 18;
 pub const REFINE: usize = 16;
 

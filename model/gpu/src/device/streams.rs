@@ -13,7 +13,7 @@ use super::{
 pub const THREADS: usize = 64;
 const SCORE_MIN: f32 = coel_kernels::internal::NGRAM_SCORE_MIN;
 
-/// Divides each row of a square `matrix`, or else each column, by its sum plus `eps`.
+/// Divides each row (if `rows`) or each column of a square `matrix` by its sum plus `eps`.
 #[cube]
 fn balance(matrix: &mut Array<f32>, eps: f32, #[comptime] rows: bool, #[comptime] side: usize) {
     let across = comptime!(if rows { side } else { 1usize });

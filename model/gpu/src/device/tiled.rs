@@ -41,7 +41,7 @@ fn copy(
     #[comptime] side: usize,
 ) {
     let depth = comptime!(PIECE / side);
-    // Neighbouring threads read neighbouring addresses.
+    // Pick the traversal order in which adjacent threads read adjacent addresses.
     let along = lines.inner_stride <= lines.stride;
     let end = select(along, lines.count * depth, count * side);
     for step in 0..(end + (THREADS - 1)) / THREADS {
@@ -92,7 +92,7 @@ pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, til
             copy(left, &rows, first, count, &mut lefts, side);
             copy(right, &columns, first, count, &mut rights, side);
             sync_cube();
-            // Sums beyond an edge are made of stale values, and are not stored.
+            // Sums beyond the matrix's edge read stale values, but are never stored.
             for step in 0..(count + splits - 1usize - split) / splits {
                 let at = (step * splits + split) * comptime!(side + 1);
                 #[unroll]

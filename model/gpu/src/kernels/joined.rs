@@ -9,7 +9,7 @@ use crate::{
     queue::{Queue, Words, cubes},
 };
 
-/// A larger buffer, such as a row of logits, is worth a download of its own.
+/// The largest buffer that is joined with others. A larger one, such as a row of logits, is downloaded separately.
 const SMALL_WORDS_MAX: usize = 1 << 14;
 
 /// The words of all `parts`, in order.

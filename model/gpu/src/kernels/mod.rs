@@ -2,7 +2,7 @@
 //!
 //! [`GpuKernels`] is generic over the CubeCL runtime, so CUDA and Vulkan run the same source. Tensors are burn's on
 //! that runtime, and always contiguous. Operations queue their launches without waiting; the host blocks only on reads.
-//! Descriptor tables stay on the device until what they describe changes.
+//! Descriptor tables are cached on the device until their matrices change.
 //!
 //! A row's bits are the same alone and in any batch. Float and sliced matmuls add in the same order as on the CPU, so
 //! they are bit-identical to it on devices that really fuse `fma`.
@@ -188,8 +188,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         Tensor::from_primitive(TensorPrimitive::Float(rows))
     }
 
-    /// Allocates a matmul input, and returns it with the offset of its int8 form. The offset is zero if the width
-    /// cannot be quantized.
+    /// Allocates a matmul input, and returns it with the offset of its int8 form. The offset is zero if the width is
+    /// not a multiple of [`GROUP`], because such rows cannot be quantized.
     fn operand(&self, [n, width]: [usize; 2]) -> (Words, u32) {
         let quantized = if width.is_multiple_of(GROUP) { n * width } else { 0 };
         (self.queue.empty(n * width + quantized / GROUP * GROUP_WORDS), quantized as u32)
@@ -332,7 +332,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         assert!(width.is_multiple_of(weight.values.len()));
         let runs = n * width / run;
         let ((norm, out), count) = (self.norm([runs, run], weight, eps), CubeCount::new_1d(runs as u32));
-        // SAFETY: rows and the weight are whole runs.
+        // SAFETY: the lengths of the rows and of the weight are multiples of `run`.
         unsafe {
             launch!(norm::rms_norm::RmsNorm, self.queue, count, norm::THREADS, [words(x).arg(), norm, out.arg()])
         };
@@ -343,7 +343,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         let [n, width] = a.dims();
         assert!(b.dims() == [n, width] && weight.values.len() == width);
         let (sum, (norm, out)) = (self.queue.empty(n * width), self.norm(a.dims(), weight, eps));
-        // SAFETY: all rows are of the weight's width.
+        // SAFETY: all rows have the weight's width.
         unsafe {
             launch!(
                 norm::add_norm::AddNorm,
@@ -449,7 +449,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         assert!(width.is_multiple_of(run) && count > 0 && first + count <= run);
         let dims = [n, width / run * count];
         let ((out, int8_at), values) = (self.operand(dims), n * dims[1]);
-        // SAFETY: the columns are inside their runs.
+        // SAFETY: the selected columns are within each chunk of `run` values.
         unsafe {
             launch!(
                 elementwise::columns::Columns,

@@ -1,7 +1,7 @@
 //! Launches the matmuls of projections and experts.
 //!
 //! Any number of projections of the same rows take one launch. All experts of a layer take three: gate and up,
-//! activation, and down. Each additional matrix form adds a launch to a matmul.
+//! activation, and down. A matmul needs one more launch for each additional [`Form`] among its matrices.
 
 use std::ops::Range;
 
@@ -32,7 +32,7 @@ use crate::{
 
 /// Rows per tile without tensor cores.
 const TILE_ROWS: usize = SPAN;
-/// A launch binds one of two slab counts, because each count compiles a separate kernel.
+/// The two slab counts that a launch can bind. There are only two, because each count compiles a separate kernel.
 const SLABS_FEW: usize = 2;
 const SLABS_MANY: usize = 8;
 /// The most bindings of a matmul apart from its slabs.
@@ -101,8 +101,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
     }
 
-    /// Rows per unit, when a matrix of `table` gets up to `rows` rows. The tensor core kernels launch too few cubes to
-    /// pay off for a single tile.
+    /// Rows per unit, when a matrix of `table` gets up to `rows` rows. Tensor cores are not used for up to
+    /// [`TILE_ROWS`] rows, where their kernels would launch too few cubes to pay off.
     pub(super) fn unit_rows<W>(&self, rows: usize, table: &Table<W>) -> usize {
         match rows {
             0..=1 => 1,
@@ -175,7 +175,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
     }
 
     /// Runs the experts of `plan`, and returns `[pairs, d]`. A pair's output is undefined if its expert is not in the
-    /// tables. Each of `activations` has the number of consecutive hidden values that it applies to.
+    /// tables. Each entry of `activations` is a function and the number of consecutive hidden values that it applies
+    /// to.
     pub(super) fn feed_forward(
         &self,
         x: &Rows<R>,
@@ -241,7 +242,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             return (buffer, values as u32);
         }
         let (out, int8_at) = self.operand(x.dims());
-        // SAFETY: rows of such a matrix are whole groups, so `out` has room for both forms.
+        // SAFETY: the inputs of a matrix that reads int8 are whole groups, so `out` is large enough for both forms.
         unsafe {
             launch!(
                 quantize::quantize::Quantize,
@@ -268,7 +269,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             let product = ProductLaunch::new(
                 slabs.iter().cycle().take(bound).map(|slab| arena.slab(*slab).arg()).collect(),
                 table.words.arg(),
-                // Projections read neither, but something must be bound.
+                // Projections read neither the plan nor the pairs, so the table is bound as a placeholder.
                 plan.map_or(&table.words, |plan| &plan.words).arg(),
                 plan.map_or(&table.words, |plan| &plan.pairs.words).arg(),
                 x.arg(),

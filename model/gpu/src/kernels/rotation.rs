@@ -1,4 +1,4 @@
-//! A batch's angles on the device, and the rotation of heads that are not stored.
+//! Uploads a batch's RoPE angles, and rotates heads without caching them.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{GpuKernels, Rows, words};
 use crate::{device::append, launch::launch, matrix::GpuVector, queue::Words};
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    /// The cosines and sines of `n` rows.
+    /// The cosines and sines of `n` rows on the device. Recent uploads are reused.
     pub(super) fn angles(&mut self, angles: &Angles, n: usize) -> Arc<[Words; 2]> {
         assert_eq!(angles.cos().len(), n * angles.half());
         let angles = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());

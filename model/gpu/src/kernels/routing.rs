@@ -23,11 +23,11 @@ use crate::{
 
 /// The most experts whose scores fit in shared memory.
 const EXPERTS_MAX: usize = 2048;
-/// The most fixed-point terms whose low words add up without overflow.
+/// The largest top k. With more fixed-point terms, the sum of their low words could overflow.
 const TOP_K_MAX: usize = 64;
 /// The exponent of the finest step, as on the host.
 const STEP_MIN: i8 = -120;
-/// The longest shortlist. Each token takes a round of the kernel, so longer ones are left to the host.
+/// The longest shortlist. The kernel selects one token per iteration, so longer lists are left to the host.
 const SHORTLIST_MAX: usize = 64;
 
 /// The inputs of [`Routing::mix`].
@@ -82,10 +82,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let sum = self.queue.empty(n * d);
         let (norm, out) = match weight {
             Some(weight) => self.norm([n, d], weight, eps),
-            // Only the width is read.
+            // Without a norm, the kernel reads only the width, so the other arguments are placeholders.
             None => (norm::NormLaunch::new(table.arg(), 1, d as u32, eps, 0), self.queue.empty(1)),
         };
-        // SAFETY: routes, outputs and sums are those of these rows.
+        // SAFETY: the routes, outputs and partial sums all have `n` rows.
         unsafe {
             launch!(
                 mix::mix::Mix,
@@ -120,7 +120,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
         let units = experts.min(count) + count / unit_rows;
         let plan = self.queue.empty(units * tables::unit_words(unit_rows));
-        // SAFETY: routes name experts below `experts`, and their pairs fill no more units than these.
+        // SAFETY: expert ids in the routes are below `experts`, and their pairs fill at most `units` units.
         unsafe {
             launch!(
                 route::plan::Plan,

@@ -38,14 +38,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         passed
     }
 
-    /// Whether a batch on tensor cores is bit-identical to its single rows, which run on the regular ALUs.
+    /// Whether a batch on tensor cores is bit-identical to its rows computed one by one, on the regular ALUs.
     fn batches_are_exact(&mut self) -> bool {
         let noise = |index: usize| ((index as u32).wrapping_mul(0x9E37_79B9) >> 24) as u8;
         let constants = |row| Constants::new(Constants::scale_code(1.0 + row as f32), 7).0.to_le_bytes();
         let base: Vec<u8> = (0..NIBBLES).map(noise).chain((0..BLOCK_ROWS).flat_map(constants)).collect();
         let refine: Vec<u8> = (BASE_CELL..BASE_CELL + REFINE_CELL).map(noise).collect();
         let sliced = Sliced::new(BLOCK_ROWS, GROUP, base.into(), Some(refine.into())).expect("one cell");
-        // Q6_K has negative levels, and a term for half of a group.
+        // Q6_K exercises negative levels and the extra term for half of a group.
         let packed =
             Matrix::random(Encoding::Q6_K, 2 * BLOCK_ROWS, Encoding::Q6_K.block_cols(), 0).expect("whole blocks");
         [Weight::Sliced(sliced), packed.into()].into_iter().all(|weight| {

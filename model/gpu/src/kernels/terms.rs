@@ -20,7 +20,7 @@ use crate::{
     queue::{Memo, Words},
 };
 
-/// Device copies of factors, by their address. The weak reference keeps another factor from taking that address.
+/// Device copies of LoRA factors, keyed by host address. The weak reference prevents reuse of that address.
 pub(super) type Factors = HashMap<usize, (Weak<Factor>, Memo<(), Words>)>;
 
 /// The rows or pairs `first`, `first + step` and so on, `count` in all.

@@ -17,7 +17,7 @@ use crate::{
     queue::{Queue, Words, cubes},
 };
 
-/// The stored rows that queries attend to in one layer of a cache. [`attention::View`] describes the numbers.
+/// The stored rows that queries attend to in one layer of a cache. See [`attention::View`] for the fields of [`Reach`].
 pub(crate) struct Source<'a> {
     cache: &'a PagedCache,
     layer: usize,
@@ -37,7 +37,7 @@ struct Reach {
 impl Reach {
     const ALL: Self = Self { window: u32::MAX, ratio: 1, group_rows: 1, groups_max: u32::MAX };
 
-    /// The most runs that the rows of one of `spans` see together.
+    /// The largest number of runs that are visible to the rows of any one span.
     fn runs(self, spans: &[Span<'_>]) -> usize {
         let length =
             |seen: usize| (seen / self.ratio).min(self.groups_max as usize) * self.group_rows + seen % self.group_rows;
@@ -52,13 +52,14 @@ impl Reach {
 }
 
 impl<'a> Source<'a> {
-    /// Each row's last `window` positions, or all.
+    /// Attends to each row's last `window` positions, or to all of them if `None`.
     pub(crate) fn new(cache: &'a PagedCache, layer: usize, spans: &'a [Span<'a>], window: Option<usize>) -> Self {
         let window = window.and_then(|window| u32::try_from(window).ok()).unwrap_or(u32::MAX);
         Self { cache, layer, spans, reach: Reach { window, ..Reach::ALL }, chosen: None }
     }
 
-    /// The `chosen` groups of `ratio` positions, or all. The cache has `group_rows` rows for each.
+    /// Attends to the `chosen` groups of `ratio` positions, or to all groups if `None`. The cache has `group_rows` rows
+    /// per group.
     pub(crate) fn grouped(self, ratio: usize, group_rows: usize, chosen: Option<Words>) -> Self {
         assert!(self.reach.window == u32::MAX, "groups have no window");
         let groups_max = chosen.as_ref().map_or(u32::MAX, |chosen| (chosen.len() / rows(self.spans)) as u32);
@@ -113,8 +114,8 @@ pub(crate) fn attend<R: Runtime>(
             };
             let ([keys, values], eights) =
                 (&cache.layers[*layer], (tile_rows * heads / kv_heads).div_ceil(attention::QUERIES));
-            // SAFETY: the caller has checked that the pages of spans are pages of their cache; `parts` holds these
-            // rows.
+            // SAFETY: the caller has checked that the spans' pages are within their cache, and `parts` is large enough
+            // for these rows.
             unsafe {
                 launch!(
                     attention::run::Run,

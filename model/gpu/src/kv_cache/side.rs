@@ -36,7 +36,7 @@ impl PagedCache {
         let width = x.len() / n;
         assert_eq!([x.len(), rest.map_or(0, Words::len)], [n * width, n * (dim - width)]);
         let piece = if self.shape.precision == KvPrecision::Q8 { dim.next_multiple_of(PIECE) } else { PIECE };
-        // SAFETY: the caller has checked that the pages of spans are pages of this cache.
+        // SAFETY: the caller has checked that the spans' pages are within this cache.
         unsafe {
             launch!(
                 side::store_rows::StoreRows,
@@ -56,7 +56,7 @@ impl PagedCache {
         }
     }
 
-    /// Pools each group that `spans` complete into one row. Returns the rows and their shape.
+    /// Pools each group whose last position is in `spans` into one row. Returns the rows and their shape.
     pub(crate) fn pool<R: Runtime>(
         &self,
         queue: &Queue<R>,
@@ -144,7 +144,7 @@ impl PagedCache {
         chosen
     }
 
-    /// `a` plus `b` plus the activated convolution of the stored rows.
+    /// `a + (b + silu(c))`, where `c` is the convolution of the stored rows with `weights`.
     pub(crate) fn add_convolution<R: Runtime>(
         &self,
         queue: &Queue<R>,

@@ -6,7 +6,7 @@ use ash::{Entry, Instance, vk};
 
 use crate::hardware::DeviceMemory;
 
-/// An instance that lives as long as the process, and the loader that it needs.
+/// A Vulkan instance that lives as long as the process. The loader is kept alive with it.
 fn instance() -> Option<&'static Instance> {
     static INSTANCE: OnceLock<Option<(Instance, Entry)>> = OnceLock::new();
     let create = || {
@@ -26,7 +26,7 @@ struct Listed {
     handle: vk::PhysicalDevice,
     name: String,
     shares_host_memory: bool,
-    /// It supports Vulkan 1.1 and the extension.
+    /// Whether the device supports Vulkan 1.1 and `VK_EXT_memory_budget`.
     has_budget: bool,
 }
 
@@ -61,8 +61,9 @@ fn devices() -> &'static [Listed] {
     })
 }
 
-/// The largest device-local heap of the device called `name`, skipping `same_name_index` earlier devices with that
-/// name. Indices cannot be used, because wgpu hides some devices. Without the extension, the whole heap counts as free.
+/// The memory in the largest device-local heap of the device called `name`, skipping `same_name_index` earlier devices
+/// with that name. Device indices cannot be used, because wgpu hides some devices. Without `VK_EXT_memory_budget`, the
+/// whole heap counts as free.
 pub(super) fn memory(name: &str, same_name_index: usize) -> Option<DeviceMemory> {
     let instance = instance()?;
     let device = devices().iter().filter(|device| device.name == name).nth(same_name_index)?;

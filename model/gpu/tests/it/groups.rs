@@ -117,7 +117,7 @@ struct Layer {
 }
 
 impl Layer {
-    /// The outputs of `batches`, each with or without a list of groups.
+    /// The outputs of `batches`. Each batch's flag says whether it passes a list of chosen groups.
     fn run(self, kernels: &mut dyn DynKernels, batches: &[(&[Span<'_>], bool)]) -> Vec<Vec<f32>> {
         let Self { shape: main @ CacheShape { heads, head_dim, .. }, window, ratio, count } = self;
         let (cache, sinks) = (filled(kernels, main), vector(kernels, heads, 1));
@@ -162,7 +162,7 @@ impl Layer {
 #[test]
 fn attention_over_groups_matches_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
-    // Lists of more than one run. The windows of the last rows begin in different runs.
+    // The lists are longer than one run, and the last rows' windows begin in different runs.
     Layer { shape: shape(774, 3, 24, Q8), window: Some(5), ratio: 2, count: 257 }.compare(&mut *kernels);
     let shape = CacheShape { kv_heads: 2, ..shape(300, 24, 16, F32) };
     Layer { shape, window: None, ratio: 4, count: 64 }.compare(&mut *kernels);
@@ -175,7 +175,7 @@ fn attention_over_groups_matches_the_cpu_at_full_size() {
     // DeepSeek-V4-Flash, and Qwen3.8-Flash-Next.
     let layer = Layer { shape: shape(2100, 64, 512, F16), window: Some(128), ratio: 4, count: 512 };
     layer.compare(&mut *kernels);
-    // The partial results of so many rows exceed the scratch buffer, so the last rows take a second round.
+    // The partial results of so many rows exceed the scratch buffer, so the last rows are computed in a second chunk.
     let (first, last) = ([span(0, 1); 171], [span(2099, 1)]);
     let found = layer.run(&mut *kernels, &[(&[&first[..], &last].concat(), true), (&last, true)]);
     check(&found[0][first.len() * 64 * 512..], &found[1], "a row of the second round");

@@ -46,12 +46,13 @@ pub fn exact(values: &[f32], dtype: DType, rows: usize) -> Weight {
 fn fuses(kernels: &mut dyn DynKernels) -> bool {
     let e = 1.0 + f32::EPSILON;
     let (mut w, mut x) = ([0.0; 17], [0.0; 17]);
-    // The same partial sum: first -(e * e), rounded, then e * e.
+    // Columns 0 and 16 share a partial sum, which gets the rounded `-(e * e)` and then `e * e`. Only a fused
+    // multiply-add leaves a remainder.
     (w[0], x[0], w[16], x[16]) = (-(e * e), 1.0, e, e);
     linear(kernels, &x, &exact(&w, DType::F32, 1)) != [0.0]
 }
 
-/// The documented operations, with multiply-adds that are fused or not.
+/// The reference for the documented order of operations, with fused or unfused multiply-adds.
 #[derive(Clone, Copy)]
 struct Order {
     fused: bool,
@@ -196,7 +197,7 @@ fn experts_in_more_slabs_than_a_launch_binds_have_the_same_bits() {
     let Some((mut together, mut scattered)) = gpu_with(TensorCores::Off).zip(gpu_with(TensorCores::Off)) else {
         return;
     };
-    // Beyond what is reserved, each matrix of this size gets a slab of its own.
+    // After an empty reservation, each matrix of this size gets its own slab.
     scattered.reserve(0);
     let mut rng = rng(12);
     let (plans, x) = (
@@ -289,7 +290,7 @@ pub fn distance(found: &[f32], expected: &[f32]) -> f32 {
 fn experts_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(4);
-    // A width that is no multiple of a group, which only exact matrices may have.
+    // The hidden width is not a multiple of the group size, so `down` must be exact.
     let odd = Gated {
         gate: weight(Precision::Exact, 50, 64, &mut rng),
         up: weight(Precision::Q4, 50, 64, &mut rng),
@@ -382,7 +383,7 @@ fn fused_norm_quantization_matches_a_separate_launch() {
     check(&found, &linear(&mut *kernels, &normed, &weight), "a product");
 }
 
-/// Attention of the last rows of sessions `(past, rows)` on pages of this size, all in one batch.
+/// Attention of the last rows of the `sessions`, given as `(past, rows)`, in one batch over a cache of this `shape`.
 fn attend(
     kernels: &mut dyn DynKernels,
     shape: CacheShape,
@@ -481,7 +482,7 @@ fn uploaded_weights_download_unchanged() {
     let mut rng = rng(10);
     let values: Vec<f32> = (0..21 * 50).map(|_| rng.random_range(-0.3f32..0.3)).collect();
     let mut weights: Vec<Weight> = Precision::ALL.map(|precision| weight(precision, 37, 96, &mut rng)).into();
-    // Rows that the device pads.
+    // Rows of 50 columns are padded on the device.
     weights.extend([DType::BF16, DType::F16, DType::F32].map(|dtype| exact(&values, dtype, 21)));
     for expected in &weights {
         let expert = kernels.expert(Gated { gate: expected.clone(), up: expected.clone(), down: expected.clone() });

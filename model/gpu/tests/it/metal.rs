@@ -1,4 +1,4 @@
-//! The translation of every kernel to Metal's shading language by naga, as wgpu does it on a Mac.
+//! Checks that naga translates every kernel to the Metal Shading Language, as wgpu does on a Mac.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -12,7 +12,7 @@ use naga::{
     valid::{ValidationFlags, Validator},
 };
 
-/// Limits of Apple's GPUs. wgpu takes one of the 31 buffers.
+/// Limits of Apple's GPUs. They allow 31 buffers, of which wgpu uses one.
 const SHARED_BYTES_MAX: u32 = 32 << 10;
 const BUFFERS_MAX: usize = 30;
 

@@ -45,7 +45,7 @@ fn delta_net(
     let decay = rates.iter().map(|rate| -rate.abs() / 20.0).collect();
     let vectors = [convolution, decay, step_bias, norm].map(|values| kernels.vector(values));
     let widths = [shape.channels(), heads * shape.value_dim, heads, heads];
-    // Nothing may depend on what a slot held before it is written.
+    // Fill all slots with NaN first: no result may depend on a slot's contents before it is written.
     let poison = widths.map(|width| kernels.upload(vec![f32::NAN; 4 * width], width));
     let all = [0, 1, 2, 3].map(|slot| StateSpan::new(1, None, slot));
     kernels.delta_net(&mut pool, 1, &all, poison, DeltaNet::new(vectors.each_ref(), 1e-6, tiled));
@@ -70,7 +70,7 @@ fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
         vec![span(0, 2, None, 1)],
         // Shorter than the convolution window, so rows of the old window are carried over.
         vec![span(2, 1, Some(1), 2)],
-        // Two spans read one slot, beside a new sequence.
+        // Two spans read the same slot, in one batch with a new sequence.
         vec![span(3, 4, Some(2), 0), span(0, 1, None, 3), span(3, 9, Some(2), 1)],
         vec![span(7, 5, Some(0), 3), span(3, 1, Some(2), 1)],
     ];

@@ -1,4 +1,4 @@
-//! Routers on the device, and how their results reach the host.
+//! Tests on-device routing, and the download of its results.
 
 use coel_kernels::{
     Gated,
@@ -15,9 +15,9 @@ use crate::{
 #[test]
 fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
     let Some(mut kernels) = gpu() else { return };
-    // Three groups of three. With the selection bias, every value that experts are chosen by is negative.
+    // Three groups of three experts. The selection bias makes every selection score negative.
     let scores: [[f32; 9]; 3] = [
-        // The best expert's group loses on its sum, and the bias lifts the second group above the third.
+        // The first group has the best expert but a low sum. The bias lifts the second group above the third.
         [0.9, 0.1, 0.1, 0.6, 0.1, 0.2, 0.6, 0.5, 0.5],
         [0.1, 0.8, 0.7, 0.1, 0.1, 0.1, 0.6, 0.6, 0.6],
         // Ties go to the lower group, and to the lower expert.
@@ -26,7 +26,7 @@ fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
     let expected = [[3, 5], [1, 2], [0, 1]];
     let mut selection_bias = vec![-2.0; 9];
     selection_bias[5] += 0.4;
-    // The router's matrix is the identity, and its bias is one.
+    // The router's matrix is the identity, and its logit bias is 1.
     let logits = scores.as_flattened().iter().map(|score| (score / (1.0 - score)).ln() - 1.0);
     let identity: Vec<f32> = (0..81).map(|index| f32::from(index % 10 == 0)).collect();
     let (x, matrix) = (kernels.upload(logits.collect(), 9), kernels.matrix(exact(&identity, DType::F32, 9)));
@@ -98,7 +98,7 @@ fn sqrt_softplus_weights_top_k_or_given_experts() {
 #[test]
 fn many_buffers_are_joined_and_read_in_their_order() {
     let Some(mut kernels) = gpu() else { return };
-    // Two are too large to be joined for a read, and the others take two launches.
+    // Two buffers are too large to be joined for a read. Joining the other ten takes two launches.
     let (counts, mut numbers) = ([1, 7000, 2, 100, 1, 5, 6000, 3, 90, 1, 4, 2], (0..).map(|number: u32| number as f32));
     let values = counts.map(|rows: usize| Vec::from_iter(numbers.by_ref().take(3 * rows)));
     let parts = values.clone().map(|values| kernels.upload(values, 3));

@@ -1,4 +1,4 @@
-//! The burn executor's matmul.
+//! Tests the burn executor's matmul.
 
 use burn::tensor::DType;
 use burn_cubecl::{CubeRuntime, tensor::CubeTensor};
@@ -10,7 +10,7 @@ use crate::{device::vulkan_device, support::rng};
 
 fn check_shapes<R: CubeRuntime>(device: &R::Device) {
     let (client, mut rng) = (R::client(device), rng(30));
-    // Sums of these integers are exact in f32, in any order. TF32 would round those of the left operand.
+    // Sums of these integers are exact in f32, in any order. TF32 would round the left operand's values.
     let mut operand = |mut shape: [usize; 4], transposed: bool, most: i16| {
         let values =
             Vec::from_iter((0..shape.iter().product::<usize>()).map(|_| f32::from(rng.random_range(-most..=most))));
