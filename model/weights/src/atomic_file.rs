@@ -36,7 +36,7 @@ impl TemporaryFile {
         self.file.as_mut().expect("open until it is kept")
     }
 
-    /// BLAKE3 of what was written so far, in hexadecimal.
+    /// The BLAKE3 hash of the bytes written so far, in hexadecimal.
     pub(crate) fn checksum(&self) -> String {
         self.hasher.finalize().to_string()
     }

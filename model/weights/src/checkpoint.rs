@@ -80,9 +80,9 @@ impl Checkpoint {
         }
     }
 
-    /// Like [`open`](Self::open), but reads no weights, so they need not be downloaded yet. The caller must compare the
-    /// tensors of [`copied_head`](Self::copied_head). For a GGUF file, the [small ranges](gguf::Header::small_ranges)
-    /// are read too.
+    /// Like [`open`](Self::open), but reads no weights, so they need not be downloaded yet. The caller must check that
+    /// the two tensors of [`copied_head`](Self::copied_head) are equal. For a GGUF file, the [small
+    /// ranges](gguf::Header::small_ranges) are read too.
     pub fn open_headers(dir: &Path) -> Result<Self, LoadError> {
         let dir = &hub_cache::checkpoint(folder_of(dir));
         if let Some(file) = gguf_file(dir)? {
@@ -188,7 +188,7 @@ impl Checkpoint {
         self.spec.config()
     }
 
-    /// All tensors, in place.
+    /// All tensors, memory-mapped.
     pub fn tensors(&self) -> &Tensors {
         &self.tensors
     }
@@ -198,7 +198,7 @@ impl Checkpoint {
         &self.weight_files
     }
 
-    /// The trunk's tensors and any n-gram tables, in place.
+    /// The trunk's tensors and any n-gram tables, without copying.
     pub fn trunk(&self) -> Tensors {
         let specs: Vec<_> = self.trunk_and_tables().collect();
         self.tensors.select(specs.iter().map(|spec| spec.name.as_str()))
@@ -208,14 +208,14 @@ impl Checkpoint {
         layout::trunk_tensors(&self.spec).into_iter().chain(layout::table_parts(&self.spec).map(|(_, shard)| shard))
     }
 
-    /// One expert's tensors, in place; empty for an expert the model does not have.
+    /// One expert's tensors, without copying; empty for an expert the model does not have.
     pub fn expert(&self, id: ExpertId) -> Tensors {
         let specs = layout::expert_tensors(&self.spec, id);
         self.tensors.select(specs.iter().map(|spec| spec.name.as_str()))
     }
 
-    /// The files other than weights, as (name, path): `config.json` and those of the tokenizer's files that exist.
-    /// A GGUF file has none: [`read_files`](Self::read_files) works for every source.
+    /// The files other than weights, as (name, path): `config.json` and any tokenizer files. Empty for a GGUF file;
+    /// [`read_files`](Self::read_files) works for every source.
     pub fn files(&self) -> Vec<(String, PathBuf)> {
         if self.is_gguf() { Vec::new() } else { files_beside(&self.dir) }
     }
@@ -248,7 +248,8 @@ impl Checkpoint {
     /// encoding, Q8_0 or Q4_0, or `None` to keep its floats.
     ///
     /// # Errors
-    /// A sentence that names what this converter lacks. It handles plain layers, unscaled RoPE and byte-level BPE.
+    /// A message that names the unsupported feature. The converter handles only plain layers, unscaled RoPE and
+    /// byte-level BPE.
     #[doc(hidden)]
     pub fn to_gguf(&self, choose: impl Fn(&str, &[usize]) -> Option<Encoding>) -> Result<gguf::Writer, String> {
         let files = self.read_files().map_err(|error| error.to_string())?;
@@ -266,7 +267,7 @@ impl Checkpoint {
         LoadError::Untied { file: file(self.copied_head.as_ref()), other: file(self.tensors.get(layout::EMBED)) }
     }
 
-    /// Checks that the tensors are those the configuration implies, each in its shape.
+    /// Checks that the tensors are exactly those that the configuration implies, with the right shapes.
     fn check_complete(&self) -> Result<(), LoadError> {
         for (whole, mut pieces) in layout::published_fused(&self.spec) {
             if pieces.next().is_some_and(|first| self.tensors.get(&first.name).is_none()) {
@@ -395,8 +396,8 @@ pub(crate) fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
 }
 
 /// The names of the weight files: the index's shards in name order, or the single file. `is_there` tests whether a file
-/// exists; the shards may be missing. If there is both a single file and an index, the index is used only if all its
-/// shards exist, and is otherwise taken to be stale.
+/// exists. The returned shards need not exist. If there is both a single file and an index, the index is used only if
+/// all its shards exist, and is otherwise considered stale.
 ///
 /// # Errors
 /// [`LoadError`] if the folder is not a checkpoint, or the index names a file outside it.

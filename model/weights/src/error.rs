@@ -78,7 +78,7 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    /// A fault in the content of `file` that no other variant describes.
+    /// An error in the content of `file` that no other variant describes.
     pub(crate) fn invalid(file: &str, why: impl Into<String>) -> Self {
         Self::Io { file: file.to_owned(), source: std::io::Error::new(std::io::ErrorKind::InvalidData, why.into()) }
     }

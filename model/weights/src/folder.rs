@@ -99,7 +99,7 @@ impl ModelFolder {
         }
     }
 
-    /// One expert's tensors at `precision`; none for an expert the model does not have.
+    /// One expert's tensors at `precision`; empty for an expert the model does not have.
     pub fn expert(&self, id: ExpertId, precision: Precision) -> Result<Tensors, LoadError> {
         match self {
             Self::Checkpoint(checkpoint) => checkpoint.expert(id).sliced(precision),

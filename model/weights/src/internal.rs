@@ -29,14 +29,14 @@ pub fn is_wrapped(spec: &ModelSpec) -> bool {
     spec.is_wrapped
 }
 
-/// The name under which an exported checkpoint has the tensor that a part calls `name`.
+/// Maps a tensor's `name` in a part to its name in an exported checkpoint.
 pub fn exported_name(spec: &ModelSpec, name: &str) -> String {
     let family = spec.family();
     let is_as_published = !spec.is_gguf() && spec.is_wrapped == family.is_multimodal();
     family.spelling().export.filter(|_| is_as_published).map_or_else(|| name.to_owned(), |export| export(name))
 }
 
-/// The small tensors that [`check_hash_constants`] reads. They are in no part.
+/// The small tensors that [`check_hash_constants`] reads. They do not belong to any part.
 pub fn hash_constants(checkpoint: &Checkpoint) -> &Tensors {
     &checkpoint.hash_constants
 }

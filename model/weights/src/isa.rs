@@ -80,8 +80,8 @@ impl Isa {
         self.0
     }
 
-    /// Whether this is the best set of a machine that also has AVX-512 F and BW, as Skylake servers do. Kernels may
-    /// then use 512-bit vectors without VNNI.
+    /// Whether this is AVX2 on a machine that has AVX-512 F and BW but no better set, such as a Skylake server. Kernels
+    /// may then use 512-bit vectors without VNNI.
     #[cfg(target_arch = "x86_64")]
     #[inline]
     pub fn has_avx512_without_vnni(self) -> bool {

@@ -113,7 +113,7 @@ impl LayerWeights {
     }
 }
 
-/// The weight of the model's final norm, as a factor.
+/// The weight of the model's final norm, with any stored offset from 1 already applied.
 ///
 /// # Errors
 /// [`LoadError`] if it is missing or has the wrong shape or type.

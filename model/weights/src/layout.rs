@@ -4,8 +4,8 @@
 //! derives from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a
 //! model belongs to exactly one part, and [`experts`] lists exactly the experts that exist.
 //!
-//! Tensors are listed as checkpoints store them. The functions that name a layer's or an expert's tensors from a
-//! [`ModelConfig`] are right only for what it describes; use those that take a [`ModelSpec`] for any family.
+//! Tensors are listed as checkpoints store them. The functions that take a [`ModelConfig`] are correct only for the
+//! families that it fully describes. Those that take a [`ModelSpec`] work for any family.
 
 pub(crate) mod head;
 mod layer;
@@ -126,8 +126,8 @@ pub(crate) fn is_buffer(name: &str) -> bool {
     name.split('.').any(|part| part == "rotary_emb")
 }
 
-/// The name that the layout has for a tensor of a checkpoint; `None` for one that is not part of the text model. Those
-/// are vision and audio encoders and the layers for multi-token prediction.
+/// Maps a checkpoint's tensor name to the layout's. `None` for a tensor that is not part of the text model, such as
+/// those of vision and audio encoders and of multi-token prediction layers.
 pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     const OTHER_MODELS: [&str; 8] = [
         "mtp",
@@ -244,7 +244,7 @@ pub fn trunk_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
 }
 
 /// The tensors of one routed expert: its matrices, then their biases if it has any. The matrices are gate, up and down,
-/// except in the safetensors of gpt-oss and Qwen3-VL, where gate and up are one.
+/// except in the safetensors of gpt-oss and Qwen3-VL, where gate and up are fused.
 pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
     let (config, layer) = (spec.config(), usize::from(id.layer));
     let (names, d, width) =

@@ -40,7 +40,7 @@ impl DType {
     }
 
     /// Converts `bytes` (a whole number of elements) to f32, exactly. `out` holds one value per element.
-    // Always inlined, so that a kernel compiled for a wider instruction set widens with it.
+    // Always inlined, so that the conversion is compiled for the calling kernel's instruction set.
     #[inline(always)]
     pub fn widen(self, bytes: &[u8], out: &mut [f32]) {
         debug_assert_eq!(bytes.len(), out.len() * self.size());

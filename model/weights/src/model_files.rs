@@ -31,8 +31,8 @@ pub const EXTRA_FILES: [&str; 3] = ["special_tokens_map.json", "added_tokens.jso
 /// The subfolder with named chat templates, each in `NAME.jinja`.
 pub const TEMPLATE_DIR: &str = "additional_chat_templates";
 
-/// Whether `name`, relative to the checkpoint's folder, is read but is not part of the model's id. Such a name never
-/// leads out of the folder.
+/// Whether `name`, relative to the checkpoint's folder, is read but is not part of the model's id. An accepted name
+/// never points outside the folder.
 pub fn is_extra(name: &str) -> bool {
     EXTRA_FILES.contains(&name) || template_name(name).is_some()
 }

@@ -20,7 +20,7 @@ const EMBEDDING_NORM: &str = "model.enorm.weight";
 const HIDDEN_NORM: &str = "model.hnorm.weight";
 const PROJECTION: &str = "model.eh_proj.weight";
 
-/// The tensors around the MTP layer, each with four names: coel's, DeepSeek's and GLM's, Qwen's, and GGUF's.
+/// The MTP tensors outside its decoder layer. Each has four names: in coel, in DeepSeek and GLM, in Qwen, and in GGUF.
 const NAMES: [[&str; 4]; 4] = [
     [PROJECTION, "eh_proj.weight", "fc.weight", "nextn.eh_proj.weight"],
     [EMBEDDING_NORM, "enorm.weight", "pre_fc_norm_embedding.weight", "nextn.enorm.weight"],
@@ -33,7 +33,7 @@ const NAMES: [[&str; 4]; 4] = [
 pub struct MtpSpec {
     /// The model with the layer appended. Its [`config`](ModelSpec::config) does not count the layer.
     pub extended: ModelSpec,
-    /// The layer's index in it.
+    /// The layer's index in `extended`.
     pub layer: usize,
 }
 
@@ -54,7 +54,7 @@ impl MtpSpec {
         Ok((norms, tensors.weight(PROJECTION, [d, 2 * d])?))
     }
 
-    /// The tensors around the layer with their GGUF names, the projection first.
+    /// The tensors of [`NAMES`] with their GGUF names, the projection first.
     pub(crate) fn outer_tensors(&self) -> [(String, TensorSpec); 4] {
         let d = self.extended.config().hidden_size;
         NAMES.map(|[name, .., gguf]| {
@@ -73,14 +73,15 @@ impl MtpSpec {
     pub(crate) fn canonical(&self, stored: &str) -> Option<String> {
         let (own, inner) = (format!("layers.{}.", self.layer), stored.strip_prefix("model.").unwrap_or(stored));
         let rest = [own.as_str(), "mtp.layers.0.", "mtp."].into_iter().find_map(|prefix| inner.strip_prefix(prefix))?;
-        // The scales of an FP8 matrix have its name and a suffix.
+        // Match by prefix, because an FP8 matrix's scales have the matrix's name plus a suffix.
         let outer = NAMES.iter().find_map(|[name, deepseek, qwen, _]| {
             Some(format!("{name}{}", rest.strip_prefix(deepseek).or(rest.strip_prefix(qwen))?))
         });
         Some(outer.unwrap_or_else(|| format!("model.{own}{rest}")))
     }
 
-    /// Checks the layer's tensors from each shard of a checkpoint. Copies of the embeddings and the head are left out.
+    /// Merges the layer's tensors from all shards of a checkpoint and validates them. Copies of the embeddings and the
+    /// head are left out.
     pub(crate) fn gather(&self, shards: Vec<Result<Tensors, LoadError>>) -> Result<Option<Tensors>, LoadError> {
         let mut tensors = Tensors::merge(shards.into_iter().collect::<Result<Vec<_>, _>>()?)?;
         if tensors.get(PROJECTION).is_none() {

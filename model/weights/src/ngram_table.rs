@@ -41,7 +41,7 @@ impl NgramTable {
         let (mut files, mut shards) = (BTreeMap::new(), Vec::new());
         for TensorSpec { name, shape } in table_shards(spec, layer) {
             let view = tensors.get(&name).ok_or_else(|| tensors.missing(&name))?;
-            // The other packings are copied when they become a matrix.
+            // Other packings are refused, because building their matrix would copy the whole shard.
             if !matches!(tensors.packing(&name), None | Some(Packing::Fp8 | Packing::Blocks(_))) {
                 return Err(tensors.wrong_type(&name, view, "floats, FP8 and ggml's types in an n-gram table"));
             }

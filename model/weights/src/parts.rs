@@ -205,7 +205,7 @@ impl<'a> Entry<'a> {
 
 /// The header of a safetensors file with these tensors one after the other, padded to [`ALIGNMENT`]. `metadata` is a
 /// JSON object.
-// Written by hand: the bytes are hashed, so their order must not depend on a JSON library.
+// Serialized without a JSON library, because the bytes are hashed and must not depend on its key order.
 pub fn frame(metadata: Option<&str>, entries: &[Entry<'_>]) -> Vec<u8> {
     let mut fields: Vec<String> = metadata.map(|metadata| format!("\"__metadata__\":{metadata}")).into_iter().collect();
     let mut start = 0;

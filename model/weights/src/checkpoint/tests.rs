@@ -1,4 +1,4 @@
-//! Checkpoints with lookup tables, 4-bit experts or an MTP layer, from their files to their blobs and back.
+//! Tests checkpoints with lookup tables, 4-bit experts or an MTP layer, including round trips through blobs.
 
 use serde_json::json;
 use tempfile::TempDir;
@@ -12,7 +12,7 @@ use crate::{
     slicing::{part_slices::write_part, quantized::ExactOnly, slice_checkpoint, widened_parts},
 };
 
-/// A checkpoint before it is written: type, shape and bytes by name.
+/// An in-memory checkpoint: its configuration, and each tensor's type, shape and bytes by name.
 struct Draft {
     config: Value,
     tensors: std::collections::BTreeMap<String, (&'static str, Vec<usize>, Vec<u8>)>,
@@ -33,7 +33,7 @@ impl Draft {
         Self { config, tensors: tensors.map(zeros).collect() }
     }
 
-    /// With heads of 11 and 13 rows of 32 values, in shards of 5 rows.
+    /// A model with an n-gram table. Its two heads have 11 and 13 rows of 32 values, stored in shards of 5 rows.
     fn with_ngrams() -> Self {
         Self::new(json!({"model_type": "qwen4_exp_text", "num_experts": 2, "shared_expert_intermediate_size": 32,
             "linear_num_key_heads": 1, "linear_num_value_heads": 1, "hc_lowrank": 32, "eos_token_id": 9,
@@ -60,7 +60,7 @@ impl Draft {
     }
 }
 
-/// The tensors as a peer has them, from the exact blob of each part.
+/// The tensors as a peer would load them, from the exact blob of each part.
 fn through_blobs(checkpoint: &Checkpoint) -> Tensors {
     let file = fs::read(&checkpoint.weight_files()[0]).unwrap();
     let of_part = |part: Part| {
@@ -92,7 +92,7 @@ fn check_table(draft: &Draft, value: fn(usize) -> f32) {
     }
 }
 
-/// The same from the base slice of each part.
+/// Like [`through_blobs`], but from the base slice of each part.
 fn through_slices(checkpoint: &Checkpoint) -> Tensors {
     let file = fs::read(&checkpoint.weight_files()[0]).unwrap();
     let of_part = |part: Part| {
@@ -190,8 +190,8 @@ fn unknown_experts_are_refused() {
     }
 }
 
-/// The first two rows of an expert's matrix of 4-bit codes `at % 15`, stored as `values` and `scales` with these
-/// suffixes.
+/// Stores an expert's matrix with the 4-bit codes `at % 15`, and returns its first two rows, decoded. `values` and
+/// `scales` start with each tensor's name suffix and type.
 fn nibbles(values: (&str, &'static str, usize), scales: (&str, &'static str, &[u8])) -> Result<Vec<f32>, LoadError> {
     let (mut draft, name) = (with_routes("I64", 8, [1, 2]), "model.layers.0.mlp.experts.1.w2.weight");
     draft.config["quantization_config"] = json!({"quant_method": "fp8"});

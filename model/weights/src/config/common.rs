@@ -1,6 +1,6 @@
 //! The keys of `config.json` that all families share, in current and older spellings.
 //!
-//! As in transformers, a missing key takes the family's [default](Defaults), and a family ignores the keys of others.
+//! As in transformers, a missing key takes the family's [default](Defaults), and a family ignores other families' keys.
 //! Everything in a [`Common`] is validated, so a family's file checks only the keys that it reads itself.
 
 use std::{borrow::Cow, ops::RangeInclusive};
@@ -46,7 +46,7 @@ pub(super) struct Common<'a> {
     /// The longest context, after rotary scaling.
     pub context: usize,
     pub rms_norm_eps: f32,
-    /// Attention without biases, norms or clipping, for a family to add its own.
+    /// Attention without biases, norms or clipping. A family adds those that it has.
     pub attention: Attention,
     pub tie_word_embeddings: bool,
     pub eos_token_id: Vec<u32>,
@@ -56,7 +56,7 @@ pub(super) struct Common<'a> {
 }
 
 impl<'a> Common<'a> {
-    /// Whether the keys are a `text_config`.
+    /// Whether the keys come from the `text_config` of a multimodal model.
     pub fn is_wrapped(&self) -> bool {
         matches!(self.json, Cow::Owned(_))
     }
@@ -103,7 +103,7 @@ impl<'a> Common<'a> {
         })
     }
 
-    /// Reads further keys of the same file.
+    /// Deserializes family-specific keys from the same JSON.
     pub fn keys<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         Ok(json::parse_text(&self.json)?)
     }
@@ -126,7 +126,7 @@ impl<'a> Common<'a> {
         size("intermediate_size", self.intermediate_size)
     }
 
-    /// Residual streams, whose `count` is the value of `field`.
+    /// Validates and builds the residual streams. `field` is the key that `count` came from.
     pub fn streams(&self, field: &'static str, count: usize, mixing: Mixing) -> Result<Streams, ConfigError> {
         within(field, count, 2..=Streams::COUNT_MAX, "it must be between 2 and 8")?;
         product(field, count, self.hidden_size)?;
@@ -140,13 +140,13 @@ impl<'a> Common<'a> {
     }
 }
 
-/// The `text_config` of a multimodal model, with the keys of the whole model that apply to it.
+/// The `text_config` of a multimodal model, merged with the top-level keys that also apply to it.
 fn text_model(json: &str) -> Result<String, ConfigError> {
     let whole: Value = json::parse_text(json)?;
     let Value::Object(mut text) = whole["text_config"].clone() else {
         return Err(invalid("text_config", &whole["text_config"], "it must be an object"));
     };
-    // N-gram embeddings use the text model's own end token.
+    // N-gram embeddings use the text model's own EOS token, which the top-level one overwrites below.
     text.insert("text_eos_token_id".into(), whole["text_config"]["eos_token_id"].clone());
     let storage = ["dtype", "torch_dtype", "quantization_config", "gguf", "transformers_version"];
     for key in ["tie_word_embeddings", "eos_token_id"].into_iter().chain(storage) {
@@ -168,7 +168,7 @@ pub(super) fn size(field: &'static str, value: usize) -> Result<usize, ConfigErr
     within(field, value, 1..=SIZE_MAX, "it must be between 1 and 2^24")
 }
 
-/// Checks that the value of a key is in `range`, which `why` states.
+/// Checks that the value of a key is in `range`. `why` describes the range in the error.
 pub(super) fn within(
     field: &'static str,
     value: usize,
@@ -178,7 +178,7 @@ pub(super) fn within(
     if range.contains(&value) { Ok(value) } else { Err(invalid(field, value, why)) }
 }
 
-/// Checks the number of values of a head that are rotated.
+/// Checks the number of rotated values per head.
 pub(super) fn rotated(field: &'static str, width: usize, head_dim: usize) -> Result<usize, ConfigError> {
     match (2..=head_dim).contains(&width) && width.is_multiple_of(2) {
         true => Ok(width),
@@ -256,8 +256,8 @@ impl Raw {
             None if hidden_size.is_multiple_of(heads) => hidden_size / heads,
             None => return Err(invalid("num_attention_heads", heads, "without head_dim it must divide hidden_size")),
         };
-        // If the default does not divide the query heads, transformers cannot load the model. Assume one KV head per
-        // query head.
+        // If the default KV head count does not divide the query heads, transformers cannot load the model. Assume one
+        // KV head per query head in that case.
         let usual = default.num_key_value_heads.filter(|kv_heads| heads.is_multiple_of(*kv_heads));
         let kv_heads = size("num_key_value_heads", self.num_key_value_heads.unwrap_or(usual).unwrap_or(heads))?;
         if !heads.is_multiple_of(kv_heads) {
@@ -301,7 +301,7 @@ impl Raw {
         }
     }
 
-    /// The rotary embedding of all layers; a placeholder in a family that has one for each layer type.
+    /// The rotary embedding of all layers. For a family with one per layer type, this is only a placeholder.
     fn rotary(&self, family: Family, max_position_embeddings: usize) -> Result<Rotary, ConfigError> {
         let context = self.rope_context(family, max_position_embeddings);
         let unscaled = RotaryScaling::Standard(RopeScaling::None);

@@ -56,12 +56,12 @@ impl Pool {
 /// | [`Attention`](super::Attention) | `IndexQueryNorm((IndexQuery x)[h])` | 1 |
 /// | [`CompressedAttention`] | `(IndexQuery r)[h]` | `IndexWeights x / sqrt(heads)` |
 ///
-/// `rotate` is the mixer's own rotation, of as many values as in its heads.
+/// `rotate` is the mixer's own RoPE, applied to the same number of values as in the mixer's heads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Indexer {
     pub heads: usize,
-    /// Produces `key[e]`. Its width is that of a query head.
+    /// The pool that produces `key[e]`. Its width equals that of a query head.
     pub keys: Pool,
     /// Counted in blocks.
     pub top_k: usize,
@@ -94,13 +94,13 @@ pub struct CompressedAttention {
     pub output_groups: usize,
     /// Outputs of `OutputDown` for each group.
     pub output_rank: usize,
-    /// Tokens whose own rows are attended to, the current one included.
+    /// The sliding window in tokens, including the current one.
     pub window: usize,
-    /// Its width is `head_dim`. `None` if the layer has only the window.
+    /// The pool of attended entries, whose width is `head_dim`. `None` if the layer has only the window.
     pub pool: Option<Pool>,
-    /// It has the blocks of `pool`. `None` if all entries are attended to.
+    /// Chooses among the blocks of `pool`. `None` if all entries are attended to.
     pub indexer: Option<Indexer>,
-    /// Its magnitude is 1.
+    /// Its [`magnitude`](Rotary::magnitude) is always 1.
     pub rotary: Rotary,
 }
 

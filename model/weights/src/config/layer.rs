@@ -11,8 +11,8 @@ use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Rota
 /// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a
 /// norm is `rms(v) * weight`.
 ///
-/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] one after the other. That
-/// is also what crosses the boundary of a range of layers.
+/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] concatenated. The same
+/// residual passes between pipeline stages.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct LayerSpec {
@@ -20,7 +20,7 @@ pub struct LayerSpec {
     pub mixer: Mixer,
     pub feed_forward: FeedForward,
     pub cache: CacheKind,
-    /// Of the dense block, the shared expert and the routed experts alike.
+    /// The activation of the dense block, the shared expert and the routed experts.
     pub activation: Activation,
     /// Whether the layer ends with `x *= LayerScale[0]`, after both blocks have been added.
     pub scaled: bool,
@@ -87,7 +87,7 @@ impl LayerSpec {
         }
     }
 
-    /// The attended pool, then the indexer's, each if present.
+    /// The pool that compressed attention attends to, then the indexer's pool, each if present.
     pub fn pools(&self) -> impl Iterator<Item = Pool> + use<> {
         let attended = self.compressed().and_then(|compressed| compressed.pool);
         attended.into_iter().chain(self.indexer().map(|indexer| indexer.keys))
@@ -196,8 +196,8 @@ pub struct Attention {
     /// Whether the heads' output is multiplied, value by value, by `sigmoid(AttentionGate x)` before the output
     /// projection. `x` is the normed input from which queries are projected.
     pub output_gate: bool,
-    /// Whether the softmax of head `h` has one more logit, `Sinks[h]`, whose value row is zero. It is not scaled as
-    /// scores are.
+    /// Whether the softmax of head `h` has one more logit, `Sinks[h]`, whose value row is zero. Unlike the scores, it
+    /// is not scaled.
     pub sinks: bool,
     /// Whether each value head is replaced by its `rms`, without a weight, before it is cached.
     pub value_norm: bool,
@@ -267,7 +267,7 @@ pub struct LatentAttention {
     pub rope_dim: usize,
     /// Values of a head's output.
     pub value_dim: usize,
-    /// The epsilon of `QueryNorm` and `LatentNorm`, which is not the layer's.
+    /// The epsilon of `QueryNorm` and `LatentNorm`, which may differ from the layer's.
     pub norm_eps: f32,
     /// Multiplies scores. It includes YaRN's `mscale_all_dim`.
     pub score_scale: f32,
@@ -367,7 +367,8 @@ impl DeltaNet {
     }
 }
 
-/// The block that transforms each token by itself. Dense blocks and experts compute `down(activation(gate(x), up(x)))`.
+/// The block that transforms each token independently. Dense blocks and experts compute `down(activation(gate(x),
+/// up(x)))`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum FeedForward {
@@ -411,9 +412,9 @@ pub enum Shared {
     Gated,
     /// `routed(n) + shared(n)`.
     Added,
-    /// Two branches with norms of their own: `SharedOutputNorm(shared(n)) + RoutedOutputNorm(routed(RoutedNorm(x)))`.
-    /// The router reads `RouterNorm(x)`, not the experts' input. The routed sum is normed, so its absolute size says
-    /// nothing about the precision that it needs.
+    /// Two branches with their own norms: `SharedOutputNorm(shared(n)) + RoutedOutputNorm(routed(RoutedNorm(x)))`. The
+    /// router reads `RouterNorm(x)`, not the experts' input. The routed sum is normed, so it needs the same relative
+    /// precision however small it is.
     Normed,
 }
 
@@ -442,8 +443,8 @@ pub struct Router {
     pub scale: f32,
     /// Whether the layer has `ExpertScales`.
     pub expert_scales: bool,
-    /// Whether `chosen` is the token's row of `TokenExperts`, whatever the scores. The layer then has no
-    /// `SelectionBias`. The weights of an expert that the row repeats add up.
+    /// Hash routing: `chosen` is the token's row of `TokenExperts`, regardless of the scores. The layer then has no
+    /// `SelectionBias`. If the row lists an expert more than once, its weights are added.
     pub hashed: bool,
 }
 
@@ -482,7 +483,7 @@ pub enum Scoring {
 #[non_exhaustive]
 pub struct Groups {
     pub count: usize,
-    /// Less than `count`; that many groups hold at least `top_k` experts.
+    /// Less than `count`. The kept groups hold at least `top_k` experts in total.
     pub kept: usize,
 }
 
@@ -496,8 +497,8 @@ pub enum CacheKind {
     Window(usize),
     /// One row of [`LatentAttention::row_width`] values for every token, paged like `Full`.
     Latent,
-    /// [`LayerSpec::state_per_sequence`] values, whatever the length. Unlike pages, they cannot be truncated to an
-    /// earlier position.
+    /// [`LayerSpec::state_per_sequence`] values, regardless of the sequence length. Unlike pages, this state cannot be
+    /// truncated to an earlier position.
     Recurrent,
 }
 

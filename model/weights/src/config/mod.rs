@@ -3,9 +3,9 @@
 //! [`ModelSpec`] is the full description of a model, with a [`LayerSpec`] per layer; each file in `families` builds one
 //! from its family's keys. [`ModelConfig`] is a flat view of it with the checkpoint's field names.
 //!
-//! Unsupported features are rejected by name, because a model that is computed wrongly just looks like a bad model.
-//! Invariant: the decoder can run every parsed `ModelSpec`, all sizes in its layer specs are positive, and the product
-//! of two sizes does not overflow.
+//! Unsupported features are rejected with an error that names them, because a wrongly computed model would just look
+//! like a bad model. Invariant: the decoder can run every parsed `ModelSpec`, all sizes in its layer specs are
+//! positive, and the product of two sizes does not overflow.
 
 mod common;
 mod compressed;
@@ -43,7 +43,7 @@ pub use streams::{Mixing, Streams};
 pub use crate::matrix::Activation;
 use crate::matrix::DType;
 
-/// Largest value accepted for a size in `config.json`: above every known model, and products of two fit u64.
+/// Largest value accepted for a size in `config.json`. It exceeds every known model, and a product of two fits in u64.
 const SIZE_MAX: usize = 1 << 24;
 
 /// The families that a [`ModelConfig`] fully describes. This list is closed: new families are added to [`Family`].
@@ -60,7 +60,7 @@ pub enum Architecture {
 }
 
 impl Architecture {
-    /// Their names in `config.json`.
+    /// The architectures' names in `config.json`.
     pub const NAMES: [&str; 4] =
         [Self::Qwen2Moe.name(), Self::Qwen3Moe.name(), Self::Mixtral.name(), Self::Olmoe.name()];
 
@@ -93,7 +93,7 @@ pub enum ConfigError {
     Invalid { field: &'static str, value: String, why: &'static str },
 }
 
-/// Shape and constants of a model, named as in the checkpoint (where families differ, as in Qwen's).
+/// Shape and constants of a model. Fields are named as in `config.json`, following Qwen where families differ.
 ///
 /// This fully describes the [`Architecture`]s. For any other [`Family`] it is a [view](ModelSpec::config) of the
 /// shapes.

@@ -26,7 +26,7 @@ struct Keys {
     split_ngram_parts: Option<usize>,
     seed: Option<i64>,
     text_eos_token_id: Option<Value>,
-    /// A GGUF file states the constants, and has no seed.
+    /// The hash constants, which a GGUF file stores instead of a seed.
     ngram_hash: Option<Hash>,
 }
 
@@ -40,7 +40,7 @@ struct Hash {
 }
 
 impl Common<'_> {
-    /// Gives n-gram embeddings to the layers that `ple_layer_ids` names. Their residual has `channels` values.
+    /// Adds n-gram embeddings to the layers listed in `ple_layer_ids`. `channels` is the width of their residual.
     pub fn add_ngrams(&self, layers: &mut [LayerSpec], channels: usize) -> Result<(), ConfigError> {
         let keys: Keys = self.keys()?;
         for (index, &id) in keys.ple_layer_ids.iter().flatten().enumerate() {
@@ -54,7 +54,7 @@ impl Common<'_> {
 }
 
 impl Keys {
-    /// The model's table number `index`.
+    /// The n-gram embeddings of the model's `index`th table.
     fn ngrams(&self, common: &Common, index: usize, channels: usize) -> Result<Ngrams, ConfigError> {
         let order = within("ngram_size", self.ngram_size.unwrap_or(3), 2..=8, "it must be between 2 and 8")?;
         let each = within("heads_per_ngram", self.heads_per_ngram.unwrap_or(8), 1..=32, "it must be between 1 and 32")?;
@@ -83,8 +83,8 @@ impl Keys {
         })
     }
 
-    /// The heads of all tables have consecutive primes as their sizes. Multipliers are odd, and small enough that a
-    /// token times one fits in 63 bits.
+    /// Derives the hash constants from the seed. Head sizes are consecutive primes, continuing from one table to the
+    /// next. Multipliers are odd, and small enough that their product with a token id fits in 63 bits.
     fn derive(&self, common: &Common, index: usize, order: usize, heads: usize) -> Result<Hash, ConfigError> {
         let base = self.ngram_vocab_size_base.unwrap_or(20_000_000);
         let base = within("ngram_vocab_size_base", base, 1..=1 << 28, "it must be between 1 and 2^28")? as u64;

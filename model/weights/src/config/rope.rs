@@ -31,8 +31,8 @@ pub struct Yarn {
     pub factor: f64,
     /// Scales queries and keys.
     pub attention_factor: f32,
-    /// Rotations within the original context above which a frequency is unscaled. Below `beta_slow`, it is fully
-    /// scaled.
+    /// A frequency with more than `beta_fast` rotations within the original context is unscaled. One with fewer than
+    /// `beta_slow` is fully scaled.
     pub beta_fast: f64,
     pub beta_slow: f64,
     pub original_max_position_embeddings: usize,

@@ -24,7 +24,7 @@ pub enum RotaryScaling {
     Llama3(Llama3),
     /// Each frequency is divided by its own positive number. GGUF files store Llama 3.1's scaling this way.
     Divisors(Arc<[f32]>),
-    /// Gemma 4's: the first `share` of the frequencies are divided by `factor`, and the rest are zero.
+    /// Gemma 4's scaling: the first `share` of the frequencies are divided by `factor`, and the rest are zero.
     Proportional {
         share: f64,
         factor: f32,

@@ -19,7 +19,7 @@ pub(super) struct ExpertDefaults {
     pub top_k: usize,
 }
 
-/// Which layers have experts, as `config.json` states it.
+/// The keys of `config.json` that select the layers with experts.
 pub(super) struct SparsePattern {
     pub mlp_only_layers: BTreeSet<usize>,
     pub decoder_sparse_step: usize,

@@ -39,7 +39,8 @@ pub struct ModelSpec {
     logit_softcap: Option<f32>,
     storage: Storage,
     source: Source,
-    /// It changes only the names in PEFT folders, so equality ignores it.
+    /// Whether the model is the `text_config` of a multimodal one. This affects only tensor names in PEFT adapters, so
+    /// equality ignores it.
     pub(crate) is_wrapped: bool,
 }
 
@@ -115,7 +116,7 @@ impl ModelSpec {
         self.multipliers
     }
 
-    /// If this is `cap`, the model's logits are `cap * tanh(logits / cap)`.
+    /// The soft cap on logits. With `Some(cap)`, the model's logits are `cap * tanh(logits / cap)`.
     pub fn logit_softcap(&self) -> Option<f32> {
         self.logit_softcap
     }
@@ -141,7 +142,7 @@ impl ModelSpec {
         self.storage.experts == ExpertForm::Separate
     }
 
-    /// The model followed by its MTP layer, which has the model's attention and feed-forward block.
+    /// This spec with the MTP layer appended, which copies the model's last full attention and its feed-forward block.
     pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
         let last = |is: fn(&LayerSpec) -> bool| self.layers.iter().rev().find(|layer| is(layer));
         let attending = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none());
@@ -165,7 +166,7 @@ impl ModelSpec {
 impl PartialEq for ModelSpec {
     fn eq(&self, other: &Self) -> bool {
         // NaN differs from itself, so the epsilon is compared by its bits. The layers of an incomplete spec hold that
-        // NaN too, and follow from its view.
+        // NaN too. They are derived from its `ModelConfig`, so they need no comparison.
         let key = |spec: &Self| {
             let Self {
                 family,

@@ -12,20 +12,21 @@ use super::{ConfigError, SIZE_MAX, invalid};
 pub(crate) struct Storage {
     /// Norms multiply by `1 + weight`, except the one inside a delta net.
     pub offset_norms: bool,
-    /// `A_log` holds `-exp(A_log)`.
+    /// The tensor `A_log` already holds `-exp(A_log)`.
     pub decay_rates: bool,
     /// Rotary pairs are adjacent in each query and key head: row `2i` is paired with row `2i + 1`.
     pub interleaved_rotary: bool,
     /// Latent attention has `KeyUp` and `ValueUp` in place of `KeyValueUp`.
     pub split_key_value_up: bool,
-    /// `DeltaInput` includes `DeltaGate`. Each key head has its query, its key, its values and their gates together.
+    /// `DeltaInput` includes `DeltaGate`. Rows are grouped by key head: its query, its key, its values, then their
+    /// gates.
     pub fused_delta_input: bool,
     /// `DeltaBeta` includes `DeltaAlpha`. Each key head has its beta rows, then its alpha rows.
     pub fused_delta_rates: bool,
     /// `IndexQuery` is followed by the rows of `IndexPoolValue`.
     pub fused_indexer: bool,
     pub experts: ExpertForm,
-    /// Layers for multi-token prediction that may follow the model's own. Only the first is used.
+    /// The number of multi-token prediction layers that may follow the model's own layers. Only the first is used.
     pub prediction_layers: usize,
 }
 

@@ -21,7 +21,8 @@ impl Streams {
 }
 
 /// The formulas for a block's `input`, `post` and `carry`. `Norm` is the block's `InputNorm` or `FeedForwardNorm`, or
-/// the final norm. `Mix`, `Bias`, `Scale`, `Down` and `Up` are its `MixerStream*` or `FeedForwardStream*` tensors.
+/// the final norm. `Mix`, `Bias`, `Scale`, `Down` and `Up` are the block's `MixerStream*` or `FeedForwardStream*`
+/// tensors.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Mixing {
@@ -42,7 +43,7 @@ pub enum Mixing {
     /// carry[i]    = softmax(c[i] * Scale[2] + Bias.c[i]) + eps
     /// ```
     ///
-    /// Each column of `carry` is then divided by its sum plus `eps`. Rows and then columns are divided like that
-    /// `iterations - 1` more times. `rms` uses the layer's epsilon.
+    /// Each column of `carry` is then divided by its sum plus `eps`. Another `iterations - 1` rounds normalize the rows
+    /// and then the columns in the same way. `rms` uses the layer's epsilon.
     Sinkhorn { iterations: usize, eps: f32 },
 }

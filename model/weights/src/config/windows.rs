@@ -81,7 +81,7 @@ impl Common<'_> {
         Ok(types.iter().map(|kind| kind == other).collect())
     }
 
-    /// `width`, unless the whole context fits in it.
+    /// Returns `width` if the window is shorter than the context, and `None` if it has no effect.
     pub fn limiting(&self, width: Option<usize>) -> Result<Option<usize>, ConfigError> {
         match width {
             Some(0) => Err(invalid("sliding_window", 0, "a token attends at least to itself")),

@@ -59,7 +59,7 @@ pub(super) fn architecture(metadata: &Metadata) -> Result<&'static str, String> 
         (Some(kind), _) if kind != "model" => return Err(format!("it is a GGUF file of type {kind:?}, not a model")),
         _ => {}
     }
-    // The tensors of such a file have the usual names and shapes, but only work on transformed activations.
+    // Tensors in a Hadamard-rotated basis have the usual names and shapes, but work only on rotated activations.
     if let Some((key, _)) = metadata.iter().find(|(key, _)| key.starts_with("prism.hadamard.")) {
         return Err(format!("its weights are stored in a rotated basis ({key}), which coel does not compute"));
     }

@@ -44,7 +44,7 @@ pub(crate) fn convert(
             if is_rotated && ["llama", "granitemoe"].contains(&architecture) {
                 let rows = tensor.shape[0];
                 let source = |row: usize| row / head_dim * head_dim + row % 2 * (head_dim / 2) + row % head_dim / 2;
-                // A bias is one row here; as a column it is permuted like the matrix.
+                // A bias is read as one row. Reshape it to a column, so that it is permuted like the matrix's rows.
                 let cols = matrix.rows() * matrix.cols() / rows;
                 let column = Matrix::new(matrix.memory().clone(), matrix.dtype(), rows, cols);
                 matrix = column.and_then(|column| column.select_rows((0..rows).map(source))).expect("whole heads");
@@ -194,7 +194,8 @@ fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choos
     Ok(())
 }
 
-/// Appends a block's scale, which maps its largest value to `level`, and returns the values in units of that scale.
+/// Appends a block's scale, which maps its value of largest magnitude to `level`. Returns the values in units of that
+/// scale.
 fn scaled(block: &[f32; 32], level: f32, out: &mut Vec<u8>) -> [f32; 32] {
     let extreme =
         block.iter().fold(0.0f32, |extreme, value| if value.abs() > extreme.abs() { *value } else { extreme });

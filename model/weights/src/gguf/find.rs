@@ -16,10 +16,11 @@ fn has_extension(name: &str) -> bool {
 }
 
 /// Whether a file of this name is a language model or a shard of one. Repositories also hold GGUF files with a vision
-/// projector, multi-token prediction layers or an importance matrix. `name` may have folders before it.
+/// projector, multi-token prediction layers or an importance matrix. `name` may include folders.
 pub fn is_model_name(name: &str) -> bool {
     let name = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
-    // As in `NAME.IQ2_M.imatrix.gguf`, which was quantized with the matrix.
+    // A name with a quantization type, such as `NAME.IQ2_M.imatrix.gguf`, is a model quantized with an importance
+    // matrix.
     let is_quantization = |word: &str| matches!(word.trim_start_matches('i').as_bytes(), [b'q', b'1'..=b'8', ..]);
     let is_companion = name.contains("mmproj")
         || ["mtp-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
@@ -44,8 +45,8 @@ pub fn shard_names(name: &str) -> Vec<String> {
     shards().unwrap_or_else(|| vec![name.to_owned()])
 }
 
-/// The paths of all shards of the file `path`, in order. Links are not resolved: in the Hub's cache they lead to files
-/// that are named by their hashes.
+/// The paths of all shards of the file `path`, in order. Symlinks are not resolved, because in the Hub's cache they
+/// point to files that are named by their hashes.
 pub(crate) fn shard_paths(path: &Path) -> Vec<PathBuf> {
     match path.file_name().and_then(|name| name.to_str()) {
         Some(name) => shard_names(name).into_iter().map(|name| path.with_file_name(name)).collect(),
@@ -53,7 +54,7 @@ pub(crate) fn shard_paths(path: &Path) -> Vec<PathBuf> {
     }
 }
 
-/// Whether `path` is named like a GGUF file or begins like one. Ollama stores them without an extension.
+/// Whether `path` has the GGUF extension or magic bytes. Ollama stores GGUF files without an extension.
 pub(crate) fn is_file(path: &Path) -> bool {
     let has_magic = || {
         let mut magic = [0; 4];
@@ -65,7 +66,7 @@ pub(crate) fn is_file(path: &Path) -> bool {
 }
 
 /// A file of the only GGUF model in `dir`; `None` if there is none, and an error that lists them if there are several.
-/// In the Hub's cache, subfolders count too: repositories keep each split model in one.
+/// In the Hub's cache, subfolders are searched too, because repositories keep each split model in its own.
 pub(crate) fn only_model(dir: &Path) -> Result<Option<PathBuf>, LoadError> {
     let names = |dir: &Path| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();

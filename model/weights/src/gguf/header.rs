@@ -22,7 +22,7 @@ pub(super) const ROPE_FREQS: &str = "rope_freqs.weight";
 
 /// The limit on metadata keys, and on tensors. Real files have dozens of keys and a few thousand tensors.
 const ENTRIES_MAX: u64 = 1 << 18;
-/// ggml's limit.
+/// ggml's limit on the dimensions of a tensor.
 const DIMENSIONS_MAX: u32 = 4;
 /// Deepest nesting of arrays accepted.
 const DEPTH_MAX: usize = 8;
@@ -31,11 +31,11 @@ const NAME_BYTES_MAX: u64 = 65_535;
 /// Largest [`ROPE_FREQS`] that is read, bytes.
 pub(super) const ROPE_FREQS_BYTES_MAX: u64 = 1 << 16;
 
-/// Why a header was not parsed.
+/// An error from parsing a header.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HeaderError {
-    /// The prefix is too short, but the file is not. `needed` is a lower bound from the counts and lengths read so far.
+    /// The header continues past the given prefix. `needed` is a lower bound from the counts and lengths read so far.
     #[error("the header is at least {needed} bytes long")]
     Incomplete { needed: u64 },
     #[error("{0}")]
@@ -66,7 +66,7 @@ pub struct TensorInfo {
 #[non_exhaustive]
 pub struct Header {
     pub metadata: Metadata,
-    /// In the order of the table.
+    /// In the order of the file's tensor table.
     pub tensors: Vec<TensorInfo>,
     /// Length of the header without the padding after it.
     pub bytes: u64,
@@ -102,8 +102,8 @@ impl Header {
         Ok(Self { metadata, tensors, bytes })
     }
 
-    /// The byte ranges outside the header that are read when the file is opened. Real files have a few hundred bytes at
-    /// most.
+    /// The byte ranges outside the header that are read when the file is opened. In real files they total a few hundred
+    /// bytes at most.
     pub fn small_ranges(&self) -> Vec<Range<u64>> {
         let is_read = |tensor: &&TensorInfo| tensor.name == ROPE_FREQS && tensor.bytes <= ROPE_FREQS_BYTES_MAX;
         self.tensors.iter().filter(is_read).map(|tensor| tensor.offset..tensor.offset + tensor.bytes).collect()
@@ -191,7 +191,7 @@ impl<'a> Reader<'a> {
         if tensor_count.max(key_count) > ENTRIES_MAX {
             return Err(format!("its header claims {tensor_count} tensors and {key_count} metadata keys").into());
         }
-        // The fields of fixed size in each entry.
+        // Count the fixed-size fields of each entry towards the header's length.
         self.announce(12 * key_count + 24 * tensor_count);
         Ok((tensor_count, key_count))
     }
@@ -289,7 +289,7 @@ impl<'a> Reader<'a> {
         Ok(Stored::Nested)
     }
 
-    /// An entry of the table. Its offset still counts from the start of the data.
+    /// Reads an entry of the tensor table. Its offset is still relative to the start of the data.
     fn tensor(&mut self) -> Result<TensorInfo, HeaderError> {
         let name = self.name()?;
         self.place = format!("the entry of tensor {name}");

@@ -121,7 +121,8 @@ impl Keys<'_> {
     }
 }
 
-/// The shortest decimal that rounds to `value`, which is what the converter read: 1e-5, not 9.99999974e-6.
+/// The shortest decimal that rounds to `value`: 1e-5, not 9.99999974e-6. This recovers the number in the original
+/// `config.json`.
 pub(super) fn decimal(value: f32) -> f64 {
     value.to_string().parse().expect("Rust parses the floats that it prints")
 }

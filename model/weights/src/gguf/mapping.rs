@@ -117,7 +117,7 @@ impl<'a> Mapper<'a> {
             }
             for (at, (word, shape)) in PROJECTIONS.iter().zip(&shapes).enumerate().skip(if is_fused { 2 } else { 0 }) {
                 let pieces = (0..count).filter_map(|index| of_expert(index, rank).nth(at));
-                // Mixtral's first files have a tensor for each expert.
+                // Early Mixtral files have a separate tensor for each expert.
                 if self.table.has(&format!("blk.{layer}.{word}.0.{kind}")) {
                     for (index, piece) in pieces.enumerate() {
                         self.whole(&format!("blk.{layer}.{word}.{index}.{kind}"), piece)?;

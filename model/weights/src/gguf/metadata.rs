@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-/// The type of a metadata value, with the number that stands for it in a file.
+/// The type of a metadata value. The discriminant is its id in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     U8 = 0,
@@ -68,14 +68,14 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Value(pub(super) Stored);
 
-/// Numbers stay as the file has them, so an array takes no more memory than its bytes.
+/// A value's storage. Numbers are kept as raw bytes, so an array takes no more memory than it does in the file.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Stored {
     Number(Kind, Vec<u8>),
     Numbers(Kind, Vec<u8>),
     String(String),
     Strings(Vec<String>),
-    /// An array of arrays. No key that is read has one, so its content is dropped.
+    /// An array of arrays. coel reads no key of this type, so its content is dropped.
     Nested,
 }
 
@@ -209,7 +209,7 @@ impl Metadata {
         })
     }
 
-    /// Booleans count as 0 and 1.
+    /// An array of integers. Booleans count as 0 and 1.
     pub fn integers(&self, key: &str) -> Result<Option<Vec<i64>>, String> {
         self.read(key, "an array of integers", |value| match value {
             Stored::Numbers(kind, bytes) => bytes.chunks_exact(kind.size()?).map(|one| kind.integer(one)).collect(),

@@ -1,11 +1,11 @@
 //! GGUF files, read as checkpoints.
 //!
 //! A file's metadata becomes a `config.json` and the tokenizer's files, and its tensors get the names of
-//! [`layout`](crate::layout). The tensors stay in the file, in its types and conventions; the `gguf` key of the
-//! generated `config.json` tells the loaders so. Invariant: the generated files depend only on the model, not on the
-//! file's name or on how it is split, because they are hashed into the model's id.
+//! [`layout`](crate::layout). The tensors stay in the file with their GGUF types and conventions, which the `gguf` key
+//! of the generated `config.json` signals to the loaders. Invariant: the generated files depend only on the model, not
+//! on the file's name or on how it is split, because they are hashed into the model's id.
 //!
-//! [`Checkpoint::open`](crate::checkpoint::Checkpoint::open) is the way in. `docs/design/gguf.md` has the mapping.
+//! [`Checkpoint::open`](crate::checkpoint::Checkpoint::open) is the entry point. `docs/design/gguf.md` has the mapping.
 
 mod config;
 mod convert;

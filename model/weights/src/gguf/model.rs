@@ -22,7 +22,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    /// Reads the headers of `shards`, of which there is at least one. No weight is read.
+    /// Reads the headers of `shards`, which must not be empty. No weight is read.
     pub fn read(shards: Shards) -> Result<Self, LoadError> {
         // Check this first: a new architecture often has new tensor types too, whose parse error would be less helpful.
         check_gguf_architecture(shards[0].1.as_slice()).map_err(|why| LoadError::invalid(&shards[0].0, why))?;

@@ -7,7 +7,7 @@ use crate::{
 
 /// The n-gram embeddings of the one layer that has them.
 pub(super) const NGRAM_TABLE: &str = "per_layer_token_embd.weight";
-/// The only tensor of integers, after `blk.N.`.
+/// The only integer tensor, without its `blk.N.` prefix.
 pub(super) const TOKEN_EXPERTS: &str = "ffn_gate_tid2eid.weight";
 
 /// Fused layer tensors that converters may write, each with the tensors whose rows it holds.
@@ -22,7 +22,7 @@ pub(super) const FUSED: [(&str, &[&str]); 7] = [
     ("hc_ffn_down_inject.weight", &["hc_ffn_down.weight", "hc_ffn_inject.weight"]),
 ];
 
-/// An expert's tensors, in the order of [`layout::expert_tensors`] for matrices and for biases.
+/// The names of an expert's projections, in the order of [`layout::expert_tensors`]. They apply to matrices and biases.
 pub(super) const PROJECTIONS: [&str; 3] = ["ffn_gate", "ffn_up", "ffn_down"];
 
 /// The GGUF name of a tensor outside the layers.
@@ -47,7 +47,7 @@ pub(super) fn head_name(architecture: &str, role: Role) -> &'static str {
     }
 }
 
-/// The GGUF name of a layer's tensor, after `blk.N.`.
+/// The GGUF name of a layer's tensor, without its `blk.N.` prefix.
 pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &'static str {
     let (is_compressed, is_gated) = (layer.compressed().is_some(), architecture == "qwen4exp");
     let has_query_rank = is_compressed || layer.latent().is_some_and(|latent| latent.query_rank.is_some());

@@ -22,7 +22,7 @@ const UNUSED: [&str; 5] = ["v.", "a.", "mm.", "model.vision_tower.", "mtp."];
 struct Family {
     /// Ollama's name of the architecture, and llama.cpp's.
     architecture: (&'static str, &'static str),
-    /// The same for tensors, after `blk.N.`.
+    /// Ollama's and llama.cpp's names of the tensors that differ, without the `blk.N.` prefix.
     tensors: &'static [(&'static str, &'static str)],
     fix_keys: fn(&mut Metadata, &Table) -> Result<(), String>,
     /// A token that the built-in chat template needs, and that template.
@@ -50,7 +50,8 @@ static FAMILIES: [Family; 6] = [
     },
     QWEN3_5,
     Family { architecture: ("qwen35moe", "qwen35moe"), ..QWEN3_5 },
-    // Its Instruct, Thinking and Coder models have different prompt formats, which a file does not tell apart.
+    // No template: the Instruct, Thinking and Coder models have different prompt formats, and a file does not say which
+    // model it is.
     Family { architecture: ("qwen3next", "qwen3next"), template: None, ..QWEN3_5 },
     Family {
         architecture: ("gemma4", "gemma4"),
@@ -98,7 +99,7 @@ pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Op
     Ok(needs_template.then(|| json!({"chat_template": template}).to_string().into()))
 }
 
-/// Drops the unused tensors and renames others. Returns whether there were any.
+/// Drops the unused tensors and renames those in `names`. Returns whether any tensor was dropped or matched a name.
 fn fix_tensors(table: &mut Table, names: &[(&str, &str)]) -> bool {
     let count = table.tensors.len();
     table.tensors.retain(|name, _| !UNUSED.iter().any(|prefix| name.starts_with(prefix)));
@@ -109,7 +110,7 @@ fn fix_tensors(table: &mut Table, names: &[(&str, &str)]) -> bool {
     };
     let renames: Vec<_> = table.tensors.keys().filter_map(rename).collect();
     for (old, new) in &renames {
-        // A file with both names is refused later, for the tensor that is left over.
+        // If a file has both names, the old tensor stays, and the file is later refused for having an unused tensor.
         if !table.has(new)
             && let Some((shard, mut tensor)) = table.tensors.remove(old)
         {
@@ -172,7 +173,7 @@ fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
     Ok(())
 }
 
-/// The tokenizer is labelled as SentencePiece, but its scores are only the ids.
+/// Relabels the tokenizer. Ollama labels it as SentencePiece, although its scores are only the token ids.
 fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
     const MODEL: &str = "tokenizer.ggml.model";
     if metadata.string(MODEL)? == Some("llama") {
@@ -181,8 +182,8 @@ fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
     Ok(())
 }
 
-/// Ollama stores the head sizes under the plain keys and the cached row's sizes under `_mla`. llama.cpp does the
-/// reverse.
+/// Removes the `_mla` keys. Ollama stores the head sizes under the plain keys and the cached row's sizes under `_mla`,
+/// while llama.cpp does the reverse.
 fn glm(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
     metadata.remove("deepseek2.attention.key_length_mla");
     metadata.remove("deepseek2.attention.value_length_mla");

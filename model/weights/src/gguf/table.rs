@@ -11,10 +11,10 @@ use crate::{error::LoadError, memory::WeightBytes};
 /// The shards of a model in order: each file's name for messages, and its bytes.
 pub(super) type Shards<'a> = &'a [(String, WeightBytes)];
 
-/// Every tensor of a model, once.
+/// The tensors of all shards of a model. Names are unique across shards.
 pub(super) struct Table<'a> {
     pub shards: Shards<'a>,
-    /// With the index of its shard.
+    /// Each tensor with the index of its shard.
     pub tensors: BTreeMap<String, (usize, TensorInfo)>,
 }
 
@@ -39,7 +39,7 @@ impl<'a> Table<'a> {
         Ok((first.unwrap_or_default(), Self { shards, tensors }))
     }
 
-    /// The name of the first file, which stands for the model in messages.
+    /// The name of the first file, which identifies the model in messages.
     pub fn file(&self) -> &str {
         &self.shards[0].0
     }
@@ -84,7 +84,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// `N` and the rest of `blk.N.rest`.
+/// Splits `blk.N.rest` into `N` and `rest`.
 pub(super) fn layer_of(name: &str) -> Option<(usize, &str)> {
     let (layer, rest) = name.strip_prefix("blk.")?.split_once('.')?;
     Some((layer.parse().ok()?, rest))

@@ -1,5 +1,5 @@
-//! Tests of the parser, and of files that are written from the tiny checkpoints. Files from llama.cpp's converter are
-//! tested in the model crate, where they can be run.
+//! Tests the parser, and GGUF files converted from the tiny checkpoints. Files from llama.cpp's converter are run in
+//! the model crate's tests.
 
 mod architectures;
 
@@ -70,7 +70,7 @@ fn check_change_refused(change: impl FnOnce(&mut Writer), words: &[&str]) {
     check_refused(writer.to_bytes(), words);
 }
 
-/// One key, and a tensor `t` of two F32 rows, with the fields given.
+/// Builds a minimal file from the given fields. It has one metadata key `k`, and one tensor `t` with 24 bytes of data.
 fn by_hand(version: u32, value: &[u8], sides: &[u64], kind: u32, offset: u64) -> Vec<u8> {
     let mut file = [&b"GGUF"[..], &version.to_le_bytes(), &1u64.to_le_bytes(), &1u64.to_le_bytes()].concat();
     file.extend([&1u64.to_le_bytes()[..], b"k", value, &1u64.to_le_bytes(), b"t"].concat());
@@ -202,7 +202,7 @@ fn layers_for_multi_token_prediction_are_skipped_whatever_their_type() {
 fn name_split_and_alignment_do_not_change_a_model() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = quantized("granite-moe");
-    // Ollama's name for it.
+    // Ollama names files by their hash, without an extension.
     writer.write(&dir.path().join("sha256-00")).unwrap();
     let whole = Checkpoint::open(&dir.path().join("sha256-00")).unwrap();
     assert_eq!(whole.source_type().as_deref(), Some("Q4_0"));
@@ -226,7 +226,7 @@ fn name_split_and_alignment_do_not_change_a_model() {
     assert!(refusal(dir.path()).ends_with("name one of these files: other.gguf, tiny-00001-of-00003.gguf"));
 }
 
-/// Both are hashed into the id of a model, which must be the same in every release.
+/// The configuration and the blob headers are hashed into a model's id, which must be the same in every release.
 #[test]
 fn generated_configuration_and_blob_headers_are_pinned() {
     let dir = tempfile::tempdir().unwrap();

@@ -55,7 +55,7 @@ struct Bpe<'a> {
     merges: Vec<Merge<'a>>,
 }
 
-/// `tokenizer.json`, `tokenizer_config.json` with the chat templates, and `generation_config.json`. None if the
+/// `tokenizer.json`, `tokenizer_config.json` with the chat templates, and `generation_config.json`. Empty if the
 /// metadata has no tokenizer.
 pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>, String> {
     let Some(model) = metadata.string(&key("model"))?.filter(|model| !["none", "no_vocab"].contains(model)) else {
@@ -119,7 +119,7 @@ fn gemma<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipel
     Ok(Pipeline { pre_tokenizer: split(r"\n+"), ..with_escaped_spaces(merges::listed(metadata, vocabulary)?, false) })
 }
 
-/// BPE over characters. With `has_prefix`, a text begins with a space.
+/// SentencePiece-style BPE over characters. With `has_prefix`, a space is prepended to the text.
 fn with_escaped_spaces(merges: Vec<Merge<'_>>, has_prefix: bool) -> Pipeline<'_> {
     let replace = |from, to| json!({"type": "Replace", "pattern": {"String": from}, "content": to});
     let mut normalizers = vec![replace(" ", SPACE)];
@@ -143,7 +143,7 @@ fn split(pattern: &str) -> Value {
     json!({"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": false})
 }
 
-/// Puts these tokens around a text.
+/// The post-processor that adds the tokens `before` and `after` around a text.
 fn post_processor(vocabulary: &Vocabulary, before: Option<usize>, after: Option<usize>) -> Value {
     if before.is_none() && after.is_none() {
         return Value::Null;

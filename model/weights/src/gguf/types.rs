@@ -4,8 +4,8 @@ use std::fmt;
 
 use crate::{matrix::DType, packed::Encoding};
 
-/// The types that coel cannot decode: number, name, elements and bytes of a block. Their sizes are needed all the same,
-/// to check a file and to skip a tensor that is not used.
+/// The types that coel cannot decode: id, name, and the elements and bytes of a block. Their sizes are still needed to
+/// validate a file and to skip unused tensors.
 const OTHERS: [(u32, &str, usize, usize); 13] = [
     (9, "Q8_1", 32, 36),
     (15, "Q8_K", 256, 292),

@@ -40,7 +40,7 @@ impl Writer {
         self.tensors.push(WrittenTensor { name: name.into(), shape: shape.to_vec(), kind: kind.into(), bytes });
     }
 
-    /// The file.
+    /// Serializes the whole file.
     pub fn to_bytes(&self) -> Vec<u8> {
         file(&self.metadata, &self.tensors)
     }

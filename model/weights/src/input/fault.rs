@@ -14,7 +14,7 @@ use coel_os::{
     path::canonicalize,
 };
 
-/// Links that are followed to find the folder that denies access.
+/// The most symlinks that are followed to find the folder that denies access.
 const LINKS_MAX: usize = 8;
 
 /// `PATH: CAUSE`.
@@ -27,7 +27,7 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| io::Error::new(error.kind(), explain(path, &error))
 }
 
-/// Why an operation on `path` failed with `error`.
+/// Describes why an operation on `path` failed with `error`.
 pub fn cause(path: &Path, error: &io::Error) -> String {
     let plain = without_errno(&error.to_string());
     let is_own =
@@ -83,7 +83,7 @@ fn subject(part: &Path, path: &Path) -> String {
     if part == path { "it".into() } else { part.display().to_string() }
 }
 
-/// A broken link, or a file where `path` needs a folder.
+/// Describes a broken symlink in `path`, or a file where `path` needs a folder.
 fn obstacle(path: &Path) -> Option<String> {
     let part = existing_part(path);
     let name = subject(&part, path);
@@ -125,7 +125,7 @@ fn missing(path: &Path) -> Option<String> {
     Some(cause)
 }
 
-/// Names the user, and the file or folder whose permissions are in the way.
+/// Names the user, and the file or folder whose permissions deny access.
 fn denied(path: &Path, links: usize) -> Option<String> {
     let part = existing_part(path);
     let part = or_current(&part);

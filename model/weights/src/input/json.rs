@@ -1,4 +1,4 @@
-//! Parses JSON files that people save and edit. Errors name the key, the value and the cause, and no Rust type.
+//! Parses user-edited JSON files. Errors name the key, the value and the cause, without Rust type names.
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Error, Value};
@@ -6,7 +6,7 @@ use serde_path_to_error::Segment;
 
 use super::text;
 
-/// Characters of a value or a line that a message quotes.
+/// The most characters of a value or a line that a message quotes.
 const QUOTED_MAX: usize = 60;
 
 /// Decodes `bytes` as [`text::decode`] does, and parses them.
@@ -63,9 +63,9 @@ fn wrong_syntax(json: &str, error: &Error) -> String {
     format!("line {}, column {}: {cause}: `{}`", error.line(), before.chars().count() + 1, shortened(near.trim()))
 }
 
-/// Why the well-formed `json`, which is `root`, is not a `T`.
+/// Explains why the well-formed `json` does not deserialize as a `T`. `root` is its parsed value.
 fn wrong_value<T: DeserializeOwned>(json: &str, root: &Value) -> Option<String> {
-    // Serde would match the entries of a list to the fields of a struct.
+    // Report a top-level list directly, because serde would match its entries to the struct's fields by position.
     if root.is_array() && T::deserialize(Value::Null).is_err_and(|error| error.to_string().contains("struct ")) {
         return Some(format!("the content is {}; expected an object", shortened(&root.to_string())));
     }

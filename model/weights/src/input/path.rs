@@ -20,7 +20,7 @@ use super::fault::existing_part;
 const INVISIBLE: [&str; 5] = ["\u{feff}", "\u{a0}", "\u{200b}", "\u{202a}", "\u{202c}"];
 const QUOTES: [(&str, &str); 4] = [("\"", "\""), ("'", "'"), ("“", "”"), ("‘", "’")];
 
-/// Why a value is not a path.
+/// The reason that a value cannot be used as a path.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
@@ -76,7 +76,7 @@ fn clean_with(mut text: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathE
         _ => text.to_vec(),
     };
     let path = expand(&from_windows(path)?, variable)?;
-    // A terminal escapes the spaces of a dropped file, which quotes then preserve.
+    // Terminals backslash-escape the path of a drag-and-dropped file. Inside quotes, the shell keeps those backslashes.
     let is_escape = |at: usize| path[at] == b'\\' && path.get(at + 1).is_some_and(|next| b" ()[]&'#".contains(next));
     let unescaped: Vec<u8> = (0..path.len()).filter(|at| !is_escape(*at)).map(|at| path[at]).collect();
     let slashed = with_slashes(&path);
@@ -110,7 +110,8 @@ fn with_slashes(path: &[u8]) -> Vec<u8> {
     path.iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect()
 }
 
-/// Translates a path with a drive letter where WSL has mounted that drive, and one that begins with `.\` or `~\`.
+/// Outside Windows, translates a path with a drive letter if WSL has mounted that drive, or one that begins with `.\`
+/// or `~\`.
 fn from_windows(path: Vec<u8>) -> Result<Vec<u8>, PathError> {
     match path.as_slice() {
         _ if HAS_DRIVES => Ok(path),

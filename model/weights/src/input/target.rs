@@ -60,7 +60,7 @@ pub fn check_folder(dir: &Path) -> io::Result<()> {
 pub fn create_folder(dir: &Path) -> io::Result<()> {
     check_folder(dir)?;
     fs::create_dir_all(dir).map_err(|error| match error.kind() {
-        // As in /proc.
+        // Some file systems, such as /proc, refuse new folders with this error.
         ErrorKind::NotFound => {
             io::Error::new(error.kind(), format!("{}: no folder can be created there", dir.display()))
         }

@@ -17,7 +17,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Bytes at the start from which the encoding is detected.
 const SAMPLE_BYTES: usize = 256;
 
-/// Files that are mistaken for text, by their first bytes.
+/// Magic bytes of binary formats that users may pass instead of text.
 const FORMATS: [(&[u8], &str); 9] = [
     (b"\x1f\x8b", "a gzip archive"),
     (b"\x28\xb5\x2f\xfd", "a zstd archive"),
@@ -30,7 +30,7 @@ const FORMATS: [(&[u8], &str); 9] = [
     (b"\xff\xd8\xff", "a JPEG image"),
 ];
 
-/// Why bytes are not text.
+/// The reason that bytes cannot be decoded as text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
@@ -58,7 +58,7 @@ enum Encoding {
 impl Encoding {
     fn detect(bytes: &[u8]) -> Result<Self, DecodeError> {
         let sample = &bytes[..bytes.len().min(SAMPLE_BYTES)];
-        // Without a mark, UTF-16 shows by the zero high bytes of its ASCII characters.
+        // Without a byte order mark, UTF-16 is recognized by the zero high bytes of its ASCII characters.
         let zeros = |side: usize| sample.chunks_exact(2).filter(|unit| unit[side] == 0).count();
         let is_high = |side: usize| {
             let is_control = |unit: &[u8]| unit[side] == 0 && unit[1 - side] < b'\t';
@@ -170,7 +170,7 @@ pub fn read_at_most(path: &Path, bytes_max: usize) -> io::Result<String> {
     Ok(text)
 }
 
-/// Streams what [`decode_lines`] would return, in constant memory. It reads ahead, so it is not for interactive input.
+/// A streaming version of [`decode_lines`], in constant memory. It reads ahead, so it is not for interactive input.
 pub struct Reader<R> {
     source: R,
     name: PathBuf,
@@ -195,7 +195,7 @@ impl Reader<File> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Errors begin with `name`.
+    /// Wraps `source`. Error messages begin with `name`.
     pub fn new(source: R, name: impl Into<PathBuf>) -> Self {
         let (name, pending, text) = (name.into(), Vec::new(), String::new());
         Self { source, name, decoder: None, pending, holds_cr: false, is_at_end: false, text, consumed: 0 }

@@ -12,9 +12,8 @@ use crate::{
     tensors::{Packing, Tensors},
 };
 
-/// Zero matrices with the shapes and types that [`expert`](super::expert) would give. They take no memory until they
-/// are read. `None` unless `tensors` are exactly one valid expert in FP4, in int4 or in transposed floats without
-/// biases.
+/// Zero matrices with the shapes and types that [`expert`](super::expert) would return. Their pages are allocated
+/// lazily. `None` unless `tensors` are exactly one valid expert in FP4, in int4 or in transposed floats without biases.
 pub fn blank_expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Option<[Weight; 3]> {
     let (list, form) = (expert_tensors(spec, id), spec.storage().experts);
     let [gate, up, down] = match (form, &list[..]) {

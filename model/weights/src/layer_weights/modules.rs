@@ -7,7 +7,7 @@ use crate::{
     layout::{Role, TensorSpec, layer_tensors, layer_tensors_as},
 };
 
-/// Which part of one of transformers' matrices an executor holds as `role`.
+/// The rows and columns of the transformers matrix `module` that make up the executor's matrix `role`.
 pub struct Cut {
     pub module: Role,
     pub role: Role,
@@ -16,7 +16,7 @@ pub struct Cut {
     pub columns: Option<Vec<usize>>,
 }
 
-/// The conventions of transformers, as far as they concern projections.
+/// The storage conventions of transformers for the layer's projections.
 fn storage(spec: &ModelSpec, layer: usize) -> Storage {
     let stored = spec.storage();
     // Only GGUF files interleave the rows of ordinary attention, or fuse a delta net's rates without its input.
@@ -68,7 +68,7 @@ impl Cut {
 /// An upper bound on the weights in the rearranged copies that [`LayerWeights::read`](super::LayerWeights::read) makes.
 pub fn rearranged_weights(spec: &ModelSpec, layer: usize) -> u64 {
     let arranged = arrangement(&spec.layers()[layer], spec.storage());
-    // Keys are selected, widened and transposed.
+    // `KeyValueUp` takes three copies, because its key rows are selected, widened and transposed.
     let copies =
         |role| if role == Role::KeyValueUp { 3 } else { u64::from(arranged.iter().any(|(from, ..)| *from == role)) };
     let weights = |tensor: TensorSpec| tensor.shape.iter().map(|size| *size as u64).product::<u64>();

@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn fp8_runs_of_whole_blocks_stay_packed() {
-        // Every other block of rows, as the key half of each head of latent attention.
+        // Select every other block of rows, like the key half of each head in latent attention.
         let rows = (0..1024).filter(|row| row / 128 % 2 == 0);
         let matrix = Matrix::random(Encoding::FP8, 1024, 384, 3).unwrap().select_rows(rows).unwrap();
         let transposed = transpose_runs(&matrix, 256);

@@ -1,4 +1,4 @@
-//! The table from which a hashed router takes a token's experts.
+//! The table that maps each token to its experts in hash routing.
 
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ pub(crate) fn head_roles(spec: &ModelSpec) -> Vec<(Role, TensorSpec)> {
     layer::head(&names, spec.streams(), spec.config().hidden_size)
 }
 
-/// The same tensors and, unless it is tied to the embeddings, the output head.
+/// The tensors of `head_roles` and, unless it is tied to the embeddings, the output head.
 pub fn head_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
     let output = super::head(spec.config()).into_iter().filter(|tensor| tensor.name == HEAD);
     head_roles(spec).into_iter().map(|(_, tensor)| tensor).chain(output).collect()

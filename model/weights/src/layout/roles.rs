@@ -24,7 +24,7 @@ pub enum Role {
     /// The norm before the feed-forward block.
     FeedForwardNorm,
     Router,
-    /// Of the dense block or of the shared expert, as are `Up` and `Down`.
+    /// The gate projection of the dense block or the shared expert. `Up` and `Down` are its other projections.
     Gate,
     Up,
     Down,
@@ -102,7 +102,7 @@ pub enum Role {
     PoolBias,
     /// Vector `[width]`.
     PoolNorm,
-    /// The same four for the indexer's keys.
+    /// This and the next three are the `Pool*` tensors for the indexer's keys.
     IndexPoolValue,
     IndexPoolGate,
     IndexPoolBias,
@@ -139,7 +139,7 @@ pub struct StreamRoles {
 }
 
 impl StreamRoles {
-    /// The output head has these too.
+    /// The mixer's roles, which the output head also uses.
     pub const MIXER: Self = Self {
         norm: Role::InputNorm,
         mix: Role::MixerStreamMix,

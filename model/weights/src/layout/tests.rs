@@ -47,7 +47,7 @@ fn the_order_that_model_ids_depend_on_is_fixed() {
     );
 }
 
-/// Callers of earlier releases list the tensors of these families through their views.
+/// Code written for earlier releases lists these families' tensors through their `ModelConfig` views.
 #[test]
 fn the_view_of_a_plain_family_lists_the_tensors_of_its_specs() {
     use Family::{GraniteMoe, Llama, Mixtral, Olmoe, Qwen2, Qwen2Moe, Qwen3, Qwen3Moe};

@@ -3,8 +3,9 @@
 //! The entries are part of the file format. They come from llama.cpp's `ggml/src/ggml-common.h`, copyright (c)
 //! 2023-2026 The ggml authors, under the MIT license (`LICENSE-ggml` in this crate).
 //!
-//! An entry picks one of a few levels for each of its columns. Read as numbers with one digit per column, the first
-//! column lowest, a codebook's entries ascend. It is therefore stored as a bitmap of those numbers.
+//! An entry picks one of a few levels for each of its columns. Treat an entry as a number with one digit per column,
+//! the first column least significant. A codebook's entries are then in ascending order, so it is stored as a bitmap of
+//! those numbers.
 
 /// Expands `bitmap`, in which bit `n % 4` of hexadecimal digit `n / 4` is set for the entry with number `n`.
 const fn expand<const COLS: usize, const LEN: usize>(levels: &[i8], bitmap: &[u8]) -> [[i8; COLS]; LEN] {

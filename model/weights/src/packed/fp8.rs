@@ -9,7 +9,7 @@ pub struct BlockScales {
     block: [usize; 2],
     /// Blocks in a row.
     across: usize,
-    /// The row of the scaled matrix that is row 0 of this one; not zero in a range of rows.
+    /// The index of this matrix's first row in the original matrix. Nonzero only for a row range.
     first_row: usize,
 }
 

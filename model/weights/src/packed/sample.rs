@@ -45,7 +45,7 @@ impl Encoding {
             }
             match self {
                 Self::MXFP4 => block[0] = 118 + block[0] % 4,
-                // The sign and the top three exponent bits of the scale, which is then below 2^-7.
+                // Fix the top three exponent bits of the scale, so that it is below 2^-7. The sign stays random.
                 Self::IQ1_M => block[55] = block[55] & 0x8F | 0x10,
                 Self::FP8 if block[0] & 0x7F == 0x7F => block[0] -= 1,
                 _ => {}

@@ -1,4 +1,4 @@
-//! The decoders against other implementations, and the shapes of packed matrices.
+//! Tests the decoders against other implementations, and the shape checks of packed matrices.
 
 use super::*;
 use crate::{
@@ -31,7 +31,7 @@ const DIGESTS: &[(&str, Option<u32>, u64)] = &[
     ("FP8", None, 0xec57b334b3727194),
 ];
 
-/// Arbitrary bytes, so scales are also subnormal, infinite and NaN.
+/// The input is random bytes, so it includes subnormal, infinite and NaN scales.
 #[test]
 fn values_have_the_bits_of_gguf_py_and_torch() {
     assert_eq!(DIGESTS.len(), Encoding::ALL.len());
@@ -89,7 +89,7 @@ fn parts_of_a_matrix_keep_values_bias_and_activation() {
         let weight = weight.with_bias(Vec::from_iter((0..130u8).map(f32::from))).unwrap();
         let Weight::Exact(matrix) = weight.with_activation(Activation::GeluTanh) else { unreachable!() };
         assert!(matrix.row_range(129..131).is_none() && matrix.select_rows([130]).is_none());
-        // Both cross the boundary between FP8's blocks.
+        // Both selections span two FP8 scale blocks.
         let (range, chosen) = (matrix.row_range(127..129).unwrap(), matrix.select_rows([129, 3]).unwrap());
         let sliced = Weight::Sliced(slice_matrix(&range, Precision::Q8).unwrap().unwrap());
         assert_eq!((sliced.bias(), sliced.activation()), (Some(&[127.0, 128.0][..]), Activation::GeluTanh));

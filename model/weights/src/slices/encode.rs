@@ -93,7 +93,7 @@ impl Encoder {
         *BEST.get_or_init(|| *Self::available().last().expect("portable code is always available"))
     }
 
-    /// Every encoder this machine can run, slowest first. Only AVX2 has one of its own.
+    /// Every encoder this machine can run, slowest first. AVX2 is the only instruction set with a dedicated encoder.
     pub fn available() -> Vec<Self> {
         let has_encoder = |isa: &Isa| match isa.level() {
             Level::Portable => true,
@@ -151,7 +151,7 @@ impl Encoder {
     }
 }
 
-/// Slices a whole matrix in memory, at [`Precision::Q4`] without the refine slice.
+/// Slices a whole matrix in memory. At [`Precision::Q4`], the refine slice is omitted.
 ///
 /// `None` if its columns are not a multiple of [`GROUP`].
 pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Sliced, EncodeError>> {

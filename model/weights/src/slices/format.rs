@@ -8,7 +8,7 @@ use super::{
 };
 use crate::memory::WeightBytes;
 
-/// Version of the format, as in the metadata of blobs. It fixes which bytes a checkpoint becomes.
+/// The format version, as recorded in the metadata of blobs. It determines the exact bytes that slicing produces.
 pub const FORMAT: &str = "3";
 /// Metadata key of the version.
 pub(crate) const FORMAT_KEY: &str = "coel.format";

@@ -7,8 +7,8 @@
 //! A slice is a sequence of cells, one per block of [`BLOCK_ROWS`] rows and group, with groups running fastest. Within
 //! a cell the byte at `64 j + 4 r + t` (`j < 4`, `r < 16`, `t < 4`) belongs to row `r` of the block: its low nibble to
 //! column `8 j + t` of the group, its high nibble to column `8 j + 4 + t`. In a base cell the constants of the 16 rows
-//! follow. Padding rows are all zero. Sixteen rows thus advance together with four columns per lane, which suits the
-//! widest integer dot products of CPUs.
+//! follow. Padding rows are all zero. A 64-byte vector thus yields four columns of each of sixteen rows at a time,
+//! which suits the widest integer dot product instructions of CPUs.
 //!
 //! | module | contents |
 //! |---|---|

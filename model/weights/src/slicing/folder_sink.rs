@@ -187,9 +187,9 @@ impl<'a> FolderSink<'a> {
         Ok(Self { out, listed, finished, checksum_log: Some(checksum_log), probe: None, done: 0 })
     }
 
-    /// Opens a completed folder for repair, and returns the other files of `material` that it lacks. Before anything is
-    /// changed, one expert (or one layer of a dense model) must reproduce its listed checksums. This avoids overwriting
-    /// the slices of another checkpoint with the same shape.
+    /// Opens a completed folder for repair, and returns the non-weight files of `material` that the folder lacks.
+    /// Before anything is changed, one expert (or one layer of a dense model) must reproduce its listed checksums. This
+    /// avoids overwriting the slices of another checkpoint with the same shape.
     fn repair<'m, S: ?Sized>(
         material: &'m Material<'_, S>,
         out: &'a Path,
@@ -224,7 +224,8 @@ impl<'a> FolderSink<'a> {
         }
         let files = listed.iter().flat_map(|part| [&part.base, &part.refine]);
         let finished = files.map(|slice| (slice.file.clone(), slice.blake3.clone())).collect();
-        // Experts come last. Embeddings would not do, because fine-tuning often leaves them unchanged.
+        // Probe the last expert or layer. The embeddings are a poor check, because fine-tuning often leaves them
+        // unchanged.
         let in_layer = |part: &Part| part.kind.to_string().starts_with("layer.");
         let probe = material.parts.iter().rposition(in_layer).unwrap_or_default();
         Ok((Self { out, listed, finished, checksum_log: None, probe: Some(probe), done: 0 }, missing))

@@ -41,7 +41,7 @@ impl<'a> SourceType<'a> {
     /// The precision to use for a request of `asked`: exact, unless the slices have fewer bits.
     ///
     /// # Errors
-    /// [`TooPrecise`] if they have more.
+    /// [`TooPrecise`] if the slices would have more bits than the source.
     pub fn resolve(self, asked: Precision) -> Result<Precision, TooPrecise> {
         if bits(asked).is_some_and(|bits| bits > self.bits()) {
             return Err(TooPrecise { source_type: self.0.to_owned(), asked });

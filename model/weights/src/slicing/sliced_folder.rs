@@ -158,7 +158,7 @@ impl SlicedFolder {
         Tensors::merge(parts.collect::<Result<Vec<_>, _>>()?)
     }
 
-    /// One expert's tensors, in place; none for an expert the model does not have.
+    /// One expert's tensors, in place; empty for an expert the model does not have.
     pub fn expert(&self, id: ExpertId, precision: Precision) -> Result<Tensors, LoadError> {
         match self.parts.get(&PartKind::Expert(id)) {
             Some(files) => self.part(files, precision, WeightBytes::map),
@@ -178,7 +178,7 @@ impl SlicedFolder {
     /// verification are skipped; see [`checksums`].
     ///
     /// # Errors
-    /// [`LoadError::Corrupt`] names the first file that differs.
+    /// [`LoadError::Corrupt`] names a file whose checksum differs.
     pub fn verify(&self, trunk: Precision, experts: Precision) -> Result<(), LoadError> {
         let files = self.parts.iter().flat_map(|(kind, files)| {
             let precision = if matches!(kind, PartKind::Expert(_)) { experts } else { trunk };

@@ -62,7 +62,7 @@ pub struct SourceFiles {
 /// A file is assumed unchanged as long as these fields are equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity {
-    /// Canonical.
+    /// The canonical path.
     path: PathBuf,
     bytes: u64,
     modified_ns: u128,

@@ -1,7 +1,7 @@
 //! Hashes a part's exact blob while the part is read for slicing.
 //!
-//! Invariant: the digest sees exactly the exact blob (header, then tensors in order), each byte once, regardless of the
-//! order of reads. [`TeeHasher`] rereads out-of-order bytes at the end. The caller chooses the hash function.
+//! Invariant: the digest receives each byte of the exact blob once and in order (header, then tensors), regardless of
+//! the order of reads. [`TeeHasher`] rereads out-of-order bytes at the end. The caller chooses the hash function.
 
 use std::{cell::RefCell, convert::Infallible, io};
 
@@ -160,7 +160,7 @@ mod tests {
             &[],
             &[(4, 8), (0, 4)],
             &[(0, 4), (4, 2), (6, 6)],
-            &[(4, 4), (4, 4), (6, 6)], // part of it twice, and across the next read's start
+            &[(4, 4), (4, 4), (6, 6)], // Repeated and overlapping reads.
             &[(4, 12 - 4), (2, 2)],
         ];
         for order in orders {

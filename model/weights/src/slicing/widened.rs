@@ -11,7 +11,8 @@ use crate::{
 
 const F32_BYTES: usize = DType::F32.size();
 
-/// `parts` with F32 tensors in place of packed ones. These are in files of their own, numbered from `first_file` on.
+/// Replaces the packed tensors of `parts` with F32 ones. Each is in its own virtual file, numbered from `first_file`
+/// on.
 pub fn widened_parts(mut parts: Vec<Part>, first_file: usize) -> Vec<Part> {
     let mut files = first_file..;
     for part in parts.iter_mut().filter(|part| part.is_packed() && !part.is_table()) {
@@ -27,11 +28,11 @@ pub fn widened_parts(mut parts: Vec<Part>, first_file: usize) -> Vec<Part> {
     parts
 }
 
-/// The files of [`widened_parts`].
+/// Serves the files that [`widened_parts`] refers to, decoding packed tensors as they are read.
 pub(super) struct Widened<'a> {
     checkpoint: &'a Checkpoint,
     files: &'a SourceFiles,
-    /// The tensor of each file that follows the checkpoint's own.
+    /// The tensor of each virtual file. These files are numbered after the checkpoint's own.
     packed: Vec<&'a TensorRange>,
     /// The most recently read matrix and its file index. Cached because building one may copy the whole tensor.
     current: RefCell<Option<(usize, Matrix)>>,

@@ -156,12 +156,12 @@ fn make<S: ReadAt + ?Sized, K: SliceSink>(
     if let Some([mut base, mut refine]) = sink.begin(index).map_err(PartError::Sink)? {
         match write_part(part, &reader, &mut base, &mut refine) {
             Ok(()) => made = Made::Slices([base, refine]),
-            // Slicing stopped midway, so the remaining weights are unchecked.
+            // Slicing stopped midway, so restart the hash: `finish` must check the remaining weights.
             Err(why) if sink.holds_exactly(index, &why) => reader = tee(sink),
             Err(error) => return Err(failed(error)),
         }
     }
-    // Encoding checks that every weight is finite. Without it, the hashing pass must.
+    // Encoding checks that every weight is finite. If the part was not encoded, the hashing pass checks that instead.
     let exact = reader.finish(matches!(made, Made::ExactOnly)).map_err(failed)?;
     check_unchanged(part, source)?;
     sink.finish(index, made, exact).map_err(PartError::Sink)

@@ -27,7 +27,7 @@ const MXFP4_VALUES: &str = "_blocks";
 const MXFP4_SCALES: &str = "_scales";
 const INT4_VALUES: &str = "_packed";
 const INT4_SCALES: &str = "_scale";
-/// Distinguishes I32 from F32 in a part, which records only lengths.
+/// Name suffix of an I32 tensor. A part records only byte lengths, which cannot tell I32 from F32.
 const I32_MARK: &str = "@I32";
 /// Elements of an MXFP4 or int4 block.
 const MXFP4_BLOCK: usize = 32;
@@ -38,7 +38,7 @@ pub(crate) enum Packing {
     /// ggml's blocks, which contain their scales.
     Blocks(Encoding),
     Fp8,
-    /// The values of MXFP4, two consecutive ones in a byte.
+    /// MXFP4 values, with two consecutive values per byte.
     Mxfp4,
     /// The scales of MXFP4, one byte each.
     Exponents,
@@ -46,7 +46,7 @@ pub(crate) enum Packing {
     Fp4,
     /// The bytes of `Exponents` in DeepSeek's names and types. They may scale FP8 too.
     E8m0,
-    /// Integers from -8 to 7, plus 8, two consecutive ones in a byte.
+    /// Integers from -8 to 7, stored plus 8, with two consecutive values per byte.
     Int4,
     /// Indices of experts, which decode to floats exactly.
     I32,
@@ -129,7 +129,7 @@ impl Packing {
         }
     }
 
-    /// Bytes of an element of that type.
+    /// Bytes per element of [`Self::stored_dtype`].
     pub fn stored_size(self) -> usize {
         match self {
             Self::Int4 | Self::I32 => 4,
@@ -195,7 +195,8 @@ impl Tensors {
 
     /// The separate scales of `name`, checked against its shape; `None` if it has none.
     ///
-    /// A blob does not state the size of FP8's blocks. Their sides are powers of two, so the two shapes determine it.
+    /// A blob does not record FP8's block size. Block sides are powers of two, so the shapes of the values and the
+    /// scales determine it.
     pub(super) fn scales(&self, name: &str) -> Result<Option<Scales<'_>>, LoadError> {
         let (Some(packing), Some(values)) = (self.packing(name), self.get(name)) else { return Ok(None) };
         let Some(scales) = packing.scales_name(name) else { return Ok(None) };
@@ -366,7 +367,7 @@ mod tests {
         assert_eq!(tensors.floats("w").unwrap().1, [row(1.0, 2.0), row(1.0, 2.0), row(3.0, 4.0)].concat());
 
         tensors.check_scales("w", Some([2, 64])).unwrap();
-        // Blocks of 48 columns would have as many scales.
+        // Blocks of 48 columns would give the same number of scales, but 48 is not a power of two.
         let message = tensors.check_scales("w", Some([2, 48])).unwrap_err().to_string();
         assert!(message.contains("tensor w_scale_inv") && message.contains("[2, 48]"), "{message}");
 

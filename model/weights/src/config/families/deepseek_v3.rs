@@ -20,7 +20,7 @@ pub(super) const FAMILY: Definition = Definition {
         num_hidden_layers: 61,
         num_attention_heads: 128,
         num_key_value_heads: None,
-        // Latent attention has keys of its own for the sizes of a head.
+        // A placeholder: latent attention reads its head sizes from other keys.
         head_dim: Some(64),
         max_position_embeddings: 4096,
         rms_norm_eps: 1e-6,
@@ -59,7 +59,7 @@ struct LatentKeys {
     rope_interleave: Option<bool>,
 }
 
-/// A model with latent attention before each of `feed_forwards`.
+/// A model with one layer for each of `feed_forwards`, all with latent attention.
 pub(super) fn with_latent_attention(
     common: &Common,
     default: LatentDefaults,
@@ -130,7 +130,7 @@ struct SparseKeys {
     topk_method: Option<String>,
 }
 
-/// The feed-forward block of each layer. `dense` says which layers have no experts, in place of
+/// The feed-forward block of each layer. If given, `dense` marks the layers without experts and overrides
 /// `first_k_dense_replace`.
 pub(super) fn feed_forwards(
     common: &Common,
@@ -166,7 +166,7 @@ pub(super) fn feed_forwards(
     dense.into_iter().map(block).collect()
 }
 
-/// `None` if all groups are kept.
+/// Validates the router's expert groups. Returns `None` if all groups are kept.
 fn groups(experts: &Experts, count: usize, kept: usize) -> Result<Option<Groups>, ConfigError> {
     let (count, kept) = (size("n_group", count)?, size("topk_group", kept)?);
     if kept > count {
@@ -184,8 +184,8 @@ fn groups(experts: &Experts, count: usize, kept: usize) -> Result<Option<Groups>
     Ok(Some(Groups { count, kept }))
 }
 
-/// Published checkpoints end with layers for multi-token prediction, even those whose configuration does not count
-/// them.
+/// The storage conventions, with at least one MTP layer. Published checkpoints have one even if their configuration
+/// does not count it.
 pub(super) fn storage(common: &Common) -> Result<Storage, ConfigError> {
     #[derive(Deserialize)]
     struct Keys {

@@ -230,7 +230,7 @@ const NAMES: &[[&str; 2]] = &[
 
 fn rename(stored: &str) -> Option<String> {
     let inner = Some(stored.strip_prefix("model.").unwrap_or(stored)).filter(|name| !name.starts_with("mtp."))?;
-    // transformers saves this norm under a third name.
+    // transformers saves `kv_norm` as `norm`, which is neither the published name nor its in-memory one.
     let mut name = format!("model.{inner}").replace(".attn.norm.", ".attn.kv_norm.");
     if let Some(module) = name.strip_suffix(".scale").filter(|module| !module.ends_with("_hc")) {
         name = format!("{module}.weight_scale_inv");

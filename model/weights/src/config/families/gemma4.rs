@@ -123,7 +123,7 @@ impl Keys {
         refuse_if("rope_scaling", self.rope_scaling.as_ref(), "set rope_parameters for each layer type")
     }
 
-    /// The sizes of each layer.
+    /// The head sizes of each layer.
     fn heads(&self, sliding: &[bool]) -> Result<Vec<Heads>, ConfigError> {
         let Some(per_layer) = &self.per_layer_config else {
             let global = Heads {

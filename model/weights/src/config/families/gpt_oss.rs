@@ -50,7 +50,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
     let bias = keys.attention_bias.unwrap_or(true);
     let attention = Attention { qkv_bias: bias, o_bias: bias, sinks: true, ..common.attention.clone() };
-    // A softmax over the chosen logits equals one over all logits that is normalized afterwards.
+    // A softmax over the top-k logits equals a softmax over all logits followed by renormalization.
     let mut experts = common.experts(EXPERTS, common.intermediate_size()?, true)?;
     (experts.biases, experts.router.bias) = (true, true);
     let activation = Activation::ClampedSwiglu {

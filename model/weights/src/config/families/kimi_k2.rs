@@ -16,7 +16,7 @@ pub(super) const FAMILY: Definition = Definition {
     ..deepseek_v3::FAMILY
 };
 
-/// `language_model` holds the output head too. transformers saves its layers as `blocks`.
+/// Strips the `language_model` prefix, which the output head has too. transformers saves the layers as `blocks`.
 fn rename(stored: &str) -> Option<String> {
     Some(stored.strip_prefix("language_model.").unwrap_or(stored).replacen("model.blocks.", "model.layers.", 1))
 }

@@ -123,13 +123,13 @@ impl Dialect {
 /// The RoPE configurations that a family supports.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum RotaryKeys {
-    /// One set for all layers, which rotate whole heads.
+    /// One set of RoPE parameters for all layers. Whole heads are rotated.
     Whole,
-    /// The same, with this JSON object as the default.
+    /// Like `Whole`, with this JSON object as the default parameters.
     WholeOr(&'static str),
-    /// One set, with `partial_rotary_factor`; this is its default.
+    /// One set of parameters, with `partial_rotary_factor`. The value is that key's default.
     Partial(f64),
-    /// One set for each layer type, which the family's file reads.
+    /// One set of parameters per layer type, read by the family's file.
     ByLayerType,
 }
 
@@ -139,7 +139,7 @@ pub(super) struct Description {
     pub multipliers: Option<Multipliers>,
     pub logit_softcap: Option<f32>,
     pub storage: Storage,
-    /// For the view, which repeats the keys of the checkpoint.
+    /// The keys that select the sparse layers, which the `ModelConfig` view reports unchanged.
     pub pattern: Option<SparsePattern>,
 }
 
@@ -171,7 +171,7 @@ pub(crate) struct Spelling {
     pub fused: &'static [FusedNames],
     /// Maps a checkpoint's tensor name to the layout's, and leaves layout names unchanged. `None` skips the tensor.
     pub rename: Option<fn(&str) -> Option<String>>,
-    /// Translates the layout's names to the published ones, where other programs read only those.
+    /// Maps a layout name to the published one, for families where other programs read only the published names.
     pub export: Option<fn(&str) -> String>,
 }
 
@@ -203,7 +203,7 @@ impl Family {
         &self.definition().spelling
     }
 
-    /// Whether checkpoints may hold this family as the text model beside vision and audio encoders.
+    /// Whether this family can be the text model of a checkpoint that also has vision or audio encoders.
     pub(crate) fn is_multimodal(self) -> bool {
         self.definition().dialect.multimodal.is_some()
     }

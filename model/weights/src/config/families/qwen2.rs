@@ -46,7 +46,7 @@ impl Window {
         self.sliding_window.unwrap_or(Some(4096)).filter(|_| self.use_sliding_window == Some(true))
     }
 
-    /// The index of a layer. Dense families have their windows from this layer on, Qwen2-MoE before it.
+    /// A layer index. Dense families use sliding windows from this layer on, and Qwen2-MoE only before it.
     pub(super) fn max_window_layers(&self) -> usize {
         self.max_window_layers.unwrap_or(28)
     }

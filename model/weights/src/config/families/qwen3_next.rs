@@ -32,7 +32,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let Description { mut layers, mut storage, .. } = qwen3_5_moe::hybrid(common, experts(common)?)?;
     for layer in &mut layers {
         if let Mixer::DeltaNet(net) = &mut layer.mixer {
-            // GGUF files of this family keep the order of value heads.
+            // Unlike those of Qwen3.5, this family's GGUF files do not reorder the value heads.
             net.tiled_values = false;
         }
     }

@@ -1,5 +1,4 @@
-//! The text model of Qwen3-VL-MoE: the layers of Qwen3-MoE. For text, its multimodal rotary embedding is the ordinary
-//! one.
+//! The text model of Qwen3-VL-MoE: the layers of Qwen3-MoE. For text, its multimodal RoPE reduces to ordinary RoPE.
 
 use serde::Deserialize;
 

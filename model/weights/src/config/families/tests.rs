@@ -1,4 +1,4 @@
-//! The families with recurrent layers, sinks, latent attention or a multimodal wrapper, at their published sizes.
+//! Tests the families with recurrent layers, sinks, latent attention or a multimodal wrapper, at their published sizes.
 
 use serde_json::{Value, json};
 
@@ -191,7 +191,7 @@ fn the_ngram_hash_has_the_published_constants() {
     let shapes: Vec<_> = layout::table_shards(&spec, 1).into_iter().map(|shard| shard.shape).collect();
     assert_eq!(shapes, [[2_500_012, 160]; 128]);
 
-    // After an end token, n-grams ignore the tokens before it. The end token's own n-grams still include them.
+    // After an EOS token, n-grams ignore the tokens before it. The EOS token's own n-grams still include them.
     assert_eq!(ngrams.rows(&[5, end, 7]), ngrams.rows(&[7]));
     assert_ne!(ngrams.rows(&[5, end]), ngrams.rows(&[end]));
     let [one, other] = [4, 5].map(|first| ngrams.rows(&[first, 6, 7]));
@@ -207,7 +207,7 @@ fn qwen3_vl_experts_have_the_form_of_the_transformers_that_saved_them() {
     }
 }
 
-/// The export of a GGUF file has the layout's names.
+/// A checkpoint exported from a GGUF file uses the layout's names, so renaming must leave those unchanged.
 #[test]
 fn renaming_keeps_the_names_of_the_layout() {
     for spec in [deepseek_v4(), kimi_k25(), minimax_m2()].iter().map(parse) {
@@ -301,7 +301,7 @@ fn only_the_text_model_is_loaded() {
         (deepseek_v4(), "mtp.0.attn.wkv.scale", None),
         (kimi_k25(), "language_model.lm_head.weight", own("lm_head.weight")),
         (kimi_k25(), "mm_projector.proj.0.weight", None),
-        // These stay, so that the checkpoint is refused for having them.
+        // These names are not skipped, so that the checkpoint is refused for having unused tensors.
         (deepseek_v3(), "model.layers.62.mlp.gate.weight", own("model.layers.62.mlp.gate.weight")),
         (json!({"model_type": "llama"}), "model.layers.32.x", own("model.layers.32.x")),
         (json!({"model_type": "llama"}), "model.visual.x", own("model.visual.x")),

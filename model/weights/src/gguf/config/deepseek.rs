@@ -4,13 +4,13 @@ use serde_json::{Map, Value, json};
 
 use super::{Config, Source};
 
-/// DeepSeek-V3 and Kimi K2, and GLM-4.7-Flash, which computes the same.
+/// DeepSeek-V3, Kimi K2 and GLM-4.7-Flash, which share one architecture.
 pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), String> {
     let keys = &source.keys;
     if keys.nonzero("attention.temperature_scale")?.is_some() {
         return Err(format!("it sets {}, which coel does not compute", keys.name("attention.temperature_scale")));
     }
-    // In files with a split `kv_b`, the usual keys have the cached row's sizes, and these have the head sizes.
+    // In files with a split `kv_b`, the plain keys hold the cached row's sizes, and the `_mla` keys the head sizes.
     let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
     let rope_dim = keys.size("rope.dimension_count")?;
     // Older files lack the keys for expert groups, so recognize DeepSeek-V3 by its sizes.

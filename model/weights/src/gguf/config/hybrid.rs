@@ -43,7 +43,7 @@ pub(super) fn qwen4_exp(source: &Source, config: &mut Config) -> Result<(), Stri
     qwen3_5_moe(source, config)?;
     let ratios = keys.per_layer(RATIOS, source.layers)?.ok_or_else(|| keys.missing(RATIOS))?;
     let attending = ratios.into_iter().zip(recurrent(source)?).filter(|(_, is_recurrent)| !is_recurrent);
-    // The converter writes only zeros if transformers has renamed these layers to `indexed_attention`.
+    // llama.cpp's converter writes all ratios as zero if transformers has renamed these layers to `indexed_attention`.
     let ratio = keys.common(RATIOS, attending.map(|(ratio, _)| ratio))?.filter(|ratio| *ratio > 0);
     config.family("Qwen4ExpForCausalLM", "qwen4_exp_text");
     config.set(json!({

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{Config, Source};
 
-/// Also Mistral, and Mixtral if it has experts.
+/// Llama and Mistral, or Mixtral if the file has experts.
 pub(super) fn llama(source: &Source, config: &mut Config) -> Result<(), String> {
     config.set(source.attention()?);
     if source.keys.count("expert_count")?.unwrap_or(0) == 0 {

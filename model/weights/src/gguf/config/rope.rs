@@ -54,7 +54,8 @@ impl Source<'_> {
         if let Some(attention_factor) = keys.nonzero("rope.scaling.yarn_attn_factor")? {
             yarn["attention_factor"] = json!(attention_factor);
         }
-        // The file has a tenth of `mscale_all_dim`, and no `mscale`. The two are equal in every published model.
+        // The file stores `mscale_all_dim / 10` and no `mscale`. `mscale` equals `mscale_all_dim` in every published
+        // model.
         if let Some(tenth) = keys.nonzero("rope.scaling.yarn_log_multiplier")? {
             let mscale = json!(decimal((tenth * 10.0) as f32));
             (yarn["mscale"], yarn["mscale_all_dim"]) = (mscale.clone(), mscale);

@@ -14,7 +14,7 @@ use crate::{
     matrix::DType,
 };
 
-/// A file, with the sizes that every architecture has.
+/// A GGUF file's metadata and tensor table, with the sizes that every architecture has.
 pub(super) struct Source<'a> {
     pub keys: Keys<'a>,
     pub table: &'a Table<'a>,
@@ -29,7 +29,7 @@ impl<'a> Source<'a> {
     pub fn new(keys: Keys<'a>, table: &'a Table<'a>) -> Result<Self, String> {
         let layers = keys.size("block_count")?.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
         let norm = if keys.architecture == "qwen4exp" { "hc_attn_norm" } else { "attn_norm" };
-        // Before anything is allocated per layer.
+        // Check the layer count against the tensors before anything is allocated per layer.
         if let Some(norm) =
             (0..layers.max(1)).map(|layer| format!("blk.{layer}.{norm}.weight")).find(|name| !table.has(name))
         {
@@ -90,7 +90,7 @@ impl<'a> Source<'a> {
         let stated = self.keys.metadata.integer("general.file_type")?;
         let stated = stated.and_then(|number| file_type(number, packed.keys().copied()));
         let commonest = packed.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(encoding, _)| encoding.name());
-        // gpt-oss keeps its experts in MXFP4 whatever the file's name and type say about the rest.
+        // gpt-oss keeps its experts in MXFP4, even if `general.file_type` names another type for the remaining tensors.
         Ok((dtype, commonest.map(|commonest| stated.filter(|_| commonest != "MXFP4").unwrap_or(commonest))))
     }
 

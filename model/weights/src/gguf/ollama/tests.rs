@@ -1,4 +1,4 @@
-//! llama.cpp's tiny files, rewritten as Ollama's converters write them, must give the same model.
+//! Checks that llama.cpp's tiny files give the same model after they are rewritten to Ollama's conventions.
 
 use super::*;
 use crate::{

@@ -1,4 +1,4 @@
-//! Variants of the files from llama.cpp's converter.
+//! Tests each architecture with modified copies of the files from llama.cpp's converter.
 
 use std::io::Write;
 

@@ -11,7 +11,7 @@ const DERIVED_PER_TOKEN_MAX: usize = 16;
 
 pub(super) type Merge<'a> = (&'a str, &'a str);
 
-/// The listed merges, without those of tokens that the model does not have.
+/// The merges that the file lists, except those that involve a control token or one outside the BPE model.
 pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Result<Vec<Merge<'a>>, String> {
     let key = key("merges");
     let mut merges = Vec::new();
@@ -49,8 +49,8 @@ pub(super) fn from_scores<'a>(metadata: &Metadata, vocabulary: &'a Vocabulary) -
             return Err(format!("the {tokens} tokens imply more than {DERIVED_PER_TOKEN_MAX} merges each"));
         }
     }
-    // On a tie, prefer the longer left token, which has already been merged and so is the leftmost. This decides how a
-    // run of spaces is split.
+    // On a tie, prefer the merge with the longer left token. SentencePiece merges left to right, so that pair comes
+    // first. This decides how a run of spaces is split.
     merges.sort_by(|(a, (a_left, _)), (b, (b_left, _))| b.total_cmp(a).then(b_left.len().cmp(&a_left.len())));
     Ok(merges.into_iter().map(|(_, merge)| merge).collect())
 }

@@ -1,8 +1,8 @@
-//! The patterns that cut a text into words before byte-level BPE. A GGUF file stores only their name.
+//! The regexes that split a text into words before byte-level BPE. A GGUF file stores only the pre-tokenizer's name.
 
 use crate::model_files::TIKTOKEN_PATTERN;
 
-/// Each pattern in turn splits the pieces that the ones before it left.
+/// A sequence of regexes. Each one further splits the pieces that the previous one produced.
 pub(super) struct PreTokenizer {
     names: &'static [&'static str],
     pub patterns: &'static [&'static str],

@@ -38,9 +38,9 @@ enum Kind {
     Normal,
     /// `<0x0A>` and the like.
     Byte,
-    /// Matched as a whole, and not shown.
+    /// Matched whole in the input, and omitted from decoded text.
     Control,
-    /// Matched as a whole, and shown.
+    /// Matched whole in the input, and kept in decoded text.
     UserDefined,
     /// Fills an id that has no token.
     Unused,
@@ -63,10 +63,10 @@ impl Kind {
 }
 
 pub(super) struct Vocabulary<'a> {
-    /// By id, without the unused ones at the end.
+    /// Indexed by id. Unused tokens at the end are dropped.
     tokens: Vec<(Cow<'a, str>, Kind)>,
     ids: HashMap<Cow<'a, str>, usize>,
-    /// The tokens from here on are left out of the BPE model, which could otherwise produce them from plain text.
+    /// Tokens with this id or higher are left out of the BPE model, which could otherwise produce them from plain text.
     model_len: usize,
     pub bos: Option<usize>,
     pub eos: Option<usize>,
@@ -103,7 +103,7 @@ impl<'a> Vocabulary<'a> {
         // Require a control token, because `</s>` is an HTML tag in Qwen's and Gemma's vocabularies.
         let is_end = |(text, kind): &(Cow<str>, Kind)| *kind == Kind::Control && END_TOKENS.contains(&text.as_ref());
         ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
-        // GLM ends its turn by opening the next one.
+        // GLM has no end-of-turn token: it ends its turn by emitting the next role's token.
         let find = |name: &str| tokens.iter().position(|(text, kind)| *kind == Kind::Control && text == name);
         if let (Some(user), Some(observation), Some(_)) = (find("<|user|>"), find("<|observation|>"), find("[gMASK]")) {
             ends.extend([user, observation]);
@@ -111,7 +111,8 @@ impl<'a> Vocabulary<'a> {
         for id in &ends {
             tokens[*id].1 = Kind::Control;
         }
-        // Some converters give an ordinary token as the BOS of a model that has none.
+        // Mark BOS as a control token, unless it is an ordinary token. Some converters name one as the BOS of a model
+        // that has none.
         if let Some(id) = bos.filter(|id| tokens[*id].1 != Kind::Normal || tokens[*id].0.starts_with('<')) {
             tokens[id].1 = Kind::Control;
         }

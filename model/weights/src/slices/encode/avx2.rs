@@ -1,8 +1,8 @@
-//! The encoder for x86 with AVX2 and F16C: sixteen rows of a group together.
+//! The AVX2 encoder, which processes one group of sixteen rows at a time.
 //!
-//! It rounds as the portable encoder does, in the same order: subtraction and division are IEEE's, nothing is fused,
-//! and clamping before rounding equals clamping after it because both ends are integers. [`search`] finds the
-//! constants, with integers except for a few floats of each group.
+//! It rounds exactly as the portable encoder does: subtraction and division follow IEEE 754, nothing is fused, and
+//! clamping before rounding equals clamping after it because both bounds are integers. [`search`] finds the constants,
+//! mostly with integer arithmetic.
 
 use std::arch::x86_64::*;
 
@@ -70,7 +70,7 @@ fn constants(
     base: &mut [u8; BASE_CELL],
 ) -> Option<([f32; BLOCK_ROWS], [f32; BLOCK_ROWS])> {
     let (mut mins, mut maxs) = ([0.0f32; BLOCK_ROWS], [0.0f32; BLOCK_ROWS]);
-    let mut largest = _mm256_setzero_si256(); // of all weights' bits, without the sign
+    let mut largest = _mm256_setzero_si256(); // The largest magnitude's bits, to detect infinity and NaN.
     let zero = _mm256_setzero_ps();
     let magnitude = _mm256_set1_epi32(0x7fff_ffff);
     for (row, weights) in weights.iter().enumerate() {

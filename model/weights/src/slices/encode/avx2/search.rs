@@ -96,7 +96,7 @@ impl Groups {
                 let zero = _mm256_min_ps(_mm256_max_ps(zero, _mm256_setzero_ps()), splat(ZERO_MOST as f32));
                 let found = _mm256_or_si256(upper, _mm256_cvtps_epi32(zero));
                 let cost = _mm256_mul_ps(self.cost(low, wide, zero), squared);
-                let cost = _mm256_or_ps(cost, beyond); // not a number
+                let cost = _mm256_or_ps(cost, beyond); // NaN if the scale is out of range, so it never wins.
                 let better = _mm256_cmp_ps::<_CMP_LT_OQ>(cost, lowest);
                 lowest = _mm256_blendv_ps(lowest, cost, better);
                 best = _mm256_blendv_ps(best, _mm256_castsi256_ps(found), better);
@@ -126,8 +126,8 @@ impl Groups {
         _mm256_add_ps(_mm256_add_ps(_mm256_cvtepi32_ps(inside), outside(below)), outside(above))
     }
 
-    /// The sum of squared distances to 4-bit levels, plus [`EIGHT_WEIGHT`] times that for 8-bit levels. The group's
-    /// minimum is at `at` (less half a step), and its maximum `span` further.
+    /// The sum of squared distances to 4-bit levels, plus [`EIGHT_WEIGHT`] times that for 8-bit levels. `at` is the
+    /// position of the group's minimum plus half a step, and the maximum is `span` further.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn both(&self, span: __m256i, at: __m256i) -> __m256i {
