@@ -92,7 +92,7 @@ mod tests {
     proptest! {
         /// Under any sequence of allocations and frees, ranges never overlap and all memory is free at the end.
         #[test]
-        fn words_are_conserved(moves in vec((1u32..400, 0usize..6), 1..80)) {
+        fn ranges_never_overlap_or_leak(moves in vec((1u32..400, 0usize..6), 1..80)) {
             let mut ranges = Ranges::default();
             let slabs = [1024, 640];
             for words in slabs {

@@ -97,7 +97,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn vulkan_reserves_no_more_than_predicted_and_gives_it_back() {
+    fn vulkan_memory_stays_within_the_prediction_and_is_reclaimed() {
         let Some(opened) = vulkan::or_skip(vulkan::open(0)) else { return };
         let client = WgpuRuntime::client(&opened.device);
         let reserved = || client.memory_usage().unwrap().bytes_reserved;

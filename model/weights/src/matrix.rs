@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_has_all_its_elements() {
+    fn matrix_length_must_match_its_shape() {
         assert!(Matrix::new(vec![0; 12].into(), DType::BF16, 2, 3).is_some());
         assert!(Matrix::new(vec![0; 11].into(), DType::BF16, 2, 3).is_none());
         assert!(Matrix::new(Vec::new().into(), DType::F32, usize::MAX, 2).is_none());

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_is_added_and_replaced_and_the_others_stay() {
+    fn set_variable_preserves_other_variables() {
         let (name, before) = ("COEL_TEST_BOUND_PATH", env::vars_os().count());
         for value in ["/first", "/second"] {
             set_variable(name, Path::new(value));

@@ -73,7 +73,7 @@ pub(crate) const SOURCES: &[&str] = &[
 #[cfg(test)]
 mod tests {
     #[test]
-    fn no_source_is_left_out() {
+    fn sources_list_every_kernel_file() {
         for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/device")).unwrap() {
             let path = file.unwrap().path();
             let text = std::fs::read_to_string(&path).unwrap();

@@ -174,7 +174,7 @@ fn matmul_matches_the_reference_order() {
 }
 
 #[test]
-fn tensor_cores_change_no_bit() {
+fn tensor_cores_give_bit_identical_results() {
     let Some(mut ordinary) = gpu_with(TensorCores::Off) else { return };
     for mut kernels in [TensorCores::Emulated, TensorCores::Auto].into_iter().filter_map(gpu_with) {
         let mut rng = rng(11);
@@ -553,7 +553,7 @@ fn chunked_attention_is_bit_identical() {
 }
 
 #[test]
-fn a_shortlist_has_the_best_tokens() {
+fn shortlist_contains_the_top_k_tokens() {
     let Some(mut kernels) = gpu() else { return };
     let logits = kernels.upload(vec![0.5, 3.0, -4.0, 2.0, 1.0], 5);
     let lists = kernels.routing().unwrap().shortlist(&logits, 2).unwrap();

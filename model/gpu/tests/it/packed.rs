@@ -145,7 +145,7 @@ fn a_weight_is_read_back_with_its_encoding_bias_and_activation() {
 }
 
 #[test]
-fn a_packed_matrix_takes_the_bytes_of_its_source() {
+fn a_packed_matrix_keeps_its_size_on_the_device() {
     let Some(kernels) = gpu() else { return };
     let bytes = |weight: &Weight| {
         kernels.expert_bytes(&Gated { gate: weight.clone(), up: weight.clone(), down: weight.clone() }) / 3

@@ -111,7 +111,7 @@ fn many_buffers_are_joined_and_read_in_their_order() {
 }
 
 #[test]
-fn a_normed_sum_has_the_chosen_experts_and_no_residual() {
+fn normed_sum_adds_the_chosen_experts_without_a_residual() {
     let Some(mut kernels) = gpu() else { return };
     let (n, d, eps, rng) = (3, 64, 1e-6, &mut rng(31));
     let x = rows(n, d, rng);

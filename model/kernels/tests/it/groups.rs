@@ -159,7 +159,7 @@ fn pooling_follows_its_definition() {
 
 /// The inputs give exactly representable scores, so the kernels and the reference see the same ties.
 #[test]
-fn the_indexer_keeps_the_best_groups_and_the_earlier_of_equal_ones() {
+fn indexer_selects_top_groups_and_breaks_ties_by_position() {
     let (ratio, dim) = (2, 5);
     for ((heads, count), precision) in [(1, 300), (4, 3), (18, 40)].into_iter().zip(KvPrecision::ALL) {
         let keys = Sessions::new(420, [1, 1, dim], precision);

@@ -211,7 +211,7 @@ fn attention_with_sinks_a_scale_a_window_and_partial_rotation() {
 }
 
 #[test]
-fn latent_attention_mixes_the_normed_part_of_its_keys() {
+fn latent_attention_uses_the_normed_latent_as_its_value() {
     for (heads, rank, rope) in [(3, 24, 6), (20, 512, 64)] {
         let (rng, widths, scale) = (&mut rng(3), [heads * rank, heads * rope, rank + rope], 0.02);
         let (inputs, norm) = (widths.map(|width| rows(TOKENS, width, rng)), rows(1, rank, rng));
@@ -266,7 +266,7 @@ fn head_linear_uses_each_heads_matrix() {
 }
 
 #[test]
-fn columns_gates_and_caps() {
+fn columns_sigmoid_gate_and_softcap_match_their_definitions() {
     let (values, mut kernels) = (rows(3, 10, &mut rng(5)), CpuKernels::default());
     let x = kernels.upload(values.clone(), 10);
     let kept = kernels.columns(&x, 5, 1, 2);

@@ -78,7 +78,7 @@ fn single_row_fp8_matmul_matches_its_f32_copy() {
 }
 
 #[test]
-fn every_fp8_byte_has_its_value_in_blocks_of_any_width() {
+fn every_fp8_code_decodes_correctly_at_any_block_width() {
     // Row `byte` has that byte in its last column, and the input selects that column.
     let bytes = Vec::from_iter((0..=255).flat_map(|byte| [[0; 31].as_slice(), &[byte]].concat()));
     let (mut x, mut row) = ([0.0; 32], [0.0; 32]);

@@ -168,7 +168,7 @@ fn with_routes(dtype: &'static str, size: usize, last: [i64; 2]) -> Draft {
 }
 
 #[test]
-fn routes_by_token_survive_blobs_and_slices() {
+fn hash_routing_table_survives_blobs_and_slices() {
     for (dtype, size) in [("I32", 4), ("I64", 8)] {
         let dir = with_routes(dtype, size, [1, 2]).write();
         let checkpoint = Checkpoint::open(dir.path()).unwrap();
@@ -264,7 +264,7 @@ fn copy_of(fixture: &str) -> TempDir {
 
 #[cfg(unix)]
 #[test]
-fn a_blank_expert_has_the_form_of_the_real_one_and_reads_nothing() {
+fn blank_expert_matches_real_shapes_without_reading_weights() {
     use crate::{
         layer_weights::{blank::blank_expert, expert},
         slices::Weight,
@@ -289,7 +289,7 @@ fn a_blank_expert_has_the_form_of_the_real_one_and_reads_nothing() {
 }
 
 #[test]
-fn qwen3_vl_with_the_wrong_version_names_the_right_one() {
+fn qwen3_vl_shape_error_suggests_the_transformers_version() {
     let dir = copy_of("families/qwen3-vl-moe");
     let open = |version: &str| {
         let path = dir.path().join("config.json");

@@ -25,7 +25,7 @@ fn with(changes: Value) -> Result<ModelConfig, ConfigError> {
 }
 
 #[test]
-fn both_spellings_mean_the_same() {
+fn legacy_and_current_keys_parse_alike() {
     let today = with(json!({})).unwrap();
     let older = with(json!({
         "rope_parameters": null, "rope_theta": 10000.0, "dtype": null, "torch_dtype": "bfloat16",
@@ -92,7 +92,7 @@ fn irrelevant_fields_are_ignored() {
 }
 
 #[test]
-fn qwens_window_has_a_default_and_null_is_none() {
+fn qwen_sliding_window_has_a_default_and_null_disables_it() {
     let window = |architecture: &str, window: Option<Value>| {
         let mut config = sample();
         config.as_object_mut().unwrap().remove("sliding_window");
@@ -116,7 +116,7 @@ fn a_huge_layer_count_is_refused_before_allocation() {
 }
 
 #[test]
-fn a_family_is_known_by_either_name() {
+fn family_is_detected_by_architecture_or_model_type() {
     let named = with(json!({})).unwrap();
     assert_eq!(with(json!({"architectures": null, "model_type": "qwen2_moe"})).unwrap(), named);
     assert_eq!(with(json!({"architectures": [], "model_type": "qwen2_moe"})).unwrap(), named);
@@ -125,7 +125,7 @@ fn a_family_is_known_by_either_name() {
 }
 
 #[test]
-fn windows_are_in_the_layers_that_the_family_chooses() {
+fn sliding_windows_follow_the_layer_pattern_of_each_family() {
     let windows = |architecture: &str, changes: Value| {
         let mut changes = changes;
         changes["num_hidden_layers"] = json!(5);
@@ -247,7 +247,7 @@ fn errors_use_the_familys_own_keys() {
 }
 
 #[test]
-fn layers_without_experts_are_where_the_reference_puts_them() {
+fn dense_layers_match_transformers() {
     let sparse = |changes: Value| {
         let mut changes = changes;
         changes["num_hidden_layers"] = json!(6);

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_shard_names_all_of_them() {
+    fn any_shard_name_expands_to_all_shards() {
         let all = ["Q8/a-b-00001-of-00002.gguf", "Q8/a-b-00002-of-00002.gguf"];
         assert_eq!(shard_names(all[1]), all);
         for single in ["a.gguf", "a-1-of-2.gguf", "a-00003-of-00002.gguf", "a-00000-of-00000.gguf", "sha256-00"] {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn companions_are_not_models() {
+    fn mmproj_mtp_and_imatrix_files_are_not_models() {
         for name in
             ["a-Q4_K_M.gguf", "mmproj/A.GGUF", "a-MTP-Q4_0.gguf", "a-IQ4_XS-imatrix.gguf", "a.IQ2_M.imatrix.gguf"]
         {

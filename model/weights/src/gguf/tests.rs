@@ -179,7 +179,7 @@ fn unsupported_features_are_refused_by_name() {
 }
 
 #[test]
-fn the_first_bytes_name_an_unsupported_architecture() {
+fn unsupported_architecture_is_detected_from_a_prefix() {
     let mut writer = quantized("mixtral");
     let file = writer.to_bytes();
     assert!((0..1000).all(|end| model::check_gguf_architecture(&file[..end]).is_ok()));
@@ -285,7 +285,7 @@ fn blobs_and_exported_folders_keep_every_encoding() {
 }
 
 #[test]
-fn experts_in_tensors_of_their_own_are_the_same_model() {
+fn per_expert_and_stacked_tensors_give_the_same_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let stacked = quantized("mixtral");
     let mut single = Writer::new(stacked.metadata.clone());

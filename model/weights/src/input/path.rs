@@ -238,7 +238,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn an_existing_path_wins() {
+    fn an_existing_path_is_not_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| format!("{}/{name}", dir.path().display());
         for name in ["space ", "$USER", "a%20b", "a b"] {

@@ -25,7 +25,7 @@ fn filled(specs: &[TensorSpec]) -> Tensors {
 }
 
 #[test]
-fn the_order_that_model_ids_depend_on_is_fixed() {
+fn layer_tensor_order_is_pinned() {
     let names = |family, changes| {
         let tensors = layer(small(family, changes).config(), 1);
         let short = |tensor: &TensorSpec| tensor.name.replace("model.layers.1.", "").replace("self_attn.", "");

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_is_read_by_its_layout() {
+    fn cell_decoding_follows_the_documented_layout() {
         // One cell: row 3 has s = 2, z = 11; its columns 9 and 13 share a byte.
         let mut base = vec![0u8; BASE_CELL];
         base[NIBBLES + 6..][..2].copy_from_slice(&Constants::new(27 << 4, 12).0.to_le_bytes());

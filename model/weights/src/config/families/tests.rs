@@ -199,7 +199,7 @@ fn the_ngram_hash_has_the_published_constants() {
 }
 
 #[test]
-fn qwen3_vl_experts_have_the_form_of_the_transformers_that_saved_them() {
+fn qwen3_vl_expert_layout_depends_on_the_transformers_version() {
     for (version, shape) in [("4.57.0.dev0", [128, 2048, 1536]), ("5.27.1", [128, 1536, 2048])] {
         let mut config = qwen3_vl();
         config["transformers_version"] = json!(version);

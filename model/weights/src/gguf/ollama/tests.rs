@@ -80,7 +80,7 @@ fn qwen_marks_recurrent_layers_by_their_kv_heads() {
 }
 
 #[test]
-fn gemma_gets_its_tokenizer_and_a_template_outside_the_id() {
+fn gemma_tokenizer_is_relabelled_and_its_template_is_not_hashed() {
     let mut usual = golden("gemma4");
     usual.metadata.insert("tokenizer.ggml.model", "gemma4");
     usual.metadata.insert(TOKENS, ["<eos>", "<|turn>", "a", "[PAD0]"].map(String::from).to_vec());

@@ -66,7 +66,7 @@ fn pre_tokenizers_that_differ_only_in_name_give_the_same_files() {
 }
 
 #[test]
-fn glm_ends_with_the_next_role() {
+fn glm_role_tokens_end_generation() {
     let tokens = [("a", 1), ("<|user|>", 3), ("<|assistant|>", 3), ("<|observation|>", 3), ("[gMASK]", 3)];
     let ends = |tokens| parsed(&metadata("gpt2", tokens, &[]))[2]["eos_token_id"].clone();
     assert_eq!([ends(&tokens), ends(&tokens[..3])], [json!([1, 3]), json!([])]);
