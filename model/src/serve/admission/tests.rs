@@ -255,7 +255,7 @@ proptest! {
     #[test]
     fn every_session_finishes_and_reads_its_own_prefix(
         sessions in vec((0usize..60, 1usize..40, 0u32..3, prop::bool::weighted(0.2)), 1..12),
-        picks in vec((any::<prop::sample::Index>(), 1usize..30, 0u64..2), 50..51),
+        picks in vec((any::<prop::sample::Index>(), 1usize..30, 0u64..3), 50..51),
     ) {
         let longest = sessions.iter().map(|(prompt, more, ..)| prompt + more + 1).max().unwrap();
         let mut sim = Sim::new(longest.div_ceil(PAGE) + 3);
