@@ -170,30 +170,20 @@ impl Job {
         progress.step("starting node-1, which creates the mesh");
         mesh.create(spec(1)).await?;
         progress.done(&format!("node-1 is up, with memory for {share}"));
-        let serve_first = !self.uses_calibration(budget, quality);
-        match source {
-            Source::Copy => self.import(mesh, progress).await?,
-            Source::Folder => {
-                progress.step(format!("importing {} into node-1", self.model_name));
-                let (dir, name) = (std::path::absolute(&self.model)?, Some(self.model_name.clone()));
-                register(mesh, &Request::Import { dir, name }, serve_first, progress).await?;
-            }
-            Source::Pull(_) => {}
+        // A fault needs a complete import, and damages it before anyone joins.
+        if matches!(source, Source::Copy) {
+            self.import(mesh, progress).await?;
         }
         if let Some(fault) = self.fault {
             self.damage(mesh, progress, fault).await?;
         }
-        let data = mesh.nodes()[0].data();
-        let mut _waiter = await_model(&data, &self.model_name).await;
         if self.nodes > 1 {
             progress.step(format!("{} more nodes join by its invite", self.nodes - 1));
             mesh.admit((2..=self.nodes).map(spec).collect()).await?;
             progress.done(&format!("{} nodes are up", self.nodes));
         }
-        if let Source::Pull(location) = source {
-            self.pull(location, serve_first, mesh, progress).await?;
-            _waiter = await_model(&data, &self.model_name).await;
-        }
+        self.register(source, !self.uses_calibration(budget, quality), mesh, progress).await?;
+        let _waiter = await_model(&mesh.nodes()[0].data(), &self.model_name).await;
         if split != Split::Experts {
             progress.step("placing the model and fetching it");
             let goal = if must_split { Goal::STAGED } else { self.auto_goal(budget) };
@@ -220,16 +210,27 @@ impl Job {
         import(mesh, copy, &self.model_name, progress).await
     }
 
-    /// Pulls the model on all nodes. First waits until the first node sees every member as up, because only live
-    /// members take part.
-    async fn pull(
+    /// Imports or pulls the model once the first node sees every member as up. Only those take part in a pull, and a
+    /// plan for fewer nodes would have the model sliced.
+    async fn register(
         &self,
-        location: &Location,
+        source: Source<'_>,
         serve_first: bool,
         mesh: &mut Mesh,
         progress: &mut Progress,
     ) -> Result<()> {
-        progress.step(format!("pulling {}", self.model_name));
+        let name = Some(self.model_name.clone());
+        let (step, request) = match source {
+            Source::Copy => return Ok(()),
+            Source::Folder => (
+                format!("importing {} into node-1", self.model_name),
+                Request::Import { dir: std::path::absolute(&self.model)?, name },
+            ),
+            Source::Pull(location) => {
+                (format!("pulling {}", self.model_name), Request::Pull { location: location.clone(), name })
+            }
+        };
+        progress.step(step);
         let deadline = Instant::now() + STEP_LIMIT;
         while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() + 1 < self.nodes
         {
@@ -242,7 +243,6 @@ impl Job {
             }
             tokio::time::sleep(POLL).await;
         }
-        let request = Request::Pull { location: location.clone(), name: Some(self.model_name.clone()) };
         register(mesh, &request, serve_first, progress).await
     }
 
