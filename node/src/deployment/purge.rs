@@ -46,7 +46,7 @@ pub(crate) struct PurgeHandles {
 /// Runs until the node stops.
 pub(crate) async fn follow(node: PurgeHandles) {
     tokio::join!(node.purge_removed(), node.drop_drafts());
-    // The log has stopped, and whatever stopped it ends the node.
+    // The log has stopped. The cause of that also shuts the node down.
     std::future::pending().await
 }
 
@@ -94,7 +94,8 @@ impl PurgeHandles {
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
-        // Do this before creating the tracker, because reading a note marks its blobs as used.
+        // Do this before creating the tracker, because reading a blob note while tracking would mark its blobs as in
+        // use.
         let (node, record) = (self.clone(), removed.clone());
         let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();
@@ -184,8 +185,8 @@ impl PurgeHandles {
         Ok(())
     }
 
-    /// Deletes the unfinished parts of interrupted pulls whenever a model is registered: another node has finished
-    /// them.
+    /// Deletes the partial files of interrupted pulls whenever a new model is registered, since another node has then
+    /// finished the pull.
     async fn drop_drafts(&self) {
         let mut state = self.deployments.view().watch_mesh();
         let mut known: BTreeSet<_> = state.borrow().models.keys().copied().collect();

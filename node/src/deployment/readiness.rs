@@ -93,7 +93,7 @@ impl ReadinessView {
         self.leader_report.borrow().clone()
     }
 
-    /// Whether a node has yet to get its share, because requests of other models still use that memory.
+    /// Whether some node is still waiting for its memory share, because requests of other models use that memory.
     pub(super) fn waits_for_memory(&self) -> bool {
         let state = self.view.unscoped().mesh();
         let mut loaded = state.residency();
@@ -159,7 +159,7 @@ impl ReadinessView {
             });
         }
         if state.models.is_empty() {
-            // A node that helps with an import may be asked before gossip has told it of that import.
+            // A node that helps with an import may be queried before it has received the import's progress by gossip.
             let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
             let none = || "no model is registered; import one with `coel model import DIR`".into();
             return Some(self.view.import_progress(None).or_else(helping).unwrap_or_else(none));

@@ -16,7 +16,7 @@ use crate::mesh::advert::{self, direct};
 use crate::mesh::planning::{leader, reports, residency, routing};
 use crate::mesh::rpc::server::{BoxTask, Calls};
 
-/// Passes the tasks that a node runs once to `spawn`, with their names. None of them ends while the node runs.
+/// Passes the node-wide tasks to `spawn`, with their names. None of them ends while the node runs.
 pub(crate) fn start(
     deployments: &Deployments,
     calls: &Calls,
@@ -36,7 +36,8 @@ pub(crate) fn start(
     let find = move |id| all.get(id).map(|deployment| deployment.stages);
     spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
     let all = deployments.clone();
-    // The leader may know a model before this node does, and still needs the round trips.
+    // The leader may ask about a model that this node does not know yet. It still needs the round trips, so the
+    // placeholder replies.
     let find = move |id: Option<ModelId>| {
         let known = id.map_or_else(|| Some(all.default()), |id| all.get(id));
         known.as_ref().unwrap_or(all.placeholder()).measurements()
@@ -58,7 +59,8 @@ pub(crate) fn start(
 pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
     let (view, own) = (&deployment.view, deployment.measurements());
     let stages = async {
-        // A duplicate of this node's identity must not call peers either.
+        // Wait until no other process is known to run with this node's identity, because a duplicate must not call
+        // peers.
         if view.gossip().confirmed().await.is_ok() {
             deployment.stages.run(uploads).await;
         }

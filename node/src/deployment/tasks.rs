@@ -11,7 +11,7 @@ use super::{Deployment, served};
 use crate::mesh::rpc::server::BoxTask;
 
 impl Deployment {
-    /// Passes each task that runs for as long as the model is registered to `spawn`, with its name. None ends by
+    /// Passes the tasks that run for as long as the model is registered to `spawn`, with their names. None ends by
     /// itself.
     pub(super) fn start_tasks(&self, uploads: Uploads, mut spawn: impl FnMut(&'static str, BoxTask)) {
         let Self { view, loaded, requests, .. } = self;
@@ -33,7 +33,7 @@ impl Deployment {
         spawn("claims", Box::pin(hosting::claims::follow(view.clone(), loaded.clone())));
     }
 
-    /// Loads what the log assigns to this node. After `stop` it frees all of that, and ends.
+    /// A task that loads what the log assigns to this node. Once `stop` is cancelled, it frees that memory and ends.
     pub(super) fn host_until(&self, stop: CancellationToken) -> BoxTask {
         let (config, caller) = (&self.wiring.config, self.wiring.caller.clone());
         let settings = Settings {

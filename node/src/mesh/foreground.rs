@@ -1,7 +1,8 @@
-//! Tracks the work that requests and commands made on this machine are waiting for, which does not yield the CPU.
+//! Tracks *foreground* work: work that a request or command from this machine is waiting for. It does not yield the CPU
+//! to other programs.
 //!
-//! A node raises a [`Beacon`] for each [`Need`] of a local client. The other members on the same machine read it, so
-//! they need no message and no flag in a call. See `docs/design/guest.md`.
+//! A node raises a [`Beacon`], a machine-wide flag, for each [`Need`] of a local client. The other members on the same
+//! machine read those flags, so the protocols need no priority field. See `docs/design/guest.md`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -41,7 +42,7 @@ struct Shared {
     /// Tells the other members that this node is on their machine.
     _presence: Option<Beacon>,
     needs: Mutex<BTreeMap<Need, Tracked>>,
-    /// Has a reference for each command that waits for a load.
+    /// Cloned by each command that waits for a load, so its reference count is the number of such commands plus one.
     commands: Arc<()>,
 }
 
@@ -53,7 +54,7 @@ struct Tracked {
 }
 
 impl Waiters {
-    /// The waiters of the node `own`. The default instead treats nothing as foreground work.
+    /// The waiters of the node `own`. In contrast, [`Waiters::default`] treats nothing as foreground work.
     pub fn new(own: Peer, mesh: watch::Receiver<Arc<MeshState>>) -> Self {
         let _presence = Beacon::raise(&beacon_name(&own, None)).ok();
         Self(Some(Arc::new(Shared { own, mesh, _presence, needs: Mutex::default(), commands: Arc::default() })))
@@ -89,17 +90,18 @@ impl Waiters {
         self.when(Shared::is_any_model_awaited)
     }
 
-    /// The same, but only if this machine has another member, which may need weights from this one.
+    /// Like [`Self::any_model`], but only if this machine runs another member, which may need weights from this node.
     pub fn any_model_of_neighbor(&self) -> Foreground {
         self.when(|shared| shared.is_any_model_awaited() && shared.is_raised_by_other(None))
     }
 
-    /// Whether another member runs on this machine.
+    /// Whether the member `peer` runs on this machine.
     pub fn is_neighbor(peer: &Peer) -> bool {
         Beacon::is_raised(&beacon_name(peer, None))
     }
 
-    /// An engine may outlive its node, and must not keep the node's beacon raised.
+    /// A [`Foreground`] that is active while `condition` holds. It keeps a weak reference, because an engine may
+    /// outlive its node and must not keep the node's beacon raised.
     fn when(&self, condition: impl Fn(&Shared) -> bool + Send + Sync + 'static) -> Foreground {
         let Some(shared) = self.0.as_ref().map(Arc::downgrade) else { return Foreground::default() };
         Foreground::new(move || shared.upgrade().is_some_and(|shared| condition(&shared)))
@@ -133,7 +135,8 @@ impl Shared {
     }
 }
 
-/// The name of the beacon for `need`. Without one, it is the beacon that a node raises for as long as it runs.
+/// The name of the beacon for `need`. For `None`, it is the presence beacon, which a node raises for as long as it
+/// runs.
 fn beacon_name(peer: &Peer, need: Option<Need>) -> String {
     let need = match need {
         None => "node".to_owned(),

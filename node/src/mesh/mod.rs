@@ -36,7 +36,7 @@ pub use consensus::quorum::Quorum;
 pub use view::MeshView;
 pub(crate) use view::models::ModelMember;
 
-// The public paths of the modules in private folders. Code in this crate names the folders.
+// The released public paths of modules that are in private folders. Code in this crate uses the folder paths.
 pub use consensus::{divergence as standing, leader_failure as suspicion, quorum, raft_network, updates};
 pub use membership::{bootstrap as welcome, duplicate as original, exclusion, identity, members, readmission};
 pub use planning::{churn as flips, leader, reports};
@@ -86,7 +86,7 @@ impl ProposalError {
     }
 }
 
-/// The wall clock in milliseconds since the Unix epoch, for the log's expiry dates only.
+/// The wall clock in milliseconds since the Unix epoch, for times that are stored or compared across nodes.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -1,4 +1,4 @@
-//! Samples the machine periodically, gossips the status, and publishes the governor's allowance.
+//! Samples the machine periodically, gossips its free memory and compute, and publishes the resulting [`Allowance`].
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,15 +24,16 @@ use crate::placement::{Allowance, Governor};
 /// Time for training to free its memory before serving has to release any.
 const EVICTION_TIME: Duration = Duration::from_secs(1);
 
-/// Interval at which an idle node queries free GPU memory. A driver may block, so the query needs another thread.
+/// Interval at which an idle node queries free GPU memory. The GPU driver may block, so the query runs on another
+/// thread.
 const IDLE_GPU_PERIOD: Duration = Duration::from_secs(3);
 
 /// The node's handles that perception uses.
 pub(crate) struct PerceptionHandles {
     pub data: PathBuf,
-    /// The node's whole budget. It applies unless a single model has all of it and has settled its own limits.
+    /// The node's whole budget. If a single model has all of it, that model's settled limits apply instead.
     pub limits: Limits,
-    /// Whether load changes the allowance. The status is gossiped either way.
+    /// Whether load from other programs reduces the allowance. The status is gossiped either way.
     pub sheds: bool,
     pub gossip: Handle,
     pub deployments: Deployments,
@@ -40,7 +41,7 @@ pub(crate) struct PerceptionHandles {
 }
 
 enum Source {
-    /// With the latest reading of each GPU.
+    /// Real measurements. The last field has the latest reading of each GPU.
     Measured(Box<Sensor>, Estimator, Vec<Option<Memory>>),
     Imposed(ImposedLoad),
 }
@@ -77,7 +78,7 @@ impl Source {
     }
 }
 
-/// Free memory, less the reserve and the ledger's pages that are not yet touched.
+/// Free memory, minus the reserve and the pages that the ledger counts but that are not resident yet.
 fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
     let untouched_bytes = readings.anonymous_bytes.map_or(0, |held| ledger_bytes.saturating_sub(held));
     let each = readings.memory.iter().map(|it| it.available_bytes().saturating_sub(reserve_bytes(it.limit_bytes)));
@@ -99,7 +100,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
         let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();
         let headroom;
         if is_idle && on_gpus == asked && (gpus.is_empty() || asked_at.elapsed() < IDLE_GPU_PERIOD) {
-            // This reads only the kernel's counters.
+            // This reads only the kernel's counters, so it can run inline.
             headroom = source.sample(usage, &gpus, &training, false);
         } else {
             let load = training.clone();

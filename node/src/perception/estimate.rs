@@ -1,4 +1,4 @@
-//! Turns readings into the two status bytes. Pure: one call is one sample.
+//! Turns readings into the two gossiped status bytes, for memory and compute. Pure: each call takes one sample.
 //!
 //! The memory byte is the share of its budget that the node could use now: what it holds plus what it could still
 //! allocate. The compute byte is the share of its threads' CPU time that other programs leave it.
@@ -14,25 +14,27 @@ use super::readings::{Gpu, Memory, Readings, Usage};
 pub const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// Memory is thrashing if tasks stall for this share of the time, in this many consecutive samples, with less than a
-/// quarter of it available. Stalls with more available come from compaction or from reading large files.
+/// Memory is thrashing if tasks stall for at least `STALLED` of the time in `STALLED_SAMPLES` consecutive samples,
+/// while less than a quarter of it is available. With more available, stalls come from compaction or from reading large
+/// files.
 const STALLED: f64 = 0.2;
 const STALLED_SAMPLES: usize = 10;
 /// The memory byte is the median of this many samples.
 const MEMORY_SAMPLES: usize = 3;
 
-/// The compute byte follows a change of at least this size once it has lasted this many samples.
+/// The compute byte follows a change of at least `JUMP` once it has lasted `JUMP_SAMPLES` samples.
 const JUMP: u8 = 102;
 const JUMP_SAMPLES: usize = 3;
-/// It follows a smaller change once the median of this many samples shows it.
+/// It follows a smaller change, of at least `DRIFT`, once the median of `DRIFT_SAMPLES` samples shows it.
 const DRIFT: u8 = 32;
 const DRIFT_SAMPLES: usize = 11;
-/// Light use is reported as idle, with hysteresis: the byte drops from 255 below the first value, and returns to it at
-/// the second.
+/// Light load is reported as idle (255), with hysteresis: the byte leaves 255 once the level is below `LOADED_BELOW`,
+/// and returns once it reaches `IDLE_FROM`.
 const LOADED_BELOW: u8 = 204;
 const IDLE_FROM: u8 = 230;
 
-/// The memory that a node leaves free for other programs, given this limit. Less than half of it available is critical.
+/// The memory that a node leaves free for other programs, given this limit. Pressure is critical once less than half of
+/// this reserve is available.
 pub fn reserve_bytes(limit_bytes: u64) -> u64 {
     (limit_bytes / 20).min(RESERVE_BYTES_MAX)
 }
@@ -71,7 +73,7 @@ impl Usable {
             .saturating_sub(memory.used_bytes)
             .saturating_sub(reserve_bytes);
         let critical = held_bytes > 0 && (is_thrashing || memory.available_bytes() < reserve_bytes / 2);
-        // Readings cannot show other programs' unmet demand once memory is full, so release a quarter.
+        // Once memory is full, readings cannot show how much more other programs need, so release a quarter.
         Self { bytes: if critical { bytes.min(held_bytes - held_bytes / 4) } else { bytes }, critical }
     }
 
@@ -121,7 +123,8 @@ impl Estimator {
         each.fold(Usable::unlimited(usage.host_budget_bytes), Usable::tighter)
     }
 
-    /// The tightest GPU counts for all, since they share an allowance in proportion to their budgets.
+    /// The usable memory of all GPUs. The fullest one limits all, since they share one allowance in proportion to their
+    /// budgets.
     fn usable_on_gpus(&mut self, gpus: &[Gpu], budget_bytes: u64) -> Usable {
         self.gpus.resize(gpus.len(), None);
         let each = gpus.iter().zip(&mut self.gpus).map(|(gpu, last)| {
@@ -135,13 +138,14 @@ impl Estimator {
     fn usable_on_gpu(gpu: &Gpu, last: &mut Option<(u64, u64)>) -> Usable {
         let budget = Usable::unlimited(gpu.budget_bytes);
         let Some(memory) = &gpu.memory else { return budget };
-        // The allocator may keep memory that left the ledger. It is still this node's until it shows up as available.
+        // The GPU allocator may keep memory that the ledger no longer counts. It belongs to this node until the GPU
+        // reports it as available.
         let available_bytes = memory.available_bytes();
         let kept_bytes =
             last.map_or(0, |(held, available)| held.saturating_sub(available_bytes.saturating_sub(available)));
         let held_bytes = gpu.bytes.max(kept_bytes);
         *last = Some((held_bytes, available_bytes));
-        // A GPU is commonly filled almost completely, and has no page cache to protect.
+        // Use a smaller reserve: a GPU is commonly filled almost completely, and has no page cache to protect.
         budget.tighter(Usable::of(memory, held_bytes, reserve_bytes(memory.limit_bytes) / 4, false))
     }
 }

@@ -3,7 +3,7 @@
 //! | module | role |
 //! |---|---|
 //! | `readings` | one sample of the machine, as plain values |
-//! | `estimate` | readings to the two status bytes, with smoothing; pure |
+//! | `estimate` | smooths readings into the memory and compute status bytes; pure |
 //! | `sensor` | takes readings of the real machine |
 //! | `imposed` | replaces measurement in process tests |
 //! | `shares` | divides the allowance among the loaded models; pure |
@@ -11,7 +11,7 @@
 //!
 //! A simulator builds [`Readings`] itself and passes them to an [`Estimator`].
 //!
-//! Invariant: the node's own CPU use, and the memory in its ledger, are never load.
+//! Invariant: the node's own CPU use and the memory in its ledger never count as load from other programs.
 
 mod driver;
 mod estimate;

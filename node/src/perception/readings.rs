@@ -20,14 +20,14 @@ pub struct Readings {
 pub struct Memory {
     /// Its size.
     pub limit_bytes: u64,
-    /// Used by all processes, including this one, without reclaimable cache. It may exceed a soft limit.
+    /// The bytes used by all processes including this one, excluding reclaimable cache. It may exceed a soft limit.
     pub used_bytes: u64,
     /// The share of the time since the last sample in which all runnable tasks waited for memory.
     pub stalled: f64,
 }
 
 impl Memory {
-    /// Memory for which no task waits.
+    /// A reading without memory stalls.
     pub fn new(limit_bytes: u64, used_bytes: u64) -> Self {
         Self { limit_bytes, used_bytes, stalled: 0.0 }
     }
@@ -60,11 +60,11 @@ impl Cpu {
 pub struct Usage {
     /// The budget in system memory.
     pub host_budget_bytes: u64,
-    /// The ledger in system memory.
+    /// The bytes that the ledger counts in system memory.
     pub host_bytes: u64,
     /// The budget in GPU memory.
     pub gpu_budget_bytes: u64,
-    /// The ledger in GPU memory.
+    /// The bytes that the ledger counts in GPU memory.
     pub gpu_bytes: u64,
     /// Compute threads.
     pub threads: usize,
@@ -83,6 +83,6 @@ pub(super) struct Gpu {
     /// Its memory, if known.
     pub memory: Option<Memory>,
     pub budget_bytes: u64,
-    /// The ledger on it.
+    /// The bytes that the ledger counts on it.
     pub bytes: u64,
 }

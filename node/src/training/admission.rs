@@ -28,9 +28,10 @@ pub(super) struct Grant {
 }
 
 impl MemoryBounds {
-    /// The share of each of a run's `stages` on this node.
+    /// The memory for each of the `stages` that a run has on this node.
     pub fn grant(self, stages: u16) -> Grant {
-        // Without a limit, half is left for the command, the page cache and other programs.
+        // Without an explicit limit, half of the free memory is left for the command, the page cache and other
+        // programs.
         let free = match self.command.or(self.setting) {
             Some(_) => (self.spare, "the machine's free memory"),
             None => (self.spare / 2, "half of the machine's free memory; pass --memory to use more"),
@@ -60,7 +61,7 @@ pub(super) struct Runs(Arc<Mutex<Run>>);
 struct Run {
     id: u64,
     client: String,
-    /// A stage's thread keeps its gate until it has freed everything.
+    /// The gates of the run's stages. A stage's thread holds its gate until it has freed all its memory.
     stages: Vec<Weak<Gate>>,
 }
 
@@ -87,7 +88,7 @@ impl Runs {
         self.current().check(run)
     }
 
-    /// Admits one of the `stages` of `run`. It counts until the returned gate is dropped.
+    /// Admits one of the `stages` of `run`. The stage counts as running until the returned gate is dropped.
     pub fn admit(&self, run: u64, stages: u16, client: &str) -> Result<Arc<Gate>, Fault> {
         let mut current = self.current();
         let checked = current.check(run);

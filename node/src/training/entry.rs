@@ -24,9 +24,10 @@ use crate::catalog::registry::text_files;
 use crate::deployment::hosting::on_disk::DiskProgress;
 use crate::deployment::{ModelState, stages};
 
-/// Time that a run waits for nodes that are down or loading. The leader moves a dead node's layers within this time.
+/// Time that a run waits for nodes that are down or loading. The leader reassigns a dead node's layers within this
+/// time.
 const ROUTE_WAIT: Duration = Duration::from_secs(120);
-/// A shorter wait is not reported.
+/// Waits shorter than this are not reported to the user.
 const QUIET_WAIT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(500);
 const HOLD_RETRY: Duration = Duration::from_secs(5);
@@ -35,18 +36,19 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first message of a command's connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Ask {
-    /// The reply is the [`ModelFiles`] of the default model. It is loaded, and stays so while the connection is open.
+    /// The reply is the [`ModelFiles`] of the default model. The model is loaded, and stays loaded while the connection
+    /// is open.
     Model,
-    /// The same for the model with this name, id or alias.
+    /// Like `Model`, for the model with this name, id or alias.
     NamedModel(String),
     /// The replies are `Result<TrainingPlan, String>`: any number of reasons for waiting, then a [`TrainingPlan`].
     Plan(Job),
-    /// The reply is the length of each blob of a part of the trunk, then their verified bytes in any number of
-    /// messages.
+    /// Requests one part of the trunk. The reply is the length of each of its blobs, then their verified bytes in any
+    /// number of messages.
     Trunk { model: ModelId, name: String, precision: Precision },
     /// Connects the command to the training protocol of a node, which may be this one.
     Stage(NodeId),
-    /// The reply is `()`, once this node has the model's tables. It then answers each
+    /// The reply is `()`, once this node has the model's token-indexed tables. The node then answers each
     /// [`Lookup`](super::tables::Lookup).
     Tables(Job),
 }
@@ -65,7 +67,7 @@ pub(crate) struct TrainingPlan {
     pub stages: Vec<(NodeId, String, Open)>,
     pub embedding: Precision,
     pub head: Precision,
-    /// For the command's own threads.
+    /// The nice value for the command's own threads.
     pub nice: i32,
 }
 
@@ -95,8 +97,8 @@ impl Training {
         }
     }
 
-    /// Sends the model's files, and keeps it loaded until the command ends. The run's other connections hold nothing,
-    /// because a second hold could queue behind a drain that waits for the first.
+    /// Sends the model's files, and keeps the model loaded until the command ends. The run's other connections take no
+    /// hold on it, because a second hold could queue behind a drain that is waiting for the first.
     async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let why =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
@@ -124,7 +126,7 @@ impl ModelTraining<'_> {
     /// Holds the model loaded, retrying silently. [`Self::plan`] reports to the command if the model cannot be loaded.
     async fn keep_loaded(&self) -> Infallible {
         loop {
-            // Set first, so that the planner cancels a drain that the hold would wait for.
+            // Mark the model as kept first, so that the planner cancels any drain that the hold would wait for.
             let kept = self.deployment.offer.keep();
             if let Ok(_hold) = self.deployment.hold().await {
                 return std::future::pending().await;
@@ -169,7 +171,7 @@ impl ModelTraining<'_> {
         Ok(())
     }
 
-    /// Sends a plan, and until there is one, each new reason for waiting.
+    /// Sends a plan. Until there is one, it sends each new reason for waiting.
     async fn send_plan(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
         if job.precision.is_some_and(|precision| precision != Precision::Exact) {
             let sliced = async { self.node.view.until_sliced(self.model).await.map_err(Fault::Failed) };
@@ -214,7 +216,8 @@ impl ModelTraining<'_> {
         if is_whole { Ok(capacity) } else { Err(Fault::invalid("wrong number of layers")) }
     }
 
-    /// Fails while the model waits for a load, or for the experts whose precisions a run follows.
+    /// Fails until the model is loaded with all its experts, because a run uses the precisions at which they are
+    /// served.
     async fn check_loaded(&self) -> Result<(), Fault> {
         let (view, model) = (self.node.view.clone(), self.model);
         match self.deployment.state() {
@@ -277,7 +280,7 @@ impl ModelTraining<'_> {
         Ok(TrainingPlan { stages: ranges.iter().map(stage).collect(), embedding, head, nice: self.nice() })
     }
 
-    /// The cheapest route through the stages that `takes` accepts. It is called with a stage's node, and whether the
+    /// The cheapest route through the stages that `takes` accepts. `takes` receives a stage's node and whether the
     /// stage is usable now.
     fn route(&self, deployed: &Topology, takes: impl Fn(NodeId, bool) -> bool) -> Result<Ranges, String> {
         let (mut topology, now) = (deployed.clone(), Instant::now());

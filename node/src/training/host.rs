@@ -30,7 +30,7 @@ use crate::config::Size;
 use crate::deployment::hosting::LoadProgress;
 use crate::deployment::hosting::on_disk::DiskProgress;
 
-/// The longest pause before one layer, so that a node that always serves still trains.
+/// The longest pause before each layer, so that training still progresses on a node that is always serving.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const SERVING_POLL: Duration = Duration::from_millis(20);
 
@@ -40,7 +40,7 @@ type Call = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, StageError>>);
 /// A result that the worker's thread has yet to deliver.
 type Pending<T> = oneshot::Receiver<Result<T, StageError>>;
 
-/// Everything that a stage holds. Its thread drops this last, so the next run cannot begin while memory is still in
+/// The resources that a stage holds. Its thread drops this last, so the next run cannot begin while memory is still in
 /// use.
 struct Lease {
     _weights: Pinned,
@@ -202,7 +202,7 @@ impl ModelTraining<'_> {
             command: open.job.memory_bytes,
             setting: self.all.memory_bytes,
             spare: self.all.load.spare_bytes().unwrap_or_else(unmeasured),
-            // Perception treats a GPU as full when less than a twentieth is free.
+            // Leave a twentieth of the GPU free, at most 1 GiB, so that training does not cause memory pressure.
             gpu: gpu.map(|memory| memory.free.saturating_sub((memory.total / 20).min(1 << 30))),
         };
         (cuda.map_or(Device::Cpu { threads: compute_threads() }, Device::Cuda), bounds.grant(open.stages_here))
@@ -239,8 +239,9 @@ impl ModelTraining<'_> {
         Ok((calls, started))
     }
 
-    /// Tells `gate` whether any model's engine is busy, until serving needs the disk. The training thread does not poll
-    /// this itself, because at its low priority it could hold the engine list's lock for long.
+    /// Keeps `gate` informed of whether any model's engine is busy. Fails once serving needs the disk space. The
+    /// training thread does not poll the engines itself, because at its low priority it could hold their lock for a
+    /// long time.
     async fn follow_serving(&self, gate: &Gate) -> Result<Infallible, Fault> {
         loop {
             self.check_disk()?;
@@ -259,7 +260,7 @@ async fn outcome<T>(result: Pending<T>) -> Result<T, Fault> {
     }
 }
 
-/// Maps one layer at a time for the worker, after waiting at the gate.
+/// The worker's source of weights. It waits at the gate, and then memory-maps one layer at a time.
 fn source(
     blobs: Arc<Blobs>,
     first: usize,

@@ -16,10 +16,10 @@ pub(crate) enum Link {
     Peer {
         stream: Box<FrameStream>,
         metrics: Arc<Metrics>,
-        /// The time of the peer's last packet, if it must send heartbeats.
+        /// The time of the peer's last packet. `None` if the peer is not required to send heartbeats.
         heard_at: Option<Instant>,
     },
-    /// The operating system reports when the command exits, so it needs no heartbeats.
+    /// A local `coel train` command. It needs no heartbeats, because the operating system reports when it exits.
     Command { stream: Stream, received: BytesMut, unsent: Bytes },
 }
 
@@ -28,7 +28,7 @@ fn lost(cause: impl std::fmt::Display) -> Fault {
 }
 
 fn broken(error: StreamError) -> Fault {
-    // The message would repeat the peer's id, and callers add its name.
+    // The `PeerLost` message has the peer's id, which is redundant because callers add the peer's name.
     if matches!(error, StreamError::PeerLost { .. }) { lost("the node is down or unreachable") } else { lost(error) }
 }
 
@@ -49,8 +49,8 @@ impl Link {
         Self::Command { stream, received: BytesMut::new(), unsent: Bytes::new() }
     }
 
-    /// Not cancel-safe for a peer, whose stream is lost. For a command, the next call first sends the rest of the
-    /// cancelled packet.
+    /// Sends a packet. On a peer link, cancelling this loses the stream. On a command link it is cancel-safe: the next
+    /// call first sends the rest of the cancelled packet.
     pub async fn send(&mut self, packet: &Packet) -> Result<(), Fault> {
         match self {
             Self::Peer { stream, metrics, .. } => {
@@ -66,7 +66,7 @@ impl Link {
         }
     }
 
-    /// Cancel-safe.
+    /// Receives a packet. Cancel-safe.
     pub async fn recv(&mut self) -> Result<Packet, Fault> {
         match self {
             Self::Peer { stream, metrics, heard_at } => {
@@ -142,8 +142,8 @@ impl Link {
         }
     }
 
-    /// Reports a fault, and discards what arrives until the other side closes the stream. Closing it here could destroy
-    /// the last packet before it is read.
+    /// Sends the fault in `result`, if any, and then discards incoming packets until the other side closes the stream.
+    /// Closing it here could discard the last packet before the other side has read it.
     pub async fn finish(mut self, result: Result<(), Fault>) {
         if let Err(fault) = result
             && self.send(&Packet::Fault(fault)).await.is_err()

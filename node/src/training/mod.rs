@@ -1,8 +1,9 @@
 //! This node's part in fine-tuning one of the mesh's models.
 //!
-//! The training loop runs in the `coel train` process, which also computes the embedding and the loss. The node that it
-//! talks to ([`entry`]) divides the layers among nodes ([`plan`]) and relays one stream to each. There, [`host`] runs a
-//! worker over those layers, with weights mapped from the blob store. A stage lasts exactly as long as its stream.
+//! The training loop runs in the `coel train` process, which also computes the embedding and the loss. The node that
+//! this process connects to ([`entry`]) divides the layers among nodes ([`plan`]) and relays one stream to each. On
+//! each of those nodes, [`host`] runs a worker over its layers, with weights mapped from the blob store. A stage lasts
+//! exactly as long as its stream.
 
 mod admission;
 pub(crate) mod entry;
@@ -92,7 +93,7 @@ impl Training {
 
     fn of(&self, model: ModelId) -> Result<ModelTraining<'_>, Fault> {
         let Some(deployment) = self.deployments.get(model) else {
-            // This node's log may be behind.
+            // Retryable, because this node's log may be behind.
             return Err(Fault::Lost("the model is not registered there, or has been removed".into()));
         };
         Ok(ModelTraining { all: self, model, node: deployment.hosting(), deployment })

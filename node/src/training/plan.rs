@@ -11,14 +11,15 @@ use super::wire::Capacity;
 
 pub(super) type Ranges = Vec<(NodeId, Range<u16>)>;
 
-/// The layers of each node. `nodes` is not empty, has the most preferred node first, and describes all `layers` of
-/// each.
+/// The layer range of each node. `nodes` must be non-empty, in order of preference, and each [`Capacity`] must cover
+/// all `layers`.
 pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
     if let Some((node, _)) = nodes.iter().find(|(_, disk)| disk.missing_bytes.iter().all(|bytes| *bytes == 0)) {
         return vec![(*node, 0..layers)];
     }
-    // Prefer ranges in proportion to each node's holdings, so that no disk fills with the whole model. Otherwise use
-    // whatever fits the disks. The last resort relies on nodes to discard weights that they were not assigned.
+    // Prefer ranges in proportion to the bytes that each node has, so that no disk fills with the whole model.
+    // Otherwise use any ranges that fit the disks. The last resort ignores free space, and relies on nodes to discard
+    // weights that they were not assigned.
     let preferred: Vec<_> = nodes.iter().collect();
     let mut by_holdings = preferred.clone();
     by_holdings.sort_by(|(_, a), (_, b)| centre_of_missing(b).total_cmp(&centre_of_missing(a)));
@@ -35,7 +36,8 @@ fn centre_of_missing(disk: &Capacity) -> f64 {
     bytes().enumerate().map(|(layer, bytes)| layer as f64 * bytes).sum::<f64>() / bytes().sum::<f64>()
 }
 
-/// Consecutive ranges for `nodes` in this order and the bytes to fetch for them, if they cover all layers.
+/// Consecutive ranges for `nodes` in this order, and the bytes that they would have to fetch. `None` if the ranges do
+/// not cover all layers.
 fn assign(
     nodes: &[&(NodeId, Capacity)],
     layers: u16,

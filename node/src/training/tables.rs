@@ -1,4 +1,5 @@
-//! Reads a model's tables by token for the command on this machine, so that no token goes to another node.
+//! Looks up rows of a model's token-indexed tables for the command on this machine, so that no token is sent to another
+//! node.
 
 use std::sync::Arc;
 

@@ -63,7 +63,7 @@ impl From<HostingError> for Fault {
 }
 
 impl ModelTraining<'_> {
-    /// The trunk and all experts of each layer, at the job's precision or else as they are served.
+    /// The trunk and all experts of each layer, at the job's precision or else at the one at which they are served.
     pub(super) fn parts_by_layer<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<Vec<WantedPart<'a>>>, Fault> {
         let (view, loaded) = (&self.node.view, &self.node.loaded);
         let (state, down, held, stages) = (view.mesh(), view.down(), loaded.held(), loaded.stages());

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::mesh::admission::formats::TRAINING_PROTOCOL;
 
-/// Kept small, so that inference traffic is not delayed long behind a chunk on a slow link.
+/// The payload size of a [`Packet::Data`]. It is small, so that a chunk does not delay inference traffic for long on a
+/// slow link.
 const CHUNK_BYTES: usize = 256 << 10;
 const HEADER_BYTES_MAX: usize = 8 << 10;
 const TEXT_CHARS_MAX: usize = 1500;
@@ -69,7 +70,7 @@ pub(crate) enum Packet {
         bytes: Bytes,
     },
     Alive,
-    /// Bytes of weights that are ready.
+    /// A heartbeat that reports how many bytes of the weights are ready.
     Progress {
         done: u64,
         total: u64,
@@ -109,7 +110,7 @@ impl Packet {
         })
     }
 
-    /// For the control socket: the length of the rest, the header's length, the header and the payload.
+    /// Encodes the packet for the control socket: a length prefix, the header's length, the header and the payload.
     pub fn to_bytes(&self) -> Vec<u8> {
         let Frame { header, payload } = self.to_frame();
         let length = (2 + header.len() + payload.len()) as u32;
@@ -169,7 +170,7 @@ pub(crate) enum Hello {
 /// The parameters of a `coel train` run, sent to every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Job {
-    /// Random, and the same for all attempts of one command.
+    /// A random id, which is the same for all attempts of one command.
     pub run: u64,
     pub model: ModelId,
     /// The command's `--memory`.
@@ -184,16 +185,16 @@ pub(crate) struct Job {
 pub(crate) struct Open {
     pub job: Job,
     pub layers: Range<u16>,
-    /// The run's stages on this node, which share its memory.
+    /// The number of the run's stages on this node, which share its memory.
     pub stages_here: u16,
 }
 
-/// A node's holdings of the model and its free disk space.
+/// How much of the model a node has on disk, and its free disk space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Capacity {
     /// For each layer, the bytes that it would have to fetch.
     pub missing_bytes: Vec<u64>,
-    /// Bytes of all layers that it has.
+    /// The bytes that it has, over all layers.
     pub held_bytes: u64,
     /// Bytes that it could fetch without discarding any.
     pub free_bytes: u64,

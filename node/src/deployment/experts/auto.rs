@@ -1,25 +1,25 @@
 //! Chooses the wire precision of an expert call under `--wire auto`.
 //!
 //! [`CallTimes`] is pure: it predicts the latency of a call to one host from earlier calls. Rows are rounded only on a
-//! link that was measured to be slow, and never more coarsely than allowed. If all calls have the same size for long,
-//! the bandwidth estimate decays and a finer precision is chosen, which measures the link again. The effect of a
+//! link that was measured to be slow, and never more coarsely than allowed. If call sizes stop varying, the bandwidth
+//! estimate decays. A finer precision is then chosen, and its larger calls measure the link again. The effect of a
 //! precision on output quality is not modelled here.
 
 use std::time::Duration;
 
 use coel_model::nn::rounding::WirePrecision;
 
-/// The weight that earlier samples keep after each call.
+/// The factor by which the weight of earlier samples decays at each call.
 const DECAY: f64 = 0.99;
 /// Minimum sample weight for a slope estimate.
 const CALLS_MIN: f64 = 4.0;
 /// A finer precision is preferred unless it makes the call slower by more than this factor.
 const SLOWDOWN_MAX: f64 = 1.1;
-/// Seconds that rounding and Rice coding add per value and its sum, at both ends together (`coel-testnet bench calls`).
+/// The time that rounding and Rice coding add per row value, in seconds. It covers the call and its reply, on both the
+/// home and the host (`coel-testnet bench calls`).
 const ROUNDING_S: f64 = 2e-9;
 
-/// Above this bandwidth, in bytes per second, copying and encryption are the bottleneck. Even loopback measures no
-/// faster.
+/// Above this bandwidth, in bytes per second, copying and encryption are the bottleneck, so rows are not rounded.
 const FAST_BYTES_S: f64 = 150e6;
 
 /// Below this bandwidth, in bytes per second, difference coding saves more link time than it takes to compute.
@@ -31,7 +31,7 @@ const PROMPT_PAIRS: usize = 64;
 #[derive(Debug, Clone, Copy, Default)]
 struct Regression {
     weight: f64,
-    /// Means.
+    /// The weighted means of `x` and `y`.
     x: f64,
     y: f64,
     /// Weighted sums of squares and cross products about the means.
@@ -100,7 +100,7 @@ impl CallTimes {
         }
     }
 
-    /// Whether the link is slow enough for `auto` to merge and prune rows.
+    /// Whether the link is slow enough for `auto` to fuse and prune rows.
     pub(super) fn is_slow(&self) -> bool {
         self.prompt_byte_s > 1.0 / FAST_BYTES_S
     }

@@ -110,7 +110,7 @@ pub enum HostFailure {
     /// Its reply is malformed or does not match the call.
     #[error("sent an invalid reply: {0}")]
     InvalidReply(#[from] WireError),
-    /// It reported only unrequested experts as not held, or asked for unquantized rows that it was already sent.
+    /// Its not-held list names none of the requested experts, or it asked for unquantized rows after receiving them.
     #[error("sent an invalid reply: it names experts that it was not asked for")]
     Unasked,
     /// It refused the call.
@@ -244,19 +244,19 @@ impl LayerCall {
         }
     }
 
-    /// Sets the wire precision of rows and outputs. Call it before the start.
+    /// Sets the wire precision of rows and outputs. Call it before [`CallInput::Start`].
     pub fn rounded(self, wire: WireMode) -> Self {
         Self { wire, ..self }
     }
 
-    /// Sets the requests that the rows belong to, and the reductions for any link and for a slow one. Call it before
-    /// the start.
+    /// Sets the requests that the rows belong to. `reductions` is `[on any link, on a slow link]`. Call it before
+    /// [`CallInput::Start`].
     pub(super) fn with_requests(self, requests: CallRequests, reductions: [Reduction; 2]) -> Self {
         Self { requests, differences: reductions.map(Reduction::sends_differences), ..self }
     }
 
-    /// Sets the model's nesting. A ladder's lower rungs are not slices, so they need unquantized rows. Call it before
-    /// the start.
+    /// Sets the model's nesting. The lower rungs of a precision ladder are not slices, so their hosts need unquantized
+    /// rows. Call it before [`CallInput::Start`].
     pub(super) fn with_nesting(self, nesting: Nesting) -> Self {
         Self { nesting, ..self }
     }
@@ -510,7 +510,7 @@ impl LayerCall {
             }
             ReplyHeader::RowsWanted => self.on_failure(assignment, HostFailure::Unasked, turn),
             ReplyHeader::NotHeld(experts) => {
-                // Unless a requested expert is named, nothing is excluded and the call would loop forever.
+                // If the reply names no requested expert, nothing would be excluded and the call would loop forever.
                 let layer = self.call.layer;
                 let asked = |expert: &ExpertId| {
                     expert.layer == layer && assignment.pairs.iter().any(|pair| pair.expert == expert.index)
@@ -551,7 +551,8 @@ impl LayerCall {
         }
     }
 
-    /// Accumulates the sums of an assignment's rows.
+    /// Accumulates the sums of an assignment's rows. `elsewhere` is the host's kernel class, or `None` for the local
+    /// engine.
     fn accept(&mut self, assignment: &Assignment, sums: &ExpertSums, elsewhere: Option<String>) {
         self.sums.join(assignment.rows().into_iter().map(usize::from), sums);
         let slots = assignment.pairs.iter().map(|pair| pair.slot).collect();
@@ -566,7 +567,8 @@ impl LayerCall {
         experts.filter_map(|expert| self.replicas.usual_precision(expert)).collect()
     }
 
-    /// The host's view of the placement briefly differs from ours. Only these experts are excluded there.
+    /// Reassigns the pairs of a host whose view of the placement briefly differs from this node's. The host is excluded
+    /// only for these experts.
     fn on_not_held(&mut self, assignment: Assignment, experts: Vec<u16>, turn: &mut Turn<'_, impl Rng>) {
         let host = assignment.host;
         self.excluded.absent.extend(experts.into_iter().map(|expert| (host, expert)));

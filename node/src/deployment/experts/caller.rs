@@ -52,7 +52,8 @@ pub struct CallerHandles {
 /// Sends a home's expert calls to other nodes.
 pub struct Caller {
     handles: Arc<CallerHandles>,
-    /// Holds independent estimates, so poisoning is ignored: a panic in one call must not fail all others.
+    /// Mutex poisoning is ignored, because the table holds only independent estimates and a panic in one call must not
+    /// fail all others.
     hosts: Arc<Mutex<HostTable>>,
     arrangement: Arc<KnownArrangement>,
     runtime: tokio::runtime::Handle,
@@ -68,8 +69,8 @@ impl Caller {
         Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement: Arc::default(), runtime }
     }
 
-    /// A caller for an engine that runs these layers. It shares the host table, but experts of other layers do not
-    /// affect its arrangement, and so do not invalidate its prefix cache.
+    /// A caller for an engine that runs these layers. It shares this caller's host table, but has its own
+    /// [`Arrangement`], so that moving experts of other layers does not invalidate that engine's prefix cache.
     pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
         let (handles, hosts, runtime) = (self.handles.clone(), self.hosts.clone(), self.runtime.clone());
         Self { handles, hosts, arrangement: Arc::new(KnownArrangement::new(layers)), runtime }
@@ -103,7 +104,7 @@ impl ExpertSource for Caller {
     fn ask(&self, request: ExpertRequest) {
         let (handles, hosts, arrangement) = (self.handles.clone(), self.hosts.clone(), self.arrangement.clone());
         self.runtime.spawn(async move {
-            // During shutdown or a change of layers, the request is dropped, which fails it.
+            // During shutdown or a change of layers, return without a reply. Dropping the request fails it.
             let Some(loaded) = handles.loaded.upgrade() else { return };
             let Some(model) = loaded.engine_for(ExpertId { layer: request.call.layer, index: 0 }) else { return };
             drive(&handles, &loaded, &model, (&hosts, &arrangement), request).await;
@@ -121,8 +122,8 @@ impl ExpertSource for Caller {
         if lock(&self.hosts).has_slow_link() { on_slow_links } else { anywhere }
     }
 
-    /// `auto` picks a format by the size of the call. `bf16` rounds each host's partial sums, which depend on how the
-    /// whole call was split among hosts.
+    /// A lossy `auto` is not batch-invariant, because it picks a format by the size of the call. Neither is `bf16`,
+    /// because it rounds each host's partial sums, which depend on how the whole call was split among hosts.
     fn is_batch_invariant(&self) -> bool {
         match self.handles.view.resolve_wire(self.handles.wire) {
             WireMode::Fixed(precision) => precision != WirePrecision::Bf16,
@@ -185,7 +186,7 @@ async fn drive(
                     pending.push(send(gossip, peer, attempt, frame, deadline).boxed());
                 }
                 CallEffect::Compute { attempt, experts } => {
-                    // The attempt is closed only if the call has finished.
+                    // `adapters` is `None` only if the call has already finished, which closes the attempt.
                     let adapters = running.call.requests_of(attempt).and_then(|rows| rows.adapters(reply.adapters()));
                     pending.extend(
                         adapters.map(|adapters| compute(model.engine.clone(), attempt, experts, adapters).boxed()),

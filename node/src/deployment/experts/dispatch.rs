@@ -11,8 +11,8 @@
 //! Otherwise the host with the lowest estimated latency is chosen. Near ties are broken by the power of two random
 //! choices, so that homes do not all pick the same host.
 //!
-//! Gossiped outside load raises a host's estimate, but only among hosts of equal rank and kernels, so it never changes
-//! the output.
+//! Load from other programs, which hosts gossip, raises a host's estimate. It applies only among hosts of equal rank
+//! and kernels, so it never changes the output.
 //!
 //! Invariant: each pair is assigned to exactly one available holder, or its expert is reported missing.
 
@@ -165,7 +165,7 @@ impl Assignment {
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.describe(&NodeLabels::default()))]
 pub struct MissingExperts {
-    /// Each missing expert, with the nodes that have it by the placement, ready or not.
+    /// Each missing expert, with the nodes that the placement assigns it to, ready or not.
     pub experts: BTreeMap<ExpertId, Vec<NodeId>>,
 }
 
@@ -221,8 +221,8 @@ impl DispatchContext<'_> {
         self.hosts.estimate(node, self.replicas.round_trip(node), rows)
     }
 
-    /// The latency estimate for comparing `node` with its `equals`. It includes outside load only if they all give
-    /// identical outputs.
+    /// The latency estimate for comparing `node` with `equals`, the hosts of the same rank. It includes load from other
+    /// programs only if all of them give identical outputs.
     fn estimate_among(&self, equals: &[NodeId], node: NodeId, rows: usize) -> Duration {
         let is_substitute = |other: &NodeId| !self.hosts.have_different_kernels(node, *other);
         let busy = self.hosts.estimate_if_busy(node, self.replicas.round_trip(node), rows);
@@ -554,7 +554,7 @@ mod tests {
         world.hosts.gossiped(NodeId(2), 0);
         world.replicas.live.insert(NodeId(3), round_trip);
         assert_eq!(world.chosen(), [(2, 400)].into());
-        // From the second reply on, the link really is that slow.
+        // The first reply is faster than the ping. Later ones are as slow as the ping, so the estimate catches up.
         for (ms, host) in [(6, 3), (40, 3), (40, 3), (40, 2)] {
             let took = Duration::from_millis(ms);
             world.hosts.answered(NodeId(3), Answered { rows: 4, rows_ahead: 0, took, round_trip });

@@ -93,8 +93,8 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
         Ok(adapters) => adapters,
         Err(error) => {
             warn!(%peer, %error, "an expert call needs an adapter that cannot be loaded");
-            // The home fails over in both cases. Without another replica, it waits after `NotHeld` and fails after
-            // `Refused`.
+            // The home fails over after either reply. If there is no other replica, the request waits after `NotHeld`
+            // and fails after `Refused`.
             return encode_reply(&match error {
                 AdapterError::Unavailable(_) => ReplyHeader::NotHeld(asked.into_iter().collect()),
                 error => ReplyHeader::Refused(error.to_string()),
@@ -104,7 +104,7 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
     match serving.engine.sum_adapted_experts(call, format, &adapters).await {
         Ok(Summed { sums, cpu_class }) => {
             let class = cpu_class.map_or(class.clone(), |cpu_class| format!("{class}{}{cpu_class}", class::AND));
-            // The device name comes from the driver, and homes accept only short, printable classes.
+            // The device name comes from the GPU driver, and homes accept only short, printable classes.
             let class = class::printable(&class, class::CLASS_BYTES_MAX);
             handles.metrics.rows_served.inc_by(served);
             span.in_scope(|| debug!(served, "computed"));

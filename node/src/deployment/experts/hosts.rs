@@ -31,11 +31,11 @@ const DEADLINE_MAX: Duration = Duration::from_secs(5);
 const DEADLINE_LAST_REPLICA: Duration = Duration::from_secs(30);
 /// The time for which a failed host ranks last. Gossip detects a dead node within it.
 const COOL_DOWN: Duration = Duration::from_secs(10);
-/// The time for which a host is sent unquantized rows after asking for them. By then the log lists its precision,
-/// unless there is no quorum.
+/// The time for which a host is sent unquantized rows after asking for them. By the end of it, the log lists the host's
+/// new precision, unless there is no quorum.
 const ROWS_WANTED_FOR: Duration = Duration::from_secs(10);
-/// The age at which a speed measurement is stale. One slow call in this period costs little, and a host that was busy
-/// may now be the fastest.
+/// The age at which a speed measurement is stale, and the host is tried again. One slow call per period costs little,
+/// and a host that was busy may now be the fastest.
 const STALE_AFTER: Duration = Duration::from_secs(2);
 /// The estimate above which a host is overloaded: half of the longest deadline, beyond which a call is likely to time
 /// out.
@@ -44,11 +44,11 @@ const OVERLOADED_AFTER: Duration = DEADLINE_MAX.checked_div(2).expect("two is no
 const ROUND_TRIP_PRIOR: Duration = Duration::from_millis(1);
 /// Seconds per row assumed before any host has been measured: reading a 17 MB expert from memory at 17 GB/s.
 const ROW_SECONDS_PRIOR: f64 = 1e-3;
-/// Hysteresis on a host's gossiped compute byte: it becomes busy below the first value, and idle above the second. The
-/// first is above half, which is the share that a node gets beside one competing thread of equal weight.
+/// Hysteresis thresholds on a host's gossiped free compute (0 to 255): it becomes busy below the first, and idle above
+/// the second. The first is above 50%, which is the CPU share left by one competing thread of equal priority.
 const BUSY_BELOW: u8 = 140;
 const IDLE_ABOVE: u8 = 178;
-/// The most that other programs are assumed to slow a host down: a low-priority thread gets a tenth of a contended
+/// The maximum slowdown assumed for a host that other programs use: a low-priority thread gets a tenth of a contended
 /// core.
 const SLOWDOWN_MAX: f64 = 10.0;
 /// A scheduler time slice. On a host that is slowed down n times, a call waits for n - 1 slices before it gets a core.
@@ -63,8 +63,8 @@ struct HostRecord {
     rows_in_flight: usize,
     /// Moving average of the seconds per row, without the round trip. `None` before the first reply.
     row_s: Option<f64>,
-    /// An upper bound on the round trip from recent calls, kept while it is below the ping time. Pings are rare, and
-    /// slow while a node starts.
+    /// An upper bound on the round trip, derived from recent calls and kept only while it is below the ping time. The
+    /// ping time may be too high, because pings are infrequent, and slow while a node starts.
     round_trip_max: Option<Duration>,
     failed_at: Option<Instant>,
     wanted_rows_at: Option<Instant>,
@@ -129,7 +129,7 @@ impl HostTable {
         let host = self.0.entry(node).or_default();
         let mean = host.row_s.filter(|_| !host.is_stale);
         host.row_s = Some(mean.map_or(row_s, |mean| mean + EWMA_WEIGHT * (row_s - mean)));
-        // A late reply at most doubles the bound.
+        // One slow reply at most doubles the bound.
         let bound = host.round_trip_max.filter(|_| !host.is_stale).map_or(took, |before| took.min(2 * before));
         host.round_trip_max = Some(bound.max(ROUND_TRIP_PRIOR)).filter(|bound| Some(*bound) < round_trip);
         host.failed_at = None;
@@ -163,15 +163,15 @@ impl HostTable {
         }
     }
 
-    /// Records the compute byte of the host's gossiped status.
+    /// Records the free compute (0 to 255) from the host's gossiped status.
     pub(super) fn gossiped(&mut self, node: NodeId, compute: u8) {
         let host = self.0.entry(node).or_default();
         let is_busy = if host.busy.is_some() { compute <= IDLE_ABOVE } else { compute < BUSY_BELOW };
         host.busy = is_busy.then(|| f64::from(compute) / f64::from(u8::MAX));
     }
 
-    /// The [estimate](Self::estimate) of a host that gossips outside load, slowed down by that load; `None` for other
-    /// hosts.
+    /// The [estimate](Self::estimate) of a host that other programs keep busy, including the slowdown from their load.
+    /// `None` if the host is not busy.
     pub(super) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
         let slowdown = self.0.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
         let (round_trip, row_s) = (self.round_trip(node, round_trip), self.row_s(node) * slowdown);
@@ -250,8 +250,8 @@ impl HostTable {
         DEADLINE_MIN.saturating_add(allowed).min(DEADLINE_MAX)
     }
 
-    /// Interns a kernel class that the host reported. Beyond 64 for a host, new ones are not stored, and the result
-    /// names only their precisions.
+    /// Interns a kernel class that the host reported. At most 64 are stored per host. For any further one, the result
+    /// names only its precisions.
     pub fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
         let classes = &mut self.0.entry(node).or_default().classes;
         if let Some(known) = classes.iter().find(|known| ***known == *class) {

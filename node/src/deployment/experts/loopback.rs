@@ -116,7 +116,7 @@ struct Requests(mpsc::Sender<ExpertRequest>, Arc<Link>);
 
 impl ExpertSource for Requests {
     fn ask(&self, request: ExpertRequest) {
-        // If the serving thread is gone, the request is dropped, which fails it.
+        // If the serving thread is gone, the request is dropped, and the engine sees it fail.
         let _ = self.0.send(request);
     }
 

@@ -7,7 +7,7 @@ use coel_model::nn::expert_call::ExpertCall;
 use coel_store::BlobId;
 use serde::{Deserialize, Serialize};
 
-/// Consecutive rows of one request: their number, and its adapter version. A CBOR array.
+/// Consecutive rows of one request: the row count, and the request's adapter version. Serialized as a CBOR array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Run(u16, Option<BlobId>);
 
@@ -43,8 +43,8 @@ impl CallRequests {
         Self::new(each, false)
     }
 
-    /// Restricts it to `rows`, which must ascend. `differences` takes effect only if some request keeps more than one
-    /// row.
+    /// The requests of a subset of the call's `rows`, which must be ascending. `differences` takes effect only if some
+    /// request keeps more than one row.
     pub(super) fn part(&self, rows: &[u16], differences: bool) -> Self {
         let (mut end, mut rest) = (0, rows);
         let runs = self.runs.iter().filter_map(|&Run(count, adapter)| {

@@ -16,8 +16,8 @@ use super::watch::ReplicaWatch;
 use crate::deployment::hosting::Loaded;
 use crate::mesh::MeshView;
 
-/// The longest that one request waits in total. The mesh waits 30 s for an absent node, and the others need about as
-/// long again to fetch and load its experts. This is twice the sum.
+/// The maximum total wait of one request. The leader waits 30 s before it replans without an absent node, and the other
+/// nodes need about 30 s more to fetch and load its experts. This is twice the sum.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);
 /// The delay before retrying hosts that failed without going down.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

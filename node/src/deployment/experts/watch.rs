@@ -1,7 +1,7 @@
 //! Tracks which nodes can compute a set of experts.
 //!
 //! [`ReplicaWatch`] and [`KnownArrangement`] combine the placement, gossip and the local engine's state, and make no
-//! decisions. Every arrangement that a call has seen counts as a change, however briefly it lasted.
+//! decisions. Every arrangement that a call has observed counts as a change, however briefly it lasted.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -30,7 +30,7 @@ pub(super) struct ReplicaWatch {
     state: watch::Receiver<Arc<MeshState>>,
     peers: watch::Receiver<Peers>,
     releases: Releases,
-    /// The gossiped compute byte of each live host, as of the latest snapshot.
+    /// The gossiped free compute (0 to 255) of each live host, as of the latest snapshot.
     compute: Vec<(NodeId, u8)>,
 }
 
@@ -78,7 +78,7 @@ impl ReplicaWatch {
         (state, replicas)
     }
 
-    /// The gossiped compute byte of each host that was live in the latest snapshot.
+    /// The gossiped free compute (0 to 255) of each host that was live in the latest snapshot.
     pub fn compute(&self) -> &[(NodeId, u8)] {
         &self.compute
     }
@@ -121,7 +121,7 @@ impl Default for KnownArrangement {
 #[derive(Default)]
 struct Known {
     arrangement: Arrangement,
-    /// The cache key: the state and the live hosts. The arrangement is read for every batch and every call.
+    /// The cache key: the state and the live hosts. Caching matters because every batch and call reads the arrangement.
     from: Option<(Arc<MeshState>, Vec<NodeId>)>,
 }
 

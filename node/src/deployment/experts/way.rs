@@ -1,8 +1,8 @@
 //! Estimates the per-call overhead and the bandwidth of the link to a host. Pure.
 //!
 //! Single-row calls measure the latency beyond a ping, and large calls measure bandwidth. The round trip itself comes
-//! from pings, so it stays current for hosts that are not being called. Recent calls weigh most, and no single call
-//! weighs much.
+//! from pings, so it stays current for hosts that are not being called. Both estimates are moving averages that favor
+//! recent calls and limit the effect of any single one.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use coel_model::serve::recent::Recent;
 
 use crate::placement::WayReport;
 
-/// The weight that earlier samples keep after each call.
+/// The factor by which the weight of earlier samples decays at each call.
 const DECAY: f64 = 0.99;
 /// Minimum number of calls for an estimate.
 const CALLS_MIN: u32 = 20;

@@ -29,9 +29,9 @@ pub const PROTOCOL: Protocol = Protocol::new(EXPERT_PROTOCOL, (ROW_BYTES_MAX + H
 pub const ROW_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a header. The longest is a list of experts that are not held.
 pub const HEADER_BYTES_MAX: usize = 60 << 10;
-/// Most (row, expert) pairs of a call.
+/// Maximum number of (row, expert) pairs in a call.
 const PAIRS_MAX: usize = 20 << 10;
-/// Encoded sizes of a row's prefix (its step and route count) and of a route (its expert and weight).
+/// Encoded sizes of a row's prefix (its fixed-point step and route count) and of a route (its expert and weight).
 const ROW_PREFIX_BYTES: usize = 3;
 const ROUTE_BYTES: usize = 6;
 /// The reason for a refusal is truncated to this many bytes.
@@ -42,7 +42,7 @@ const SUM_BYTES_MAX: usize = 9;
 /// An expert call from a home to a host.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
-    /// Tells models apart: see [`model_tag`].
+    /// Identifies the model: see [`model_tag`].
     pub model: u32,
     /// The encoding of the rows. [`RowFormat::Quantized`] is valid only if the host holds all the experts as slices.
     pub format: RowFormat,
@@ -52,8 +52,8 @@ pub struct Call {
     pub experts: ExpertCall,
 }
 
-/// Model, layer, formats, number of rows, and requests unless they are plain. A CBOR array: names would take more bytes
-/// than everything else.
+/// The model tag, layer, row format, sum format, row count and, unless they are plain, the requests. Serialized as a
+/// CBOR array, because field names would take more bytes than the values.
 #[derive(Serialize, Deserialize)]
 struct CallHeader(
     u32,
@@ -112,7 +112,8 @@ fn header<T: DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
     cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| WireError::Header(error.to_string()))
 }
 
-/// Reads a plain header as a tuple, because the decoder would box a value as large as [`CallHeader`].
+/// Decodes a call's header. One without requests is read as a tuple, because the decoder would box a value as large as
+/// [`CallHeader`].
 fn call_header(frame: &Frame) -> Result<CallHeader, WireError> {
     const CBOR_ARRAY_OF_FIVE: u8 = 0x85;
     if frame.header.first() != Some(&CBOR_ARRAY_OF_FIVE) {

@@ -1,4 +1,5 @@
-//! `--gate-kl`: fits this node's gate to its own requests and the cost of its expert hosts (docs/design/placement.md).
+//! Implements `--gate-kl`: fits a routing bias (the *gate*) to this node's recent requests and to the latency of its
+//! expert hosts. See docs/design/placement.md.
 
 mod samples;
 
@@ -18,10 +19,10 @@ use crate::base::{beat, scale};
 const PERIOD: Duration = Duration::from_secs(1);
 /// The delay after a fit, as a multiple of the fit's duration excluding pauses.
 const REST_FACTOR: u32 = 10;
-/// The longest pause between two chunks of a fit, so that it progresses on a node that is never idle.
+/// The longest pause between two chunks of a fit, so that the fit progresses on a node that is never idle.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The gate for new requests, and the traffic that it learns from. The default is off. Cloning is cheap.
+/// The gate for new requests, and the token samples that it is fitted on. The default is off. Cloning is cheap.
 #[derive(Clone, Default)]
 pub(crate) struct OwnGate(Option<Arc<Shared>>);
 
@@ -57,7 +58,7 @@ impl OwnGate {
         self.0.as_ref()?.state().gate.clone()
     }
 
-    /// Learns from the tokens of a finished completion.
+    /// Records the tokens of a finished completion as a sample for the next fit.
     pub fn record(&self, tokens: &[u32]) {
         if let Some(shared) = &self.0 {
             shared.state().samples.add(tokens);
@@ -126,7 +127,7 @@ fn report(Fit { gate, effect, baseline, .. }: &Fit, metrics: &Metrics) {
     );
 }
 
-/// Waits while requests run.
+/// Pauses a fit while requests run.
 struct Idle<'a> {
     is_serving: &'a (dyn Fn() -> bool + Sync),
     /// The total time waited.

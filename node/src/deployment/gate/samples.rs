@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use coel_model::gate::{ExpertCosts, SAMPLE_TOKENS};
 
-/// A fit needs this many tokens. It is repeated after as many new ones.
+/// The minimum number of tokens for a fit. The fit is repeated after this many new tokens.
 const TOKENS_MIN: usize = 512;
-/// Older samples are dropped beyond this.
+/// The maximum number of tokens kept. The oldest samples are dropped first.
 const TOKENS_MAX: usize = 1024;
 /// An expert's cost has changed if it differs by this factor.
 const COST_FACTOR: f32 = 2.0;
@@ -20,8 +20,8 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Keeps the end of a finished sequence, which contains the reply. Decode is what the gate speeds up, since it
-    /// waits for a round trip per layer and token.
+    /// Keeps the end of a finished sequence, which contains the reply. The gate mainly speeds up decode, which waits
+    /// for a round trip per layer and token.
     pub fn add(&mut self, sequence: &[u32]) {
         let sample = &sequence[sequence.len().saturating_sub(SAMPLE_TOKENS)..];
         if self.recent.iter().any(|known| known == sample) {

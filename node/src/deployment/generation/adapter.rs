@@ -1,4 +1,4 @@
-//! The version of an adapter that a request keeps from its admission to its last token.
+//! Pins one adapter version for a request, from its admission to its last token.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::deployment::adapters::{Adapted, AdapterError, Adapters};
 use crate::deployment::hosting::LoadedModel;
 
-/// Shared by the completions of one request.
+/// A pinned adapter version, shared by the completions of one request.
 pub(super) struct RequestAdapter {
     pub id: BlobId,
     pub usage: AdapterUsage,

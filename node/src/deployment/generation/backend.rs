@@ -1,8 +1,8 @@
 //! The backend that holds a completion's KV cache: a session of this node's engine, or the stages of a route.
 //!
-//! The router chooses, and a route that is this node's complete copy becomes a local session. If that loses its engine
-//! or outgrows its pool, or a much faster route appears, the completion opens another backend and prefills its tokens
-//! again. Stages fail over by themselves.
+//! The router chooses a route. If it is this node's complete copy of the model, the backend is a local session. When
+//! that session loses its engine or outgrows its KV pool, or a much faster route appears, the completion opens another
+//! backend and prefills its tokens again. Stages handle their own failover.
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
@@ -25,10 +25,10 @@ use crate::deployment::experts::wait::wait;
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
 
-/// The most retries of one advance after an expert was evicted during it.
+/// The maximum number of times that one forward pass is retried because an expert was evicted during it.
 const DROPPED_RETRIES_MAX: usize = 64;
 
-/// Dropping it frees the KV cache everywhere.
+/// The holder of a completion's KV cache. Dropping it frees that cache on every node.
 pub(super) enum Backend {
     Local(Box<Local>),
     Staged(Box<Staged>),
@@ -43,13 +43,14 @@ pub(super) struct Local {
 
 pub(super) struct Staged {
     pub client: StageClient,
-    /// The final tokens that the stages have computed.
+    /// The number of final tokens that the stages have computed.
     pub position: usize,
-    /// Whether the last of them came in a window, so that the stages do not know yet that they are final.
+    /// Whether the latest final tokens were computed in a draft window, so the stages do not know yet that they are
+    /// final.
     pub is_unconfirmed: bool,
-    /// As of the latest reply.
+    /// The stages' capabilities for verifying drafts, as of their latest reply.
     pub verifier: Option<Verifier>,
-    /// The client's failovers that are already counted.
+    /// The number of the client's failovers that the completion has already counted.
     failovers: u32,
 }
 
@@ -88,7 +89,7 @@ impl Completion {
             // The pool may have shrunk while the request waited.
             match model.engine.open_session_with(tokens_max.min(model.engine.kv_tokens()), options) {
                 Ok(session) if !self.is_retired(&model) => {
-                    // The stages of a node do not overlap, so this is its only one.
+                    // A node's stages do not overlap, so the one that runs all layers is its only stage.
                     let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
                     let layers = 0..self.meta.config.num_hidden_layers as u16;
                     self.hops = vec![(Slot::new(own, device), layers)];
@@ -144,7 +145,8 @@ impl Completion {
         Ok(Some(reply.answer))
     }
 
-    /// Receives the next reply of stages that were sent `tokens` in total. `None` if the backend must be reopened.
+    /// Receives the next reply from the stages. `tokens` is the sequence length sent so far. Returns `None` if the
+    /// backend must be reopened.
     pub(super) async fn receive(
         &mut self,
         staged: &mut Staged,
@@ -168,7 +170,7 @@ impl Completion {
         Ok(Some(reply))
     }
 
-    /// Advances a local session by final tokens. `None` if it must be opened again.
+    /// Appends final (non-draft) tokens to a local session. Returns `None` if the backend must be reopened.
     pub(super) async fn advance(
         &mut self,
         local: &mut Local,
@@ -182,8 +184,8 @@ impl Completion {
         Ok(Some(advanced))
     }
 
-    /// Appends `tokens` to a local session, waiting for experts whose hosts are down. A window also returns each row's
-    /// logits.
+    /// Appends `tokens` to a local session, waiting for experts whose hosts are down. For a draft window, it also
+    /// returns each row's logits. Returns `None` if the backend must be reopened.
     pub(super) async fn step(
         &mut self,
         Local { model, session, client }: &mut Local,
@@ -243,7 +245,7 @@ impl Completion {
                 let verified = session.verify(session.used(), tokens, verify).await?;
                 (verified.ran.advanced, verified.sampled)
             }
-            // A prefill needs few round trips per token, so it does not count as traffic.
+            // Prefill needs few round trips per token, so it is left out of the routing statistics.
             Step::Final(want) if tokens.len() > 1 => (session.advance(tokens, want).await?, Vec::new()),
             Step::Final(want) => {
                 let (advanced, routes) = session.advance_watched(tokens, want).await?;

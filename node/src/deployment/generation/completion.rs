@@ -31,37 +31,38 @@ use crate::mesh::planning::routing;
 /// One completion of a request.
 pub(super) struct Completion {
     pub node: RequestHandles,
-    /// Absent only while its client has stopped reading.
+    /// `None` only while the client has stopped reading, and after the completion has ended.
     pub holds: Option<Holds>,
     pub meta: Arc<ModelMeta>,
-    /// Every backend of this completion is opened with it.
+    /// The adapter that every backend of this completion is opened with.
     pub adapter: Option<Arc<RequestAdapter>>,
-    /// Every local session of this completion is opened with it.
+    /// The `--gate-kl` gate that every local session of this completion is opened with.
     pub gate: Option<Arc<CostGate>>,
     pub events: mpsc::Sender<Event>,
     /// Set before the last event.
     pub route: Arc<OnceLock<RouteUsage>>,
     /// Updated before the first event.
     pub prompt: Arc<PromptUsage>,
-    /// Whether the prompt ends inside the reasoning.
+    /// Whether the prompt ends inside a reasoning block.
     pub thinking: bool,
     /// The number of alternatives to list for each prompt token, if the prompt is scored.
     pub scores: Option<usize>,
     /// Whether the request generates no tokens.
     pub prompt_alone: bool,
-    /// Whether such a request still prefills the prompt, for the prefix cache.
+    /// Whether a request that generates no tokens still prefills its prompt, to warm the prefix cache.
     pub warms_cache: bool,
     pub has_emitted: bool,
     pub waits: ExpertWait,
     pub usage: Usage,
-    /// This node's class at exact precision. It is kept because the node has no engine while its layers change.
+    /// This node's kernel class at exact precision. It is cached because the node has no engine while its layers
+    /// change.
     pub own_class: Option<String>,
     /// The stages in use.
     pub hops: Vec<(Slot, Range<u16>)>,
     pub failovers: u32,
     /// Set if fusion or pruning applied to the prompt.
     pub reduced: Option<ReducedRows>,
-    /// Taken from the first local session, and used to open later ones.
+    /// Which prompt rows the first local session fused and pruned. Later sessions are opened with the same choice.
     pub treatment: Option<PromptTreatment>,
     pub drafts: DraftCounts,
 }
@@ -172,7 +173,7 @@ impl Completion {
         usage::add_local_classes(&mut self.usage, advanced, &local, trunk, |precisions| model.class(precisions));
     }
 
-    /// Counts the rows that an advance of a local session did not send.
+    /// Counts the rows that fusion and pruning removed from the expert calls of a local advance.
     pub fn count_reduced(&mut self, rows: Option<ReducedRows>) {
         let Some(rows) = rows else { return };
         *self.reduced.get_or_insert_default() += rows;
@@ -190,7 +191,7 @@ impl Completion {
     }
 
     pub fn count_rows(&mut self, cached_tokens: usize, local: u64, remote: u64) {
-        // Only hits on the prompt count, not those of a resumed completion on its own tokens.
+        // Count only prefix cache hits on the prompt, not those of a resumed completion on its generated tokens.
         if !self.has_emitted {
             self.usage.cached_tokens = (self.usage.cached_tokens + cached_tokens).min(self.prompt.tokens());
             self.prompt.set_cached_tokens(self.usage.cached_tokens);

@@ -11,9 +11,9 @@ use crate::config::KV_TOKENS;
 use crate::deployment::hosting::KvHold;
 use crate::deployment::stages;
 
-/// How long a prompt waits for a larger copy that is loading. A download could take hours.
+/// The longest that a prompt waits for a copy of the model with a larger context to load. A download could take hours.
 const LOAD_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The time until a peer's advert shows that it is loading, or shows its new pool.
+/// The time that a peer's advert may take to show that the peer is loading, or to show its new KV pool.
 const ADVERT_DELAY: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -28,13 +28,13 @@ impl RequestHandles {
         routes.max(self.own_context())
     }
 
-    /// The same once every live member has loaded its part.
+    /// The KV capacity that the largest route will have once every live member has loaded its part.
     pub(super) fn expected_context(&self, meta: &ModelMeta) -> Option<usize> {
         let grows = |node, tokens| if node == self.view.node() { self.grows_kv } else { tokens == KV_TOKENS };
         expected_kv_tokens(&self.view.inputs_for(meta.id), meta.id, grows)
     }
 
-    /// The most tokens that a request may have, and a hold that keeps this node's KV pool from shrinking under it.
+    /// The token limit for a request, and a hold that keeps this node's KV pool from shrinking while the request runs.
     pub(super) fn limit(&self, meta: &ModelMeta) -> (Limit, KvHold) {
         let kv = self.loaded.hold_kv();
         // While the layout changes, the new pools are not known yet.
@@ -53,7 +53,8 @@ impl RequestHandles {
         members.len() > 1 && members.values().any(|it| it.bytes_held < it.bytes_assigned && it.problem.is_none())
     }
 
-    /// Waits for a larger copy to load if only that one fits the prompt. A small copy is often ready first.
+    /// If the prompt fits only a route that is still loading, waits for that route. One with a smaller context is often
+    /// ready first.
     pub(super) async fn wait_for_context(&self, meta: &ModelMeta, prompt_tokens: usize) {
         let (began, mut loading_at) = (Instant::now(), Instant::now());
         while self.context(meta).is_some_and(|tokens| tokens <= prompt_tokens)

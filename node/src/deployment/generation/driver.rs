@@ -27,7 +27,7 @@ pub(super) struct NodeDriver<'a> {
     slot: Option<RunSlot<'a>>,
     /// Whether the backend must be opened again before the next token.
     is_lost: bool,
-    /// The pairs of the latest window. Only those of its accepted rows are counted.
+    /// The (row, expert) pairs of the latest draft window. Only those of its accepted rows are counted.
     pairs: Pairs,
 }
 

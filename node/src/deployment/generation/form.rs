@@ -1,7 +1,9 @@
 //! Enforces structured output by computing token masks alongside the forward pass.
 //!
-//! Invariants: an unconstrained completion is sampled from unmodified logits; and reasoning that the template has
-//! opened is unconstrained, but the completion cannot end before the constrained output that follows it.
+//! Invariants:
+//! - an unconstrained completion is sampled from unmodified logits;
+//! - a reasoning block that the chat template has opened is unconstrained, but the completion cannot end before the
+//!   constrained output that follows it.
 
 use std::sync::Arc;
 
@@ -27,8 +29,8 @@ pub(super) struct Guide {
     param: &'static str,
 }
 
-/// The error for a constraint that cannot be enforced, which may arise mid-completion. The message avoids the field
-/// name for a schema, since each dialect has its own.
+/// The error for a constraint that cannot be enforced, which may arise mid-completion. For a JSON schema, the message
+/// does not name the request field, because each API dialect calls it something else.
 fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     let what = match param {
         "response_format" => "the JSON schema".to_owned(),
@@ -38,8 +40,8 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     ServiceError::Invalid { param: Some(param), message }
 }
 
-/// The tool calls that a reply may consist of instead of an answer in the request's JSON schema. A grammar, a regular
-/// expression or a choice describes the whole reply, including any calls.
+/// The constraint for tool calls that may replace a reply in the request's JSON schema. `None` for a grammar, a regular
+/// expression or a choice, because those describe the whole reply, including any calls.
 pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
     match (&request.prompt, request.form.as_ref()?) {
         (Prompt::Chat(chat), Form::Json(_)) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),
@@ -48,8 +50,8 @@ pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) 
 }
 
 impl Guide {
-    /// Compiles `form`, which applies after the reasoning if the template has opened that (`thinking`). `chat` has the
-    /// prompt's tokens if it is a chat, whose reply may also consist of `calls`.
+    /// Compiles the constraint `form`. If `thinking`, the template has opened a reasoning block, and the constraint
+    /// applies after it. For a chat, `chat` has the prompt's tokens, and the reply may match `calls` instead of `form`.
     ///
     /// # Errors
     /// The constraint cannot be enforced. The error names its field.

@@ -27,7 +27,7 @@ pub(crate) fn offload(engines: &[LoadedModel]) -> OffloadStats {
     let all: Vec<_> = engines.iter().map(|model| model.engine.offload_stats()).collect();
     let mut sum = OffloadStats::default();
     all.iter().for_each(|one| sum.add(one));
-    // `add` sums the counters, and keeps the last gauges.
+    // `add` sums the counters but overwrites the gauges, so those are summed here.
     sum.on_disk = all.iter().map(|one| one.on_disk).sum();
     sum.device.experts = all.iter().map(|one| one.device.experts).sum();
     sum.device.bytes = all.iter().map(|one| one.device.bytes).sum();

@@ -1,9 +1,9 @@
 //! Requests on their entry node: admission, tokenization, and one task for each completion.
 //!
-//! A task runs the model crate's generation loop, on the best route: a session of this node's complete copy, or the
-//! stages of any nodes. It owns the tokens, so it survives the loss of either. A request has no deadline, except for
-//! how long it waits for missing layers or experts. One whose model is not loaded is validated first, and then waits
-//! for the load.
+//! Each task runs the model crate's generation loop on the best route: a local session on this node's complete copy, or
+//! stages on any nodes. The task owns the tokens, so it survives the loss of either. A request has no deadline, except
+//! on its wait for missing layers or experts. If its model is not loaded, the request is validated first, and then
+//! waits for the load.
 
 mod adapter;
 mod answers;
@@ -60,9 +60,10 @@ use holds::Holds;
 use overflow::Limit;
 use prompt::{Encoded, Encoding};
 
-/// The most completions that may wait for a slot.
+/// The maximum number of completions that wait for a slot.
 const WAITING_MAX: usize = 64;
-/// The capacity of a completion's event channel. A scored prompt fits, so a stalled client cannot block the next one.
+/// The capacity of a completion's event channel. It holds all events of a scored prompt, so a stalled client cannot
+/// block the scoring of the next prompt.
 const UNREAD_EVENTS_MAX: usize = 4096;
 /// How long a request waits for the tokenizer of a model that was just registered.
 const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -72,7 +73,7 @@ pub(crate) struct Requests {
     node: RequestHandles,
     queue: Arc<Queue>,
     admitted: Arc<Semaphore>,
-    /// Admission for scored prompts, which wait longer.
+    /// Separate admission permits for requests that score their prompt, because those queue for longer.
     scored: Arc<Semaphore>,
     encoding: Encoding,
 }
@@ -105,7 +106,7 @@ pub(crate) struct RequestHandles {
     pub quality: WireMode,
     /// The configured KV cache size, in tokens.
     pub kv_tokens: usize,
-    /// Whether that was left to the default, so that the pool grows into free memory.
+    /// Whether `kv_tokens` is the default, in which case the KV pool grows into free memory.
     pub grows_kv: bool,
     /// Whether replies are decoded with drafts.
     pub speculates: bool,
@@ -168,7 +169,7 @@ impl Requests {
     /// The context length, for prompt and completion together, once the model is known here.
     pub fn max_model_len(&self, model: &str) -> Option<usize> {
         let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
-        // Clients read this once, so it must not depend on whether the model is loaded.
+        // Clients read this value only once, so it must not depend on whether the model is loaded.
         let pool = self.node.context(&meta).or_else(|| self.node.expected_context(&meta));
         let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
         Some(pool.min(meta.config.max_position_embeddings))
@@ -180,7 +181,7 @@ impl Requests {
         source_type(&meta.sizes)
     }
 
-    /// The rung that each precision stands for, if the model is a ladder.
+    /// The rung name for each precision, if the model is a precision ladder.
     pub fn rungs(&self, model: &str) -> BTreeMap<Precision, String> {
         let meta = self.node.view.mesh().find(model).and_then(|id| self.node.view.model_meta(id));
         meta.map(|meta| RungNames::of(meta.sizes.rungs()).0).unwrap_or_default()
@@ -189,7 +190,7 @@ impl Requests {
     /// Counts a prompt's tokens, even if they do not fit.
     pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
         self.wait_for_tokenizer().await;
-        // Agents count parts of a chat. A final message that cannot be continued counts as a finished one.
+        // Agents count the tokens of partial chats. A final message that cannot be continued is counted as complete.
         let prefill =
             if let Prompt::Chat(chat) = &mut prompt { take_final_message(chat).unwrap_or_default() } else { None };
         let meta = match self.select(model)? {
@@ -199,13 +200,13 @@ impl Requests {
         Ok(self.encoding.encode(meta, prompt, prefill, None).await?.tokens.len())
     }
 
-    /// Empty for an unknown model or token.
+    /// The bytes of a token. Empty for an unknown model or token.
     pub fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
         let meta = self.node.view.mesh().find(model).and_then(|id| self.node.view.model_meta(id));
         meta.map(|meta| meta.text.tokenizer.token_bytes(token).to_vec()).unwrap_or_default()
     }
 
-    /// Waits for the model's tokenizer and its current chat template, unless no source of them is up.
+    /// Waits for the model's tokenizer and its current chat template, unless no live source has them.
     async fn wait_for_tokenizer(&self) {
         let view = &self.node.view;
         let Some(model) = view.model() else { return };
@@ -295,7 +296,7 @@ impl Requests {
         let starts_text = matches!(request.prompt, Prompt::Chat(_))
             && request.form.is_none()
             && prefill.as_ref().is_none_or(|message| message.content.is_empty());
-        // The pools are known only once the model is loaded everywhere.
+        // The KV pool sizes are known only once every node has loaded the model.
         let known = (hold.is_some() && !self.node.is_loading(&meta)).then(|| self.node.limit(&meta));
         let limit = known.as_ref().map_or(Limit::Context(meta.config.max_position_embeddings), |(limit, _)| *limit);
         let is_chat = matches!(request.prompt, Prompt::Chat(_));
@@ -394,7 +395,7 @@ impl Requests {
         self.taken().saturating_sub(running) + meter::activity(&self.node.loaded.engines()).waiting_for_pages
     }
 
-    /// Whether any completion runs or waits.
+    /// Whether any completion is running or queued. Those that score their prompt are not counted.
     pub fn is_serving(&self) -> bool {
         self.taken() > 0
     }

@@ -1,7 +1,7 @@
 //! The error for a prompt that does not fit.
 //!
-//! Clients recognize it by its wording, and then compact their history. Claude Code and opencode look for Anthropic's
-//! first sentence, and LiteLLM for OpenAI's second one.
+//! Clients recognize it by its wording, and then compact their history. Its first sentence is Anthropic's, which Claude
+//! Code and opencode look for. Its second is OpenAI's, which LiteLLM looks for.
 
 use coel_api::service::ServiceError;
 
@@ -11,7 +11,7 @@ pub(super) enum Limit {
     Context(usize),
     /// The KV cache of this node.
     Node(usize),
-    /// The smallest KV cache on the route that holds the most.
+    /// The KV cache of the smallest stage on the route with the largest context.
     Stages(usize),
 }
 
@@ -26,8 +26,8 @@ impl Limit {
         if prompt_tokens < self.tokens() { Ok(()) } else { Err(self.exceeded_by(prompt_tokens, messages)) }
     }
 
-    /// For a request that met this limit after it was admitted under a larger one. `tokens` includes its completion so
-    /// far.
+    /// The error for a request that hit this limit after being admitted under a larger one. `tokens` includes its
+    /// completion so far.
     pub fn shrunk(self, tokens: usize) -> ServiceError {
         self.check(tokens, 0).err().unwrap_or_else(|| {
             ServiceError::NotReady(format!(

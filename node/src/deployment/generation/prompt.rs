@@ -16,21 +16,21 @@ use coel_api::service::{Prompt, ServiceError};
 
 /// The longest text that counts as short.
 const SHORT_BYTES: usize = 64 << 10;
-/// The most short texts that are tokenized concurrently.
+/// The maximum number of short texts that are tokenized concurrently.
 const SHORT_AT_ONCE: usize = 4;
-/// A template adds about this much to each message.
+/// The approximate number of bytes that a chat template adds to each message.
 const MESSAGE_BYTES: usize = 32;
-/// The most text that is tokenized: about four million tokens. A larger body must consist mostly of images.
+/// The size limit for text to tokenize: about four million tokens. A larger request must consist mostly of images.
 const RENDERED_BYTES_MAX: usize = 16 << 20;
 
-/// The tag with which a template may open the reasoning. It is prepended to the completion's text.
+/// The tag with which a template may open a reasoning block. If it does, the tag is prepended to the completion's text.
 pub(super) const REASONING_OPEN: &str = "<think>";
 
 /// A tokenized prompt.
 #[derive(Debug)]
 pub(super) struct Encoded {
     pub tokens: Vec<u32>,
-    /// Whether the prompt ends inside the reasoning.
+    /// Whether the prompt ends inside a reasoning block.
     pub thinking: bool,
 }
 
@@ -123,8 +123,8 @@ fn render(meta: &ModelMeta, conversation: &Conversation, limit: Option<Limit>) -
     match (meta.text.render(conversation), limit) {
         (Ok(text), _) if text.len() <= RENDERED_BYTES_MAX => Ok(text),
         (Ok(text), _) => Err(too_long("messages", text.len())),
-        // Some templates take quadratic time, and run out of fuel on a chat far beyond the context. Its text alone then
-        // counts.
+        // Some templates take quadratic time, and exhaust the renderer's fuel on a chat far longer than the context.
+        // Check the raw message text against the limit, to report that as a context overflow.
         (Err(error @ ChatError::Failed(_)), Some(limit)) => {
             let text: String = conversation.messages.iter().flat_map(|message| [&message.content, "\n"]).collect();
             let tokens = meta.text.tokenizer.encode_in_pieces(&text, false).map_or(0, |tokens| tokens.len());

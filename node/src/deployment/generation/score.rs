@@ -1,7 +1,6 @@
 //! Scores a prompt: the log-probability of each of its tokens.
 //!
-//! That needs the logits of every row, so the prompt runs in chunks, and its caller lets one prompt be scored at a
-//! time.
+//! Scoring needs the logits of every row, so the prompt runs in chunks, and only one prompt is scored at a time.
 
 use coel_api::service::{Event, ScoredToken};
 use coel_model::text::query::{Answer, Query, score_rows_max};
@@ -13,8 +12,8 @@ use super::internal;
 use crate::deployment::stages::CHUNK_ROWS_MAX;
 
 impl Completion {
-    /// Sends the log-probabilities of the prompt's tokens, each with the `top` likeliest. `backend` then holds all of
-    /// the prompt but its last token.
+    /// Sends the log-probability of each prompt token, with its `top` likeliest alternatives. Afterwards `backend`
+    /// holds all of the prompt but its last token.
     pub(super) async fn score_prompt(
         &mut self,
         backend: &mut Backend,
@@ -23,7 +22,8 @@ impl Completion {
     ) -> Result<(), End> {
         let (prompt, rows_max) = (sequence.prompt(), score_rows_max(self.meta.config.vocab_size).min(CHUNK_ROWS_MAX));
         self.send_scores(vec![(prompt[0], None)]).await?;
-        // The rows that are scored, and those that the backend holds. A new backend has to catch up.
+        // `scored` rows have been sent, and `held` rows are in the backend's KV cache. A reopened backend first
+        // recomputes the scored rows.
         let (rows, mut scored, mut held) = (prompt.len() - 1, 0, 0);
         while held < rows {
             let end = if held < scored { scored } else { rows.min(held + rows_max) };

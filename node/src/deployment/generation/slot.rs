@@ -1,8 +1,8 @@
 //! A running completion's slot and KV cache, and backpressure from clients that stop reading.
 //!
-//! Invariant: a completion whose client is far behind releases its slot and pauses. Its pages stay in the prefix cache
-//! until they are evicted, and it resumes with the same tokens. After a timeout, it also stops keeping the model
-//! loaded.
+//! Invariant: a completion whose client is far behind releases its slot and pauses. Its KV pages stay in the prefix
+//! cache until they are evicted, and pausing does not change its output. After a timeout, it also releases its hold on
+//! the model.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::completion::{Completion, End};
 use super::holds::Holds;
 use super::{Counted, Queue};
 
-/// The most unread tokens before a completion pauses. The socket buffers hold up to a few thousand more.
+/// The number of unread tokens at which a completion pauses. The socket buffers hold up to a few thousand more.
 const UNREAD_TOKENS_MAX: usize = 64;
 /// How long a paused completion keeps the model loaded. It loads the model again when it resumes.
 const UNREAD_HOLD_MAX: Duration = Duration::from_secs(10);

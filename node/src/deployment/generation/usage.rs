@@ -1,4 +1,4 @@
-//! The precisions and kernel classes of a usage record; pure.
+//! Collects the precisions and kernel classes for a usage record. Pure.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ mod tests {
         format!("cpu-avx2/{}", names.join("+"))
     }
 
-    /// The usage after one advance with experts at `local` precisions here, and of `classes` elsewhere.
+    /// The usage after one advance, with local experts at the `local` precisions and remote ones of these `classes`.
     fn counted(local: &[Precision], classes: &[&str], trunk: Precision) -> Usage {
         let advanced = Advanced {
             pairs_here: local.len() as u64,

@@ -9,17 +9,19 @@ use super::completion::Completion;
 use super::internal;
 use crate::base::system::run_blocking;
 
-/// The (row, expert) pairs of a window.
+/// The number of (row, expert) pairs that a draft window computed.
 #[derive(Default)]
 pub(super) struct Pairs {
     local: u64,
     remote: u64,
-    /// The remote pairs by row. The first row is always kept, and has 0 here. Stages report only sums.
+    /// The remote pairs of each row. The entry of the first row, which is always kept, is 0. `None` for stages, which
+    /// report only totals.
     by_row: Option<Vec<u64>>,
 }
 
 impl Pairs {
-    /// The local and remote pairs of the first `kept` of its `rows`. On stages, the split is that of the whole window.
+    /// The local and remote pairs of the first `kept` of the window's `rows`. Without per-row counts, the totals are
+    /// prorated.
     fn share(&self, kept: usize, rows: usize) -> (u64, u64) {
         let share = |pairs: u64| pairs.saturating_mul(kept as u64) / rows as u64;
         let remote = match &self.by_row {
@@ -39,7 +41,7 @@ impl Completion {
         drafter.map_or_else(Speculation::on, |drafter| Speculation::on().with_drafter(drafter))
     }
 
-    /// `None` if the backend must be opened again.
+    /// Verifies one draft window on a local session. Returns `None` if the backend must be reopened.
     pub(super) async fn verify_locally(
         &mut self,
         local: &mut Local,
@@ -50,7 +52,8 @@ impl Completion {
         let (rows, step) = (&tokens[window.positions.clone()], Step::Window(window.query.verify(window.verified)));
         let (advanced, sampled) = match self.step(local, rows, step).await {
             Ok(Some(stepped)) => stepped,
-            // Perhaps only a draft needs the missing expert. The ordinary step that follows decides.
+            // The missing expert may be needed only by a draft. The ordinary decode step that follows fails if it needs
+            // the expert too.
             Ok(None) | Err(ServiceError::MissingExperts(_)) => return Ok(None),
             Err(error) => return Err(error),
         };
@@ -62,7 +65,8 @@ impl Completion {
         Ok(Some((verdict, Pairs { local: advanced.pairs_here, remote: advanced.pairs_elsewhere, by_row })))
     }
 
-    /// Sends further `windows`, and waits for the oldest. `None` if the backend must be opened again.
+    /// Sends `windows` to the stages, and waits for the verdict on the oldest one in flight. Returns `None` if the
+    /// backend must be reopened.
     pub(super) async fn verify_on_stages(
         &mut self,
         staged: &mut Staged,
@@ -77,7 +81,7 @@ impl Completion {
         Ok(Some((verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote, by_row: None })))
     }
 
-    /// The rows of `tokens` at `position` are final, and an ordinary step continues after them.
+    /// Marks `tokens`, which start at `position`, as final, so that an ordinary decode step continues after them.
     pub(super) fn keep(&self, backend: &mut Backend, position: usize, tokens: &[u32]) -> Result<(), ServiceError> {
         let end = position + tokens.len();
         match backend {

@@ -5,9 +5,9 @@ const PER_ACTION: usize = 8;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Batches {
-    /// Grows with each batch.
+    /// Incremented for each batch.
     pub number: u64,
-    /// The experts that the running action loads, drops or pages.
+    /// The number of experts that the running action loads, drops or pages.
     pub moving: usize,
     pending: usize,
 }

@@ -1,7 +1,7 @@
 //! Chooses among a device's benchmark results, and decides when to repeat the benchmark. Pure.
 //!
-//! Routes would avoid a device permanently if its only benchmark had shared the CPU, for example with another model's
-//! load.
+//! Without repeats, routes would permanently avoid a device whose only benchmark had competed for the CPU, for example
+//! with the loading of another model.
 
 use coel_model::serve::device::Device;
 
@@ -9,10 +9,11 @@ use crate::budget::DeviceOffer;
 
 /// Limits the repeats on a machine that is never idle.
 const REPEATS_MAX: u8 = 3;
-/// A process of this size holds almost no weights, whatever its budget.
+/// A process of at most this size holds almost no weights, so it may repeat the benchmark even if it exceeds its
+/// budget.
 const SMALL_PROCESS_BYTES: u64 = 128 << 20;
 
-/// Whether a node has memory to repeat the benchmark, whose weights no ledger counts.
+/// Whether a node has the memory to repeat the benchmark. The memory ledger does not count the benchmark's weights.
 pub(super) fn fits(resident_bytes: u64, budget_bytes: u64) -> bool {
     resident_bytes <= budget_bytes.max(SMALL_PROCESS_BYTES)
 }

@@ -1,9 +1,11 @@
 //! Obtains the blobs of a part: from this node's disk, by slicing local exact weights, or from peers.
 //!
-//! Invariants: keeping blobs on disk takes no memory, only reading them does; blobs are verified as they are read, and
-//! damaged ones are replaced. A node that has the exact weights slices them itself even if peers have the slices,
-//! because reading a part once is cheaper than a network transfer. Peers also slice on request, so exact weights are
-//! downloaded for slicing only when the cloud is the sole source.
+//! Invariants: blobs take memory only while they are read, not while they are stored; they are verified as they are
+//! read, and damaged ones are replaced.
+//!
+//! A node that has the exact weights slices them itself even if peers have the slices, because reading a part once is
+//! cheaper than a network transfer. Peers also slice on request, so exact weights are downloaded for slicing only when
+//! the cloud is the sole source.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -81,7 +83,7 @@ impl<'a> WantedPart<'a> {
         Self { what: self.what.clone(), kind: self.kind.clone(), precision, ..*self }
     }
 
-    /// Tells the engine which rung `tensors` are from. Their types do not show that.
+    /// For a ladder, labels `tensors` with their rung, which the engine cannot infer from their data types.
     pub(super) fn label(&self, tensors: Tensors) -> Tensors {
         if self.nesting.derives() { tensors } else { tensors.labelled(ids::to_model_precision(self.precision)) }
     }
@@ -100,8 +102,8 @@ pub(super) fn trunk_parts<'a>(meta: &'a ModelMeta, role: &Role, precision: Preci
 }
 
 impl HostingHandles {
-    /// The tensors of a part that was just [held](Self::hold), verified and labelled with its precision. A shard of an
-    /// n-gram table stays on disk.
+    /// The tensors of a part that [`Self::hold`] has just brought to disk, verified and labelled with its precision. A
+    /// shard of an n-gram table is memory-mapped instead of read.
     pub(super) async fn get(
         &self,
         wanted: &WantedPart<'_>,
@@ -150,8 +152,8 @@ impl HostingHandles {
         found.into_iter().collect::<Option<_>>().ok_or_else(damaged)
     }
 
-    /// Fetches the missing files of loaded weights again. Peers download them from this node, which also needs them
-    /// after a restart.
+    /// Fetches again the files of loaded weights that have disappeared from the disk. Peers download those files from
+    /// this node, and the node itself needs them after a restart.
     pub(super) async fn restore_files(&self, model: &Hosted) -> Result<(), HostingError> {
         let (meta, state, (held, _)) = (&model.meta, &self.view.mesh(), self.loaded.held_on(model.device));
         let trunk = trunk_parts(meta, &model.role, model.trunk).into_iter().map(Ok);
@@ -237,15 +239,16 @@ pub struct PartStore {
     storing: Arc<Mutex<()>>,
     /// Held while a batch of pending ranges is downloaded and recorded.
     recording: Arc<Mutex<()>>,
-    /// One lock per part, keyed by its exact blob: read-locked while the part is fetched to be kept, and write-locked
-    /// while the blob is here only temporarily.
+    /// One lock per part, keyed by its exact blob. It is read-locked while the part is fetched for this node to keep,
+    /// and write-locked while the exact blob is on this disk only temporarily.
     claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,
 }
 
 /// The peers to ask for a slice of a part.
 type SourcesOf<'a> = &'a (dyn Fn(Slice) -> Vec<BlobSource> + Sync);
 
-/// Whether the fetch failed on an unreachable peer that is worth waiting for. If so, the cloud is not read.
+/// Whether the fetch failed on an unreachable peer that is worth waiting for. If so, the fetch does not fall back to
+/// the cloud.
 fn awaits_peer(fault: &FetchError, sources: &[BlobSource], priority: Priority) -> bool {
     let (FetchError::NoSource { tried, .. } | FetchError::Lost { tried, .. }) = fault else { return false };
     let mut silent = tried.iter().filter(|(_, fault)| matches!(fault, SourceFault::Unreachable(_)));
@@ -264,7 +267,7 @@ impl PartStore {
         drop(self.slicing.lock().await);
     }
 
-    /// Serializes the models that fill the disk, so that they do not count on the same free space.
+    /// A lock that lets one model at a time fill the disk, so that two do not count on the same free space.
     pub(super) async fn storing_turn(&self) -> MutexGuard<'_, ()> {
         self.storing.lock().await
     }
@@ -278,7 +281,7 @@ impl PartStore {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner).entry(*exact).or_default().clone()
     }
 
-    /// Protects a part from being discarded while it is looked up and fetched to be kept.
+    /// Protects a part from being discarded while this node looks it up and fetches it to keep.
     pub async fn claim(&self, exact: &BlobId) -> OwnedRwLockReadGuard<()> {
         self.claims(exact).read_owned().await
     }

@@ -1,8 +1,9 @@
-//! Divides the node's memory among its models, so that the budget holds whatever the log says.
+//! Divides the node's memory among its models, so that they stay within its budget even if their shares in the log do
+//! not.
 //!
-//! Each hosted model has a [`Lease`]. It grows only into bytes that no other lease has, all at once or not at all, and
-//! it shrinks only after the model has freed the memory. Shrinking waits for no other model and no other node, so
-//! models that swap their shares cannot deadlock. [`Leases`] is pure.
+//! Each hosted model has a [`Lease`]. A lease grows only into unleased memory, by the full amount or not at all, and
+//! shrinks only after its model has freed the memory. Shrinking never waits for another model or node, so models that
+//! swap their shares cannot deadlock. [`Leases`] is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,7 +54,7 @@ impl Leases {
     }
 }
 
-/// The memory of a node. Cloning is cheap; all clones are the same.
+/// The memory of a node. Cloning is cheap, and all clones share the state.
 #[derive(Debug, Clone)]
 pub struct Broker {
     devices: Arc<[Limits]>,
@@ -92,15 +93,16 @@ impl Broker {
         });
     }
 
-    /// The node cannot run `model`. Returns whether it should exit: it can run none of the `registered` models, and
-    /// either it has only just started or its device needs a new process.
+    /// Records that the node cannot run `model`, and returns whether the node should exit. It should if it can run none
+    /// of the `registered` models, and either it has made no offer since it started or the fault is in its device,
+    /// which needs a new process.
     pub(super) fn note_failure(&self, model: ModelId, is_device_fault: bool, registered: &BTreeSet<ModelId>) -> bool {
         self.outcomes.send_modify(|(_, failed)| _ = failed.insert(model));
         let (has_offered, failed) = &*self.outcomes.borrow();
         registered.is_subset(failed) && (is_device_fault || !has_offered)
     }
 
-    /// A lease of no bytes.
+    /// Opens an empty lease.
     pub fn lease(&self) -> Lease {
         let mut id = 0;
         self.leases.send_if_modified(|leases| {
@@ -111,7 +113,7 @@ impl Broker {
     }
 }
 
-/// The memory that one model may use. Dropping it returns all of it.
+/// The memory that one model may use. Dropping the lease returns that memory to the broker.
 #[derive(Debug)]
 pub struct Lease {
     id: u64,
@@ -133,12 +135,12 @@ impl Lease {
         has
     }
 
-    /// Returns what exceeds `bytes`. That memory must be free already.
+    /// Lowers the lease to `bytes`. The memory above that must already be freed.
     pub fn shrink(&self, bytes: u64) {
         self.leases.send_if_modified(|leases| leases.shrink(self.id, bytes));
     }
 
-    /// The node's memory that no model has.
+    /// The node's memory that no model has leased.
     pub fn unleased_bytes(&self) -> u64 {
         let leases = self.leases.borrow();
         leases.budget_bytes - leases.held.values().sum::<u64>()
@@ -204,7 +206,7 @@ mod tests {
             for (index, model) in models.iter_mut().enumerate() {
                 model.share = cuts[index] - index.checked_sub(1).map_or(0, |before| cuts[before]);
             }
-            // One round to free memory, one to return it, and one to take it.
+            // Three rounds: free the memory, shrink the leases, and grow the others.
             for turn in first..first + 3 * MODELS {
                 models[turn % MODELS].step(&mut leases);
             }

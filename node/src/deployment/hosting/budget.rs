@@ -47,7 +47,7 @@ impl Portion {
 pub struct Budget {
     /// The limits as users see them, scratch included.
     pub granted: Limits,
-    /// The part of them that no ledger counts. On a GPU it is GPU memory.
+    /// The part of `granted` that the engine's memory ledger does not count. On a GPU, this is GPU memory.
     pub scratch_bytes: u64,
 }
 
@@ -58,11 +58,11 @@ impl From<Limits> for Budget {
 }
 
 impl Budget {
-    /// The budget within `next` for an engine that cannot free memory, or `None` if its `peak_bytes` on the device do
-    /// not fit. The engine keeps its KV cache and its scratch memory.
+    /// Moves an engine that cannot free memory into the budget `next`. Returns its new budget, or `None` if its
+    /// `peak_bytes` on the device do not fit. The engine keeps its KV cache and its scratch memory.
     ///
-    /// With offload, the engine has partitioned the GPU's memory permanently, so it can stay only if that partition is
-    /// not a constraint. `host_bytes` is then the most host memory that it can need.
+    /// With offload, the engine has partitioned the GPU's memory permanently, so it can stay only if its GPU partition
+    /// holds every expert. `host_bytes` is then the maximum host memory that it can need, and otherwise `None`.
     pub fn moved_into(self, next: Self, peak_bytes: u64, host_bytes: Option<u64>) -> Option<Self> {
         let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
         let fits_host = match (self.granted.offload_bytes, next.granted.offload_bytes) {
@@ -73,8 +73,8 @@ impl Budget {
         ((fits || moved == self) && self.granted.kv_tokens <= next.granted.kv_tokens).then_some(moved)
     }
 
-    /// The limits without scratch, which the planner and hosting use for weights, the KV cache and the ledger's
-    /// buffers.
+    /// The limits minus scratch memory. The planner and hosting divide these among weights, the KV cache and the
+    /// buffers that the ledger counts.
     pub fn net(&self) -> Limits {
         let Self { granted, scratch_bytes } = *self;
         let scratch_bytes = scratch_bytes.min(granted.fixed_budget().1);
@@ -85,8 +85,9 @@ impl Budget {
         }
     }
 
-    /// Lowers the budget of a GPU without offload, whose real capacity turned out to be `ledger_bytes`. That includes a
-    /// KV cache of `kv_tokens`, which may have grown and cannot shrink, so the planner has to count it too.
+    /// Lowers the budget of a GPU without offload to `ledger_bytes`, which turned out to be its real capacity. That
+    /// figure includes a KV cache of `kv_tokens`. The cache may have grown and cannot shrink, so the budget records its
+    /// size for the planner.
     pub fn lowered_to(self, ledger_bytes: u64, kv_tokens: usize) -> Self {
         let bytes = self.granted.memory_bytes.min(ledger_bytes + self.scratch_bytes);
         Self { granted: on_gpu(Limits { kv_tokens, ..self.granted }, bytes, None), ..self }
@@ -148,8 +149,8 @@ impl Request {
         self.device == Device::Auto && self.limits.vram_bytes.is_none()
     }
 
-    /// The workload on which a GPU must beat `threads` of the CPU: the model at the highest accepted precisions. `None`
-    /// if the user has chosen the device.
+    /// The workload for comparing a GPU with a CPU that has `threads` threads: the model at the highest accepted
+    /// precisions. `None` if the user has chosen the device.
     pub(super) fn workload(&self, sizes: &ModelSizes, threads: usize) -> Option<Workload> {
         let (trunk, experts) = (sizes.trunk_bounds(&self.limits).highest(), self.limits.experts.highest());
         let held = [(trunk, sizes.trunk_bytes(trunk)), (experts, sizes.experts_bytes(experts))];
@@ -157,11 +158,11 @@ impl Request {
         self.may_use_cpu().then(|| Workload::inferred(sizes.spec(), held, threads))
     }
 
-    /// The limits on `gpu`, or on the CPU, whatever the model.
+    /// The limits on `gpu`, or on the CPU, independent of any model.
     pub fn limits_on(&self, gpu: Option<GpuMemory>) -> Limits {
         let (limits, Some(gpu)) = (self.limits, gpu) else { return self.limits };
         let (vram, total) = (gpu.budget(limits.vram_bytes), limits.memory_bytes);
-        // The default for --memory is a share of host memory. It says nothing about a GPU that has its own.
+        // The default for --memory is a share of host memory, so it does not limit a GPU with dedicated memory.
         let is_unbounded = self.memory_is_default && !gpu.is_shared;
         match (limits.vram_bytes, limits.offload_bytes) {
             (Some(_), Some(host)) => on_gpu(limits, vram, Some(host)),
@@ -172,8 +173,8 @@ impl Request {
         }
     }
 
-    /// The limits of a model's share. The GPU's free memory is only an upper bound, because other models have taken
-    /// some of it, or will.
+    /// The limits of a model's share. The GPU's current free memory is only an upper bound, because other models use
+    /// part of the GPU, or will.
     fn limits_within(&self, gpu: Option<GpuMemory>, portion: Portion) -> Limits {
         let whole = portion.device;
         match (gpu, whole.vram_bytes) {
@@ -197,7 +198,8 @@ impl Request {
         self.budget_within(sizes, gpu, None, 0)
     }
 
-    /// Like [`Self::budget`], for a model that has only a `portion` of the device, and a `floor` on its context.
+    /// Like [`Self::budget`], for a model that has only a `portion` of the device and a minimum context of `floor`
+    /// tokens.
     pub(super) fn budget_within(
         &self,
         sizes: &ModelSizes,
@@ -212,7 +214,7 @@ impl Request {
             scratch_bytes: overhead + executor_bytes(self.executor, sizes.spec(), kv_tokens),
         };
         let mut budget = with(limits, limits.kv_tokens);
-        // Several devices share the trunk, so none of them needs to shorten its context for all of it.
+        // With several devices the trunk is split, so none has to shorten its context to fit the whole trunk.
         let may_resize_kv = self.kv_tokens_is_default && self.devices == 1;
         if may_resize_kv && limits.vram_bytes.is_some() {
             for tokens in shorter_contexts(limits.kv_tokens) {
@@ -232,8 +234,8 @@ impl Request {
         {
             budget.granted = on_gpu(budget.granted, vram, None);
         }
-        // burn's working memory grows with the KV cache, so both are sized here, from memory that no placement can
-        // need.
+        // burn's working memory grows with the KV cache, so both are sized here. They grow only into memory that is
+        // left with the whole model loaded.
         let is_bounded =
             gpu.is_none() || (budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none());
         if self.executor == ExecutorKind::Burn && may_resize_kv && is_bounded {
@@ -267,7 +269,8 @@ impl Request {
     }
 }
 
-/// Whether the device holds the whole model at the highest accepted precision, and one more expert for an exchange.
+/// Whether the device holds the whole model at the highest accepted precision, plus one spare expert for a change of
+/// precision.
 fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
     let experts = sizes.experts_bytes(limits.experts.highest()) + sizes.largest_expert_bytes(Precision::Exact);
     sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).highest()) + experts

@@ -19,7 +19,8 @@ use crate::mesh::MeshView;
 
 /// The time for which changes are coalesced into one log entry.
 const GATHER: Duration = Duration::from_millis(200);
-/// That time while a small model's experts are loading. Peers can use the first experts before the last have arrived.
+/// The longest coalescing time while experts are loading, scaled up for large models. It is bounded so that peers can
+/// use the first experts before the last have arrived.
 const GATHER_MAX: Duration = Duration::from_secs(1);
 /// The delay before a failed report is retried without a leader.
 const RETRY: Duration = Duration::from_secs(1);
@@ -31,7 +32,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
     'reports: loop {
         offer.mark_unchanged();
         batches.mark_unchanged();
-        // Read before the experts, so that a stage is reported after the experts that it had loaded.
+        // Read the stages before the experts, so that a stage is never reported before its loaded experts.
         let stages = running.borrow_and_update().clone();
         let state = log.borrow_and_update().clone();
         let holding = Holding {
@@ -43,7 +44,8 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
             is_too_small: view.offer().stage_offer().is_some() && view.offer().trunk().is_none(),
         };
         for report in holding.reports(&state) {
-            // A node that restarts during an election must not withdraw what it has loaded again by the end of it.
+            // Without a leader, a report can wait for a long time. Rebuild it after any change, so that a node which
+            // restarted during an election does not withdraw weights that it has since reloaded.
             let reported = tokio::select! {
                 reported = view.update(report) => reported,
                 Ok(()) = batches.changed(), if view.leader().is_none() => continue 'reports,
@@ -51,7 +53,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
             };
             if let Err(error) = reported {
                 debug!(%error, "cannot report loaded weights to the log; retrying");
-                // With a leader, the report was most likely made for an earlier placement.
+                // If there is a leader, the report most likely failed because the placement has changed.
                 sleep(if view.leader().is_some() { GATHER } else { RETRY }).await;
                 continue 'reports;
             }
@@ -71,7 +73,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
 }
 
 /// Waits to coalesce more changes, because every log entry makes each member scan every expert. It returns early when
-/// requests may be waiting: once the node has its complete set, or the last expert that no peer serves.
+/// requests may be waiting: once the node holds all of its assigned experts, or all of those that no peer serves.
 async fn gather(view: &MeshView, loaded: &Loaded) {
     let (began, longest) = (Instant::now(), scale::period(GATHER_MAX, view.expert_count()));
     let (mut batches, mut model) = (loaded.batches(), loaded.model_changes());
@@ -95,7 +97,7 @@ async fn gather(view: &MeshView, loaded: &Loaded) {
     }
 }
 
-/// This node's experts that no live member has reported.
+/// The experts assigned to this node that no live member has reported as ready.
 fn unserved(view: &MeshView, down: &BTreeSet<NodeId>) -> Vec<ExpertId> {
     let (state, own) = (view.mesh(), view.node());
     let unserved = state.placement().into_iter().flat_map(|placed| &placed.replicas).filter(|(_, nodes)| {
@@ -104,7 +106,7 @@ fn unserved(view: &MeshView, down: &BTreeSet<NodeId>) -> Vec<ExpertId> {
     unserved.map(|(expert, _)| *expert).collect()
 }
 
-/// Whether the node holds all that it is assigned, so that there is nothing more to gather.
+/// Whether the node holds exactly its assigned experts, so that no more changes are expected.
 fn is_complete(view: &MeshView, loaded: &Loaded) -> bool {
     let (state, held) = (view.mesh(), loaded.held());
     loaded.model().and_then(|model| state.placement_of(model.meta.id)).is_some_and(|placed| {
@@ -135,7 +137,7 @@ mod tests {
         ExpertId::new(0, index)
     }
 
-    /// A placement of experts on the node, each at Q8, with what the log says of them.
+    /// A placement of experts on the node, each assigned at Q8, with the precision at which the log has it as ready.
     fn placed(experts: &[(u16, Option<Precision>)], trunk: bool) -> State {
         let replica = |ready| BTreeMap::from([(NODE, Replica { precision: Precision::Q8, ready })]);
         let replicas = experts.iter().map(|&(index, ready)| (expert(index), replica(ready))).collect();

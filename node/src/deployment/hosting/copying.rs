@@ -1,6 +1,6 @@
-//! Fetches this node's share of a model's copies on disk, as the [census](crate::mesh::weights::census) plans it.
+//! Fetches the disk replicas of a model's blobs that the [census](crate::mesh::weights::census) assigns to this node.
 //!
-//! A copy comes from peers only, evicts nothing, and gives way to loads, imports and requests.
+//! Copying reads only from peers, evicts nothing, and yields to loads, imports and requests.
 
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 /// The size of a batch, after which the mesh is checked again. A larger blob is a batch of its own.
 const BATCH_BYTES: u64 = 32 << 20;
 const BATCH_BLOBS: usize = 32;
-/// Batches that may fail before the rest is put off. Each leaves unfinished files.
+/// The number of failed batches after which the rest is postponed. Each failure leaves partial files.
 const FAILURES_MAX: usize = 3;
-/// While requests run, a copy rests this many times as long as it has worked.
+/// While requests run, copying pauses for this multiple of the previous batch's duration.
 const REST_FACTOR: u32 = 19;
 const REST_MAX: Duration = Duration::from_secs(300);
 const REST_STEP: Duration = Duration::from_secs(1);
@@ -38,7 +38,8 @@ fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
 }
 
 impl HostingHandles {
-    /// Runs for as long as the model is registered. A store-only node fetches everything anyway.
+    /// Copies this node's share for as long as the model is registered. A store-only node skips this, because it
+    /// fetches everything anyway.
     pub(super) async fn keep_copies(&self, model: ModelId) {
         if self.offer.get().store_only {
             return;
@@ -51,7 +52,7 @@ impl HostingHandles {
             let _turn = self.parts.storing_turn().await;
             let copied = self.copy_share(&meta, loads).await;
             self.take_inventory(&meta).await;
-            // A failure does not count if the share is now empty, as it is once its sources are switched off.
+            // Ignore a failure if the share is now empty, which happens when its sources go offline.
             let copied = if share(&*self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
             match &copied {
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
@@ -93,7 +94,7 @@ impl HostingHandles {
             let part = &parts[index];
             open.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
         }
-        // A large blob cannot be fetched in short bursts, so it comes last and waits for an idle mesh.
+        // A large blob cannot be fetched in short bursts, so it comes last and waits up to `REST_MAX` for an idle mesh.
         let is_large = |blob: &BlobEntry| blob.bytes > BATCH_BYTES;
         open.sort_by_key(|(.., blob)| !is_large(blob));
         let (mut faults, mut copied_bytes, mut rest) = (Vec::new(), 0, Duration::ZERO);

@@ -12,7 +12,7 @@ pub(super) struct Hosts<'a> {
     pub held: &'a BTreeMap<ExpertId, Precision>,
     pub paged: &'a BTreeSet<ExpertId>,
     pub down: &'a BTreeSet<NodeId>,
-    /// Members that have not been heard since this node started. Routes count on them, and readiness does not.
+    /// Members that this node has not heard from since it started. Routing treats them as live, but readiness does not.
     pub unheard: &'a BTreeSet<NodeId>,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Layer {
 pub(crate) struct Coverage {
     /// The number of placed experts without a live replica.
     pub absent: usize,
-    /// Those of them that no live node is loading either, with their holders.
+    /// The absent experts that no live node is loading either, with the nodes that they are assigned to.
     pub lost: BTreeMap<ExpertId, Vec<NodeId>>,
     pub layers: BTreeMap<u16, Layer>,
 }
@@ -70,7 +70,7 @@ impl Hosts<'_> {
     }
 }
 
-/// Looks up ascending experts in a sorted list, in one pass.
+/// A lookup function over a sorted list. Queries must be ascending, so that all of them take one pass.
 fn in_order<T>(sorted: impl Iterator<Item = (ExpertId, T)>) -> impl FnMut(ExpertId) -> Option<T> {
     let mut sorted = sorted.peekable();
     move |wanted| {

@@ -1,9 +1,12 @@
 //! Chooses the blobs to discard when the disk budget needs space. Pure.
 //!
-//! [`to_discard`] sees only ids and sizes, and deletes nothing. It never chooses a blob that this node serves or is
-//! assigned, that every member needs, or that another node has yet to fetch or slice while no other serves it. Blobs
-//! that peers have are discarded before last copies. A pending layout counts like the current one, and the last copy of
-//! a trunk part is always kept.
+//! [`to_discard`] sees only ids and sizes, and deletes nothing. It never chooses:
+//! - a blob that this node serves or is assigned;
+//! - a blob that every member needs, such as the manifest;
+//! - a blob that another node has yet to fetch or slice, unless a third node serves it;
+//! - the last copy of a trunk part.
+//!
+//! Blobs that peers have are discarded before last copies. A pending layout counts like the current one.
 //!
 //! The caller leaves a ladder's blobs to [eviction](crate::mesh::weights::quota), because the placement does not tell which rungs
 //! a disk has.
@@ -39,7 +42,7 @@ pub struct DiskView<'a> {
     pub held: &'a HeldExperts,
     /// The other members that are up.
     pub there: BTreeSet<NodeId>,
-    /// Whether one of these has every blob.
+    /// Whether one of those members has every blob of the model.
     pub complete: bool,
     /// Whether another model's blobs are being written.
     pub importing: bool,
@@ -51,7 +54,7 @@ pub struct DiskView<'a> {
 /// The reason that a blob may be discarded, in the order of discarding. A blob that must stay has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
-    /// It belongs to no registered model: the caller leaves out the files of the others.
+    /// It belongs to no registered model. The caller has already filtered out the files of other registered models.
     Foreign,
     /// A peer has it.
     Elsewhere,
@@ -102,7 +105,7 @@ impl DiskView<'_> {
             let next = pending.and_then(|pending| pending.layout.replicas.get(expert));
             for (slice, blob) in slices_of(slices) {
                 let is_own = next.and_then(|hosts| hosts.get(&self.node)).is_some_and(|at| slice.is_part_of(*at));
-                // Others may have to fetch a last copy, or have slices made of it.
+                // Other nodes of the pending layout may have to fetch this last copy, or slices made from it.
                 let mut theirs = next.into_iter().flatten();
                 let is_awaited = theirs.any(|(_, at)| slice.is_part_of(*at) || slice == Slice::Exact);
                 let reason = self.of_expert(*expert, slice).filter(|_| !is_own);
@@ -121,7 +124,7 @@ impl DiskView<'_> {
         let mut stages = layouts.clone().flatten().chain(running());
         let is_needed = stages.any(|(slot, stage)| slot.node == self.node && loads(stage))
             || (self.trunk.is_some_and(is_in) && layouts.any(BTreeMap::is_empty));
-        // The log does not have the precision of other nodes' whole trunks, so those do not count.
+        // The log does not record the precision of a peer's whole trunk, so only stages count as copies.
         let is_elsewhere =
             self.complete || running().any(|(slot, stage)| self.there.contains(&slot.node) && loads(stage));
         (!is_needed && is_elsewhere).then_some(Reason::Elsewhere)
@@ -141,7 +144,8 @@ impl DiskView<'_> {
         if others().any(|(node, replica)| serves(node, replica.ready)) {
             return Some(Reason::Elsewhere);
         }
-        // After a change of layers, nodes need room for their trunks before any of them takes over an expert.
+        // After a change of layers, a node holds no experts and needs space for its trunk first. The peer with every
+        // blob can supply the experts later.
         if self.complete && self.held.is_empty() {
             return Some(Reason::Elsewhere);
         }

@@ -50,13 +50,13 @@ impl HostingHandles {
         }
     }
 
-    /// This node's disk, as all models share it.
+    /// This node's disk, which all models share.
     pub(crate) fn disk(&self) -> Disk {
         Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
     }
 
-    /// Like [`Self::make_disk_room`] without touching adapters, and if `spares_last_copies`, without losing weights
-    /// that no other node has. Other models never lose theirs.
+    /// Like [`Self::make_disk_room`], but never deletes adapters. With `spares_last_copies`, it also keeps this model's
+    /// weights that no other node has. The last copies of other models are always kept.
     pub(super) async fn discard_weights(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
         let disk = self.disk();
         if !disk.lacks(bytes) {
@@ -69,15 +69,15 @@ impl HostingHandles {
             self.evict_own(meta, bytes, |blob| !is_protected(blob)).await;
         }
         disk.evict(move |other| other != model, bytes, |blob| !is_protected(blob)).await;
-        // Do not discard anything for a rung upgrade if only the file system is full. Plans respect --disk but not free
-        // space, and a higher rung is not worth losing a copy of the lowest one.
+        // If only the file system is full, discard nothing more for an upgrade to a higher rung. Plans respect --disk
+        // but not free space, and a higher rung is not worth losing a copy of the lowest one.
         if meta.sizes.is_ladder()
             && self.blobs.usage().room_bytes().is_none_or(|room| room > bytes)
             && self.only_raises(model)
         {
             return;
         }
-        // Both a load and last copies take precedence over spare disk replicas.
+        // Spare disk replicas may now be discarded too: both the load and last copies take precedence over them.
         self.discard_own(meta, bytes, true, Arc::default()).await;
         disk.make_room(Some(model), bytes).await;
         self.evict_own(meta, bytes, is_protected).await;
@@ -86,7 +86,8 @@ impl HostingHandles {
         }
     }
 
-    /// Whether all that is assigned to this node is loaded, and none of its experts has to step down.
+    /// Whether everything assigned to this node is loaded and no expert has to drop to a lower precision, so that only
+    /// upgrades remain.
     fn only_raises(&self, model: ModelId) -> bool {
         let (state, held, progress) = (self.view.mesh(), self.loaded.held(), self.loaded.progress());
         let mut placed = state.placement_of(model).into_iter().flat_map(|placement| placement.of(self.view.node()));
@@ -123,7 +124,8 @@ impl HostingHandles {
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
             return;
         };
-        // Slices are on the disk before a manifest lists them, and the exact weights are their only source.
+        // New slices reach the disk before a manifest lists them, so they look foreign. Until then, the exact weights
+        // are their only source.
         let (is_slicing, is_unsliced) = (self.view.lacks_any_slices(), self.view.lacks_slices(meta.id));
         let model = meta.id;
         let manifest = self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
@@ -137,7 +139,8 @@ impl HostingHandles {
         let under_pressure = spares_last_copies || !short_members(&self.view.plan_facts()).is_empty();
         let (adapters, shared) = (self.loaded.adapters().clone(), self.disk());
         let freed = run_blocking(move || {
-            // Check for imports before reading the log, which lists an import's model by the time it ends.
+            // Check for imports before reading the log. An import that has ended by then has registered its model in
+            // the log.
             let (_tracker, mut files, importing) = (blobs.track(), blobs.files()?, imports.is_running());
             let (others, running) = (shared.used_by_others(Some(model)), shared.used_by_running(model));
             let state = view.mesh();

@@ -1,7 +1,8 @@
 //! Tracks which of a model's blobs are on this disk. A full scan runs only after a change.
 //!
-//! The store announces its own changes. Those of other programs are found by a rotating sample that is spread over the
-//! model, so a moved checkpoint or a deleted folder shows in the next one. Every read verifies its blob regardless.
+//! The blob store notifies subscribers of its own changes. Changes by other programs are found by checking a rotating
+//! sample of blobs. Each sample is spread over the whole model, so the next one detects a moved checkpoint or a deleted
+//! folder. Every read verifies its blob in any case.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,12 +67,12 @@ pub(super) struct Inventory {
     /// The latest scan, and the number of samples so far.
     latest: Mutex<(Option<Arc<Found>>, usize)>,
     changes: AtomicU64,
-    /// The disk space to offer once it has been measured, and whether that holds every blob.
+    /// The disk space to offer, once measured, and whether it is enough for the whole model.
     space: Mutex<Option<(u64, bool)>>,
 }
 
 impl Inventory {
-    /// Blocks on the disk.
+    /// Returns the latest scan if it is still valid, and otherwise rescans. Does blocking I/O.
     pub fn take(&self, meta: &ModelMeta, blobs: &Blobs, fetcher: &Fetcher) -> Arc<Found> {
         let (latest, turn) = &mut *self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         *turn += 1;
@@ -97,7 +98,7 @@ impl Inventory {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Grows whenever the disk is found changed or over its quota.
+    /// A counter that increases whenever the disk is found changed or over its quota.
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }

@@ -19,7 +19,8 @@ use crate::catalog::registry::{ModelMeta, RegistryError};
 
 /// The minimum interval between two scans of a disk that keeps changing.
 const PERIOD: Duration = Duration::from_secs(2);
-/// The interval between scans without a notification, because checkpoints and free space change unannounced.
+/// The interval between scans when no change is signalled. Checkpoint files and free space can change without a
+/// notification.
 const RECHECK: Duration = Duration::from_secs(30);
 /// The first pause after the model's files could not be fetched.
 const RETRY: Duration = Duration::from_millis(100);
@@ -57,7 +58,8 @@ impl HostingHandles {
                 }
                 obtained => obtained.inspect_err(|why| debug!(%model, %why, "this node cannot run the model")).is_ok(),
             };
-            // The purge of an earlier registration may overlap with this one.
+            // A purge left over from an earlier registration may delete this model's files, so fetch them again if the
+            // registry forgets it.
             let mut known = self.registry.subscribe();
             let forgotten = async { known.wait_for(|known| !known.contains_key(&model)).await.is_ok() };
             let changed = async { log.wait_for(|log| described(log) != seen).await.is_ok() };
@@ -73,9 +75,9 @@ impl HostingHandles {
         self.registry.subscribe().wait_for(|known| known.contains_key(&model)).await.ok()?.get(&model).cloned()
     }
 
-    /// Advertises which of the model's blobs are on the disk, and the room for further copies.
+    /// Advertises which of the model's blobs are on the disk, and the space for further copies.
     pub(super) async fn take_inventory(&self, meta: &Arc<ModelMeta>) -> Arc<Found> {
-        // Slices may have been attached since the caller read the model.
+        // Slices may have been added to the manifest since the caller read the model.
         let seen = self.registry.get(meta.id).unwrap_or_else(|| meta.clone());
         let (Self { loaded, blobs, fetcher, .. }, scanned) = (self.clone(), seen.clone());
         let (found, room_bytes) =
@@ -93,18 +95,19 @@ impl HostingHandles {
         found
     }
 
-    /// Adds up the free disk space and what the model has taken, so that its own downloads do not change the offer.
+    /// Measures the disk space to offer: the free space plus the model's own files, so that its downloads do not change
+    /// the offer.
     async fn measure_space(&self, meta: &ModelMeta, found: &Arc<Found>) {
         let (blobs, scan, manifest) = (self.blobs.clone(), found.clone(), meta.manifest.clone());
         let (held, missing) = run_blocking(move || scan.held_and_missing_bytes(&manifest)).await;
-        // Counting what other models can evict requires a query to every peer.
+        // Count the evictable blobs of other models only if space is tight, because that queries every peer.
         let free = match blobs.space_bytes(0) {
             free if free / 2 >= missing => free,
             _ => self.disk().space_for(Some(meta.id)).await,
         };
         let taken = held + run_blocking(move || partial_bytes(&blobs)).await;
         let mut space = self.loaded.inventory().space();
-        // A stale scan would miss blobs that were completed since: they count as neither held nor free.
+        // Skip a stale scan: blobs that were completed after it would count as neither held nor free.
         if found.is_current() || space.is_none() {
             let bytes = meta.sizes.space_to_offer(free, taken, space.map(|(bytes, _)| bytes));
             let whole_bytes = meta.sizes.space_to_offer(0, held + missing, None);
@@ -112,7 +115,7 @@ impl HostingHandles {
         }
     }
 
-    /// Hosting takes the inventory after each pass. Downloads, handovers and evictions change it in between.
+    /// Keeps the inventory current between hosting passes, while downloads, handovers and evictions change the disk.
     async fn keep_inventory(&self, model: ModelId) {
         let (mut changes, mut models) = (blob_changes(&self.blobs), self.registry.subscribe());
         let is_loading = || {
@@ -154,7 +157,8 @@ impl HostingHandles {
             blobs.mark_unchanged();
             let (mut entries, mut peers, asked) =
                 (state.clone(), self.view.gossip().peers(), self.view.members_there());
-            // A peer that is only suspected is not asked, although the census has it as up.
+            // Also recompute when the set of live peers changes. A suspected peer is not queried but counts as up in
+            // the census, so its recovery does not change the census.
             let others_are_up = async {
                 while self.view.members_there() == asked {
                     peers.changed().await.ok()?;
@@ -170,7 +174,7 @@ impl HostingHandles {
                     Ok(()) = blobs.changed() => {}
                     Ok(()) = entries.changed() => {}
                     Some(()) = others_are_up => {}
-                    // Promises expire unannounced.
+                    // Promises to keep a blob expire without a notification.
                     () = sleep(Blobs::PROMISE) => {}
                 }
                 sleep(scale::period(PERIOD, self.view.expert_count()).saturating_sub(offered.elapsed())).await;

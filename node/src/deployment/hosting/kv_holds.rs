@@ -1,4 +1,5 @@
-//! The KV cache that running requests were promised, so that a smaller share does not take it from them.
+//! Tracks the KV cache capacity that running requests were admitted with, so that a smaller memory share does not take
+//! it away.
 //!
 //! Before a pool shrinks, hosting sets a ceiling for new requests and waits for the holds above it. The wait ends,
 //! because no new hold exceeds the ceiling.
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 
 #[derive(Debug, Default)]
 struct Holds {
-    /// The tokens of each hold, by ids that count up.
+    /// The token capacity of each hold, keyed by an increasing id.
     tokens: BTreeMap<u64, usize>,
     next_id: u64,
     /// For each device whose pool is about to shrink, its new size.
@@ -36,7 +37,7 @@ pub(crate) struct KvHold {
 }
 
 impl KvHolds {
-    /// Takes a hold on the most tokens that a new request may have.
+    /// Takes a hold for the maximum capacity that a new request may have.
     pub fn hold(&self) -> KvHold {
         let mut id = 0;
         self.0.send_modify(|holds| {
@@ -85,7 +86,7 @@ impl KvHold {
         self.holds.borrow().tokens.get(&self.id).map_or(tokens, |held| tokens.min(*held))
     }
 
-    /// Sets the hold to `tokens`, the most that the request can reach.
+    /// Sets the hold to `tokens`, the maximum length that the request can reach.
     pub fn set(&self, tokens: usize) {
         self.holds.send_modify(|holds| _ = holds.tokens.insert(self.id, tokens));
     }

@@ -151,7 +151,8 @@ struct Inner {
     profiles: watch::Sender<()>,
 }
 
-// `Loaded` was released as unwind safe. The adapters' async locks guard no data that a panic could leave inconsistent.
+// `Loaded` is unwind safe in the released API. The adapters' async locks guard no data that a panic could leave
+// inconsistent.
 impl std::panic::RefUnwindSafe for Inner {}
 
 /// Results that outlive the engines, so that the next load can reuse them.
@@ -201,7 +202,7 @@ impl Loaded {
         &self.0.adapters
     }
 
-    /// The engines whose budgets pay for adapters, with the limits of their ledgers.
+    /// The engines that share their memory budgets with adapters, each with its limits net of scratch memory.
     pub(super) fn sharing_with_adapters(&self) -> Vec<(Hosted, Limits)> {
         let used = self.hosted().into_iter().filter(|model| model.device == 0 || model.has_layers());
         used.filter_map(|model| self.budget(model.device).map(|budget| (model, budget.net()))).collect()
@@ -212,7 +213,7 @@ impl Loaded {
         self.0.budgets.borrow().get(&device).copied()
     }
 
-    /// The budgets of all devices together, as users see them.
+    /// The total budget of all devices, as shown to users.
     pub(crate) fn granted(&self) -> Option<Limits> {
         let now = self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum);
         now.into_iter().chain(*self.0.former.borrow()).max_by_key(|limits| limits.memory_bytes)
@@ -229,7 +230,7 @@ impl Loaded {
         self.0.former.send_replace(None);
     }
 
-    /// Keeps a smaller share from shrinking the KV pools under a request. Call it before reading the size of a pool.
+    /// Keeps the KV pools from shrinking during a request. Call it before reading the size of a pool.
     pub(crate) fn hold_kv(&self) -> KvHold {
         self.0.kv_holds.hold()
     }
@@ -243,7 +244,7 @@ impl Loaded {
         &self.0.kv_holds
     }
 
-    /// The measured speed of the engine on `device`, or else the device's speed in an earlier engine's benchmark.
+    /// The measured speed of the engine on `device`, or else the benchmark result of an earlier engine on that device.
     pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
         let at_work = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
         at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.offer.speed)
@@ -262,8 +263,8 @@ impl Loaded {
         self.0.remembered.send_modify(note);
     }
 
-    /// The peak of the device's ledger over all calls of this function. A GPU does not return the memory of dropped
-    /// weights.
+    /// The highest ledger total of the device that any call of this function has seen. The peak matters because a GPU
+    /// does not return the memory of dropped weights.
     pub(super) fn peak_bytes(&self, device: u8) -> u64 {
         let now = self.0.engines.borrow().get(&device).map_or(0, |model| model.engine.memory().total());
         let peak = now.max(self.0.peaks.borrow().get(&device).copied().unwrap_or(0));
@@ -271,8 +272,8 @@ impl Loaded {
         peak
     }
 
-    /// The devices that hold weights, which are the first and those with layers. Each has the limits of its ledger, and
-    /// its engine once that is loaded. Empty until the budgets are settled.
+    /// The devices that hold weights: the first device, and those that run layers. Each has its limits net of scratch
+    /// memory, and its engine once that is loaded. Empty until the budgets are settled.
     pub(crate) fn in_use(&self) -> Vec<(Limits, Option<Engine>)> {
         let (budgets, engines) = (self.0.budgets.borrow().clone(), self.0.engines.borrow());
         let used =
@@ -285,8 +286,8 @@ impl Loaded {
         self.0.budgets.send_replace((0..).zip(budgets).collect());
     }
 
-    /// Replaces the budgets of running engines. The former budgets are [granted](Self::granted) until
-    /// [`Self::set_share_bytes`].
+    /// Replaces the budgets of running engines. If the former budgets were larger, [`Self::granted`] reports them until
+    /// [`Self::set_share_bytes`] is called.
     pub(super) fn change_budgets(&self, budgets: Vec<Budget>) {
         let former = self.granted();
         self.0.former.send_replace(former);
@@ -331,7 +332,7 @@ impl Loaded {
         self.0.engines.borrow().values().map(Hosted::model).collect()
     }
 
-    /// An engine that has stopped by a fault. One that hosting shuts down is no longer listed.
+    /// An engine that a fault has stopped. An engine that hosting shuts down is removed first, so it is never returned.
     pub(crate) fn stopped(&self) -> Option<Engine> {
         self.0.engines.borrow().values().map(|model| &model.engine).find(|engine| engine.is_stopped()).cloned()
     }
@@ -358,7 +359,7 @@ impl Loaded {
         (held, paged)
     }
 
-    /// The stages that routes may use, now and as they change.
+    /// Watches the stages that routes may use.
     pub(super) fn running(&self) -> watch::Receiver<BTreeMap<u8, RunningStage>> {
         self.0.running.subscribe()
     }

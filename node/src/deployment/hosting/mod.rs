@@ -1,10 +1,10 @@
-//! Follows the deployment: gets the layers and experts that this node was assigned, loads them, and drops what it no
-//! longer holds. [`claims`] reports what is ready.
+//! Loads the layers and experts that the log assigns to this node, and drops those that it no longer assigns.
+//! [`claims`] reports the loaded ones to the log.
 //!
-//! The pure [`machine`] decides roles, budgets, the trunk's precision, the KV pool and paging. The [`driver`] carries
-//! its actions out. Each loaded model has one of each, and the [`broker`] keeps their memory within the node's budget.
-//! The weights for a change of layout are downloaded beforehand ([`prefetch`]). A ladder's [`ranges`] get their hashes
-//! at their first download.
+//! The pure state [`machine`] decides roles, budgets, the trunk's precision, the KV pool and paging. The [`driver`]
+//! executes its actions. Each loaded model has one machine and one driver, and the [`broker`] keeps the memory of all
+//! models within the node's budget. The weights for a change of layout are downloaded beforehand ([`prefetch`]). A
+//! ladder's [`ranges`] get their hashes at their first download.
 //!
 //! Invariants: nothing is held unverified, and loading never waits for the log.
 
@@ -73,8 +73,8 @@ use coel_transfer::fetch::{FetchError, Fetcher};
 
 /// The interval at which download progress is counted.
 const COUNT_PERIOD: Duration = Duration::from_millis(500);
-/// Experts that are dropped or paged together. The engine takes this many jobs between two layers, which are long
-/// during a prompt.
+/// The number of experts that are dropped or paged together. The engine handles this many jobs between two layers, and
+/// a layer takes long during prefill.
 const ENGINE_JOBS: usize = 16;
 
 /// The node handles that hosting uses.
@@ -198,7 +198,7 @@ impl HostingHandles {
         known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
     }
 
-    /// The verified bytes of a blob that have been received.
+    /// The number of bytes of a blob that have been received and verified.
     fn arrived(&self, blob: &BlobId) -> u64 {
         self.fetcher.watch().arrived(blob).unwrap_or(0)
     }

@@ -12,7 +12,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use super::{HostingError, HostingHandles, WantedPart};
 use crate::catalog::registry::ModelMeta;
 
-/// Bytes that are verified, and all bytes.
+/// The bytes verified so far, and the total.
 #[derive(Debug, Default)]
 pub(crate) struct DiskProgress {
     pub done: AtomicU64,
@@ -20,8 +20,8 @@ pub(crate) struct DiskProgress {
 }
 
 impl HostingHandles {
-    /// Fetches what is missing of `parts` within the quota, and verifies all of them. They stay until the result is
-    /// dropped.
+    /// Fetches the missing blobs of `parts` within the quota, and verifies all of them. They stay pinned on disk until
+    /// the result is dropped.
     pub(crate) async fn keep_on_disk(
         &self,
         meta: &ModelMeta,
@@ -36,7 +36,7 @@ impl HostingHandles {
             }
         }
         let pinned = self.blobs.pin(ids);
-        // Verifying takes a core, so only downloads run many at a time.
+        // Verification is CPU-bound, so it runs one part at a time. Only downloads run concurrently.
         let checks = tokio::sync::Semaphore::new(1);
         let fetches: Vec<_> = parts.iter().map(|part| self.fetch_verified(meta, part, &checks, progress)).collect();
         let largest = meta.sizes.largest_expert_bytes(coel_store::Precision::Exact);
@@ -58,7 +58,7 @@ impl HostingHandles {
             if is_table { verify_if_changed } else { Blobs::verify };
         // The first check may find damage, which the second fetch repairs.
         for _ in 0..2 {
-            // Downloads for serving go first.
+            // Use a low priority, so that downloads for serving go first.
             self.hold_at(part, &self.view.mesh(), meta, Priority::Finer).await?;
             let _turn = checks.acquire().await;
             let mut is_sound = true;

@@ -1,10 +1,11 @@
-//! Selects each engine's expert predictor, and keeps what the trained one learns in the data folder.
+//! Selects each engine's expert predictor, and persists the trained predictor in the data folder.
 //!
 //! An engine holds the trained predictor only while it offloads experts. The file is loaded whenever it was trained on
 //! more tokens than the engine's predictor, as after a restart. The file is a cache: one that is damaged is replaced.
 //!
-//! Each model has its own files, because two models of one shape route differently. The first default model that a node
-//! hosts keeps the plain file name, as in a mesh of one model. The names of the others end in their ids.
+//! Each model has its own files, because two models of the same shape route differently. The first default model that a
+//! node hosts uses the plain file name, as in a mesh of one model. The file names of other models end in the model's
+//! id.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -33,7 +34,7 @@ const SAVE_PERIOD: Duration = Duration::from_secs(120);
 /// The state of one device's file.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stored {
-    /// The tokens that it was trained on; `None` before it was read.
+    /// The number of tokens that the stored predictor was trained on; `None` before the file is read.
     tokens: Option<u64>,
     saved_at: Option<Instant>,
 }
@@ -67,7 +68,7 @@ fn owns_plain_name(data: &Path, model: ModelId) -> bool {
 /// The file of a device. The default model claims the plain name if no model has it.
 fn file_of(data: &Path, model: ModelId, is_default: bool, device: u8) -> PathBuf {
     if is_default && !owner_file(data).exists() {
-        // If this fails, the model has a file with its id.
+        // If this write fails, the model uses a file name with its id.
         let _ = std::fs::write(owner_file(data), model.to_string());
     }
     let name = if owns_plain_name(data, model) { FILE_NAME.into() } else { format!("{FILE_NAME}.{model}") };
@@ -98,7 +99,7 @@ fn default_model(view: &MeshView) -> Option<ModelId> {
 pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, view: MeshView) {
     let (mut models, mut files) = (loaded.model_changes(), BTreeMap::<u8, Stored>::new());
     if let Some(default) = default_model(&view).filter(|_| data.join(FILE_NAME).exists()) {
-        // The file of an earlier release is claimed before the default can change.
+        // Claim a file from an earlier release now, before the default model can change.
         file_of(&data, default, true, 0);
     }
     loop {
@@ -107,7 +108,7 @@ pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, v
         }
         for (limits, engine) in loaded.in_use() {
             let (Some(host), Some(engine)) = (limits.offload_bytes, engine) else { continue };
-            // Beside a GPU, the predictor may have the host memory that experts leave.
+            // With GPU offload, the predictor may use the host memory that experts leave.
             engine.predictor().set_spare_bytes(host.saturating_sub(engine.memory().cpu_offload_bytes));
         }
         for (device, model) in loaded.stages() {
@@ -135,7 +136,7 @@ pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, v
     }
 }
 
-/// The tokens that the file was trained on; 0 if it cannot be used.
+/// Loads the file, and returns the number of tokens that it was trained on, or 0 if it cannot be used.
 fn load(engine: &Engine, file: &Path) -> u64 {
     let tokens = engine.predictor().load(file).unwrap_or_else(|error| {
         if !matches!(&error, PredictorError::Io { source, .. } if source.kind() == ErrorKind::NotFound) {

@@ -78,7 +78,8 @@ impl HostingHandles {
         }
     }
 
-    /// This node's parts of `layout`, the trunk first. Those of a ladder are at the rungs that it will load first.
+    /// This node's parts of `layout`, the trunk first. For a ladder, each part is at the rung that the node will load
+    /// first.
     fn parts_of<'a>(&self, meta: &'a ModelMeta, layout: &Layout) -> Result<Vec<WantedPart<'a>>, HostingError> {
         let (own, facts) = (self.view.node(), self.view.plan_facts());
         let sources = Sources::of(&facts);
@@ -115,7 +116,7 @@ impl HostingHandles {
         if missing.is_empty() {
             return Ok(());
         }
-        // The present layout keeps room for what it still has to fetch, and for exchanging an expert.
+        // Reserve disk space for the current layout's remaining downloads, and for changing one expert's precision.
         let progress = self.loaded.progress();
         let reserved = progress.bytes_assigned.saturating_sub(progress.bytes_held)
             + meta.sizes.largest_expert_bytes(Precision::Exact);

@@ -1,4 +1,5 @@
-//! Downloads pending ranges of a ladder from the cloud, once for the mesh, and records their hashes in the log.
+//! Downloads a ladder's *pending* byte ranges, which have no hashes yet, from the cloud, and records their hashes in
+//! the log. Each range is downloaded once for the whole mesh.
 //!
 //! A node claims a group of neighboring parts among its live peers, and holds the claim until the hashes are committed.
 //! The next node to claim the group catches up with the log first, so it reads only what is still pending.
@@ -23,10 +24,10 @@ use crate::base::{ids, scale};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 
-/// Parts that are claimed together. Each has two open files while it is downloaded.
+/// The number of parts that are claimed together. Each has two open files while it is downloaded.
 const GROUP_PARTS: usize = 32;
-/// The time for which a small model's downloads are gathered into one batch. Each batch makes every member scan every
-/// expert.
+/// The time for which downloads are collected into one batch, scaled up for large models. Each batch makes every member
+/// scan every expert.
 const BATCH_PERIOD: Duration = Duration::from_secs(2);
 
 /// Pending parts of one rung, by their position in the manifest.
@@ -83,8 +84,8 @@ impl HostingHandles {
         }
     }
 
-    /// Downloads and records the first of `parts` that no peer is reading. If there are none, it waits a moment for the
-    /// peers.
+    /// Downloads and records one batch of `parts`, skipping the groups that a peer has claimed. If peers have claimed
+    /// all of them, it sleeps briefly instead.
     pub(super) async fn record_batch(
         &self,
         parts: &[(PartKind, Precision)],
@@ -161,7 +162,8 @@ impl HostingHandles {
         if missing.is_empty() { Ok(()) } else { Err("the download has disappeared from this node's disk".into()) }
     }
 
-    /// Moves the parts that are on the disk to `batch`, and returns the rest. They may be from before a restart.
+    /// Moves the parts that are already on disk to `batch`, and returns the rest. Parts downloaded before a restart
+    /// count too.
     async fn take_downloaded(&self, mut group: Group, batch: &mut Vec<(u32, BlobEntry)>) -> Group {
         let blobs = self.blobs.clone();
         let (found, rest) = run_blocking(move || {

@@ -24,8 +24,8 @@ pub struct Reservation<'a> {
 }
 
 impl Reservations {
-    /// Waits until `fit` accepts the total of the other reservations, and then reserves `bytes`. `None` if they do not
-    /// fit even without others.
+    /// Waits until `fit` accepts the total of the other reservations, and then reserves `bytes`. Returns `None` if
+    /// `fit` fails even with no other reservations.
     pub async fn take(&self, bytes: u64, fit: impl Fn(u64) -> bool) -> Option<Reservation<'_>> {
         let mut changes = self.0.subscribe();
         loop {
@@ -63,8 +63,8 @@ impl Reservations {
 }
 
 impl Reservation<'_> {
-    /// Marks the weights as passed to the engine. They stay reserved, but the engine counts them before its reply
-    /// arrives.
+    /// Marks the weights as passed to the engine, whose ledger counts them even before its reply arrives. They stay
+    /// reserved, but [`Reservations::uncounted_bytes`] excludes them.
     pub(super) fn hand_over(&mut self) {
         if !std::mem::replace(&mut self.is_handed_over, true) {
             self.from.1.fetch_add(self.bytes, Ordering::AcqRel);

@@ -92,7 +92,7 @@ impl SliceSink for ManifestSink<'_> {
     }
 }
 
-/// A slice's draft, and the blob that it should become; nothing if the slice is not wanted.
+/// A slice's temporary file, and the blob that it should become. `None` if the slice is not wanted.
 struct Out(Option<(Draft, BlobEntry)>);
 
 impl Write for Out {
@@ -159,7 +159,7 @@ mod tests {
         let exact = slices.exact.id.to_string();
         let path = dir.path().join("blobs").join(&exact[..2]).join(&exact);
         let whole = std::fs::read(&path).unwrap();
-        // In the header, and in the exponent of a weight.
+        // Flip one bit in the header, and then one in the exponent of a weight.
         for at in [20, (whole.len() / 2) | 1] {
             let mut spoilt = whole.clone();
             spoilt[at] ^= 0x40;

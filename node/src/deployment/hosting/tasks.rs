@@ -9,7 +9,7 @@ use super::budget::Request;
 use super::{HostingHandles, prefetch};
 use crate::base::system::run_blocking;
 
-/// Maintains a registered model's adapters, and its scratch memory in the offer, whether or not it is loaded. Never
+/// Maintains a registered model's adapters and advertises its scratch memory, whether or not the model is loaded. Never
 /// returns.
 pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<Device>) {
     let node = Arc::new(node);
@@ -19,7 +19,7 @@ pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<De
     match never {}
 }
 
-/// Tells the planner what the model takes on a device beyond its ledger, once the model is known.
+/// Once the model is known, advertises the scratch memory that it needs on a device in addition to its ledger.
 async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Device>) {
     if node.offer.get().store_only {
         return;

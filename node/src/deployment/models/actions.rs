@@ -1,7 +1,7 @@
 //! The operator commands that load, unload and remove a model.
 //!
-//! Each records a [`Wish`] in the log, and waits for the planner to fulfil it. Dropping the future ends the wait, but
-//! does not withdraw the wish.
+//! Each records a [`Wish`] (a pending operator request) in the log, and waits for the planner to carry it out. Dropping
+//! the future ends the wait, but does not withdraw the wish.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::placement::Residence;
 
 /// The interval at which a wait checks the quorum and which members are down.
 const POLL: Duration = Duration::from_millis(250);
-/// The longest that a removal waits for live members to delete the model. They continue after the timeout.
+/// The longest that a removal waits for live members to delete the model. They keep deleting after the timeout.
 const FREEING_MAX: Duration = Duration::from_secs(120);
 
 impl Deployments {
@@ -27,7 +27,7 @@ impl Deployments {
         let residence = deployment.admitter.with(|state| state.admission.residence());
         if !matches!(residence, Residence::Loaded { .. }) || self.view().mesh().record(id).wish.is_some() {
             let view = self.view().clone();
-            // Another node may just have lifted a pin.
+            // Another node may just have unpinned a model, which lets this one fit.
             view.catch_up().await;
             if view.quorum_lost().is_some() {
                 view.until_inventoried(id).await;
@@ -36,7 +36,8 @@ impl Deployments {
             if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
                 return Err(why);
             }
-            // In local mode, the wait below is what asks a peer to load it.
+            // In local mode, a model that only peers can serve needs no wish. The wait below creates the demand that
+            // makes them load it.
             if !self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable) {
                 self.wish(id, Wish::Load).await?;
             }
@@ -81,7 +82,7 @@ impl Deployments {
         self.get(id).ok_or_else(|| "the model has been removed".into())
     }
 
-    /// Returns once this node's copy of the log has the wish.
+    /// Records a wish, and returns once this node has applied it.
     async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), String> {
         let view = self.view();
         view.update_or_local(Update::Wish { model, wish }).await?;
@@ -91,7 +92,7 @@ impl Deployments {
         }
     }
 
-    /// Waits until `found` matches the log. Fails if the log cannot advance.
+    /// Waits until `found` returns a value for the log's state. Fails if the log cannot advance.
     async fn until<T>(&self, found: impl Fn(&MeshState) -> Option<T>) -> Result<T, String> {
         let mut log = self.view().watch_mesh();
         loop {

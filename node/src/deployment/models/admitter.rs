@@ -47,7 +47,7 @@ pub(super) struct State {
     /// The model was removed. This stays set even if the model is registered again.
     pub is_retired: bool,
     pub is_removing: bool,
-    /// The load that was ready when last checked.
+    /// The number of the model load that was ready when last checked.
     ready: Option<u64>,
 }
 
@@ -106,7 +106,8 @@ impl Admitter {
         &self.0.readiness.view
     }
 
-    /// Reads or changes the state, after bringing it up to date with the log. Tells the planner of the requests.
+    /// Reads or changes the state, after bringing it up to date with the log. Advertises any change in the request
+    /// counts to the planner.
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut result = None;
         self.0.state.send_if_modified(|state| {
@@ -153,8 +154,8 @@ impl Admitter {
         self.view().offer().get().store_only
     }
 
-    /// Checks whether the current load serves requests on this node. A store-only node checks whether it does on any
-    /// member.
+    /// Checks whether the current load serves requests on this node. A store-only node instead checks whether it serves
+    /// on any member.
     pub(super) fn check_ready(&self) -> bool {
         let load = self.with(|state| state.admission.residence().load().filter(|_| state.admission.is_hosting()));
         let ready = load.filter(|_| match self.0.model {
@@ -187,7 +188,7 @@ impl Admitter {
         }
     }
 
-    /// Waits until the model is ready, and holds it. The wait counts as demand, so it loads the model.
+    /// Waits until the model is ready, and holds it. The wait counts as demand, which makes the planner load the model.
     pub async fn wait(&self) -> Result<Hold, ServiceError> {
         let Some(model) = self.0.model else {
             return Err(ServiceError::NotReady(self.0.readiness.now().to_string()));
@@ -208,7 +209,7 @@ impl Admitter {
             });
             match turn {
                 Turn::Running => return Ok(hold),
-                // A removal does not wait for a load that nobody will use afterwards.
+                // Fail at once if the model is being removed, so that the removal does not wait for a useless load.
                 _ if is_removing => return Err(unknown),
                 _ => {}
             }
@@ -246,7 +247,8 @@ impl Admitter {
         let is_member_down = !view.down().is_empty();
         if turn == Turn::Queued {
             let state = self.0.whole_mesh.mesh();
-            // A member that cannot write to the log never reports its drain, even without requests.
+            // A drain counts only while its members have requests. One that cannot write to the log never reports that
+            // it has drained.
             let has_requests = |(model, resident): (&ModelId, &Resident)| {
                 let Some(drain) = &resident.drain else { return false };
                 let mut awaited = view.members_of(*model).into_iter().filter(|(node, _)| !drain.drained.contains(node));
@@ -265,15 +267,17 @@ impl Admitter {
         let problem_of =
             |(&node, it): (&NodeId, &ModelMember)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?));
         let of_peer = members.iter().find_map(problem_of);
-        // A load that keeps failing is blocked, unless a member is down: the leader can still plan around that one.
+        // The load is blocked if every member with unfinished work reports a problem. That does not apply while a
+        // member is down, because the leader can still replan without it.
         let incomplete = members.iter().filter(|(_, it)| it.bytes_held < it.bytes_assigned && !is_member_down);
         let failing = incomplete.map(problem_of).collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
-        // Without a quorum, only what this node is loading can still change.
+        // Without a quorum, only this node's own loading can still make progress.
         let is_starting = self.0.readiness.loaded.model().is_none() && view.offer().trunk().is_some();
         let is_loading =
             is_starting || view.offer().basis().is_none() || readiness.bytes_held < readiness.bytes_assigned;
         let is_stuck = no_quorum.is_some() && (!is_loading || readiness.problem.is_some());
-        // The leader plans without a node that has long waited for its memory, and may find the others too small.
+        // Ignore the leader's problem while a node waits for memory: the leader then plans without that node, and may
+        // find the others too small.
         let waits_for_memory = self.0.readiness.waits_for_memory();
         let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
@@ -297,7 +301,7 @@ impl Admitter {
 
     async fn why_not_loadable(&self, model: ModelId) -> Option<String> {
         let mut verdict = self.0.verdict.lock().await;
-        // A refusal is checked again sooner: a pin may just have been lifted.
+        // A refusal expires sooner, because another model may just have been unpinned.
         if verdict.as_ref().is_none_or(|(at, why)| at.elapsed() > if why.is_some() { POLL } else { VERDICT_AGE_MAX }) {
             let view = self.view().clone();
             *verdict = Some((Instant::now(), run_blocking(move || view.why_not_loadable(model)).await));

@@ -12,10 +12,10 @@ use crate::deployment::Deployment;
 use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::planning::residency::Inputs;
 
-/// This long without a leader, while a member is down, counts as no quorum: this node's list of voters may be outdated.
-/// Elections take up to 3 s.
+/// The time without a leader, while a member is down, after which the quorum counts as lost. This node's list of voters
+/// may be too outdated to show that. Elections take up to 3 s.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
-/// The pause while a decision depends on time, and after a failure to catch up.
+/// The polling interval while a decision depends on time, and after a failure to catch up with the log.
 const RETRY: Duration = Duration::from_millis(250);
 /// The longest that a locally loaded model stays in memory while it waits for the leader to load it.
 const HANDOVER_MAX: Duration = Duration::from_secs(30);
@@ -52,7 +52,8 @@ impl Deployments {
         }
     }
 
-    /// Leaves local mode, and returns whether that succeeded. A hold on an unloaded model asks the leader to load it.
+    /// Leaves local mode, and returns whether that succeeded. Locally loaded models stay held until the leader has
+    /// loaded them, and those holds are the demand that makes it do so.
     async fn rejoin(&self, handovers: &mut JoinSet<()>) -> bool {
         let kept = match self.view().rejoin(|| self.hold_local_loads()).await {
             Ok(kept) => kept,

@@ -77,7 +77,7 @@ impl Deployments {
         self.0.registered.borrow().get(&id).cloned()
     }
 
-    /// The model with this name, alias, id or prefix of an id; the default without one.
+    /// The model with this name, alias, id or id prefix, or the default model if `asked` is `None`.
     pub fn find(&self, asked: Option<&str>) -> Result<Deployment, String> {
         let Some(asked) = asked else { return Ok(self.default()) };
         let log = self.view().mesh();
@@ -106,7 +106,7 @@ impl Deployments {
         self.0.registered.borrow().values().cloned().collect()
     }
 
-    /// The registered models, now and as they change.
+    /// Watches the registered models.
     pub fn changes(&self) -> watch::Receiver<BTreeMap<ModelId, Deployment>> {
         self.0.registered.subscribe()
     }
@@ -117,7 +117,7 @@ impl Deployments {
         self.all().iter().chain(&retired).map(|deployment| deployment.loaded.ledger_bytes()).sum()
     }
 
-    /// The budgets that hosting has settled on for the devices, while a model has all of them.
+    /// The budgets that hosting has settled on for the devices, if one model has the node's whole memory.
     pub fn granted(&self) -> Option<Limits> {
         let whole = Some(self.0.node.broker.limits().memory_bytes);
         self.all().iter().find(|deployment| deployment.loaded.share_bytes() == whole)?.loaded.granted()
@@ -127,11 +127,12 @@ impl Deployments {
     pub async fn until_stopped(&self, id: ModelId) {
         self.follow_log();
         let is_stopped = |retired: &Vec<Deployment>| retired.iter().all(|deployment| deployment.model != Some(id));
-        // `self` holds the sender.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.0.retired.subscribe().wait_for(is_stopped).await;
     }
 
-    /// Creates and retires deployments. Every reader does this first, so that none lags behind the log.
+    /// Creates and retires deployments to match the log. Every accessor calls this first, so that its result never lags
+    /// behind the log.
     fn follow_log(&self) {
         if self.0.registered.borrow().keys().eq(self.view().mesh().models.keys()) {
             return;

@@ -148,7 +148,7 @@ impl Deployment {
         }
     }
 
-    /// This node's own requests.
+    /// The counts of this node's own requests and loads.
     pub(crate) fn counts(&self) -> Counts {
         self.admitter.with(|state| state.admission.counts())
     }

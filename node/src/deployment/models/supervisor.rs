@@ -36,7 +36,7 @@ impl Supervisor {
         Self { deployments, unsupervised }
     }
 
-    /// Runs until the node stops. If a deployment's task fails, the node does.
+    /// Runs until the node stops. If a deployment's task fails, the node fails too.
     pub async fn run(self, uploads: Uploads) {
         let Self { deployments, mut unsupervised } = self;
         let (mut log, mut running) = (deployments.view().watch_mesh(), JoinSet::new());
@@ -62,7 +62,7 @@ impl Supervisor {
 async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), String> {
     let model = deployment.model.expect("the placeholder is not supervised");
     let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
-    // A model that is registered again shares its offer and its files with its previous deployments.
+    // Wait for earlier deployments of a re-registered model to end, because they share its offer and its files.
     let is_first = |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == Some(model)).is_none_or(is_this);
     let _ = deployments.0.retired.subscribe().wait_for(is_first).await;
 
@@ -157,7 +157,7 @@ async fn follow_readiness(deployment: &Deployment) -> Infallible {
     let (mut engines, mut experts, mut progress) =
         (loaded.model_changes(), loaded.batches(), loaded.progress_changes());
     loop {
-        // The admitter holds the sender.
+        // This cannot fail, because the admitter holds the sender.
         let _ = state.wait_for(|state| state.admission.is_hosting()).await;
         let is_ready = admitter.check_ready();
         let news = async {

@@ -9,8 +9,9 @@ use coel_api::service::{LOAD_SILENCE, ServiceError};
 /// The timeout without progress while there is a known problem. At each load, the leader waits 30 s before it plans
 /// around an absent host.
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
-/// A reason to refuse must last this long, because this node learns late that a pin or a training run has ended, or
-/// that a voter is back. It ends well before a response stream begins, so that the refusal keeps its HTTP status.
+/// The time for which a reason to refuse must persist, because this node learns with a delay that a pin or a training
+/// run has ended, or that a voter is back. It is well below the time at which a response stream begins, so the refusal
+/// can still set the HTTP status.
 const REFUSAL_GRACE: Duration = Duration::from_secs(LOAD_SILENCE.as_secs() / 2);
 /// The timeout without progress while there is no known problem.
 const STALLED_MAX: Duration = Duration::from_secs(600);
@@ -18,11 +19,11 @@ const STALLED_MAX: Duration = Duration::from_secs(600);
 /// The state of a load, as seen by a waiting request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Observed {
-    /// A description of what it waits for.
+    /// A description of what the request waits for.
     pub status: String,
     /// Changes whenever the load advances.
     pub progress: u64,
-    /// It waits for running requests, which may take any time.
+    /// The load waits for running requests, which may take arbitrarily long.
     pub is_behind_requests: bool,
     /// The load has a problem, or a member is down.
     pub is_troubled: bool,

@@ -25,12 +25,12 @@ pub(crate) struct StageClient {
     stages: Stages,
     id: RequestId,
     model: ModelId,
-    /// The route that was chosen, or that answered last.
+    /// The route that sent the latest reply, or before that, the one that was chosen.
     pub route: Option<Arc<Route>>,
-    /// Cancelled when the request would end much sooner if it were opened again.
+    /// Cancelled when a much faster route is available, so that the request should be reopened.
     pub outdone: CancellationToken,
     slowest_step: Option<Duration>,
-    /// Oldest first.
+    /// The advances in flight, oldest first.
     unanswered: VecDeque<Sent>,
 }
 
@@ -38,12 +38,12 @@ pub(crate) struct StageClient {
 struct Sent {
     end: usize,
     query: Query,
-    /// Whether it decodes, with drafts or without.
+    /// Whether it is a decode step, with or without drafts.
     is_step: bool,
     result: oneshot::Receiver<Result<Reply, StageFailure>>,
 }
 
-/// The result of an advance, with the work of all stages on it.
+/// The result of an advance, with statistics from all stages.
 #[derive(Debug)]
 pub(crate) struct StageReply {
     pub answer: Answer,
@@ -57,7 +57,7 @@ pub(crate) struct StageReply {
     pub route: Arc<Route>,
     /// The request's failovers so far.
     pub failovers: u32,
-    /// These describe its last chunk, as in [`coel_pipeline::Profile`].
+    /// This and the following fields describe the last chunk, as in [`coel_pipeline::Profile`].
     pub compute: Duration,
     pub slowest: Duration,
     pub load: usize,
@@ -66,10 +66,10 @@ pub(crate) struct StageReply {
 }
 
 impl Stages {
-    /// Begins a request of at most `capacity` tokens, with one version of an adapter or none, on the best route for
-    /// `tokens`. If there is none, its first advance waits for one.
+    /// Opens a request of at most `capacity` tokens, with an optional adapter version, on the best route for `tokens`.
+    /// If there is no route, its first advance waits for one.
     pub fn open(&self, model: ModelId, tokens: &[u32], capacity: usize, adapter: Option<BlobId>) -> StageClient {
-        // The start time is the request's priority. Clocks that differ a little only change who is preempted.
+        // The start time is the request's priority. A small clock skew only changes which request is preempted.
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
         let nonce = started_ns << 64 | u128::from(rand::random::<u64>());
         let id = self.switchboard().open(nonce, model_tag(model), adapter.map(|version| version.0), capacity);
@@ -95,8 +95,8 @@ impl StageClient {
     }
 
     /// Starts to compute `tokens` from `position` on. With speculation, only the sequence's first `verified` tokens are
-    /// final, and a window that starts where the unanswered ones end is queued behind them. Any other advance cancels
-    /// them.
+    /// final. A draft window that starts where the advances in flight end is queued behind them. Any other advance
+    /// cancels those in flight.
     pub fn send(&mut self, position: usize, tokens: &[u32], verified: Option<usize>, query: Query) {
         if verified.is_none() || self.unanswered.back().is_some_and(|last| last.end != position) {
             self.unanswered.clear();
@@ -108,7 +108,7 @@ impl StageClient {
         self.unanswered.push_back(Sent { end, query, is_step, result });
     }
 
-    /// At the end of a reply: its first `rows` positions are final, and may be cached.
+    /// Tells the stages, at the end of a completion, that its first `rows` positions are final and may be cached.
     pub fn confirm(&self, rows: usize) {
         self.stages.switchboard().confirm(self.id, rows);
     }

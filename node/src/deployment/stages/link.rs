@@ -78,7 +78,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
             tokio::select! {
                 biased;
                 () = queue.filled.notified() => continue,
-                // The peer never writes, so this only tells that the stream has ended.
+                // The peer never writes, so `recv` returns only when the stream has ended.
                 ended = stream.recv() => break ended.err().map_or("the peer closed it".into(), |error| error.to_string()),
             }
         }
@@ -103,7 +103,8 @@ pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Opt
     }
 }
 
-/// If this node's log lacks the sender or the model, the stream is dropped and the sender retries.
+/// Reads one incoming stream. If this node's log lacks the sender or the model, the stream is dropped and the sender
+/// retries.
 async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
     let first = timeout(HEADER_TIMEOUT, stream.recv()).await.ok()?.ok()??;
     let stages = find(model_of(&first)?)?;

@@ -1,7 +1,7 @@
 //! Runs the stage protocol of `coel-pipeline`: this node's requests that use stages, and the stages that it hosts.
 //!
-//! The protocol's state machines sit behind one lock, in [`switchboard`], and whichever task has an event runs them. A
-//! decode step therefore passes through no dispatcher task, and a message between two stages of one node is never
+//! The protocol's state machines sit behind one lock, in [`switchboard`], and each task that has an event runs them
+//! itself. A decode step therefore needs no dispatcher task, and a message between two stages of one node is never
 //! encoded.
 
 mod client;
@@ -34,8 +34,8 @@ pub(crate) use link::accept;
 use switchboard::Switchboard;
 pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};
 
-/// A stream belongs to the model that the header of its first frame names. The payload of each later frame is one or
-/// more messages. Nothing is sent back.
+/// The one-way stage stream. The header of its first frame names the model, and the payload of each later frame is one
+/// or more messages.
 pub(crate) const PROTOCOL: Protocol = Protocol::new(STAGE_PROTOCOL, MESSAGE_BYTES_MAX as u32 + 64);
 /// The interval at which timeouts are checked while there are requests or sessions.
 const TICK: Duration = Duration::from_millis(100);
@@ -67,7 +67,8 @@ struct Inner {
 }
 
 impl Stages {
-    /// Requests make no progress after a fault until [`run`](Self::run) is started.
+    /// Creates the state machines. Their timers do not fire, so requests cannot recover from faults, until
+    /// [`run`](Self::run) is started.
     pub fn new(node: StageHandles) -> Self {
         let mut settings = Settings::default();
         settings.standby = node.keeps_standby;
@@ -77,8 +78,8 @@ impl Stages {
         Self(Arc::new(Inner { node, switchboard, busy, uploads, stopped }))
     }
 
-    /// Follows the mesh and drives the timers, across any number of loads. Dropping the future permanently ends all
-    /// links and sessions.
+    /// Follows the mesh and drives the timers, across any number of model loads. Dropping the future ends all links and
+    /// sessions for good.
     pub async fn run(&self, uploads: Uploads) {
         struct Stop<'a>(&'a Stages);
         impl Drop for Stop<'_> {
@@ -101,7 +102,8 @@ impl Stages {
         let (mut progress, mut profiles, mut down) = (loaded.progress_changes(), loaded.profile_changes(), view.down());
         loop {
             let (is_busy, is_loaded) = (self.switchboard().is_busy(), view.resident().is_some());
-            // An idle node with a complete copy needs no routes. It only has to notice which peers have been away.
+            // An idle node with a complete copy needs no routes, so it refreshes them only when a peer goes down or
+            // returns.
             let has_changed = std::mem::replace(&mut down, view.down()) != down;
             if is_busy || (is_loaded && (has_changed || loaded.whole().is_none())) {
                 self.refresh();

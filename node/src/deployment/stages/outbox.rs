@@ -5,10 +5,12 @@ use std::collections::VecDeque;
 
 use coel_pipeline::Message;
 
-/// Small messages share a frame up to this size. Larger ones get their own. A decode step of the widest model is small.
+/// The largest message that shares a frame with others. Larger ones get their own. It fits a decode step of the widest
+/// model.
 const SMALL_BYTES_MAX: usize = 132 << 10;
 const FRAME_BYTES_MAX: usize = 256 << 10;
-/// The windows of all sessions normally keep a queue far below this. It guards against a peer that stops reading.
+/// The queue's size limit, which guards against a peer that stops reading. The sessions' flow-control windows normally
+/// keep it far smaller.
 const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Default)]
@@ -30,7 +32,7 @@ impl Outbox {
         fits
     }
 
-    /// The messages of the next frame: small ones, or one large one. None if the queue is empty.
+    /// The messages of the next frame: several small ones, or one large one. Empty if the queue is empty.
     pub fn take(&mut self) -> Vec<Message> {
         let is_large = |message: &Message| message.bytes() > SMALL_BYTES_MAX;
         let mut taken = Vec::new();
@@ -67,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    /// A chunk of `request` with so many values. Its attempt is `label`.
+    /// A message of `request` with `values` row values. `label` is stored as its attempt number.
     fn chunk(request: u128, label: u32, values: usize) -> Message {
         let (mut entry, now) = (Entry::new(NodeId(1), Settings::default()), Instant::now());
         entry.update(Topology::new(0, 1, vec![Candidate::new(Slot::new(NodeId(2), 0), 0..1, 8)]), now);

@@ -13,10 +13,10 @@ use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::MeshView;
 use crate::mesh::advert::StageLoad;
 
-/// Assumed for a device that has not been measured.
+/// The speeds assumed for a device that has not been measured.
 const BYTES_S_UNKNOWN: f64 = 5e9;
 const MACS_S_UNKNOWN: f64 = 20e9;
-/// Assumed for disks, and for the links of expert calls.
+/// The bandwidths assumed for disks, and for the links of expert calls.
 const DISK_BYTES_S: f64 = 2e9;
 const LINK_BYTES_S: f64 = 1e8;
 /// The loss assigned to lossy expert calls, in the unit of [`Experts::loss`].
@@ -53,7 +53,7 @@ impl Experts {
         all
     }
 
-    /// The mean number of precisions below exact, in hundredths.
+    /// The experts' mean distance from exact precision: 0 for exact, 100 for Q8 and 200 for Q4.
     fn loss(&self) -> u16 {
         let below = |precision: Precision| 100 * (Precision::Exact as usize - precision as usize);
         let total: usize = self.hosted.iter().map(|((_, precision), (count, _))| count * below(*precision)).sum();
@@ -61,7 +61,7 @@ impl Experts {
     }
 }
 
-/// A device's seconds per byte of weights in decode, and per prefill row in one feed-forward block.
+/// A device's decode time per byte of weights, and its prefill time per row in one feed-forward block, in seconds.
 ///
 /// Both come from its benchmark. With speeds measured under load, an unused device would look faster than an identical
 /// busy one.

@@ -25,7 +25,7 @@ use crate::mesh::advert::StageLoad;
 
 /// In a mesh of at most this many nodes, a stage opens links to all of them ahead of need.
 const EAGER_NODES_MAX: usize = 16;
-/// The least time between two changes of the load that this node gossips.
+/// The minimum interval between two updates of the load that this node gossips.
 const LOAD_PERIOD: Duration = Duration::from_secs(1);
 
 /// The stage of one device.
@@ -41,7 +41,7 @@ pub(super) struct Switchboard {
     node: NodeId,
     settings: Settings,
     entry: Entry,
-    /// One for each unfinished advance, oldest first.
+    /// One reply channel for each unfinished advance, oldest first.
     waiters: BTreeMap<RequestId, VecDeque<oneshot::Sender<Result<Reply, Failure>>>>,
     /// Cancelled when a request should move to another route.
     outdone: BTreeMap<RequestId, CancellationToken>,
@@ -104,7 +104,7 @@ impl Locked<'_> {
         note_computed(&mut self.board.entry, id, position, tokens);
     }
 
-    /// The caller first drops the receivers of the advances that this one abandons.
+    /// Starts an advance. If it cancels earlier ones, the caller must drop their receivers first.
     pub fn advance(&mut self, id: RequestId, advance: Advance<'_>) -> oneshot::Receiver<Result<Reply, Failure>> {
         let (finished, result) = oneshot::channel();
         if !self.board.is_stopped {

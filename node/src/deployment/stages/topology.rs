@@ -44,7 +44,7 @@ pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<
     entry.route(now)
 }
 
-/// The most tokens that any route holds now.
+/// The current KV capacity of the largest route, in tokens.
 pub(crate) fn kv_tokens_max(view: &MeshView, loaded: &Loaded, model: ModelId) -> Option<usize> {
     coel_pipeline::internal::context(&of_model(view, loaded, model))
 }
@@ -92,7 +92,7 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     topology
 }
 
-/// A node that runs all layers is a route of one stage.
+/// The candidate for a node that runs all layers, which is a route of one stage.
 fn whole_node(
     view: &MeshView,
     state: &MeshState,
@@ -136,7 +136,7 @@ fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>
     if !is_staged {
         stage.kv_tokens = load.kv_tokens as usize;
     }
-    // The router counts this node's requests itself. The advert may list some that have ended.
+    // Skip this node's own requests. The router counts those itself, and the advert may list some that have ended.
     for &(_, sessions, tokens) in load.entries.iter().filter(|(entry, ..)| *entry != view.node()) {
         stage.sessions += usize::from(sessions);
         stage.kv_tokens_used += tokens as usize;
@@ -146,7 +146,7 @@ fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>
 }
 
 fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
-    // Other programs may be using the machine.
+    // Scale the times by the compute that other programs leave free.
     let free = status.map_or(1.0, |status| f64::from(status.compute.max(16)) / 255.0);
     [stage.step, stage.prefill] =
         [load.step_us, load.prefill_us].map(|us| Duration::from_micros(us.into()).div_f64(free));
@@ -154,7 +154,8 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
     (stage.calls_peers, stage.expert_loss, stage.kv_bits) = (load.calls_peers, load.expert_loss, load.kv_bits);
 }
 
-/// This node's round trips, without the queueing delay of a background copy, which yields once a request runs.
+/// This node's round trips to its peers. During a recent download they are capped at twice the minimum, because the
+/// download's queueing delay ends once a request runs.
 fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
     const DRAINS_WITHIN: Duration = Duration::from_secs(5);
     let (state, peers) = (view.mesh(), view.peers());
@@ -166,8 +167,9 @@ fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
     view.round_trips_us().into_iter().map(|(node, us)| (node, us.min(limit_us(node).unwrap_or(us)))).collect()
 }
 
-/// This node measures its own links. Only the leader has reports on the links between other nodes. Without one, the
-/// estimate is the difference of this node's round trips to both ends, which is accurate for nodes that share a site.
+/// The round trips between this node and its peers, and between consecutive stages. Only the leader has reports on the
+/// links between other nodes. Without a report, the estimate is the difference of this node's round trips to both ends,
+/// which is accurate if they share a site.
 fn round_trips(view: &MeshView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeId), Duration> {
     let (own, reports) = (own_round_trips_us(view), view.reports());
     let mut round_trips: BTreeMap<_, _> = own.iter().map(|(&node, &us)| ((view.node(), node), us)).collect();

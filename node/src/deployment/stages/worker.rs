@@ -1,5 +1,5 @@
-//! Runs the jobs of one stage session on its engine. Each session has a task, so one that waits for pages holds up no
-//! other.
+//! Runs the jobs of one stage session on its engine. Each session has its own task, so a session that waits for KV
+//! pages does not block the others.
 //!
 //! A stage with all layers knows the token that it has sampled, so it starts the next step while the entry node's
 //! message is in flight. That hides network latency of up to one step.
@@ -100,7 +100,7 @@ impl Worker {
         };
         let task = tokio::spawn(async move {
             while let Some(Queued { job, cancelled }) = work.next_job(&mut queued).await {
-                // Heartbeats would keep a request waiting for ever if this task died without a result.
+                // Catch panics. If this task died without a result, heartbeats would keep the request waiting forever.
                 let job = AssertUnwindSafe(work.run(job)).catch_unwind();
                 let result = tokio::select! {
                     biased;
@@ -280,7 +280,8 @@ impl Work {
         count(&mut outcome, model, &mut advanced);
         if job.query.is_some() {
             let answer = answer(session, query, job.tokens, sampled.unwrap_or_else(|| vec![advanced])).await?;
-            // The last token of a request is never computed. Running ahead after drafts would commit them.
+            // Do not run ahead at the end of the context, since a request's last token is never computed, or after
+            // drafts, which that would commit.
             let may_run_ahead = job.upstream.is_none() && !has_drafts && compute.end + 1 < session.capacity();
             if may_run_ahead && let Answer::Token(choice) = &answer {
                 self.expected = Some(Step { position: compute.end, token: choice.token, want });
@@ -293,7 +294,7 @@ impl Work {
     }
 }
 
-/// Answers from the logits of the last rows of `tokens`, and adds the MTP drafts that `query` asks for.
+/// Answers `query` from the logits of the last rows of `tokens`, and adds the MTP drafts that it asks for.
 async fn answer(
     session: &mut StageSession,
     query: Query,

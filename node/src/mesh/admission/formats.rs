@@ -8,8 +8,8 @@ use coel_store::{RPC_VERSION, manifest};
 
 use coel_transfer::wire;
 
-/// The protocol for remote expert calls. Like the log's version, it changes with any version in [`spoken`], so that
-/// different releases exchange no expert calls.
+/// The protocol for remote expert calls. Like the log's RPC version, it is bumped whenever any version in [`spoken`]
+/// changes, so that different releases exchange no expert calls.
 pub const EXPERT_PROTOCOL: &str = "/coel/expert/10";
 
 /// The protocol that carries a request through a model's stages.

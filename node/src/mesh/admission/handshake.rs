@@ -8,8 +8,8 @@
 //!                                    ◄─   Welcome { node, members }  or  Refused { reason }
 //! ```
 //!
-//! A node that members reject uses the same protocol to ask why. It sends `Missed`, and the host replies with
-//! `Excluded`.
+//! A former member whose connections are rejected uses the same protocol to ask why. It sends `Missed`, and the host
+//! replies with `Excluded`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -62,7 +62,7 @@ pub enum Message {
         /// The mesh that the joiner's data folder belongs to.
         #[serde(default)]
         former: Option<MeshId>,
-        /// The joiner has no log of this mesh. If it is already a member, it has lost its log.
+        /// The joiner has no log of this mesh. If it is already a member, that means it has lost its log.
         #[serde(default)]
         anew: bool,
     },
@@ -77,7 +77,7 @@ pub enum Message {
     },
     /// Former member: asks why it is rejected, giving the mesh and node id that it had.
     Missed { mesh: MeshId, node: NodeId },
-    /// Host: the reason, if its log has one.
+    /// Host: the reason for the exclusion, if the host's log has one.
     Excluded { why: Option<Exclusion> },
 }
 
@@ -124,7 +124,8 @@ pub struct Newcomer {
     pub name: String,
     /// Its network addresses.
     pub addresses: Vec<String>,
-    /// The mesh that its data folder belongs to, if any. The mesh to join must have been recovered from that one.
+    /// The mesh that its data folder belongs to, if any. If set, the mesh to join must have been recovered from that
+    /// one.
     pub former: Option<MeshId>,
     /// It has no log of the mesh that it joins.
     pub anew: bool,

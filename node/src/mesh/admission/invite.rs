@@ -17,7 +17,7 @@ const ADDRESSES_MAX: usize = 24;
 const CHECKSUM_BYTES: usize = 4;
 /// Upper bound on an invite's length.
 const CHARS_MAX: usize = 9000;
-/// Maximum number of occurrences of the prefix that are tried.
+/// Maximum number of occurrences of the prefix at which parsing is attempted.
 const STARTS_MAX: usize = 8;
 const TRUNCATED: BadInvite = BadInvite::Damaged("it is truncated: the end is missing");
 const CHANGED: BadInvite = BadInvite::Damaged("the checksum does not match: characters are changed or missing");

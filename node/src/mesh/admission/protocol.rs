@@ -31,11 +31,12 @@ const INVITE_DEADLINE: Duration = Duration::from_secs(2);
 const WELCOME_DEADLINE: Duration = Duration::from_secs(20);
 /// Timeout for each step of a membership query.
 const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time a joiner keeps retrying busy or silent members. The next constant is the mean delay between attempts.
+/// The time for which a joiner keeps retrying busy or unresponsive members.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The mean delay between those attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// TCP is dialled first because members keep this connection. It reports a killed process at once, and its ACKs do not
-/// wake the process.
+/// The time for which only TCP is dialled. Members keep this first connection, and TCP suits it better than QUIC: it
+/// reports a killed process at once, and its ACKs do not wake the process.
 const TCP_HEAD_START: Duration = Duration::from_millis(500);
 
 /// Minimum interval between warnings about refused peers, so that repeated attempts cannot fill the disk.
@@ -224,8 +225,8 @@ pub async fn join(gossip: &Handle, invite: &Invite, me: Newcomer) -> Result<Admi
     }
 }
 
-/// Makes one join attempt, rotating through the invite's members. A joiner that missed its welcome gets the same id
-/// again.
+/// Makes one join attempt, rotating through the invite's members. Retrying is safe: a joiner whose welcome message was
+/// lost gets the same id again.
 async fn try_join(
     gossip: &Handle,
     invite: &Invite,
@@ -317,7 +318,8 @@ impl Membership {
     }
 }
 
-/// Asks a member about this node, which works even if it refuses other traffic; `None` if it does not respond.
+/// Asks a member about this node's membership, which works even if the member refuses this node's other traffic. `None`
+/// if there is no conclusive reply.
 pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<Membership> {
     let (gossip, log) = (view.gossip(), view.log());
     let addresses = members::parse_addresses(&member.addresses);
@@ -336,7 +338,7 @@ fn split_relayed(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
 pub fn new_invite(view: &MeshView) -> Invite {
     let (state, own, down) = (view.mesh(), view.node(), view.down());
     let listening = members::own_addresses(view.gossip(), &[]);
-    // The log entry adds the announced addresses. They go first, so that truncation never drops them.
+    // This node's member entry also has its announced addresses. They go first, so that truncation never drops them.
     let mut addresses = state.members.get(&own).map(|member| member.addresses.clone()).unwrap_or_default();
     addresses.retain(|address| !listening.contains(address));
     addresses.extend(listening);
@@ -346,8 +348,8 @@ pub fn new_invite(view: &MeshView) -> Invite {
     let others = state.members.iter().filter(|(node, member)| **node != own && !down.contains(node) && !member.awaited);
     let others = others.filter_map(|(_, member)| Some((ids::peer_id(&member.peer)?, split_relayed(&member.addresses))));
     let mut others: Vec<_> = others.collect();
-    // Relays do not serve non-members, but any member can admit a joiner. This node's relays go first, since they are
-    // reachable even if it is not.
+    // A joiner cannot use a relay before it is a member, but any member can admit it. This node's relays go first,
+    // since they are reachable even if this node is not.
     others.sort_by_key(|(peer, (relayed, _))| (!relays.contains(peer), !relayed.is_empty()));
     for (peer, (_, direct)) in others.into_iter().take(FALLBACK_MEMBERS) {
         let best = direct.into_iter().take(ADDRESSES_PER_FALLBACK);

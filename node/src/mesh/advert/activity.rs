@@ -6,15 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::placement::models::Demand;
 
-/// Delay before idleness is advertised, which ends the model's turn. The client may be about to send another request.
+/// Delay before a model is advertised as idle, which lets a waiting model evict it. The client may be about to send
+/// another request.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// Minimum interval between adverts that only update download progress.
 pub(super) const PROGRESS_GAP: Duration = Duration::from_secs(1);
-/// The same for request counts.
+/// Minimum interval between adverts that only update request counts.
 const COUNTS_GAP: Duration = Duration::from_secs(5);
 /// A request after an idle period this long is advertised at once, so that background work yields to it.
 const IDLE_PERIOD: Duration = Duration::from_secs(2);
-/// The time constant of the request count, which makes it a rate per minute.
+/// The time constant of the exponentially decaying request count. At 60 s, that count is a rate per minute.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Whether the node with this [aged](Demand::aged) demand has requests, or may have some that it has not advertised
@@ -69,7 +70,7 @@ impl Activity {
         self.used.map_or(0.0, |(at, rate)| rate / now.saturating_duration_since(at).div_duration_f64(RATE_WINDOW).exp())
     }
 
-    /// The demand at `now`, on a node that hosts this `load` of the model.
+    /// The demand at `now`. `load` is the number of the model load that the node hosts.
     pub fn demand(&self, load: Option<u64>, now: Instant) -> Demand {
         let ms_since = |at: Instant| now.saturating_duration_since(at).as_millis() as u64;
         let mut demand = Demand::default();
@@ -82,7 +83,7 @@ impl Activity {
         demand
     }
 
-    /// Whether a load or an eviction may be waiting for a change since the advertised state `said`.
+    /// Whether this differs from the advertised state `said` in a way that a load or an eviction may be waiting for.
     pub fn is_urgent_after(&self, said: &Self) -> bool {
         let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes);
         key(self) != key(said)
@@ -90,8 +91,8 @@ impl Activity {
 
     /// When the next advert is due, given that `said` was advertised at `said_at`. `None` if nothing has changed.
     ///
-    /// Except after an idle period, the start and end of use are advertised promptly only if the model `may_be_evicted`
-    /// for another that is waiting for its turn.
+    /// The start and end of use are advertised promptly if the model `may_be_evicted` for another one. Otherwise only a
+    /// start after an idle period is.
     pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
         let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + IDLE_PERIOD);
         let at_once =

@@ -1,4 +1,4 @@
-//! The released advert type and its accessors, which take no model id.
+//! The advert type and accessors of the released API, which take no model id.
 
 use std::sync::Arc;
 
@@ -26,18 +26,19 @@ impl Advert {
     }
 }
 
-/// A peer's offer; `None` until it has made one that this version understands. With several models, this and the next
-/// two describe the node as a whole; [`MeshView::offer_of`](crate::mesh::MeshView::offer_of) has the offer to a model.
+/// A peer's offer; `None` until it has made one that this version understands. With several models, this function,
+/// [`allowance_of`] and [`trunk_accepts_of`] describe the node as a whole.
+/// [`MeshView::offer_of`](crate::mesh::MeshView::offer_of) returns the offer for one model.
 pub fn offer_of(view: &PeerView) -> Option<Offer> {
     decode(view).map(|facts| Arc::unwrap_or_clone(facts.sole().offer))
 }
 
-/// The part of a peer's offer that outside load leaves available; the default if it reports no load.
+/// The part of a peer's offer that other programs leave available; the default if it reports no load.
 pub fn allowance_of(view: &PeerView) -> Allowance {
     decode(view).map(|facts| facts.sole().allowance).unwrap_or_default()
 }
 
-/// The precisions that a peer's trunk may change to; `None` if it keeps the one that it has.
+/// The precisions that a peer's trunk may change to; `None` if its precision is fixed.
 pub fn trunk_accepts_of(view: &PeerView) -> Option<Bounds> {
     decode(view)?.sole().trunk_accepts
 }

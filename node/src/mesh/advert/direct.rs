@@ -1,7 +1,7 @@
 //! Sends model adverts directly to the nodes that are waiting for them, bypassing gossip's delay.
 //!
-//! A load takes three adverts in sequence: the demand, the hosts' offers, and their readiness. Gossip delays each by up
-//! to a third of a second. It still carries them all, so a lost direct advert is not resent.
+//! Loading a model takes three adverts in sequence: the demand, the hosts' offers, and their readiness. Gossip delays
+//! each by up to a third of a second. Gossip still carries all of them, so a lost direct advert is not resent.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -19,9 +19,10 @@ use crate::mesh::rpc::fan_out;
 
 /// The request is a node's adverts for all models in CBOR, and the reply is empty.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/advert/1", FACTS_BYTES_MAX as u32 + 64);
-/// By this time, gossip has delivered the advert anyway.
+/// Timeout for a direct advert. By then, gossip has delivered it anyway.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// In a mesh of at most this many nodes, offers go to all of them, since each routes requests by them.
+/// In a mesh of at most this many nodes, changed offers go to all of them, since each routes requests by those offers.
+/// Otherwise adverts go only to the leader.
 const ALL_NODES_MAX: usize = 16;
 const IN_FLIGHT_MAX: usize = 64;
 

@@ -22,7 +22,7 @@ pub(in crate::mesh) struct Heard(Arc<Inner>);
 #[derive(Default)]
 struct Inner {
     members: Mutex<BTreeMap<NodeId, Member>>,
-    /// Notified of every direct advert. `offers` is notified only of those that change an offer.
+    /// `any` is notified of every direct advert, and `offers` only of those that change an offer.
     any: watch::Sender<()>,
     offers: watch::Sender<()>,
     census: watch::Sender<Arc<Census>>,
@@ -30,7 +30,7 @@ struct Inner {
 
 #[derive(Default)]
 struct Member {
-    /// The gossiped bytes, followed by their decoded form.
+    /// The gossiped bytes. `gossiped` is their decoded form.
     encoded: Option<Bytes>,
     gossiped: Option<Advert>,
     /// The latest [direct](super::direct) advert and its arrival time.

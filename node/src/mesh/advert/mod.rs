@@ -39,8 +39,8 @@ pub use publisher::publish;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Advert {
     pub(crate) offer: Offer,
-    /// The mesh, node id and progress of its log. Older releases send `log` with another kind of digest, which each
-    /// side would mistake for a divergence.
+    /// The mesh, node id and progress of its log. The field is renamed because older releases send `log` with another
+    /// kind of digest, which each side would mistake for a divergence.
     #[serde(default, rename = "log2")]
     log: Option<(MeshId, NodeId, Progress)>,
     /// Its log was lost or rolled back, so it may not vote. Absent from older releases.
@@ -54,7 +54,7 @@ pub(crate) struct Advert {
     /// Listen addresses that the log may not have: see `publisher::unlogged`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     addresses: Vec<String>,
-    /// The part of its offer that remains under outside load. Absent without load, and from older releases.
+    /// The part of its offer that other programs leave available. Absent without such load, and from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     allowance: Option<Allowance>,
     /// The precisions that its trunk may change to. Absent if the trunk is fixed, and from older releases.
@@ -106,11 +106,11 @@ pub(crate) struct StageLoad {
     pub device: u8,
     /// Its kernel class.
     pub class: String,
-    /// Its open requests. Older releases cannot decode an advert without this.
+    /// The number of its open requests. Older releases cannot decode an advert without this field.
     pub sessions: u16,
     /// Its KV pool, which may have grown beyond the offer.
     pub kv_tokens: u64,
-    /// For each entry node, its requests here and the tokens of their prompts.
+    /// For each entry node, the number of its requests on this stage and the tokens of their prompts.
     pub entries: Vec<(NodeId, u16, u32)>,
     /// Time per decoded token and per prefilled token on an idle machine.
     pub step_us: u32,
@@ -190,7 +190,7 @@ pub(super) fn printable_problem(said: &str) -> String {
     single_line(&abridged(said, 2 * own::PROBLEM_CHARS_MAX)).into_owned()
 }
 
-/// Addresses of a peer that this node's log may lack. Any member relays them.
+/// A peer's advertised addresses, which this node's log may lack. They arrive through any member's gossip.
 pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
     let mut said = decoded(view).map(|facts| facts.addresses.clone()).unwrap_or_default();
     said.truncate(ADDRESSES_MAX);

@@ -16,6 +16,7 @@ use crate::placement::models::Demand;
 /// The load number and memory share for which an offer was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Basis {
+    /// Identifies one load of the model into the mesh's memory.
     pub load: u64,
     /// `None` is the whole budget.
     pub share_bytes: Option<u64>,
@@ -108,8 +109,8 @@ impl ModelAdverts {
         self.run == other.run && self.serial > other.serial
     }
 
-    /// Drops the least useful list of holdings, and returns whether there was one. Without a list, that model's blobs
-    /// are requested from every member.
+    /// Drops the least useful list of stored blobs, to make the advert smaller. Returns whether there was one. Without
+    /// the list, peers do not know which of that model's blobs this node has, and ask every member for them.
     pub(super) fn shrink(&mut self) -> bool {
         let listed = self.each.iter_mut().filter(|(_, advert)| advert.offer.holds.is_some());
         let least = listed.min_by_key(|(id, advert)| (!advert.offer.has_all_of(**id), advert.basis.is_some()));

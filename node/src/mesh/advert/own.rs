@@ -198,7 +198,7 @@ impl OwnOffer {
         budget
     }
 
-    /// Subscribes to the part of the offer that outside load leaves available.
+    /// Subscribes to the part of the offer that other programs leave available.
     pub fn allowance(&self) -> watch::Receiver<Allowance> {
         self.part.allowance.subscribe()
     }
@@ -208,7 +208,7 @@ impl OwnOffer {
         self.notify(self.part.allowance.send_if_modified(|current| std::mem::replace(current, allowance) != allowance))
     }
 
-    /// The precisions that this node's trunk may change to; `None` if it keeps the one that it has.
+    /// The precisions that this node's trunk may change to; `None` if its precision is fixed.
     pub fn trunk_accepts(&self) -> Option<Bounds> {
         (!self.part.is_trunk_fixed.load(Ordering::Acquire)).then_some(self.node.limits.trunk)
     }
@@ -312,8 +312,8 @@ impl OwnOffer {
     }
 
     pub(super) fn advert_with(&self, activity: Activity) -> ModelAdvert {
-        // Read in the reverse of the order in which hosting writes, so that no field is older than the basis or the
-        // stage offer implies.
+        // Hosting writes the offer, then the stage offer, then the basis. Read in the reverse order, so that a new
+        // basis or stage offer is never paired with an older offer.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
         let disk = self.details().disk.clone();
         ModelAdvert {
@@ -408,8 +408,8 @@ impl OwnOffer {
             Some(holds) => models.holds.insert(model, holds.clone()),
             None => models.holds.remove(&model),
         };
-        // The node-wide offer holds one model's inventory at a time. Skip unchanged ones, or models would overwrite it
-        // in turn and trigger an advert each time.
+        // The node-wide offer holds one model's inventory at a time. Skip an unchanged inventory, or the models would
+        // keep overwriting each other's and trigger an advert each time.
         if models.parts.contains_key(&model) && before == holds && self.whole().get().has_all_of(model) == complete {
             return;
         }

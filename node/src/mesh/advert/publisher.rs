@@ -21,7 +21,7 @@ use crate::mesh::membership::members::own_addresses;
 use crate::placement::Allowance;
 
 /// Time for which adverts stay urgent after a change that the leader is waiting for. Gossip keeps only the latest
-/// advert and its urgency, so an immediate successor must not delay the change.
+/// advert and its urgency, so a non-urgent advert right after that change would delay it.
 const URGENT_FOR: Duration = Duration::from_secs(2);
 
 /// Whether this node's log progress must be advertised at once.
@@ -32,8 +32,9 @@ fn is_progress_urgent(log: &Log) -> bool {
     log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
 }
 
-/// The addresses to gossip because the log cannot spread them: it does not have them yet, or this node is the leader. A
-/// member that cannot reach the leader can neither receive nor propose entries.
+/// The addresses to gossip because the log cannot spread them: either the log does not have them yet, or this node is
+/// the leader. A member that cannot reach the leader receives no entries, so it cannot learn the leader's new address
+/// from the log.
 fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
     let own = log.node_id();
     let is_logged = mesh_state(log).borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
@@ -53,14 +54,14 @@ fn registered(log: &Log) -> Vec<ModelId> {
     shown_state(log).borrow().models.keys().copied().collect()
 }
 
-/// Whether a request could evict a model, because it may be for one that is not loaded.
+/// Whether some registered model is not loaded, so that a request for it could evict another.
 fn may_evict(log: &Log) -> bool {
     let now = shown_state(log).borrow().clone();
     now.models.values().any(|record| record.resident.is_none())
 }
 
-/// The latest advert. Publishing ends only when the node stops, so dropping this announces the shutdown. Gossip sends
-/// that ahead of its goodbye.
+/// The latest advert. Publishing ends only when the node stops, so dropping this sends a final advert that announces
+/// the shutdown. Gossip sends that advert before its own goodbye message.
 struct Latest<'a>(&'a Handle, Advert);
 
 impl Latest<'_> {
@@ -181,7 +182,8 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
         leader.mark_unchanged();
         for id in std::mem::replace(&mut models, registered(&log)) {
             if !models.contains(&id) {
-                // Its blobs are being deleted, and it may be registered again.
+                // The model was removed, so its blobs are being deleted. Reset its offer in case it is registered
+                // again.
                 own.set_inventory(id, false, None);
                 own.for_model(id).set_activity(0, 0, false);
             }

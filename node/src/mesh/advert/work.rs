@@ -9,14 +9,14 @@ use tokio::time::sleep_until;
 use super::activity::PROGRESS_GAP;
 use crate::catalog::work::{Purpose, Step, Tasks, Work};
 
-/// An import, and two tasks for each of eight models.
+/// Enough for one import, and two tasks for each of eight models.
 const STEPS_MAX: usize = 17;
 const TEXT_CHARS_MAX: usize = 200;
 /// Minimum interval between adverts that only update background work, which may last for hours.
 const BACKGROUND_GAP: Duration = Duration::from_secs(5);
 
-/// The steps to display, bounded in number and size. A helper's steps are omitted, since the member that it helps
-/// counts them.
+/// The steps to display, bounded in number and size. Steps that help with another member's import are omitted, since
+/// that member's progress includes them.
 pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     let shorten = |text: &mut String| {
         if text.chars().count() > 2 * TEXT_CHARS_MAX {
@@ -34,7 +34,8 @@ pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     steps
 }
 
-/// Resolves when the `changes` since the advert that carried `said` are due. Sets no timer until there is a change.
+/// Resolves when an advert is due for the `changes` since the last one, which carried `said`. Sets no timer until there
+/// is a change.
 pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, said: &[Step], said_at: Instant) {
     let _ = changes.changed().await;
     let mut due = said_at;

@@ -1,7 +1,7 @@
 //! Connects gossip's failure detector to Raft, so that a dead leader is replaced before the election timeout.
 //!
-//! When the log misses the leader's heartbeat, gossip checks the leader. The log is told when the leader is down, and
-//! which other members are.
+//! When Raft misses the leader's heartbeat, gossip probes the leader. Raft is told which members gossip has marked
+//! down, including the leader.
 
 use coel_store::internal::set_down;
 

@@ -1,6 +1,6 @@
 //! Carries Raft RPCs over gossip's pooled streams.
 //!
-//! No RPC is sent before the duplicate check has passed, or after a duplicate is found. Two processes of one voter
+//! No RPC is sent until gossip has confirmed that no other process runs with this node's identity. Two such processes
 //! would be two logs sharing one vote.
 
 use std::sync::Arc;

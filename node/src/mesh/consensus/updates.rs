@@ -11,7 +11,7 @@ use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError};
 
 /// Time a command waits for other members to apply its update. Slower members catch up later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for this node, which applies nothing while its disk is full.
+/// Time to wait for this node to apply committed entries. It applies nothing while its disk is full.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 /// Why the log did not apply an update.
@@ -45,7 +45,7 @@ impl MeshView {
         if let Some(outcome) = self.plan_locally(&update) {
             return outcome.map(drop);
         }
-        // The caller expects to see its update, which a fork would hide.
+        // Wait for the local fork to end. The caller expects to see its update, which a fork would hide.
         if self.is_forked() {
             let was_alone = self.fork(|fork| fork.is_alone);
             tokio::select! {
@@ -63,7 +63,7 @@ impl MeshView {
         }
     }
 
-    /// Proposes to the log, whatever the view shows.
+    /// Proposes an update to the Raft log, even if the view shows a local fork.
     pub(in crate::mesh) async fn commit(&self, update: Update) -> Result<(), UpdateError> {
         if let Some(why) = self.quorum_lost() {
             return Err(ProposalError::NoQuorum { why }.into());
@@ -97,8 +97,8 @@ impl MeshView {
         let _ = timeout(CATCH_UP_MAX, async { while lags() && changes.changed().await {} }).await;
     }
 
-    /// Catches up, and briefly waits until the members that are up have too. The user's next request may go to any of
-    /// them.
+    /// Catches up with the log, and briefly waits until the live members have too. The user's next request may go to
+    /// any of them.
     pub(crate) async fn until_applied_everywhere(&self) {
         self.catch_up().await;
         let (mesh, index, mut changes) = (self.log().mesh_id(), self.log().progress().applied.index, self.changes());

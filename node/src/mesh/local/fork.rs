@@ -9,20 +9,20 @@ use coel_store::{ModelId, NodeId, Origin, Outcome, Update, UpdateRefusal};
 
 use crate::catalog::unregistered::Unregistered;
 
-/// A fork numbers its loads and drains from here, so that they cannot collide with the log's.
+/// The first number for a fork's loads and drains, so that they cannot collide with those in the log.
 pub(crate) const LOCAL_NUMBERS: u64 = 1 << 62;
 
 #[derive(Default)]
 pub(crate) struct Fork {
     /// When the quorum was lost.
     pub lost_at: Option<Instant>,
-    /// Empty while there is a quorum.
+    /// Whether and how each model can be served without a quorum. Empty while there is a quorum.
     pub prospects: Prospects,
     /// Models imported without a quorum, oldest first.
     pub unregistered: Vec<Unregistered>,
-    /// Warnings about models that were unregistered.
+    /// Warnings about models that were imported without a quorum.
     pub notices: Vec<String>,
-    /// Unless the node plans alone, this is the agreed state with the unregistered models.
+    /// The forked state. Unless the node plans alone, it is the agreed state plus the unregistered models.
     pub state: Option<MeshState>,
     pub is_alone: bool,
     /// Incremented whenever the planners have to start over.
@@ -96,7 +96,7 @@ impl Fork {
     }
 }
 
-/// Applies an update as if `node` were the leader. Removals stay as agreed, because they delete files.
+/// Applies an update as if `node` were the leader. It records no new model removals, because those delete files.
 pub(super) fn apply(state: &mut MeshState, node: NodeId, update: &Update) -> Result<Outcome, UpdateRefusal> {
     let removed = state.removed.clone();
     let outcome = state.apply_update(update, Some(Origin { author: node, leader: node }));

@@ -41,7 +41,7 @@ fn is_planning(update: &Update) -> bool {
 }
 
 impl MeshView {
-    /// The log's state, also in local mode.
+    /// The log's committed state, even if the view shows a fork.
     pub(crate) fn agreed(&self) -> Arc<MeshState> {
         mesh_state(self.log()).borrow().clone()
     }
@@ -71,7 +71,7 @@ impl MeshView {
     }
 
     pub(crate) async fn until_fork(&self, holds: impl Fn(&Fork) -> bool) {
-        // The view holds the sender.
+        // This cannot fail, because the view holds the sender.
         let _ = self.local.fork.subscribe().wait_for(holds).await;
     }
 
@@ -117,8 +117,8 @@ impl MeshView {
         })
     }
 
-    /// The inputs without the offers of members that are missing a part's files, for example after a checkpoint was
-    /// moved.
+    /// The residency inputs, without the offers of members that have lost the files of some part, for example after a
+    /// checkpoint was moved.
     fn intact_inputs(&self) -> ResidencyFacts {
         let mut facts = self.model_inputs();
         for (id, manifest) in &facts.manifests {
@@ -218,8 +218,8 @@ impl MeshView {
         })
     }
 
-    /// Catches up with the log, registers what was imported meanwhile, and leaves local mode right after calling
-    /// `last`.
+    /// Catches up with the log, registers the models imported meanwhile, and leaves local mode. `last` is called just
+    /// before leaving.
     pub(crate) async fn rejoin<T>(&self, last: impl FnOnce() -> T) -> Result<T, UpdateError> {
         let _turn = self.local.turn.lock().await;
         if self.is_forked() {
@@ -234,7 +234,8 @@ impl MeshView {
         Ok(result)
     }
 
-    /// Commits a user's import, load, unload, pin or alias. Without a quorum, it takes effect on this node if it can.
+    /// Commits a user's import, load, unload, pin or alias. Without a quorum, it takes effect on this node alone, if
+    /// possible.
     pub(crate) async fn update_or_local(&self, update: Update) -> Result<(), String> {
         loop {
             if !self.is_local() {

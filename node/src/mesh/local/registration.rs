@@ -16,12 +16,12 @@ impl MeshView {
         self.registry().data_dir().map(Path::to_owned).ok_or_else(|| self.no_quorum().describe(self))
     }
 
-    /// The models whose blobs must stay although the log does not list them. Reads the data folder.
+    /// The models whose blobs must be kept although the log does not list them. Reads the data folder.
     pub(crate) fn unregistered_ids(&self) -> Vec<ModelId> {
         self.registry().data_dir().map(unregistered::ids).unwrap_or_default()
     }
 
-    /// Shows the models that an earlier run imported in local mode.
+    /// Adds to the view the models that an earlier run imported in local mode.
     pub(crate) fn with_unregistered(self, data: &Path) -> Self {
         self.change_fork(|fork| {
             for id in unregistered::ids(data) {
@@ -40,7 +40,8 @@ impl MeshView {
         fork.advance(&self.unscoped().agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
     }
 
-    /// Stores a new model, a new alias of one, or an attachment. Any other update needs the quorum.
+    /// Saves a new model, a new alias of one, or an attachment in the data folder, until the quorum returns. Any other
+    /// update is refused.
     pub(super) async fn register_locally(&self, update: Update) -> Result<(), String> {
         let (whole, refusal) = (self.unscoped(), || self.no_quorum().describe(self));
         let (shown, agreed) = (whole.mesh(), whole.agreed());
@@ -49,7 +50,7 @@ impl MeshView {
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
             Update::RegisterModel { details, .. } if details.replaces().is_some() => return Err(refusal()),
-            // A model that the log lists is stored too: the mesh may have removed it meanwhile.
+            // Save it even if this node's log lists the model, because the mesh may have removed it meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
                 if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {
                     return Err(refusal());
@@ -90,7 +91,7 @@ impl MeshView {
         Ok(())
     }
 
-    /// Proposes the unregistered models. One that the mesh has no room for stays pending.
+    /// Proposes the unregistered models to the log. A model that the mesh cannot register stays pending.
     pub(super) async fn register_pending(&self) -> Result<(), UpdateError> {
         for pending in self.fork(|fork| fork.unregistered.clone()) {
             let agreed = self.agreed();

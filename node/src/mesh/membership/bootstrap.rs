@@ -30,7 +30,7 @@ pub fn read(data: &Path) -> Vec<Greeted> {
     read.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
 
-/// Admits the members to gossip, until the log's member list takes over.
+/// Tells gossip to accept these members, until the log's member list takes over.
 pub fn admit(gossip: &Handle, members: &[Greeted]) {
     let known =
         members.iter().filter_map(|member| Some((ids::peer_id(&member.peer)?, parse_addresses(&member.addresses))));

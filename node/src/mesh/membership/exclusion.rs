@@ -33,7 +33,7 @@ const FIRST_ROUNDS: u32 = 10;
 /// Number of members sampled per round.
 const QUERIES_PER_ROUND: usize = 3;
 
-/// Checks periodically until the node stops. Marks the log in `data` while this node is an [`orphan`].
+/// Checks periodically until the node stops. While this node is an [`orphan`], it keeps a marker file in `data`.
 pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
     let data = data.as_deref();
     let mut reported_by: Option<NodeId> = None;
@@ -87,14 +87,15 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
     }
 }
 
-/// Whether this node hears from another member as its leader. Rejections by others then do not matter.
+/// Whether this node receives heartbeats from another member as its leader. Rejections by others then do not matter.
 fn has_remote_leader(view: &MeshView) -> bool {
     let is_heard = view.log().missed_leader().borrow().is_none();
     is_heard && view.leader().is_some_and(|leader| leader != view.node())
 }
 
-/// Whether to skip a member. After the first rounds, a node that `leads` with an intact log skips members that gossip
-/// cannot dial. A member that rejects this node is also marked down, but accepts connections.
+/// Whether to skip querying a member. After the first rounds, a leader with an intact log (`leads`) skips members that
+/// gossip cannot dial. Being marked down is not enough: a member that rejects this node is marked down too, but accepts
+/// connections.
 fn is_skipped(peer: &PeerView, round: u32, leads: bool, now: Instant) -> bool {
     let is_silent = peer.last_heard.is_none_or(|at| now > at + 2 * PERIOD);
     leads && round >= FIRST_ROUNDS && peer.liveness == Liveness::Down && !peer.connected && is_silent

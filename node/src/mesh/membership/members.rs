@@ -33,14 +33,15 @@ pub(super) const REMOVED: &str = "this node is no longer a member of the mesh: i
      removed it (`coel kick`, `coel forget`). To use it again, rejoin with `coel join INVITE`, on the same data \
      folder: its weights are kept";
 
-/// Held while this node hands over its data and leaves. Otherwise, a `leaving` flag in its entry is cleared.
+/// Held while this node hands over its data and leaves. While it is not held, a `leaving` flag in the node's member
+/// entry is stale and gets cleared.
 pub type Departure = Arc<tokio::sync::Mutex<()>>;
 
 /// Maximum advertised addresses per relay, and across all relays.
 const ADDRESSES_PER_RELAY: usize = 2;
 const RELAYED_MAX: usize = 6;
 
-/// The addresses that parse. Others are invalid or come from a newer release.
+/// The addresses that parse. The others are invalid or come from a newer release, and are skipped.
 pub fn parse_addresses(addresses: &[String]) -> Vec<Multiaddr> {
     addresses.iter().filter_map(|address| address.parse().ok()).collect()
 }
@@ -148,8 +149,8 @@ fn gossiped_addresses(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
 /// - A new node's log starts empty. Until it reaches the node's own admission, the members from the welcome stay
 ///   admitted, so that they can replicate to it.
 /// - A removed node stays admitted while it is a voter, so that it can take part in the configuration change.
-/// - A node that was down may be called by a leader that it has never heard of. After an unauthorized attempt, it asks
-///   the members that it knows to vouch for the caller.
+/// - A node that was down may be called by a leader that joined meanwhile. After such an unauthorized attempt, the node
+///   asks the members that it knows to vouch for the caller.
 pub async fn follow(gossip: Handle, log: Log) {
     let (mut state, mut voters) = (mesh_state(&log), log.voters());
     let (mut unauthorized, mut peers) = (gossip.unauthorized_attempts(), gossip.peers());
@@ -214,8 +215,8 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     std::future::pending().await
 }
 
-/// Keeps this node's log entry up to date: a restart may have changed its name and addresses, or interrupted its
-/// departure.
+/// Keeps this node's member entry in the log up to date: a restart may have changed its name and addresses, or
+/// interrupted its departure.
 pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiaddr>, departure: Departure) {
     let node = view.node();
     let (mut state, mut listening) = (view.watch_mesh(), view.gossip().listen_address_changes());
@@ -253,7 +254,7 @@ async fn propose_entry_change(view: &MeshView, command: Command) -> bool {
             warn!(%refusal, "the log rejected a change to this node's entry");
             true
         }
-        // Status reports this, and it can last for days.
+        // No warning: status already reports a missing quorum, which can last for days.
         Err(ProposalError::NoQuorum { .. } | ProposalError::QuorumLost { .. }) => false,
         Err(error) => {
             warn!(%error, "this node's entry in the log is not up to date yet; retrying");

@@ -19,8 +19,8 @@ const EXPLANATION: &str = "the mesh has no record of this node: other members we
      it joined. It cannot return by itself. Stop it, get a new invite from a member (`coel invite`), and run `coel join INVITE` \
      on the same data folder; its weights are kept";
 
-/// Asks the other voters whether this node is an orphan. If so, reports that in the log and the status, and marks
-/// `data`.
+/// Asks the other voters whether this node is an orphan. If so, logs an error, shows it in the status, and writes a
+/// marker file in `data`.
 pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     let (state, voters) = (view.mesh(), view.log().voters().borrow().clone());
     // The admission of a node that has only just joined may not have reached the voters yet.
@@ -43,8 +43,8 @@ pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     true
 }
 
-/// Decides from the other voters' replies. A single voter may be behind, so this needs a majority of them. If the logs
-/// are already known to differ, a majority of those that respond is enough.
+/// Whether the other voters' replies show that this node is an orphan. A single voter may be behind, so this needs a
+/// majority of them. If the logs are already known to differ, a majority of those that respond is enough.
 fn is_orphan(replies: &[Option<Membership>], has_diverged: bool) -> bool {
     let unknown = replies.iter().filter(|reply| **reply == Some(Membership::Unknown)).count();
     let counted = if has_diverged { replies.iter().flatten().count() } else { replies.len() };
@@ -61,7 +61,7 @@ pub(crate) fn is_marked(data: &Path) -> bool {
     marker(data).exists()
 }
 
-/// Removes the marker, once a leader replicates to this node again or the mesh is recovered from it.
+/// Removes the marker, once a leader replicates to this node again or the mesh is recovered from this node's log.
 pub(crate) fn unmark(data: &Path) {
     if let Err(error) = remove_note(&marker(data)) {
         warn!(%error, "cannot remove {}", marker(data).display());

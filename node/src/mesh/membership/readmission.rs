@@ -1,7 +1,7 @@
 //! Rejoins the mesh under a new id after this node's log was rolled back or diverged.
 //!
-//! [`hear_others`] feeds the peers' advertised progress to the log, and [`coel_store`] decides its standing. [`follow`]
-//! then obtains a new id and records it in the data folder.
+//! [`hear_others`] feeds the peers' advertised progress to the log, from which [`coel_store`] decides whether the log
+//! is intact. If it is not, [`follow`] obtains a new id and records it in the data folder.
 //!
 //! A voter keeps running until it has been removed from the voters. A readmission that is interrupted resumes after a
 //! restart.
@@ -96,7 +96,8 @@ pub async fn hear_others(view: MeshView) {
                 && view.mesh().node_of(&ids::peer_key(*peer)) == Some(node)
             {
                 view.log().heard(node, progress);
-                // Its digest can be compared only once this node has caught up, and it may not gossip again by then.
+                // Process this report again later. Its digest can be compared only once this node has caught up, and
+                // the peer may not gossip again by then.
                 if progress.applied.index > applied {
                     heard.remove(peer);
                 }
@@ -113,7 +114,7 @@ pub async fn hear_others(view: MeshView) {
     }
 }
 
-/// Waits until this node's log is lost, then obtains a new id and restarts the node.
+/// Waits until this node's log is found rolled back or diverged, then obtains a new id and restarts the node.
 pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     let mut standing = view.log().standing();
     let lost = loop {

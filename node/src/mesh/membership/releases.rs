@@ -12,7 +12,7 @@ use crate::base::system;
 use crate::mesh::admission::formats;
 use crate::mesh::advert;
 
-/// The release and versions that such a member reports, safe to print.
+/// The release and versions that a member on another release reports, safe to print.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OtherRelease {
     pub release: String,
@@ -34,7 +34,7 @@ impl OtherRelease {
         if let Some((release, versions)) = agent.split_once("; ") {
             return Self::new(release, versions);
         }
-        // An agent without versions leaves only the protocol names. That list grows while the peer starts.
+        // If the agent string has no versions, use the protocol names. That list is incomplete while the peer starts.
         let version = |name: &str| protocols.iter().find_map(|protocol| protocol.strip_prefix(name));
         let gossip = version("/coel/gossip/").filter(|_| !protocols.iter().any(|name| name == GOSSIP_PROTOCOL))?;
         let others = [("expert calls", "/coel/expert/"), ("weights", "/coel/weights/")];

@@ -1,8 +1,8 @@
 //! Drives the [`Leader`] state machine: gathers its inputs and executes its effects.
 //!
-//! No decisions are made here. The state machine steps after every change, and on the leader also periodically, because
-//! changes to the Raft group send no notification. A node runs one instance for membership and one for each loaded
-//! model.
+//! No decisions are made here. The state machine steps after every change. On the leader it also steps periodically,
+//! because changes to the Raft group send no notification. A node runs one instance for membership and one for each
+//! loaded model.
 
 mod backoff;
 
@@ -44,7 +44,7 @@ pub(crate) async fn run_membership(view: MeshView) {
     drive(&view, Duties::Members, &watch::Sender::default()).await;
 }
 
-/// Places the model of a scoped view while this node leads. Start it anew for each load.
+/// Places the model of a scoped view while this node leads. Call it again each time the model is loaded.
 pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderReport>) {
     drive(view, Duties::Placement, report).await;
 }

@@ -1,8 +1,8 @@
 //! Collects each home's traffic and link measurements for the planner.
 //!
-//! Generations feed [`OwnTraffic`], and members request each other's [`HomeReport`]. The leader polls periodically, and
-//! any node does so when a user asks it for a plan. Reports are untrusted: the planner validates them against the
-//! model.
+//! Running completions feed [`OwnTraffic`], and members request each other's [`HomeReport`]. The leader polls the
+//! reports periodically, and any node collects them when a user asks it for a plan. Reports are untrusted: the planner
+//! validates them against the model.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -43,7 +43,7 @@ struct Own {
     recent: RecentTraffic,
     written: Written,
     routing: Arc<RoutingWindow>,
-    /// The latest window that each peer has sent to this node as its leader.
+    /// The latest routing window from each peer, which sends it to this node while this node leads.
     received: BTreeMap<PeerId, Arc<RoutingWindow>>,
     /// Incremented when `recent` changes. It starts at a random value in each process.
     version: u64,
@@ -87,7 +87,7 @@ impl OwnTraffic {
         with(Arc::make_mut(&mut self.lock().routing))
     }
 
-    /// The routing counts that are not in the log yet. Unchanged ones compare equal by pointer.
+    /// The routing counts that are not in the log yet. The same `Arc` is returned until they change.
     pub(super) fn routing(&self) -> Arc<RoutingWindow> {
         self.lock().routing.clone()
     }

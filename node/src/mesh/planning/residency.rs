@@ -19,7 +19,7 @@ use crate::mesh::MeshView;
 use crate::mesh::advert::models::ModelAdverts;
 use crate::placement::models::ModelPlanner;
 
-/// Delay after a failed update, unless it was planned from an outdated residency.
+/// Delay after a failed update. It is skipped if the residency has changed since the update was planned.
 const RETRY: Duration = Duration::from_millis(250);
 /// Maximum polling interval for the planner's timers.
 const POLL_MAX: Duration = Duration::from_secs(10);
@@ -56,7 +56,8 @@ async fn plan(view: &MeshView) {
                 Ok(()) => info!("{}", step.reason),
                 Err(error) => {
                     info!(%error, "cannot change which models are loaded; planning again");
-                    // A refused entry wakes this loop too, and the same facts would give the same update.
+                    // Pause if the state is unchanged. A refused entry wakes this loop too, and the same inputs would
+                    // give the same update again.
                     if view.mesh().revision == revision {
                         sleep(RETRY).await;
                     }
@@ -64,8 +65,9 @@ async fn plan(view: &MeshView) {
             }
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
-        // The same wait twice in a row is a poll, not a deadline. Polls slow down to an eighth of the time since the
-        // last change, so a timer that started at that change may fire up to an eighth late.
+        // If the planner asks for the same wait twice in a row, it is polling, not waiting for a deadline. The polling
+        // interval then grows to an eighth of the time since the last change, so a timer that started at that change
+        // may fire up to an eighth late.
         let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
         let (wait, stretched) = (again_in.unwrap_or_default(), POLL_MAX.min(changed_at.elapsed() / 8));
         let due = async {

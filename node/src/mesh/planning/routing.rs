@@ -1,8 +1,8 @@
-//! Carries live routing counts to the leader, and its decisions to the log.
+//! Sends live expert routing counts to the leader, which commits them to the log.
 //!
-//! A node sends its [`RoutingWindow`] when it has changed or the leader has, so an idle mesh sends nothing. A window
-//! replaces the sender's previous one, which makes retries harmless. The leader gives the windows to a
-//! [`RoutingTracker`]. Nothing is decided here.
+//! A node sends its [`RoutingWindow`] when the window or the leader has changed, so an idle mesh sends nothing. A
+//! window replaces the sender's previous one, which makes retries harmless. The leader passes the windows to a
+//! [`RoutingTracker`], which makes all decisions.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -54,8 +54,8 @@ pub(crate) async fn follow(own: &OwnMeasurements) {
     tokio::join!(send(own), commit(own));
 }
 
-/// Adds what `engine` has routed to this node's window. Call it when a request ends, since each call's weight is
-/// capped.
+/// Adds the routing counts of `engine` to this node's window. Call it once per request, since the weight of each call
+/// is capped.
 pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Engine) {
     let routed = engine.take_routed_rows();
     if let Some(base) = base(view) {
@@ -63,7 +63,8 @@ pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Eng
     }
 }
 
-/// Adds the tokens of each expert, by layer, in the training data of an adapter that this node has published.
+/// Adds the routing counts from the training data of an adapter that this node has published. `tokens` has each
+/// expert's token count, by layer.
 pub(crate) fn record_training(view: &MeshView, traffic: &OwnTraffic, tokens: &BTreeMap<usize, Vec<u64>>, top_k: usize) {
     if let Some(base) = base(view) {
         traffic.with_routing(|window| window.record_training(&base, tokens, top_k));
@@ -81,7 +82,7 @@ async fn send(own: &OwnMeasurements) {
     loop {
         sleep(PERIOD).await;
         let Some(leader) = view.leader().filter(|leader| *leader != view.node()) else { continue };
-        // With the term, because the same node may lead again after a restart.
+        // Include the term, because the same node may lead again after a restart that lost its windows.
         let latest = (leader, view.log().term(), own.traffic.routing());
         if delivered.as_ref() == Some(&latest) {
             continue;

@@ -15,8 +15,8 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    /// Serves a protocol until the swarm stops. It starts only after the duplicate check, so that a copy of the node
-    /// never answers a call.
+    /// Serves a protocol until the swarm stops. It starts only once no other process is found with this node's
+    /// identity, so that a copy of the node never answers a call.
     pub fn serve<F: Future<Output = ()> + Send>(
         &self,
         protocol: Protocol,

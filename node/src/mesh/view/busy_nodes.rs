@@ -7,7 +7,7 @@ use coel_store::NodeId;
 use crate::mesh::MeshView;
 use crate::mesh::foreground::Waiters;
 
-/// A node is busy if other programs leave it at most this much of its CPUs, of 255.
+/// A node is busy if its gossiped free compute (0 to 255) is at most this.
 const BUSY_HEADROOM_MAX: u8 = 160;
 
 impl MeshView {
@@ -33,7 +33,7 @@ impl MeshView {
     }
 }
 
-/// The `busy` nodes that are on the route, or that host an expert with no replica elsewhere.
+/// The `busy` nodes that are on the route, or that host an expert whose replicas are all on busy nodes.
 fn unavoidable(
     busy: &BTreeSet<NodeId>,
     route: &[NodeId],

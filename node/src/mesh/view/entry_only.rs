@@ -8,11 +8,10 @@ use coel_store::NodeId;
 use crate::mesh::MeshView;
 
 impl MeshView {
-    /// The computing members that have made their offer and have no room for the whole trunk. Unless they get a stage,
-    /// they are entry-only.
+    /// The members that have made an offer but cannot hold the whole trunk, excluding store-only nodes. Unless they get
+    /// a stage, they are entry-only.
     pub(crate) fn too_small_for_trunk(&self) -> BTreeSet<NodeId> {
-        // A node publishes its trunk offer before its devices. Reading in the reverse order never pairs devices with an
-        // outdated offer.
+        // A node sets its trunk offer before its stage offer, so one that has a stage offer and no trunk is too small.
         let PlanFacts { stage_offers: offered, members, .. } = self.plan_facts();
         let is_too_small = |node: &NodeId| {
             let offer = members.get(node).and_then(|member| member.offer.as_ref());

@@ -53,8 +53,8 @@ type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
 
 /// Handles to this node's knowledge of the mesh. Cloning is cheap.
 ///
-/// A view may be scoped to one model, and then shows a mesh that has no other. An unscoped view shows all models, with
-/// the placement and the offers of the default one.
+/// A view may be scoped to one model, and then shows the mesh as if that were its only model. An unscoped view shows
+/// all models, with the placement and the offers of the default one.
 #[derive(Clone)]
 pub struct MeshView {
     log: Log,
@@ -163,12 +163,12 @@ impl MeshView {
         shown_state(&self.log)
     }
 
-    /// Whether a member was admitted, has never reported in, and is down.
+    /// Whether a member was admitted but has never connected, and is down.
     pub fn is_awaited(&self, node: NodeId) -> bool {
         self.down().contains(&node) && self.mesh().members.get(&node).is_some_and(|member| member.awaited)
     }
 
-    /// The leader, if one is known that is not down.
+    /// The leader, if it is known and not down.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = *self.log.leader().borrow();
         leader.filter(|leader| !self.down().contains(leader))
@@ -180,7 +180,7 @@ impl MeshView {
         self.quorum_of(voters)
     }
 
-    /// The quorum that tolerates the fewest failures. During a change of voters, that may be the old one.
+    /// The quorum that tolerates the fewest failures. During a change of voters, that may be the old configuration's.
     pub fn weakest_quorum(&self) -> Quorum {
         let (all, old) = (self.quorum(), self.quorum_of(self.log.settled_voters()));
         if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
@@ -272,7 +272,7 @@ impl MeshView {
     }
 
     /// [Proposes](Self::propose) an interactive command, and fails as soon as too few voters respond. The user can
-    /// simply retry, so this does not wait for gossip's slower, more consequential verdict.
+    /// simply retry, so this does not wait for gossip's slower failure detector.
     ///
     /// # Errors
     /// [`ProposalError`].
@@ -335,12 +335,12 @@ impl MeshView {
         others.iter().filter_map(|(&peer, other)| Some((state.node_of(&ids::peer_key(peer))?, other.clone()))).collect()
     }
 
-    /// The members that are down, without those that only run another release.
+    /// The members that are down, excluding those that count as down only because they run another release.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
         &self.down() - &self.other_releases().into_keys().collect()
     }
 
-    /// Whether voters run another release, and a majority would be up with them.
+    /// Whether some voters run another release, and a majority would be up if they counted.
     pub(crate) fn is_upgrading(&self) -> bool {
         let (quorum, others) = (self.quorum(), self.other_releases());
         let waiting = quorum.voters.iter().filter(|voter| others.contains_key(voter)).count();
@@ -395,7 +395,7 @@ impl MeshView {
         facts
     }
 
-    /// The model without its tensors, if this node knows it.
+    /// The model's metadata, if this node has it.
     pub(crate) fn model_meta(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
         self.registry.get(id)
     }
@@ -405,7 +405,7 @@ impl MeshView {
         self.mesh().models.keys().filter_map(|id| self.registry.get(*id)).map(|meta| meta.manifest.experts.len()).sum()
     }
 
-    /// Waits until [`Self::model_meta`] has the chat template that the log has.
+    /// Waits until [`Self::model_meta`] reflects the chat template in the log.
     pub(crate) async fn refresh_model_meta(&self, id: ModelId) {
         self.registry.refresh(id).await;
     }
@@ -416,7 +416,7 @@ impl MeshView {
         WireCosts::from_map(&self.mesh().record(id).details.wire_kl)
     }
 
-    /// `mode`, or with a KL budget, the mode that the budget allows for the served model.
+    /// The wire mode to use: the one that the KL budget allows for the served model, or `mode` if there is no budget.
     pub(crate) fn resolve_wire(&self, mode: WireMode) -> WireMode {
         self.kl_budget.map_or(mode, |budget| self.wire_costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
     }
@@ -586,7 +586,7 @@ impl Changes {
         self.next(true).await
     }
 
-    /// Like [`Self::changed`], but ignores round trips and outside load, which change even in an idle mesh.
+    /// Like [`Self::changed`], but ignores round trips and load from other programs, which change even in an idle mesh.
     pub(crate) async fn changed_ignoring_measurements(&mut self) -> bool {
         self.next(false).await
     }

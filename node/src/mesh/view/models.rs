@@ -25,9 +25,10 @@ pub(crate) struct ModelMember {
     pub is_ready: bool,
     /// Number of its requests that are waiting for the model to load.
     pub requests_waiting: u32,
-    /// A peer's count may be a few seconds old.
+    /// Number of its running requests. A peer's count may be a few seconds old.
     pub requests_running: u32,
-    /// Whether it has requests now, or had one in the last few seconds. This is never out of date.
+    /// Whether it has requests now, or had one in the last few seconds. Unlike the counts, this covers requests that a
+    /// peer has not advertised yet.
     pub is_in_use: bool,
     /// Size of its assigned weights, and how much of that it has.
     pub bytes_assigned: u64,
@@ -72,7 +73,7 @@ impl MeshView {
         }
     }
 
-    /// The members whose offers to this view's model are for their whole budgets.
+    /// The members that offer their whole budget to this view's model.
     pub(crate) fn offering_all(&self) -> BTreeSet<NodeId> {
         let offers_all = |advert: ModelAdvert| advert.basis.filter(|basis| basis.share_bytes.is_none());
         self.each_member(|node, peer| offers_all(self.advert_of(node, peer)?)).into_keys().collect()
@@ -198,7 +199,8 @@ impl MeshView {
         is_unplaced.then(|| self.planning_inputs().lack_of_space())?
     }
 
-    /// The inputs of a model's planner. A live member's offer for another load or share is treated as not made yet.
+    /// The inputs of a model's planner. If a live member's offer was made for another model load or memory share, it is
+    /// treated as not made yet.
     pub(in crate::mesh) fn planning_inputs(&self) -> PlanFacts {
         let state = self.mesh();
         let (mut adverts, resident) = (self.adverts(self.subject()), self.model().and_then(|id| state.resident(id)));

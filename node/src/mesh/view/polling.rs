@@ -44,7 +44,8 @@ impl Pace {
         Self { probes, quiet: Quiet::new(Instant::now()) }
     }
 
-    /// Sleeps for `period`, and again while the view stays the same, unless the caller `has_work`. Cancel safe.
+    /// Sleeps for `period`. While the view is unchanged and the caller has no work, it sleeps longer, up to
+    /// [`PAUSE_MAX`]. Cancel-safe.
     pub async fn sleep(&mut self, period: Duration, has_work: impl Fn() -> bool) {
         loop {
             beat::sleep(period).await;
@@ -66,7 +67,8 @@ impl Quiet {
         Self { since: now, polled: now }
     }
 
-    /// Whether to poll now. The callers' timers start at a change, so they fire at most an eighth late.
+    /// Whether to poll now. The pause is an eighth of the time since the last change, so a caller's timer that started
+    /// at that change fires at most an eighth late.
     fn is_due(&mut self, has_news: bool, now: Instant) -> bool {
         if has_news {
             *self = Self::new(now);

@@ -70,13 +70,14 @@ impl WorkStatus {
         format!("{} on {}, {}", self.phase, self.name, self.unit.as_deref().unwrap_or_default())
     }
 
-    /// The step of a load that one progress bar follows: the largest, and a transfer before any other.
+    /// The load step that a single progress bar shows: the largest transfer, or without one, the largest other step.
     pub fn leading<'a>(all: &'a [Self], model_id: &str) -> Option<&'a Self> {
         let loads = all.iter().filter(|work| work.is_for(WorkKind::Load, model_id) && work.total > 0);
         loads.max_by_key(|work| (work.phase == phase_and_unit(TRANSFERRING).0, work.total))
     }
 
-    /// `importing /models/a: hashing weights on desk, 45 % of 14.0 GiB, about 12 s left`.
+    /// Formats the status with its model, as in `importing /models/a: hashing weights on desk, 45 % of 14.0 GiB, about
+    /// 12 s left`.
     pub fn with_model(&self) -> String {
         let importing = if self.kind == WorkKind::Import { "importing " } else { "" };
         format!("{importing}{}: {self}", single_line(&self.model))

@@ -74,8 +74,8 @@ impl MeshView {
         Ok(())
     }
 
-    /// Records hashes for the given rung in the log, or locally until the quorum returns. [`Self::model_meta`] then has
-    /// them.
+    /// Records the hashes of a rung's ranges in the log, or locally until the quorum returns. Afterwards
+    /// [`Self::model_meta`] has them.
     pub(crate) async fn record_hashes(
         &self,
         model: ModelId,
@@ -89,7 +89,7 @@ impl MeshView {
         Ok(())
     }
 
-    /// Why models are not being sliced or calibrated.
+    /// The problems that keep models from being sliced or calibrated.
     pub(crate) fn preparation_problems(&self) -> Vec<String> {
         let whole = self.unscoped();
         let state = whole.mesh();

@@ -49,7 +49,8 @@ impl Census {
 struct Remembered {
     models: BTreeMap<ModelId, Contents>,
     absent_since_ms: Option<u64>,
-    /// The name of each ladder's lowest rung at that time. If it changes, the contents refer to different blobs.
+    /// The name of each ladder's lowest rung when the contents were advertised. If it has changed, they refer to
+    /// different blobs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     lowest_rungs: BTreeMap<ModelId, String>,
 }
@@ -62,7 +63,7 @@ impl Remembered {
     }
 }
 
-/// `None` until the member has taken its inventory.
+/// The blobs of `model` that a member advertises. `None` until it has taken its inventory.
 fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
     let lost = advert.disk.as_ref().and_then(|disk| disk.lost.clone());
     match advert.offer.holds.as_ref().filter(|holds| holds.model() == model) {
@@ -89,7 +90,7 @@ impl MeshView {
         if is_published { census } else { self.census() }
     }
 
-    /// Like [`Self::census`], for the mesh's async thread.
+    /// Like [`Self::census`], but a large replan runs on a blocking thread.
     pub(crate) async fn take_census(&self) -> Arc<Census> {
         let ((latest, news), view) = (self.census_changes(), self.unscoped());
         if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
@@ -145,7 +146,7 @@ impl MeshView {
     }
 }
 
-/// A missing or damaged file costs at most a needless copy.
+/// Reads the saved disk contents. A missing or damaged file costs at most an unnecessary copy.
 fn read(path: &Path, mesh: MeshId) -> Option<BTreeMap<NodeId, Remembered>> {
     let (of, members): (MeshId, _) = cbor::from_slice(&std::fs::read(path).ok()?, FILE_BYTES_MAX).ok()?;
     (of == mesh).then_some(members)

@@ -50,7 +50,7 @@ struct Occupied {
     spare: Vec<Evictable>,
 }
 
-/// The space that another model can gain by evicting these.
+/// The space that another model can gain by evicting the blobs in `spare`.
 fn spare_bytes(spare: &[Evictable]) -> u64 {
     spare.iter().filter(|blob| !blob.is_fallback).map(|blob| blob.bytes).sum()
 }
@@ -97,7 +97,7 @@ impl Disk {
         log.resident(model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
     }
 
-    /// Waits until this node knows every model that is registered by now, up to the proposal timeout.
+    /// Waits, for at most the proposal timeout, until this node knows every model that is registered so far.
     pub async fn catch_up(&self) {
         let _ = self.view.update(Update::Sync).await;
     }
@@ -106,7 +106,8 @@ impl Disk {
     pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
         let budget = self.blobs.usage().budget_bytes?;
         let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes;
-        // Otherwise a loaded model would raise its precision into the space that was freed for another one.
+        // Also reserve the space that other running models still need. Otherwise this model would raise its precision
+        // into the space that was freed for them.
         let (log, mut awaited_bytes) = (self.log(), 0u64);
         for other in log.models.keys().copied().filter(|other| *other != model && self.runs_here(&log, *other)) {
             let held_bytes = self.occupied(move |id| id == other).await.kept_bytes;
@@ -134,11 +135,11 @@ impl Disk {
         resident.share(self.view.node()).map_or(bytes, |share| bytes.min(share))
     }
 
-    /// The quota used only by `model`: permanently, and additionally while it is loaded.
+    /// The quota that only `model` uses: the bytes that it always keeps, and the additional bytes while it is loaded.
     pub async fn use_of(&self, model: ModelId) -> (u64, u64) {
         let Some(step) = self.blobs.usage().budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
         let Occupied { kept_bytes, last_bytes, .. } = self.occupied(move |other| other == model).await;
-        // The planner adds up the first number of all models, so it is rounded down.
+        // Round the bytes that are always kept down, because the planner sums them over all models.
         let (last_bytes, kept_bytes) = (last_bytes / step * step, kept_bytes.next_multiple_of(step));
         (last_bytes, kept_bytes.saturating_sub(last_bytes))
     }
@@ -242,7 +243,7 @@ impl Disk {
         .await;
         let (log, all_bytes) = (self.log(), files.values().sum::<u64>());
         let models: Vec<_> = log.models.keys().filter(|model| chosen(**model)).collect();
-        // A model that is not known here yet may need any of them.
+        // Keep all files if a manifest is not known here yet, because that model may need any of them.
         let Some(metas) =
             models.into_iter().map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
         else {

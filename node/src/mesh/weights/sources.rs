@@ -13,7 +13,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::mesh::{MeshView, now_ms};
 use crate::placement::{Liveness, MemberFacts};
 
-/// The key by which nodes take turns to download the trunk. Each expert has its own.
+/// The key from which nodes derive whose turn it is to download the trunk. Each expert has its own key.
 const TRUNK: &str = "the trunk";
 
 impl MeshView {
@@ -47,7 +47,7 @@ impl MeshView {
         part: &PartKind,
         slice: Slice,
     ) -> Vec<BlobSource> {
-        // `state` may be as old as the download.
+        // Use the current state, because `state` may date from the start of a long download.
         let now = self.mesh();
         let deployment = now.deployment(meta.id);
         let next = deployment.pending.iter().flat_map(|pending| &pending.layout.stages);
@@ -56,7 +56,7 @@ impl MeshView {
             PartKind::Expert(expert) => {
                 return self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice)));
             }
-            // Nodes load different rungs of the trunk, so none can count on another's turn.
+            // Nodes may load different rungs of a ladder's trunk, so each reads the cloud without waiting for its turn.
             PartKind::Trunk { .. } if meta.sizes.is_ladder() => {
                 let cloud = self.cloud_turn(state, meta.id, Some(slice), TRUNK, BTreeSet::new());
                 return self.blob_peers(state, meta.id, None).into_iter().chain(cloud).collect();
@@ -104,8 +104,8 @@ impl MeshView {
             holds.zip(index).is_some_and(|(holds, index)| holds.has(index, slice))
         };
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
-        // Any member may have just downloaded a range of a ladder. Ranking it as `Derives` makes the cloud wait for its
-        // answer.
+        // Any member may have just downloaded a range of a ladder. Ranking all as `Derives` makes the fetch wait for
+        // their replies before it reads the cloud.
         let is_ladder = nesting(state, model) == Nesting::Separate;
         let labels = state.labels();
         let source = |(node, facts): (&NodeId, &MemberFacts)| {

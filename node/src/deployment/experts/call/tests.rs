@@ -354,7 +354,7 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_refuses_them() {
     let wanted = |attempt| CallInput::Reply { attempt, frame: encode_reply(&ReplyHeader::RowsWanted) };
     let (attempt, sent) = format(&home.handle(wanted(attempt)));
     assert_eq!((sent, home.hosts.is_cooling_down(NodeId(2), home.now)), (RowFormat::F32, false));
-    // Asking again for unquantized rows after receiving them is a failure.
+    // A host that asks for unquantized rows after receiving them has failed.
     assert!(matches!(home.handle(wanted(attempt))[0], CallEffect::Report { failure: HostFailure::Unasked, .. }));
 }
 
@@ -419,7 +419,7 @@ fn auto_learns_which_link_is_slow_and_rounds_on_that_one_alone() {
             let CallEffect::Send { attempt, host, frame, .. } = effect else { panic!("{effect:?}") };
             let call = decode_call(&frame).unwrap();
             formats.push((host, call.format));
-            // Both experts return their row, at half the weight.
+            // Each expert's output is its input row. Both have weight 0.5, so the sum equals the row.
             let reply = encode_done(CLASS, 0, &call.experts.sums(&call.experts.rows), call.sums);
             let bytes = (frame.payload.len() + reply.payload.len()) as u64;
             home.now += Duration::from_micros(if host == slow { bytes } else { 100 });
@@ -669,7 +669,7 @@ fn a_reply_updates_the_hosts_speed_estimate() {
     assert_eq!(estimate, Duration::from_millis(4), "8 ms beyond the round trip, for two rows");
 }
 
-/// One step of a random history. Its numbers select among the options that exist at that point.
+/// One step of a random history. Its `usize` values pick one of the attempts that exist at that point.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Done(usize),

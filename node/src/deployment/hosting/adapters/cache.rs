@@ -1,6 +1,6 @@
 //! An LRU cache of loaded adapters. Pure: time is an argument.
 //!
-//! An entry that a session or call still holds is never evicted, so [`Cache::bytes`] counts all that are in memory.
+//! An entry that a session or call still holds is never evicted, so [`Cache::bytes`] counts every adapter in memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl<T> Cache<T> {
     /// An entry of the version `id` that has these layers.
     pub fn get(&mut self, id: BlobId, layers: &Range<usize>, now: Instant) -> Option<Arc<T>> {
         let covers = |entry: &&mut Entry<T>| entry.layers.start <= layers.start && layers.end <= entry.layers.end;
-        // Prefer the latest entry, so that narrower ones from before a change of layers become idle.
+        // Prefer the newest entry, so that entries with fewer layers, from before a change of layers, become idle.
         let entry = self.entries.iter_mut().filter(|entry| entry.id == id).rfind(covers)?;
         entry.used = now;
         Some(entry.adapter.clone())
@@ -48,8 +48,8 @@ impl<T> Cache<T> {
         self.entries.iter().filter(|entry| entry.id == id).map(|entry| entry.bytes).sum()
     }
 
-    /// Evicts the least recently used entries until at most `bytes_max` are left. It spares those that are held, and
-    /// those that were used within the time that `idle` gives for their version.
+    /// Evicts the least recently used entries until at most `bytes_max` are left. An entry is kept if it is still
+    /// referenced, or if it has been unused for less than `idle(version)`.
     pub fn evict(&mut self, bytes_max: u64, idle: impl Fn(BlobId) -> Duration, now: Instant) {
         self.entries.iter_mut().filter(|entry| Arc::strong_count(&entry.adapter) > 1).for_each(|held| held.used = now);
         while self.bytes() > bytes_max {

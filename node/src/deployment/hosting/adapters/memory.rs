@@ -1,8 +1,9 @@
 //! Loads adapters within the memory budget.
 //!
-//! The planner does not count adapters, so that using one never changes the precision of the base model. A load takes
-//! free memory, then that of idle adapters. For the rest it raises the [reservation](super::Adapters::reserved), and
-//! hosting shrinks a grown KV pool and pages the least popular experts from disk.
+//! The planner does not count adapters, so that using one never changes the precision of the base model. A load first
+//! takes free memory, then evicts idle adapters. If it needs more, it raises the
+//! [reservation](super::Adapters::reserved). Hosting then shrinks a KV pool that has grown, and pages the least popular
+//! experts from disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use super::{AdapterError, Registry};
 use crate::base::system::run_blocking;
 use crate::config::Size;
 
-/// An adapter that was used this recently is probably in the middle of a request, whose expert calls hold it only
-/// briefly.
+/// An adapter that was used this recently is probably still needed by a running request. Expert calls hold it only
+/// briefly, so a reference count cannot show that.
 const IN_USE_FOR: Duration = Duration::from_secs(5);
 /// An adapter is unloaded after this long without a request.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -141,20 +142,20 @@ impl Registry {
         Available { now: now.saturating_sub(loaded.reservations().bytes()), most }
     }
 
-    /// Unloads idle adapters, and returns their memory to hosting. A removed version goes as soon as no request uses
-    /// it.
+    /// Unloads idle adapters, and returns their memory to hosting. A removed version is unloaded as soon as no request
+    /// uses it.
     pub(super) fn unload_idle(&self) {
         let Ok(_no_load) = self.adapters.0.loading.try_lock() else { return };
-        // Computing the available memory visits every expert.
+        // Skip this if no adapter is loaded, because computing the available memory visits every expert.
         let most = if self.adapters.loaded_bytes() > 0 { self.available().most } else { u64::MAX };
         let (listed, mut cache) = (self.listed(), self.adapters.cache());
         let before = cache.bytes();
         cache.evict(0, |id| if listed.contains_key(&id) { IDLE_MAX } else { IN_USE_FOR }, Instant::now());
-        // A change of layers may have left less room.
+        // A change of layers may have reduced the available memory.
         cache.evict(most, |_| Duration::ZERO, Instant::now());
         let bytes = cache.bytes();
-        // Lower the reservation only after an eviction or when the cache is empty. Returning a load's surplus at once
-        // would move experts twice for every load.
+        // Lower the reservation only after an eviction or when the cache is empty. Returning the unused part of a
+        // reservation right after each load would move experts twice per load.
         if bytes < before || bytes == 0 {
             self.adapters.0.reserved.send_if_modified(|reserved| std::mem::replace(reserved, bytes) != bytes);
         }

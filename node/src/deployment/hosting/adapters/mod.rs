@@ -3,12 +3,12 @@
 //! | module | contents |
 //! |---|---|
 //! | [`versions`] | how publishing, rolling back and removing change an adapter's versions (pure) |
-//! | [`registry`] | makes those changes in the log, and lists what it has |
+//! | [`registry`] | commits those changes to the log, and lists the adapters in it |
 //! | [`storage`] | reads blobs, and fetches those that are missing or damaged |
 //! | [`replication`] | copies every published version to this node, and deletes removed ones |
 //! | [`cache`] | the LRU cache of loaded adapters (pure) |
-//! | [`memory`] | loads them within the memory budget |
-//! | [`chat`] | their chat templates |
+//! | [`memory`] | loads adapters within the memory budget |
+//! | [`chat`] | the chat templates of adapters |
 //!
 //! Invariants: every blob is verified when it is read; a version stays loaded while a session or call holds it, and on
 //! disk while a request has it [pinned](Adapters::pin), even if it was removed; and adapters never lower the precision
@@ -65,13 +65,13 @@ impl From<coel_adapters::AdapterError> for AdapterError {
     }
 }
 
-/// The adapters on this node. Cloning is cheap; all clones are the same.
+/// The adapters on this node. Cloning is cheap, and all clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct Adapters(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// Set while the model is registered. It is weak because the node holds this.
+    /// Set while the model is registered. Weak, because the handles own this struct.
     node: watch::Sender<Weak<HostingHandles>>,
     cache: Mutex<Cache<LoadedAdapter>>,
     /// Held during a load.
@@ -148,7 +148,7 @@ impl Adapters {
         }
     }
 
-    /// The memory that hosting must leave to adapters, now and as it changes.
+    /// Watches the memory that hosting must leave to adapters.
     pub(super) fn reserved(&self) -> watch::Receiver<u64> {
         self.0.reserved.subscribe()
     }

@@ -24,7 +24,7 @@ use crate::mesh::{PROPOSE_DEADLINE, now_ms};
 
 /// The time that peers have to copy an adapter, before the user is warned that none has.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-/// That timeout is extended by the transfer time at this bandwidth.
+/// The assumed bandwidth, by which [`COPY_TIMEOUT`] is extended for the adapter's size.
 const COPY_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// The longest that a change waits for peers to apply it. It is committed either way.
@@ -96,7 +96,7 @@ impl Registry {
         self.node.view.mesh().deployment(self.meta.id).adapters.clone()
     }
 
-    /// Every version in the log by its id, whatever its model.
+    /// Every version in the log, of any model, keyed by its id.
     pub(super) fn listed(&self) -> BTreeMap<BlobId, AdapterVersion> {
         let state = self.node.view.mesh();
         let versions = state.deployments().flat_map(|deployment| deployment.adapters.values().flatten());
@@ -156,7 +156,7 @@ impl Registry {
         Ok((name, self.choose(name, &self.catalog().remove(name).unwrap_or_default(), asked)?))
     }
 
-    /// The model id that selects the version that `reference` stands for now, whatever becomes current later.
+    /// An API model id that keeps selecting the version that `reference` names now, even after another becomes current.
     pub fn pinned_id(&self, reference: &str) -> Result<String, String> {
         let (name, version) = self.find(reference)?;
         let (models, adapter) = (self.models(), self.info(name, vec![version]));
@@ -206,14 +206,14 @@ impl Registry {
         Ok(adapters)
     }
 
-    /// Makes the stored manifest `id` of `bytes` the current version of `name`, and waits until a peer has a copy. The
-    /// caller has pinned its blobs.
+    /// Makes the stored manifest `id`, whose size is `bytes`, the current version of `name`, and waits until a peer has
+    /// a copy. The caller has pinned the version's blobs.
     pub async fn publish(&self, name: &str, id: BlobId, bytes: u64, manifest: Manifest) -> Result<Published, String> {
         let (now_ms, manifest) = (now_ms(), Arc::new(manifest));
         let was_listed = self.listed().contains_key(&id);
         let current = self.change(name, |versions| Ok(versions::publish(versions, id, bytes, now_ms))).await?;
-        // Record the manifest only after the commit, since that makes its blobs eligible for deletion. An update that
-        // timed out can still be committed.
+        // Record the manifest only after the commit. The blobs of a recorded version that the log does not list are
+        // deleted, and an update that timed out may still be committed later.
         self.adapters.manifests().insert(id, manifest.clone());
         if !was_listed {
             let top_k = self.meta.config.num_experts_per_tok;
@@ -288,8 +288,8 @@ impl Registry {
         })
     }
 
-    /// Waits briefly until the peers that are up have applied as much of the log as this node, so that the user's next
-    /// request sees a change wherever it goes.
+    /// Waits briefly until the live peers have applied the log as far as this node has, so that the user's next request
+    /// sees the change on any node.
     async fn until_peers_applied(&self) {
         let view = &self.node.view;
         let (index, mut peers) = (view.mesh().applied.index, view.gossip().peers());

@@ -1,7 +1,8 @@
 //! Keeps a copy of every published version on this node, and deletes the blobs of removed ones.
 //!
-//! Adapters are small beside their model and exist nowhere else, so every member copies all of them. Under `--disk`
-//! they take only the room that assigned weights leave, and give it back where a peer has a copy.
+//! Adapters are small compared with their model and have no source outside the mesh, so every member copies all of
+//! them. Under `--disk` they use only the space that assigned weights leave, and are dropped for those weights if a
+//! peer has a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -79,7 +80,7 @@ impl Adapters {
 }
 
 impl Registry {
-    /// Copies what is missing, current versions first. A version that fails holds up no other.
+    /// Copies the missing blobs, current versions first. A failed version does not block the others.
     async fn copy_all(&self, catalog: &BTreeMap<String, Vec<AdapterVersion>>) -> Result<(), String> {
         let current = catalog.values().filter_map(|versions| Some((versions.last()?, true)));
         let older = catalog.values().flat_map(|versions| versions.iter().rev().skip(1).map(|older| (older, false)));
@@ -97,7 +98,7 @@ impl Registry {
         wanted.extend(manifest.layers.iter().map(|entry| (BlobId(entry.hash), entry.bytes)));
         let blobs = self.node.blobs.clone();
         let missing = run_blocking(move || {
-            // A blob that failed a check has no time of verification.
+            // A blob that failed verification has no verification timestamp.
             wanted.retain(|(blob, _)| !blobs.has(blob) || blobs.verified_ms(blob).is_none());
             wanted
         })
@@ -155,7 +156,8 @@ impl Registry {
         }
     }
 
-    /// Frees up to `bytes` of disk for assigned weights, by dropping layers of which a peer has verified its copy.
+    /// Frees up to `bytes` of disk for assigned weights, by deleting adapter layers for which a peer has verified its
+    /// own copy.
     pub(in crate::deployment::hosting) async fn release_disk(&self, mut bytes: u64) {
         let entries: Vec<_> = self.adapters.manifests().values().flat_map(|manifest| manifest.layers.clone()).collect();
         for entry in entries {
@@ -175,8 +177,8 @@ impl Registry {
         }
     }
 
-    /// For each of `versions` whose manifest is known: whether this node has all of it, and how many peers that are up
-    /// do.
+    /// For each of `versions` whose manifest is known: whether this node has a complete copy, and how many live peers
+    /// have one.
     pub(super) async fn copies(&self, versions: &[BlobId]) -> BTreeMap<BlobId, (bool, usize)> {
         let known = self.adapters.manifests().clone();
         let each = versions.iter().filter_map(|id| Some((*id, blobs_of(*id, known.get(id)?).collect::<Vec<_>>())));
@@ -194,8 +196,8 @@ impl Registry {
         each.into_iter().map(count).collect()
     }
 
-    /// Waits up to `wait_max` until peers have those of `versions` that this node has. Returns the ones that only this
-    /// node has.
+    /// Waits up to `wait_max` until each of `versions` that this node has is also on a peer. Returns the versions that
+    /// are still only on this node.
     pub(super) async fn until_copied(&self, versions: &[BlobId], wait_max: Duration) -> Vec<BlobId> {
         let deadline = Instant::now() + wait_max;
         loop {

@@ -88,8 +88,8 @@ impl Registry {
         self.blob(id, BlobId(entry.hash), entry.bytes).await
     }
 
-    /// A blob of at most `bytes`. One that has to be fetched is also stored, if its version is in the log and the disk
-    /// has room.
+    /// Reads or fetches a blob of at most `bytes`. A fetched blob is also stored, if its version is in the log and the
+    /// disk has space.
     async fn blob(&self, version: BlobId, id: BlobId, bytes: u64) -> Result<Vec<u8>, AdapterError> {
         if let Some(content) = self.read(id, bytes).await {
             return Ok(content);
@@ -159,7 +159,7 @@ impl Registry {
         self.put(content).await.1.map_err(|error| error.to_string())
     }
 
-    /// Replaces a damaged blob of `bytes` with a peer's copy.
+    /// Replaces a damaged blob, whose size is `bytes`, with a peer's copy.
     pub async fn repair(&self, id: BlobId, bytes: u64) -> Result<(), String> {
         let has_it = |(version, manifest): (&BlobId, &Arc<Manifest>)| {
             blobs_of(*version, manifest).any(|blob| blob == id).then_some(*version)
@@ -168,8 +168,8 @@ impl Registry {
         self.restore(version.unwrap_or(id), id, bytes).await
     }
 
-    /// The room that `--disk` must have for `bytes` more of adapters. Assigned weights come first, with room to
-    /// exchange an expert.
+    /// The free space that `--disk` must have to store `bytes` more of adapters. It includes the assigned weights that
+    /// are still missing, and one spare expert for a change of precision.
     pub(super) fn disk_needed(&self, bytes: u64) -> u64 {
         let progress = self.node.loaded.progress();
         let exchange = self.meta.sizes.largest_expert_bytes(coel_store::Precision::Exact);

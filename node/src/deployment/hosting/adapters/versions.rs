@@ -2,8 +2,8 @@
 
 use coel_store::{AdapterVersion, BlobId};
 
-/// The list with this manifest as the current version. One that is already listed keeps its number. Beyond the limit,
-/// the oldest version is dropped, unless it was current until now.
+/// The list with this manifest as the current version. A manifest that is already listed keeps its number. If the list
+/// is full, the oldest version other than the previously current one is dropped.
 pub(super) fn publish(versions: &[AdapterVersion], manifest: BlobId, bytes: u64, now_ms: u64) -> Vec<AdapterVersion> {
     if let Some(known) = versions.iter().find(|version| version.manifest == manifest) {
         return make_current(versions, *known);

@@ -56,7 +56,7 @@ impl Driver {
     pub(super) fn engine(&self, index: u8) -> Hosted {
         let found = self.engines().into_iter().find(|model| model.device == index);
         let model = found.expect("the machine names only started engines");
-        // Slices may have been attached since it started.
+        // Use the current metadata, because slices may have been added to the manifest since the engine started.
         Hosted { meta: self.meta().unwrap_or(model.meta), ..model }
     }
 
@@ -137,7 +137,7 @@ impl Driver {
         }
     }
 
-    /// Waits until the engines' memory is free.
+    /// Stops all engines, and waits until their memory is free.
     pub(super) async fn stop_engines(&self) {
         if let Some(engine) = self.node.loaded.stopped() {
             warn!(fault = engine.fault(), "a compute thread has stopped; restarting the model's engines");
@@ -221,7 +221,7 @@ impl Driver {
             .await??)
     }
 
-    /// The old trunk is freed before the new one is read, so the budget holds throughout.
+    /// Loads or replaces the trunk. The old one is freed before the new one is read, so the budget is never exceeded.
     pub(super) async fn load_trunk(&self, index: u8, trunk: Precision) -> Result<(), Stop> {
         let model = self.with_trunk(index, trunk).await?;
         let (before, loaded) = (self.engine(index), &self.node.loaded);
@@ -243,7 +243,8 @@ impl Driver {
         let (node, Hosted { meta, engine, role, trunk: precision, .. }) = (&self.node, model);
         let (bytes, state) = (model.sizes.trunk_bytes(*precision), node.view.mesh());
         let mut reserved = node.loaded.reservations().take_anyway(bytes);
-        // Parts arrive while others are read. On a nearly full disk, each has to make room for the next.
+        // Download parts ahead while earlier ones are read, except on a nearly full disk, where space must be freed for
+        // one part at a time.
         let ahead = async {
             if node.disk_is_tight(model.sizes.stored_trunk_bytes(*precision)) {
                 Ok(())
@@ -261,7 +262,8 @@ impl Driver {
             Ok(trunk)
         };
         let ((), trunk) = tokio::try_join!(ahead, read)?;
-        // An engine that loads its first trunk is not in the ledger yet.
+        // An engine that is loading its first trunk is not in the node's ledger yet, so the reservation must keep
+        // counting those bytes.
         if self.is_serving(model.device) {
             reserved.hand_over();
         }

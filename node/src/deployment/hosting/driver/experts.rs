@@ -1,5 +1,6 @@
-//! Moves experts into and out of memory, within the budget that the machine gives. A paged expert was verified just
-//! before.
+//! Moves experts into and out of memory, within the budget that the hosting state machine sets.
+//!
+//! An expert's files are verified just before it is paged from disk.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
 use crate::placement::Popularity;
 
-/// The timeout for the cache to return memory. The batches that are using it finish long before.
+/// The timeout for shrinking the cache of paged experts. The batches that are using it normally finish much sooner.
 const SHRINK_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) async fn set_cache(model: &Hosted, bytes: u64) -> Result<(), HostingError> {
@@ -37,7 +38,7 @@ async fn engine_drop(model: &Hosted, expert: ExpertId) -> Result<(), HostingErro
 }
 
 impl Driver {
-    /// Loads the likeliest experts first. One that fails does not hold up the others.
+    /// Loads the likeliest experts first. A failed load does not block the others.
     pub(super) async fn load_experts(
         &self,
         index: u8,
@@ -53,7 +54,7 @@ impl Driver {
         self.load_in_batches(index, order.into_iter().map(load).collect(), budget).await
     }
 
-    /// Loads experts whose hashes `model` has.
+    /// Loads experts whose blob hashes are already in the manifest of `model`.
     pub(super) async fn load_known(
         &self,
         model: &Hosted,
@@ -191,7 +192,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Downloads nothing, so an expert without intact files stays in memory.
+    /// Moves resident experts to disk. It downloads nothing, so an expert without intact files stays in memory.
     pub(super) async fn page_out(&self, model: &Hosted, experts: &[(ExpertId, Precision)]) -> Result<(), HostingError> {
         let page = |(expert, precision)| async move {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;

@@ -28,7 +28,8 @@ use crate::catalog::registry::ModelMeta;
 use crate::mesh::view::polling::Pace;
 use crate::placement::Allowance;
 
-/// The interval at which the machine is updated on time, liveness, adverts and stopped compute threads.
+/// The interval for polling the state machine's inputs that have no notification: time, liveness, adverts and stopped
+/// compute threads.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The resources of one model's hosting.
@@ -45,7 +46,8 @@ struct Driver {
     started: Arc<Mutex<Vec<Engine>>>,
     /// Slots for experts that are being loaded.
     loads: Semaphore,
-    /// Held while both forms of an expert are in memory, and while the cache is resized.
+    /// Held while an expert is in memory at both its old and new precision, and while the cache of paged experts is
+    /// resized.
     exchange: Mutex<()>,
     /// Held while an expert is fetched to a nearly full disk, so that the blobs it replaces can be discarded before the
     /// next download.
@@ -71,8 +73,8 @@ impl From<HostingError> for Stop {
     }
 }
 
-/// Hosts the view's model within its share of the node. After `stop` it frees all that it holds, and may then be called
-/// again.
+/// Hosts the view's model within its share of the node. Once `stop` is cancelled, it frees all of the model's memory
+/// and returns. It may then be called again.
 pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: CancellationToken) {
     let mut next = Some(settings);
     while let Some(settings) = next {
@@ -80,7 +82,8 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
     }
 }
 
-/// Returns the settings if hosting has to start over, because the model's precisions now stand for other files.
+/// Hosts the model with its current rungs. Returns the settings if hosting has to restart, because the model's
+/// precisions now map to other files.
 async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &CancellationToken) -> Option<Settings> {
     let state = node.view.mesh();
     let (model, details) = (state.default, state.default_record().details.clone());
@@ -174,7 +177,8 @@ impl Driver {
                 })
                 .await;
             loaded.set_moving(action.experts());
-            // An earlier pass's stall is shown until this pass ends or downloads something.
+            // Keep showing the previous pass's reason for a stalled upgrade until this pass ends or downloads
+            // something.
             if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
                 offer.set_stall(machine.stall());
             }

@@ -1,4 +1,5 @@
-//! Fetches and loads the MTP layer. The model serves without it, so no failure here is a problem of the model.
+//! Fetches and loads the multi-token prediction (MTP) layer. The model serves without it, so failing to load it is not
+//! an error.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::config::Size;
 
 const WHAT: &str = "the multi-token prediction layer";
 
-/// The smallest form of the embedding table, for a stage that does not have one.
+/// The embedding table at its lowest precision, for a stage that does not already have the table.
 fn embeddings(Hosted { meta, engine, .. }: &Hosted) -> Option<WantedPart<'_>> {
     let part =
         meta.manifest.trunk.iter().find(|part| part.name == "embeddings").filter(|_| engine.layers().start > 0)?;
@@ -61,7 +62,8 @@ impl Driver {
         self.engine(index).engine.set_mtp(None).await.map_err(|error| HostingError::load(WHAT, error))
     }
 
-    /// Downloads only from peers, and only into free disk space.
+    /// Reads the layer's tensors. With `downloads`, missing blobs are fetched, but only from peers and only into free
+    /// disk space.
     async fn read_mtp(&self, model: &Hosted, blob: &BlobEntry, downloads: bool) -> Result<Tensors, HostingError> {
         let (node, state, slices) = (&self.node, self.node.view.mesh(), Slices::exact_only(blob.clone()));
         let layer = WantedPart::of(WHAT.into(), PartKind::Trunk { name: MTP_PART.into() }, &slices, Precision::Exact);

@@ -14,11 +14,11 @@ use crate::catalog::work::{LOADING, TRANSFERRING};
 /// Counting visits every expert, so each count is followed by a pause of this many times its duration.
 const PAUSE_PER_COUNT: u32 = 100;
 
-/// Bytes of the assigned weights.
+/// Byte counts of the assigned weights.
 #[derive(Default)]
 pub(super) struct Count {
     all: u64,
-    /// Loaded or received, or for a trunk, on the disk.
+    /// Bytes that are loaded or downloaded. For the trunk, this includes blobs that were already on disk.
     here: u64,
     /// Read into memory.
     loaded: u64,
@@ -28,7 +28,7 @@ pub(super) struct Count {
 }
 
 impl Driver {
-    /// Counts progress while `work` runs, and publishes it to the mesh unless the work ends at once.
+    /// Counts progress while `work` runs, and publishes it to the mesh unless the work ends before the first count.
     pub(super) async fn counting<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let task = self.meta().ok().map(|meta| self.node.imports.foreground(meta.id));

@@ -15,12 +15,13 @@ use super::{Driver, Hosted, HostingError, Stop};
 use crate::base::ids;
 
 const DOWNLOADING: &str = "downloading further precisions, bytes";
-/// The time that running requests have to finish on the old rungs. After that they continue on the new engines.
+/// The time that running requests have to finish on the old rungs. Those still running then continue on the new
+/// engines.
 const OLD_RUNGS_MAX: Duration = Duration::from_secs(60);
 
 impl Driver {
-    /// Downloads a batch of ranges and records their hashes. Once started, it continues after an interruption, or a
-    /// peer would download the same ranges again.
+    /// Downloads a batch of ranges and records their hashes. A started batch continues even if the action is
+    /// interrupted, because otherwise a peer would download the same ranges again.
     async fn record_batch(&self, parts: Vec<(PartKind, Precision)>) -> Result<(), Stop> {
         if parts.is_empty() {
             return Ok(());
@@ -34,8 +35,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Downloads the pending ranges of the trunk at this precision, and returns the engine's description with that
-    /// trunk.
+    /// Downloads the trunk's pending ranges at this precision. Returns the device's [`Hosted`], with its trunk
+    /// precision set to `trunk`.
     pub(super) async fn with_trunk(&self, index: u8, trunk: Precision) -> Result<Hosted, Stop> {
         let (task, mut total) = (self.node.imports.background(self.engine(index).meta.id), 0);
         loop {

@@ -12,17 +12,17 @@ use crate::base::beat;
 use crate::base::system::{cpu_time, resident_bytes};
 use crate::budget::DeviceOffer;
 
-/// The number of batches after which an engine that started with a remembered speed runs its own benchmark. Only then
-/// does it track its speed under load.
+/// The number of batches after which an engine that reused an earlier speed measurement runs its own benchmark. An
+/// engine tracks its speed under load only after its own benchmark.
 const BATCHES_UNMEASURED_MAX: u64 = 4096;
 /// A benchmark is disturbed if it waits for a CPU for more than this share of its time.
 const WAIT_SHARE_MAX: f64 = 0.25;
-/// A node is idle once it has used less than this share of a CPU for this long. The period fits between two retries of
-/// hosting.
+/// A node is idle once it has used less than `IDLE_SHARE` of a CPU for `IDLE_PERIOD`. The period is shorter than
+/// hosting's retry interval.
 const IDLE_SHARE: f64 = 0.1;
 const IDLE_PERIOD: Duration = Duration::from_millis(750);
 
-/// Keeps the repeats of different models from disturbing each other.
+/// Keeps the repeated benchmarks of different models from disturbing each other.
 static REPEATING: Mutex<()> = Mutex::const_new(());
 
 impl Driver {

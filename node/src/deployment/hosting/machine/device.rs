@@ -1,4 +1,4 @@
-//! One engine's part of a pass: the order of its steps, and the memory that it may use.
+//! The per-engine steps of a hosting pass: their order, and the memory that each engine may use.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -15,7 +15,7 @@ pub(super) enum DeviceStep {
     DropUnassigned,
     FitKvPool,
     FlushPrefixCache,
-    /// Pages the next batch of experts that exceed the budget or the limit. The value is the number that were left
+    /// Pages the next batch of experts that exceed the budget or the limit. The value is the number of excess experts
     /// before the previous batch.
     PageExcess(usize),
     GrowCache,
@@ -29,7 +29,7 @@ pub(super) enum DeviceStep {
     RaiseTrunk,
     RaiseExperts,
     UnloadMtp,
-    /// Comes before the experts, so that the layer sees the first prompt.
+    /// Runs before the experts are loaded, so that the MTP layer is ready for the first prompt.
     LoadMtpFromDisk,
     FetchMtp,
 }
@@ -66,7 +66,7 @@ impl EngineState {
         experts.iter().map(|(expert, precision)| self.sizes.expert_bytes(*expert, *precision)).sum()
     }
 
-    /// Whether the device holds weights, which the first does even without layers.
+    /// Whether the device holds weights. The first device does even if it runs no layers.
     fn is_in_use(&self) -> bool {
         self.index == 0 || self.role != Role::NoLayers
     }
@@ -88,7 +88,7 @@ pub(super) struct DeviceView<'a> {
 }
 
 impl Machine {
-    /// An expert is on the device that runs its layer, or else on the first.
+    /// The assigned experts of each device. An expert belongs to the device that runs its layer, or else to the first.
     pub(super) fn assigned_by_device(&self, model: &ModelFacts) -> Vec<HeldExperts> {
         let (facts, mut devices) = (&self.around.facts, vec![Vec::new(); self.setup.devices.len()]);
         for (expert, replica) in facts.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(facts.node))
@@ -115,7 +115,7 @@ impl<'a> DeviceView<'a> {
         let (is_gpu, mut limits) =
             (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
         if is_gpu {
-            // This pool cannot grow back once shrunk, so experts must not use the memory reserved for it.
+            // A GPU's KV pool cannot grow back once shrunk, so experts must not use the memory reserved for it.
             limits.kv_tokens = machine.planned_kv_tokens(model, index, &engine.role);
         }
         Some(Self {
@@ -168,9 +168,9 @@ impl<'a> DeviceView<'a> {
         (u128::from(bytes) * u128::from(self.limits.memory_bytes)).div_ceil(all.max(1)) as u64
     }
 
-    /// `limits` without the device's part of the memory for adapters.
+    /// `limits` minus the device's part of the memory reserved for adapters.
     pub fn beside_adapters(&self, limits: Limits) -> Limits {
-        // The offload overhead is later subtracted from the result, so it must remain in it.
+        // Cap the deduction, so that the result still covers the offload overhead, which is subtracted later.
         let most = self.engine.sizes.memory_bytes(&limits, self.engine.trunk);
         Limits {
             memory_bytes: limits.memory_bytes - self.part_of(self.machine.limit().adapter_bytes).min(most),
@@ -195,7 +195,7 @@ impl<'a> DeviceView<'a> {
         self.engine.sizes.expert_room(&self.limits, self.engine.trunk)
     }
 
-    /// The memory for changing the precision of an expert, during which both of its forms are loaded.
+    /// The extra memory for changing the precision of one expert, during which it is loaded at both precisions.
     pub fn exchanged_bytes(&self) -> u64 {
         let EngineState { sizes, held, .. } = self.engine;
         let exchanged = self.assigned.iter().filter_map(|(expert, to)| {
@@ -204,8 +204,8 @@ impl<'a> DeviceView<'a> {
         exchanged.max().unwrap_or(0)
     }
 
-    /// The peak memory of the experts while the held ones change to the assigned ones, after unassigned ones are
-    /// dropped.
+    /// The peak expert memory during the transition from the held experts to the assigned ones, after unassigned ones
+    /// are dropped.
     pub fn peak_expert_bytes(&self) -> u64 {
         let EngineState { sizes, held, .. } = self.engine;
         let now = self.assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));

@@ -1,9 +1,9 @@
 //! Starts one engine for each device in its [role](super::roles), replaces them all when a role changes, and handles
 //! their faults.
 //!
-//! The old engines have freed their memory before new ones start. A GPU that runs out of memory is tried again with
-//! less, so the attempts end. One that cannot run the model is replaced by the CPU if the user left the choice to the
-//! node.
+//! The old engines free their memory before new ones start. A GPU that runs out of memory is retried with a smaller
+//! budget each time, so the retries terminate. A GPU that cannot run the model is replaced by the CPU, unless the user
+//! chose the device.
 
 use std::sync::Arc;
 
@@ -56,8 +56,8 @@ impl Machine {
         sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
     }
 
-    /// Whether the engines run other layers than the log asks for, one of them is lost or cannot read its trunk, or a
-    /// GPU lacks its reserved context.
+    /// Whether the engines must restart: their layers differ from those in the log, one has died or cannot read its
+    /// trunk, or a GPU's KV pool is smaller than its reserved context.
     pub(super) fn is_restart_due(&self) -> bool {
         let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
         started.is_some_and(|(model, survey)| {
@@ -72,12 +72,13 @@ impl Machine {
         })
     }
 
-    /// Engines start before the offer is made, so a device that does not start gets no work, and a plan knows its
-    /// speed.
+    /// Starts or restarts the engines. This precedes the offer, so that a device that fails to start is assigned no
+    /// work, and the planner knows each device's speed.
     pub(super) fn start_engines(&mut self, model: &ModelFacts, engines: &[EngineState]) {
         self.goal.is_restart_due = false;
         let Some(survey) = self.survey.as_ref() else { return };
-        // A running node keeps running, since its vote may be needed to change the split back.
+        // Give up only before the first offer. A node that is already serving stays up, since its vote may be needed to
+        // change the split back.
         if let (Err(why), false) = (&survey.whole, survey.is_offered)
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
@@ -107,13 +108,14 @@ impl Machine {
         }
     }
 
-    /// `None` if the budget does not even hold the engine's buffers. The node can still take requests.
+    /// The action that starts a device's engine. `None` if the budget does not even hold the engine's buffers, in which
+    /// case the node can still take requests.
     fn start(&self, model: &ModelFacts, survey: &Survey, index: u8, role: &Role) -> Option<Action> {
         let (layers, limits) = (role.layers(model.sizes.spec()), self.budget(index).net());
         let (device, own) = (survey.devices[usize::from(index)], model.sizes.of_range(layers.clone()));
         let trunk = self.planned_trunk(model, index, role).unwrap_or(Precision::Exact);
-        // The pool starts with the memory that the layers' experts can never need. A GPU's pool can be enlarged only
-        // now, and only if the GPU has a budget of its own.
+        // The KV pool starts with all the memory that would be left if every expert of these layers were loaded. A
+        // GPU's pool can be enlarged only now, and only if the GPU has a budget of its own.
         let is_bounded = !is_gpu(device) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
         let reserved = self.planned_kv_tokens(model, index, role);
         let kv_tokens = match role {
@@ -193,7 +195,7 @@ impl Machine {
             }
             (Action::LoadTrunk(..), ..) => self.fail(fault, why),
             _ => {
-                // Routes use a stage whose pass has failed, since peers may serve the rest of its experts.
+                // Still announce the stage after a failed pass, since peers may serve its missing experts.
                 self.steps.retain(|step| match step {
                     Step::Device(index, step) => *index != self.device || *step == DeviceStep::Announce,
                     step => *step == Step::Finish,
@@ -203,13 +205,13 @@ impl Machine {
         }
     }
 
-    /// The GPU is full before its budget is. Lowers the budget to what it holds, less one expert, so that the leader
-    /// plans anew.
+    /// Handles a GPU that ran out of memory within its budget. Lowers the budget to the current usage minus one expert,
+    /// so that the leader replans.
     fn lower_budget(&mut self, engine: &EngineState) {
         let Some((survey, model)) = self.survey.as_mut().zip(self.around.facts.model.clone()) else { return };
         let budget = &mut survey.budgets[usize::from(engine.index)];
         let spare = engine.sizes.largest_expert_bytes(Precision::Exact).min(engine.ledger.expert_bytes);
-        // Only the whole role keeps a pool that has grown.
+        // Only a device that runs all layers keeps a KV pool that has grown.
         let kv_tokens = if engine.role == Role::Whole { engine.kv_tokens } else { budget.granted.kv_tokens };
         let lowered = budget.lowered_to(engine.ledger.total() - spare, kv_tokens);
         if budget.granted.offload_bytes.is_none() && lowered != *budget {
@@ -222,8 +224,8 @@ impl Machine {
         }
     }
 
-    /// Lowers the GPU's assumed capacity for the next pass. That follows a pause, in which the failed engine's thread
-    /// frees its memory.
+    /// Lowers the GPU's assumed capacity for the next pass. That pass starts after a pause, in which the failed
+    /// engine's thread frees its memory.
     fn retry_with_less(&mut self, index: u8, bytes: u64, why: String) {
         let Some(device) = self.survey.take().map(|survey| survey.devices[usize::from(index)]) else { return };
         warn!(error = why, "{device} ran out of memory while loading {}; trying again with less", Size(bytes));

@@ -1,7 +1,8 @@
 //! Sizes the KV pool of a node that was not given `--kv-tokens`.
 //!
-//! Plans leave room for the reserved context, and the pool also takes what else they leave. It shrinks before weights
-//! are loaded into that memory, and reaches a longer reservation once the experts have made room.
+//! The planner leaves memory for the reserved context, and the pool also takes any memory that the plan does not use.
+//! The pool shrinks before weights are loaded into that memory. If the reserved context grows, the pool follows once
+//! experts have been moved out of the way.
 
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
@@ -13,12 +14,13 @@ use crate::config::Limits;
 use crate::placement::ModelFacts;
 
 impl Machine {
-    /// burn's pool is sized with its budget, because its working memory depends on the size.
+    /// Whether the pool is resized at run time. With burn it is sized once with the budget, because burn's working
+    /// memory depends on the pool size.
     pub(super) fn grows_kv(&self) -> bool {
         self.setup.request.kv_tokens_is_default && self.setup.request.executor == ExecutorKind::Tuned
     }
 
-    /// The pool that the whole role reserves within `budget`.
+    /// The pool size, in tokens, that a device running all layers reserves within `budget`.
     pub(super) fn whole_kv_tokens(&self, budget: &Budget) -> usize {
         match self.grows_kv() {
             true => self.around.facts.reserved_kv_tokens(&budget.net(), self.split(), self.gone()),
@@ -26,13 +28,14 @@ impl Machine {
         }
     }
 
-    /// Whether settings and members still call for the context of `survey`.
+    /// Whether the reserved context in `survey` is still right for the current settings and members.
     pub(super) fn is_context_current(&self, survey: &Survey) -> bool {
         survey.context_floor == self.around.facts.context_floor()
             && (survey.whole.is_err() || survey.kv_tokens == self.whole_kv_tokens(&survey.budgets[0]))
     }
 
-    /// The pool that the mesh plans with for `role` on a device. A stage's reservation may predate a smaller budget.
+    /// The pool size, in tokens, that the planner assumes for `role` on a device. A stage's reservation is ignored if
+    /// the budget has since become too small for it.
     pub(super) fn planned_kv_tokens(&self, model: &ModelFacts, index: u8, role: &Role) -> usize {
         let (facts, limits) = (&self.around.facts, self.budget(index).net());
         let stage = facts.state.deployment(model.id).stages.get(&Slot::new(facts.node, index));
@@ -52,8 +55,8 @@ impl DeviceView<'_> {
     /// Gives the pool the memory that the assigned experts and the planned trunk leave.
     pub fn fit_kv_pool(&self) -> Vec<Action> {
         let (machine, EngineState { sizes, role, kv_tokens: now, .. }) = (self.machine, self.engine);
-        // A stage on a GPU may still have to make room for a larger trunk or for experts of other layers, and any GPU
-        // for adapters.
+        // A GPU's pool can shrink but not grow. It is final only if the GPU runs all layers and has no adapters: a
+        // stage may still need memory for a larger trunk or for experts of other layers.
         let is_final = self.is_gpu && *role == Role::Whole && machine.limit().adapter_bytes == 0;
         if !machine.grows_kv() || *role == Role::NoLayers || is_final {
             return vec![Action::SetKvPool(self.index, None)];
@@ -64,7 +67,7 @@ impl DeviceView<'_> {
             sizes.fixed_bytes_with(reserved, limits.kv, trunk) + expert_bytes + self.exchanged_bytes()
                 <= sizes.memory_bytes(limits, trunk)
         };
-        // Paging under pressure is temporary, and a smaller pool would fail long requests.
+        // Paging under memory pressure is temporary, so it does not shrink the pool, which would fail long requests.
         let fitting = |limits| match self.engine.cache_bytes == 0 || machine.is_shedding() {
             true if holds_reserved(&limits) => sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved),
             true => sizes.grown_kv_tokens(&limits, trunk, expert_bytes),
@@ -72,19 +75,21 @@ impl DeviceView<'_> {
         };
         // Memory pressure only limits the pool's growth, whereas adapters can shrink it.
         let (most, allowed) = (fitting(self.beside_adapters(self.limits)), fitting(self.allowed()));
-        // Under offload a larger trunk needs the GPU's own memory.
+        // With offload, stay within the reservation, because a larger trunk would need that GPU memory.
         let most = if self.limits.offload_bytes.is_some() { most.min(reserved) } else { most };
         if *now > most {
             let wait = (!self.blocks_requests() && !machine.limit().critical)
                 .then_some(Action::AwaitLongRequests(self.index, most));
             return wait.into_iter().chain([Action::SetKvPool(self.index, Some(most))]).collect();
         }
-        // A resize recomputes running requests, so growth waits for a later pass.
+        // A resize makes running requests recompute their KV cache, so the pool grows only in a pass that finds it
+        // unused.
         let may_grow = self.is_placed && !self.is_gpu && self.engine.pool.pages_used == 0 && !machine.is_shedding();
         vec![Action::SetKvPool(self.index, (*now < allowed && may_grow).then_some(allowed))]
     }
 
-    /// Whether requests wait for an expert that this device has yet to load, so that it must not wait for them.
+    /// Whether requests are waiting for an expert that this device has yet to load. Waiting for those requests would
+    /// deadlock.
     fn blocks_requests(&self) -> bool {
         let (facts, held) = (&self.machine.around.facts, &self.engine.held);
         let (down, mut missing) = (facts.down(), self.assigned.keys().filter(|expert| !held.contains_key(expert)));

@@ -13,9 +13,9 @@ use super::Role;
 use crate::budget::Offer;
 use crate::placement::{Allowance, Liveness, ModelFacts};
 
-/// The time that the leader has to bring the node within a lower limit, before the node pages the excess.
+/// The time that the leader has to bring the node within a lower limit, before the node pages the excess experts.
 const GRACE: Duration = Duration::from_secs(4);
-/// A node counts as full if fewer experts than this would still fit its allowance.
+/// A node counts as full if its allowance has space for fewer than this many more experts.
 const SLACK_EXPERTS: u64 = 4;
 
 /// The constraints that memory pressure puts on hosting. The default is no pressure.
@@ -27,7 +27,7 @@ pub(super) struct Limit {
     pub critical: bool,
     /// The leader still has time to act on `memory_bytes`.
     pub in_grace: bool,
-    /// The memory to leave to adapters. The leader is not told of it, so it has no grace period.
+    /// The memory to leave to adapters. It has no grace period, because the leader does not know about it.
     pub adapter_bytes: u64,
 }
 

@@ -3,8 +3,9 @@
 //! The driver calls [`Machine::next`] with the [`Event`] that ended the last [`Action`], and carries out the next one.
 //! Meanwhile it reports changes to [`Machine::observe`], which says when to abandon a download or a wait.
 //!
-//! The machine works in passes. A pass is a list of [`Step`]s, each of which compares the engines with the log when its
-//! turn comes. Passes are idempotent, so after a failure or a new placement the next one starts from what is there.
+//! The machine works in passes, like a reconciliation loop. A pass is a list of [`Step`]s, each of which compares the
+//! engines with the log when it runs. Passes are idempotent, so after a failure or a new placement, the next pass
+//! starts from the current state.
 //!
 //! Invariants: memory is freed before anything is downloaded or loaded; returning memory waits for neither the leader
 //! nor another model; an expert is served at its old precision until the new one is loaded.
@@ -53,7 +54,8 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_secs(30);
 /// Consecutive passes that may end in a transient fault before it is shown as a problem.
 const FAILURES_MAX: u32 = 5;
-/// The time after outside load for which the memory of shed experts is kept free for their return.
+/// The time after the node last shed load for which the freed memory is kept available, so that the shed experts can
+/// return.
 const RETURN_WITHIN: Duration = Duration::from_secs(180);
 
 /// One decision of a pass.
@@ -74,7 +76,7 @@ enum Step {
     Recheck,
 }
 
-/// The target of a pass. The fields are ordered by how many kinds of action a change interrupts, most first.
+/// The desired state for a pass. A change to an earlier field interrupts more kinds of action.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Goal {
     allotment: Option<Allotment>,
@@ -83,7 +85,7 @@ struct Goal {
     /// The best trunk that each engine can obtain.
     trunks: Vec<Option<Precision>>,
     placement: (Epoch, Limit),
-    /// The log's changes, the members that the mesh plans without, and each member's memory.
+    /// The log's change counter, the members that the planner treats as gone, and each member's offered memory.
     mesh: (u64, BTreeSet<NodeId>, Vec<Option<u64>>),
     /// Whether a ladder's placement is expected to change with its calibration.
     is_provisional: bool,
@@ -98,31 +100,31 @@ pub struct Machine {
     down_since: Since,
     tracker: Tracker,
     calibration: Calibration,
-    /// The goal as last observed, and that of the present pass.
+    /// The goal as last observed (`latest`), and the goal of the current pass (`goal`).
     latest: Goal,
     goal: Goal,
     steps: VecDeque<Step>,
     actions: VecDeque<Action>,
     running: Option<Action>,
-    /// The device of the latest step that concerned one, and whether its engine was serving then.
+    /// The device of the latest per-device step, and whether its engine was serving then.
     device: u8,
     is_device_serving: bool,
-    /// Whether that step raises rungs.
+    /// Whether that step upgrades a ladder to higher rungs.
     is_raising: bool,
     /// Why the present pass could not raise a rung.
     stall: Option<String>,
-    /// The latest allotment that the lease has covered.
+    /// The latest allotment that the memory lease was large enough for.
     allotment: Allotment,
     survey: Option<Survey>,
     offered: Option<Offering>,
     last_trunk: Option<LastTrunk>,
     /// The role of each device; empty while there are no engines.
     roles: Vec<Role>,
-    /// The KV pool of each GPU. It cannot grow.
+    /// The KV pool size of each GPU, in tokens. These pools cannot grow.
     gpu_pools: BTreeMap<u8, usize>,
     /// The GPUs that ran out of memory, with the capacity that is assumed for each.
     gpu_bytes_max: BTreeMap<u8, u64>,
-    /// The GPU was given up for the CPU.
+    /// Whether the node has fallen back from the GPU to the CPU.
     is_on_cpu: bool,
     /// Why the model cannot run here, within which allotment, and since when.
     given_up: Option<(String, Allotment, Instant)>,
@@ -184,7 +186,8 @@ impl Machine {
         self.last_trunk.clone()
     }
 
-    /// Why the present pass could not raise a rung. This is not a problem: the model serves from the lower one.
+    /// Why the current pass could not upgrade to a higher rung. It is not reported as a problem, because the model
+    /// serves from the lower rung.
     pub(crate) fn stall(&self) -> Option<&str> {
         self.stall.as_deref()
     }
@@ -198,7 +201,7 @@ impl Machine {
         let allowance = facts.allowances.get(&facts.node).copied().unwrap_or_default();
         let limit = Limit { adapter_bytes: *adapter_bytes, ..self.tracker.observe(allowance, now) };
         let memories = facts.members.values().map(|member| member.offer.as_ref().map(|offer| offer.memory_bytes));
-        // A trunk that cannot be swapped later is not lowered for a brief outage.
+        // If the trunk cannot be swapped later, a peer's brief outage must not lower its precision.
         let absent =
             if self.offered.as_ref().is_some_and(|it| it.is_trunk_fixed) { gone.clone() } else { facts.down() };
         self.latest = Goal {
@@ -213,7 +216,7 @@ impl Machine {
         match self.running {
             Some(Action::Wait(_)) => latest != goal,
             Some(Action::Obtain | Action::AwaitRequests(_)) => latest.allotment != goal.allotment,
-            // Do not interrupt a swap: requests are waiting for it, and its files are already on disk.
+            // Interrupt only a first trunk load. Requests are waiting for a swap, and its files are already on disk.
             Some(Action::LoadTrunk(..)) if !self.is_device_serving => {
                 self.needs_other_engines() || latest.trunks != goal.trunks
             }
@@ -396,7 +399,8 @@ impl Machine {
         self.failures = (count + 1, Some(why));
     }
 
-    /// Waits for the next pass. Under a memory limit, the prefix cache is kept within it meanwhile.
+    /// Waits for the next pass. Under a memory limit, it meanwhile flushes the prefix cache whenever that exceeds the
+    /// limit.
     fn rest(&mut self, engines: &[EngineState]) {
         let left = self.next_pass.saturating_duration_since(self.now);
         if !left.is_zero() && self.latest == self.goal {
@@ -431,7 +435,7 @@ impl Machine {
         &self.latest.mesh.1
     }
 
-    /// Whether the node is shedding load or did so lately. Its free memory is then kept for the shed experts, instead
+    /// Whether the node is shedding load or did so recently. Its free memory is then kept for the shed experts, instead
     /// of going to a larger trunk or KV pool.
     fn is_shedding(&self) -> bool {
         self.shed_at.is_some_and(|at| self.now < at + RETURN_WITHIN)

@@ -1,14 +1,14 @@
-//! Gives the MTP layer the memory that nothing else wants.
+//! Loads the multi-token prediction (MTP) layer into otherwise unused memory.
 //!
-//! No plan counts the layer. It is unloaded before experts, adapters or other models need its memory, and an engine
-//! drops it by itself with its trunk or KV pool.
+//! The planner does not count the layer. It is unloaded before experts, adapters or other models need its memory. An
+//! engine also drops it when its trunk or KV pool is replaced.
 
 use coel_store::Precision;
 
 use super::{Action, DeviceView, EngineState, Mtp};
 
 impl DeviceView<'_> {
-    /// Whether the ledger may grow by `bytes` beside all assigned experts, and the one that an exchange takes.
+    /// Whether `bytes` more fit beside all assigned experts, plus one spare expert for a change of precision.
     fn has_spare(&self, bytes: u64) -> bool {
         let EngineState { sizes, ledger, trunk, cache_bytes, .. } = self.engine;
         let experts = self.peak_expert_bytes() + sizes.largest_expert_bytes(Precision::Exact);

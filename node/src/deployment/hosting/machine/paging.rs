@@ -22,7 +22,7 @@ impl DeviceView<'_> {
         self.engine.sizes.paging_bytes_min(highest.copied().unwrap_or(Precision::Exact))
     }
 
-    /// That minimum, capped by the memory for experts.
+    /// [`Self::paging_bytes_min`], capped by the memory for experts.
     fn least_cache(&self) -> u64 {
         self.paging_bytes_min().min(self.expert_room())
     }
@@ -35,7 +35,7 @@ impl DeviceView<'_> {
         ExpertBudget { ledger_bytes_max, sizes, allowed: self.allowed(), trunk, cache_bytes_min }
     }
 
-    /// Gives the cache the memory that is left.
+    /// Gives the cache all remaining expert memory.
     pub fn grow_cache(&self) -> Action {
         Action::SetCache(self.index, self.expert_budget().cache_bytes(&self.engine.ledger, 0))
     }
@@ -50,21 +50,22 @@ impl DeviceView<'_> {
         self.limits.disk_bytes.is_some() && self.engine.bytes_of(self.assigned) > self.expert_room()
     }
 
-    /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within
-    /// it.
+    /// The memory for resident experts and the cache together. `None` unless the assigned experts exceed the budget and
+    /// the excess can be paged.
     fn room_if_over_budget(&self) -> Option<u64> {
         let (paged, room) = (&self.engine.paged, self.expert_room().saturating_sub(self.exchanged_bytes()));
         // A GPU that has run out of memory has none for a cache either.
         let can_begin =
             self.expert_room() >= self.paging_bytes_min() && !self.machine.gpu_bytes_max.contains_key(&self.index);
-        // Experts that were paged under pressure do not fit any better once it has ended.
+        // If experts were paged under memory pressure, keep paging: they still exceed the budget after the pressure
+        // ends.
         let can_page = can_begin || !paged.is_empty();
         let is_planned = self.pages_all() && !self.machine.is_shrinking();
         (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
     }
 
     /// The experts that exceed the budget or the limit. Returns `None` during the grace period in which the leader may
-    /// move them. Until that ends, the device loads nothing that needs more memory.
+    /// move them. During that period, the device loads nothing that needs more memory.
     pub fn excess(&self) -> Option<BTreeSet<ExpertId>> {
         let (EngineState { sizes, trunk, held, paged, .. }, facts) = (self.engine, &self.machine.around.facts);
         let (limit, in_budget) = (self.machine.limit(), self.room_if_over_budget());
@@ -114,8 +115,8 @@ impl DeviceView<'_> {
         let free = machine.around.leased_bytes.saturating_sub(machine.used_bytes(self.engines));
         let mut cache_bytes = free + ledger.disk_cache_bytes_reserved;
         let mut actions = if cache_bytes < two_experts {
-            // A cache this small cannot serve a request, so the first experts give up their memory before they are
-            // paged.
+            // A cache this small cannot serve a request, so the first experts are dropped from memory to enlarge it,
+            // and then paged.
             experts.retain(|(expert, at)| {
                 let is_needed = cache_bytes < two_experts;
                 cache_bytes += if is_needed { sizes.expert_bytes(*expert, *at) } else { 0 };
@@ -139,7 +140,8 @@ impl DeviceView<'_> {
         (actions, Some(DeviceStep::PageExcess(left)))
     }
 
-    /// Gives the cache its first memory. If too little is free, the least popular resident experts make room.
+    /// Creates the cache for paged experts. If too little memory is free, the least popular resident experts are paged
+    /// to free more.
     pub fn begin_paging(&self) -> Vec<Action> {
         let EngineState { sizes, held, paged, ledger, .. } = self.engine;
         let mut actions = Vec::from_iter(self.is_placed.then_some(Action::TrimDisk));
@@ -171,7 +173,7 @@ impl DeviceView<'_> {
         each.collect()
     }
 
-    /// Loads experts whose precision drops before the rest.
+    /// Loads the assigned experts. Those that drop to a lower precision go first, because that frees memory.
     pub fn load_experts(&self) -> Vec<Action> {
         let (EngineState { held, paged, .. }, excess, pages_all) = (self.engine, self.excess(), self.pages_all());
         let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));
@@ -181,7 +183,7 @@ impl DeviceView<'_> {
         self.loads([smaller, if excess.is_some() { larger } else { Vec::new() }], is_paged)
     }
 
-    /// One action for each batch that has experts.
+    /// One load action for each non-empty batch.
     pub fn loads(&self, batches: [Vec<(ExpertId, Precision)>; 2], is_paged: impl Fn(&ExpertId) -> bool) -> Vec<Action> {
         let batches = batches.into_iter().filter(|batch| !batch.is_empty());
         let load = |(expert, precision)| ExpertLoad { expert, precision, is_paged: is_paged(&expert) };

@@ -35,13 +35,13 @@ pub type LastTrunk = (Option<Shares>, Precision);
 pub struct Surroundings {
     /// The log and the adverts, scoped to the model.
     pub facts: PlanFacts,
-    /// Grows with each log entry that concerns the model.
+    /// Incremented for each log entry that concerns the model.
     pub log_changes: u64,
-    /// Grows when an inventory finds the disk changed.
+    /// Incremented when an inventory finds the disk changed.
     pub disk_changes: u64,
     /// See [`StageOffer::space_bytes`].
     pub space_bytes: Option<u64>,
-    /// The model's lease of the node's memory, and what no model has leased.
+    /// The model's lease of the node's memory, and the memory that no model has leased.
     pub leased_bytes: u64,
     pub unleased_bytes: u64,
     /// The memory that adapters have asked for, and the memory that they use.
@@ -82,12 +82,12 @@ pub struct EngineState {
 /// An engine's multi-token prediction layer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mtp {
-    /// There is none that it could use.
+    /// The engine has no MTP layer that it could load.
     #[default]
     Absent,
     /// Loading it would take this many bytes.
     Needs(u64),
-    /// The ledger counts it with the trunk.
+    /// It is loaded, and the ledger counts it as part of the trunk.
     Loaded,
 }
 
@@ -96,7 +96,7 @@ pub enum Mtp {
 pub struct Offering {
     pub load: u64,
     pub share: Option<u64>,
-    /// The limits of the first device, and what its ledger may reach.
+    /// The limits of the first device, and the maximum for its ledger.
     pub granted: Limits,
     pub memory_bytes: u64,
     /// `None` if the whole trunk does not fit.
@@ -122,13 +122,14 @@ fn uncached_bytes(ledger: &Ledger) -> u64 {
 }
 
 impl ExpertBudget {
-    /// Whether a resident expert of `bytes` may replace `freed` bytes of `ledger`. The placement may have been made for
-    /// a larger budget or a smaller trunk.
+    /// Whether a resident expert of `bytes` fits if it replaces `freed` bytes of `ledger`. It may not, because the
+    /// placement may have been made for a larger budget or a smaller trunk.
     pub fn admits(&self, ledger: &Ledger, bytes: u64, freed: u64) -> bool {
         bytes <= freed || uncached_bytes(ledger) + bytes - freed <= self.ledger_bytes_max
     }
 
-    /// The size of the cache for paged experts, beside the resident ones of `ledger` and `more` bytes of them.
+    /// The size for the cache of paged experts, given the resident experts in `ledger` and `more` bytes of additional
+    /// ones.
     pub fn cache_bytes(&self, ledger: &Ledger, more: u64) -> u64 {
         // The KV pool may be larger than the limits say.
         let free = self.ledger_bytes_max.saturating_sub(uncached_bytes(ledger) + more);
@@ -147,7 +148,7 @@ pub struct ExpertLoad {
     pub is_paged: bool,
 }
 
-/// The driver's next action. A leading `u8` is the position of a device.
+/// The driver's next action. A leading `u8` is a device's position in `--device`.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Do nothing for at most this long.
@@ -168,18 +169,18 @@ pub enum Action {
     Probe(Vec<Device>),
     /// Raise the lease, if that many bytes are still free.
     GrowLease(u64),
-    /// The model is within this many bytes. Return the rest of the lease.
+    /// Shrink the lease to this many bytes, which the model is now within.
     SettleLease(u64),
     SetBudgets(Vec<Budget>),
     Offer(Box<Offering>),
     Withdraw,
     /// Start an engine without weights: [`Event::Started`].
     Start(Box<EngineStart>),
-    /// Shut every engine down. Their requests continue on the next ones.
+    /// Shut every engine down. Their requests continue on the engines that start next.
     StopEngines,
     /// Limit new requests to this many tokens, and wait for the running ones to end or stall.
     AwaitRequests(usize),
-    /// Limit new requests to this many tokens, and wait for the running ones that were promised more.
+    /// Limit new requests to this many tokens, and wait for the running ones that were admitted with more.
     AwaitLongRequests(u8, usize),
     /// Resize the KV pool if a size is given, and lift the limit on new requests.
     SetKvPool(u8, Option<usize>),
@@ -214,7 +215,7 @@ pub enum Action {
     EvictAdapters(u64),
     /// Show or clear a fault that waiting does not fix.
     SetProblem(Option<String>),
-    /// The model cannot run here even with the whole budget. Exit if no other model can.
+    /// The model cannot run here even with the whole budget. Exit if no other model can run either.
     GiveUp {
         why: String,
         is_device_fault: bool,

@@ -1,7 +1,7 @@
-//! Raises a ladder's trunk and experts to their planned rungs while they serve.
+//! Upgrades (*raises*) a ladder's trunk and experts to their planned rungs while they serve.
 //!
-//! Raising comes last in a pass and is optional: a failure is logged and tried again later. It waits for the
-//! calibration, which needs the free memory and would lower many of the experts again.
+//! Raising comes last in a pass and is optional: a failure is logged and retried later. It waits for the model's
+//! calibration, which needs the free memory, and after which the planner would lower many of the experts again.
 
 use std::time::{Duration, Instant};
 
@@ -10,15 +10,16 @@ use coel_store::{Epoch, ExpertId, Precision};
 
 use super::{Action, DeviceView, Fault, Machine, Role};
 
-/// The longest wait for a calibration. It is slow while requests run, and the lowest rung should not serve for hours.
+/// The longest wait for a calibration. Calibration is slow while requests run, and the lowest rung should not serve for
+/// hours.
 const CALIBRATION_WAIT: Duration = Duration::from_secs(1800);
 /// If the placement has not changed this long after the calibration, the leader has found nothing to change.
 const REPLAN_WAIT: Duration = Duration::from_secs(10);
 
-/// Whether the placement reflects the model's calibration.
+/// Tracks whether the placement reflects the model's calibration.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Calibration {
-    /// The start of the wait, and the latest epoch without the calibration.
+    /// The start of the wait, and the latest epoch seen before the calibration finished.
     awaited: Option<(Instant, Epoch)>,
     ended_at: Option<Instant>,
 }
@@ -46,8 +47,8 @@ impl Machine {
         self.around.facts.model.as_ref().is_some_and(|model| model.sizes.is_ladder())
     }
 
-    /// The sources that rungs can be loaded from. A listed copy may be unreadable, so failing passes alternate between
-    /// all rungs and only the lowest.
+    /// The sources that rungs can be loaded from. A listed copy may be unreadable, so while passes keep failing, they
+    /// alternate between trying all rungs and only the lowest.
     pub(super) fn sources(&self) -> Sources<'_> {
         let sources = Sources::of(&self.around.facts);
         if (self.failures.0 / super::FAILURES_MAX) % 2 == 1 { sources.lowest_only() } else { sources }
@@ -73,7 +74,8 @@ impl DeviceView<'_> {
         settings.frozen.is_some() || is_at_best || !self.machine.latest.is_provisional
     }
 
-    /// Whether no member still needs the link to the cloud before the mesh can serve.
+    /// Whether the mesh already serves the whole model, so that an upgrade does not compete with essential downloads
+    /// for the link to the cloud.
     fn may_use_cloud(&self) -> bool {
         let facts = &self.machine.around.facts;
         let down = facts.down();
@@ -84,7 +86,7 @@ impl DeviceView<'_> {
         facts.state.deployment(self.model.id).pending.is_none() && self.model.sizes.experts().keys().all(is_served)
     }
 
-    /// The trunk goes first, because every token reads all of it.
+    /// Raises the trunk. It goes before the experts, because every token reads all of it.
     pub fn raise_trunk(&self) -> Vec<Action> {
         if self.engine.role == Role::NoLayers || !self.may_raise() {
             return Vec::new();
@@ -109,7 +111,7 @@ impl DeviceView<'_> {
         actions
     }
 
-    /// Raises the experts whose rungs members have, and then the others.
+    /// Raises first the experts whose higher rungs are on members' disks, and then those that need the cloud.
     pub fn raise_experts(&self) -> Vec<Action> {
         let Some(excess) = self.may_raise().then(|| self.excess()).flatten() else { return Vec::new() };
         let (sources, may_use_cloud) = (Sources::of(&self.machine.around.facts), self.may_use_cloud());

@@ -15,15 +15,15 @@ pub struct Holding<'a> {
     pub experts: &'a HeldExperts,
     /// The model of its first engine, once that serves.
     pub serving: Option<ModelId>,
-    /// It runs all layers.
+    /// Whether the node runs all layers.
     pub is_whole: bool,
-    /// It has made an offer without the whole trunk.
+    /// Whether the node's offer says that the whole trunk does not fit.
     pub is_too_small: bool,
 }
 
 impl Holding<'_> {
-    /// The updates to propose, in order. The log refuses reports on an unloaded model, whose engines may be finishing
-    /// requests.
+    /// The updates to propose, in order. There are none for an unloaded model, even if its engines are still finishing
+    /// requests, because the log would refuse them.
     pub fn reports(self, state: &MeshState) -> Vec<Update> {
         let Self { node, stages, experts, serving, is_whole, is_too_small } = self;
         let is_open = |id: &ModelId| state.resident(*id).is_some() && state.members.contains_key(&node);
@@ -39,7 +39,7 @@ impl Holding<'_> {
     }
 }
 
-/// The stages to report, if the log lists others for `node` than those of `running` that it is still assigned.
+/// The stages in `running` that are still assigned to `node`, or `None` if the log already lists exactly those.
 pub(crate) fn stage_correction(
     deployment: &Deployment,
     node: NodeId,

@@ -1,8 +1,8 @@
 //! Adapts to changes in the model's share of the node while it serves, and returns memory beyond the new share.
 //!
-//! The engines stay if they can. On the CPU the KV pool shrinks, the trunk is swapped and the excess experts are paged
-//! from disk until the leader has planned with the new offer. A GPU and burn allocate once, so they stay only if what
-//! they have taken still fits. Otherwise the engines restart, and requests continue on the new ones.
+//! The engines are kept if possible. On the CPU, the KV pool shrinks, the trunk is swapped and the excess experts are
+//! paged from disk until the leader has planned with the new offer. GPU and burn engines cannot free memory, so they
+//! are kept only if their allocations still fit. Otherwise the engines restart, and requests continue on the new ones.
 
 use coel_model::budget::gpu::KV_TOKENS_MIN;
 use coel_model::serve::setup::ExecutorKind;
@@ -40,8 +40,8 @@ impl Machine {
         self.around.facts.state.members.keys().copied().filter(has_share)
     }
 
-    /// The allotment in the log. The last one stays while the model is not loaded, and while other models hold the
-    /// memory.
+    /// The allotment in the log. The previous allotment is returned instead while the model is not loaded, or while
+    /// other models still hold the memory for the new one.
     pub(super) fn leasable_allotment(&self) -> Option<Allotment> {
         let Surroundings { facts, leased_bytes, unleased_bytes, .. } = &self.around;
         let resident = facts.state.default.and_then(|id| facts.state.resident(id));
@@ -112,7 +112,7 @@ impl Machine {
     /// The budget and trunk with which the engine can continue within the survey's budget, if any.
     fn keep_engine(&self, engine: &EngineState, survey: &Survey) -> Option<(Budget, Precision)> {
         let EngineState { index, sizes, trunk, kv_tokens: pool, .. } = engine;
-        // Memory was divided for the offered trunk, which a ladder may not have reached yet.
+        // Memory was budgeted for the offered trunk precision, which a ladder may not have loaded yet.
         let target =
             self.offered.as_ref().and_then(|it| it.trunk).filter(|_| sizes.is_ladder() && engine.role == Role::Whole);
         let trunk = &target.map_or(*trunk, |target| target.max(*trunk));
@@ -126,14 +126,16 @@ impl Machine {
             let old = self.survey.as_ref()?;
             let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
             if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
-                // The pool cannot grow, and what it no longer reserves is promised to experts.
+                // Restart if the reservation changes and the pool cannot follow: it cannot grow, and the planner
+                // assigns any released part of it to experts.
                 let before = std::mem::replace(&mut reserved, sizes.kv_tokens(survey.kv_tokens));
                 if reserved != before && (reserved > *pool || before == *pool) {
                     return None;
                 }
             }
             if *pool > reserved {
-                // The leader does not count a grown pool, so it must leave room for whatever may be assigned.
+                // The leader does not count the part of a pool beyond its reservation, so the pool must leave memory
+                // for all experts that may be assigned.
                 bytes = bytes.max(fixed + sizes.experts_bytes(now.granted.experts.highest()));
             }
             let (mut host_bytes, experts) = (None, sizes.experts_bytes(Precision::Exact));
@@ -147,7 +149,7 @@ impl Machine {
         let Limits { kv_tokens, kv, memory_bytes, .. } = next.net();
         let paged = engine.held.values().max().map_or(0, |highest| sizes.paging_bytes_min(*highest));
         let least = paged.min(engine.bytes_of(&engine.held));
-        // A trunk that still fits stays for now. A smaller one is made from the files of the present one.
+        // Keep the current trunk if it still fits. Otherwise a lower precision is made from its files.
         let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + least <= memory_bytes;
         // A longer reserved context assumes the `best` trunk, so do not keep a larger one.
         let kept = if survey.kv_tokens > kv_tokens && survey.allotment == self.survey.as_ref()?.allotment {
@@ -177,8 +179,8 @@ impl Machine {
         }
     }
 
-    /// Stops the engines once the present requests have ended. Later ones are limited to the smallest KV pool, so that
-    /// they can continue on any engine.
+    /// Stops the engines once the running requests have ended. Requests that arrive meanwhile are limited to the
+    /// smallest KV pool, so that they can continue on any engine.
     pub(super) fn retire(&mut self, engines: &[EngineState]) {
         if engines.iter().any(|engine| engine.is_serving && engine.role != Role::NoLayers) {
             let (Limits { kv_tokens, vram_bytes, .. }, request) = (self.budget(0).granted, &self.setup.request);

@@ -1,8 +1,8 @@
 //! Decides from the log which layers each device of this node runs. Pure.
 //!
-//! A deployment without stages says that every node runs all layers, but it says so too before the leader has seen a
-//! joiner's offer. A joiner therefore waits for a plan that has considered that offer, so that it downloads only its
-//! own part.
+//! A deployment without stages means that every node runs all layers. But a deployment also has no stages before the
+//! leader has seen a joining node's offer. A joining node therefore waits for a plan that has considered its offer, so
+//! that it downloads only its own part.
 
 use std::fmt;
 use std::ops::Range;
@@ -16,16 +16,16 @@ use coel_store::{Deployment, ModelId, NodeId, Split, Stage};
 /// The layers that one device runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// All of them, in a deployment without stages. The node chooses the trunk's precision.
+    /// All layers, in a deployment without stages. The node chooses the trunk's precision.
     Whole,
     /// A stage. The leader chooses the trunk's precision.
     Stage(Range<usize>),
-    /// None. The first device still hosts experts.
+    /// No layers. The first device still hosts experts.
     NoLayers,
 }
 
 impl Role {
-    /// The role that runs `stage`, or no layers if the model does not have them.
+    /// The role that runs `stage`, or [`Role::NoLayers`] if the stage's layer range is invalid for the model.
     pub fn of(stage: &Stage, spec: &ModelSpec) -> Self {
         let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
         if !layers.is_empty() && layers.end <= spec.layers().len() { Self::Stage(layers) } else { Self::NoLayers }
@@ -71,7 +71,7 @@ pub(super) struct Situation<'a> {
     pub devices: usize,
     /// The first device and the disk hold the whole trunk.
     pub fits_whole: bool,
-    /// The first device has the whole role now.
+    /// The first device currently has [`Role::Whole`].
     pub is_whole: bool,
     /// No other node has a share of the model.
     pub is_only_host: bool,
@@ -98,7 +98,8 @@ impl Situation<'_> {
         roles
     }
 
-    /// Whether the node must run all layers and cannot, or is alone and can run none.
+    /// Whether the node cannot serve: it must run all layers but cannot hold them, or it is the only member and cannot
+    /// hold even one layer.
     pub fn cannot_serve(&self, fits_a_layer: bool) -> bool {
         let must_run_all = self.split == Split::Experts && !self.deployment.is_staged();
         !self.fits_whole && (must_run_all || (self.state.members.keys().eq([&self.node]) && !fits_a_layer))

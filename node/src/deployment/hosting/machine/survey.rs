@@ -1,6 +1,6 @@
-//! Settles the budget of each device and offers it to the mesh, before any weights are fetched.
+//! Determines the budget of each device (the *survey*) and offers it to the mesh, before any weights are fetched.
 //!
-//! Budgets and offers are the same in every role. Otherwise each deployment would change the inputs of the next plan.
+//! Budgets and offers do not depend on the device's role. Otherwise each plan would change the inputs of the next.
 
 use std::collections::BTreeMap;
 
@@ -22,12 +22,13 @@ pub(super) struct Survey {
     /// The allotment that the budgets were computed for.
     pub allotment: Allotment,
     pub space_bytes: Option<u64>,
-    /// As selected, so never [`Device::Auto`].
+    /// The resolved devices, so never [`Device::Auto`].
     pub devices: Vec<Device>,
     pub budgets: Vec<Budget>,
     /// The precision at which the first device would hold the whole trunk, or why it cannot.
     pub whole: Result<Precision, String>,
-    /// The KV pool that it would reserve beside that trunk, and the floor that this was chosen for.
+    /// The KV pool that the first device would reserve beside that trunk, and the minimum context that it was computed
+    /// for.
     pub kv_tokens: usize,
     pub context_floor: usize,
     /// The first benchmark of each device.
@@ -103,7 +104,7 @@ impl Machine {
         }
     }
 
-    /// The memory of a GPU, with what the model has taken there counted as free.
+    /// The memory of a GPU, counting this model's own allocations as free.
     fn usable(&self, index: u8, mut gpu: GpuMemory, engines: &[EngineState]) -> GpuMemory {
         let taken = engines.iter().find(|engine| engine.index == index).map_or(0, |engine| match self.budget(index) {
             Budget { granted: Limits { vram_bytes: Some(vram), offload_bytes: Some(_), .. }, .. } => vram,
@@ -185,8 +186,8 @@ impl Machine {
         })
     }
 
-    /// For burn: the budget for the longest context that stays reserved once its scratch memory is counted, or else
-    /// `budget`. `with` builds the budget for a context length.
+    /// For burn, whose scratch memory grows with the context: the budget for the longest context that can still be
+    /// reserved after subtracting that scratch memory, or else `budget`. `with` builds the budget for a context length.
     fn with_reserved_scratch(&self, budget: Budget, with: impl Fn(usize) -> Budget) -> Budget {
         let reserved = |beside: &Budget| {
             let limits = Limits { kv_tokens: budget.granted.kv_tokens, ..beside.net() };
@@ -212,8 +213,8 @@ impl Machine {
             0 => explain(short),
             bytes => format!("{}. Another {} of {flag} is set aside for scratch memory", explain(short), Size(bytes)),
         })?;
-        // The kept placement was planned beside the last trunk. Other models may have taken the disk space for it
-        // since.
+        // Prefer the previous load's trunk precision, because the retained placement was planned for it. Do not if
+        // other models may have taken its disk space since.
         let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
             *shares == self.allotment.shares
                 && kv_tokens == limits.kv_tokens
@@ -225,7 +226,7 @@ impl Machine {
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
-        // An engine that serves has its weights, however full the disk has become.
+        // A serving engine already has its weights, so free disk space no longer matters.
         let is_served = engines.iter().any(|engine| engine.is_serving && engine.role == Role::Whole);
         if let Some(bytes) = self.around.space_bytes.filter(|_| !is_served) {
             sizes.check_space(bytes, &limits, trunk, self.split())?;
@@ -233,7 +234,7 @@ impl Machine {
         Ok(trunk)
     }
 
-    /// Publishes the survey, unless that has been done.
+    /// Publishes the survey as this node's offer, unless it is already published.
     pub(super) fn offer(&mut self, model: &ModelFacts) {
         let Some(survey) = self.survey.as_mut().filter(|survey| !survey.is_offered) else { return };
         if let Err(why) = &survey.whole {
@@ -286,7 +287,8 @@ impl Machine {
             granted: Limits { kv_tokens: survey.kv_tokens, ..granted },
             memory_bytes: survey.memory_bytes(model),
             trunk: survey.whole.clone().ok(),
-            // A disk budget has no room for a second trunk, and a GPU's memory is divided once.
+            // The trunk cannot be swapped under a disk limit, which has no space for a second trunk, or on a GPU, whose
+            // memory is partitioned once.
             is_trunk_fixed: is_gpu(survey.devices[0]) || self.disk_bytes(model).or(survey.space_bytes).is_some(),
             stages,
         }))

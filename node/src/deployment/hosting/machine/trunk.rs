@@ -1,4 +1,4 @@
-//! Chooses the trunk's precision: the one that the mesh's memory calls for, as far as it can be obtained.
+//! Chooses the trunk's precision: the one that suits the mesh's memory, limited to what can be fetched.
 //!
 //! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap
 //! once the assigned experts fit beside it. A stage takes its precision from the log instead of offering one.
@@ -34,7 +34,8 @@ impl Machine {
         best.filter(|best| *best >= sizes.trunk_bounds(&self.setup.request.limits).lowest())
     }
 
-    /// The best trunk for `role` that the cloud or the members other than `absent` have. A ladder's is not limited.
+    /// The best trunk precision for `role` that the cloud or the members other than `absent` have. For a ladder it is
+    /// always `Exact`, because the offered precision is only a target.
     pub(super) fn obtainable_trunk(&self, role: &Role, absent: &BTreeSet<NodeId>) -> Option<Precision> {
         let facts = &self.around.facts;
         let is_in_cloud = facts.state.registration(facts.model.as_ref()?.id)?.source.is_some();
@@ -56,8 +57,8 @@ impl Machine {
         sizes.is_ladder().then(|| self.sources().first_trunk(&role.layers(sizes.spec()), target))
     }
 
-    /// Whether passes keep failing, as they do when the machine is offline. A trunk from the members is then better
-    /// than waiting for the cloud.
+    /// Whether passes keep failing, as they do without internet access. A trunk from the members is then better than
+    /// waiting for the cloud.
     fn keeps_failing(&self) -> bool {
         self.failures.0 >= super::FAILURES_MAX
     }
@@ -92,8 +93,9 @@ impl DeviceView<'_> {
         offer.into_iter().chain([Action::LoadTrunk(self.index, trunk)]).collect()
     }
 
-    /// Unless the device runs all layers, the trunk is only offered, so that the leader can compare both ways to split
-    /// the model.
+    /// Offers the trunk precision that suits the mesh, if it differs from the offered one in `direction`. A device that
+    /// does not run all layers fetches nothing. It only updates the offer, so that the leader can compare both ways to
+    /// split the model.
     pub fn reconsider_trunk(&self, direction: Ordering) -> Option<Vec<Action>> {
         let (machine, Surroundings { facts, .. }) = (self.machine, &self.machine.around);
         let Offering { trunk, is_trunk_fixed, granted, .. } = *machine.offered.as_ref()?;
@@ -128,7 +130,8 @@ impl DeviceView<'_> {
         }
     }
 
-    /// Whether a larger trunk fits beside the experts, now and as assigned. If not, a later placement makes room.
+    /// Whether a larger trunk fits beside both the held and the assigned experts. If not, a later placement frees the
+    /// memory.
     pub fn has_room_for(&self, trunk: Precision) -> bool {
         let (EngineState { sizes, ledger, cache_bytes, .. }, limits) = (self.engine, &self.allowed());
         *cache_bytes == 0

@@ -16,7 +16,7 @@ pub(super) struct Assigned {
     pub bytes: u64,
     /// It is in memory now, outside the disk cache.
     pub is_resident: bool,
-    /// No other live node is assigned it.
+    /// It is assigned to no other live node.
     pub is_sole: bool,
     pub popularity: u32,
 }
@@ -40,8 +40,8 @@ pub(super) fn to_page(mut experts: Vec<Assigned>, room: u64, cache_bytes: u64) -
     victims.map(|expert| expert.expert).collect()
 }
 
-/// Whether to empty the KV pool to free the prefix cache, where the memory limit leaves room for `allowed_pages`.
-/// Running requests are recomputed afterwards, so they must be small beside what is freed.
+/// Whether to empty the KV pool to free the prefix cache. `allowed_pages` is the pool size that the memory limit
+/// allows. Running requests are recomputed afterwards, so their pages must be few compared with the cached ones.
 pub(super) fn flushes_prefix_cache(pool: &Activity, allowed_pages: usize, critical: bool) -> bool {
     let tolerated = if critical { allowed_pages / 8 } else { allowed_pages };
     pool.pages_cached > 2 * pool.pages_used && pool.pages_cached + pool.pages_used > tolerated

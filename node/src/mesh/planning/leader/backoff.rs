@@ -1,7 +1,7 @@
 //! Backs off a planner whose inputs are unchanged, since each run wakes another thread. No I/O.
 //!
-//! The planner's timers start at a change, so a pause proportional to the time since then delays each by a bounded
-//! fraction.
+//! The pause is proportional to the time since the inputs last changed. The planner's timers start at such a change, so
+//! each fires late by at most a fixed fraction of its duration.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ impl Backoff {
             self.0 = Some(Planned { facts: facts.clone(), first: now, last: now });
             return true;
         };
-        // Requests may be waiting for an absent member to be replaced.
+        // Poll more often while a member is down, because requests may be waiting for it to be replaced.
         let fraction = if facts.down().is_empty() { 4 } else { 16 };
         let is_due = now - *last >= PAUSE_MAX.min((*last - *first) / fraction);
         if is_due {
@@ -36,7 +36,7 @@ impl Backoff {
     }
 }
 
-/// Whether they differ at most in the values of measurements, which always drift.
+/// Whether two sets of inputs differ only in the values of measurements, which always drift.
 fn are_alike(one: &PlanFacts, other: &PlanFacts) -> bool {
     (Arc::ptr_eq(&one.state, &other.state) || one.state == other.state)
         && one.has_same_offers(other)
