@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explicit_priority_has_no_foreground() {
+    fn default_waiters_treat_nothing_as_foreground() {
         let node = Waiters::default();
         let _waiter = node.wait_for(Need::Training);
         assert!(!node.foreground(Need::Training).is_active());

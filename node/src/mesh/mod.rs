@@ -98,7 +98,7 @@ mod tests {
     use super::{Duration, NodeLabels, ProposalError, ProposeError, Quorum};
 
     #[test]
-    fn a_failed_proposal_names_machines() {
+    fn a_failed_proposal_names_the_voters() {
         let nodes = [NodeId(1), NodeId(2)];
         let labels = NodeLabels::new([(nodes[0], "desk"), (nodes[1], "attic")]);
         for (up, expected) in [(1, "attic cannot be reached"), (2, "desk, attic did not agree")] {

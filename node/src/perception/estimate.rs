@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_limit_counts() {
+    fn the_tightest_memory_limit_applies() {
         let readings = memories(&[(64 * GIB, 8 * GIB), (4000 * MIB, 3300 * MIB), (8 * GIB, 4 * GIB)]);
         assert_eq!(memory(&readings, 2000 * MIB, 500 * MIB), (50, false));
     }
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn gpu_memory_counts_including_what_the_allocator_keeps() {
+    fn gpu_memory_kept_by_the_allocator_counts_as_own() {
         let mut estimator = Estimator::default();
         let mut settled = |used_mib: u64, ledger_mib: u64| {
             let readings = Readings { gpu: Some(Memory::new(8000 * MIB, used_mib * MIB)), ..Readings::default() };
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn saturation_and_its_end_show_after_three_samples_and_moderate_load_within_eleven() {
+    fn compute_byte_follows_large_changes_quickly_and_small_ones_slowly() {
         let load =
             |others| (0..100).map(move |at| vec![Cpu::new(4.0, if (20..60).contains(&at) { others } else { 0.1 })]);
         assert_eq!(compute_changes(4, load(4.0)), [(22, 0), (62, 255)]);
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_use_changes_nothing_and_steady_load_settles() {
+    fn compute_byte_ignores_light_use_and_settles_under_steady_load() {
         let mut rng = StdRng::seed_from_u64(1);
         let desktop =
             (0..9000).map(|at| vec![Cpu::new(8.0, if at % 25 < 2 { 8.0 } else { rng.random_range(0.0..1.2) })]);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_of_several_gpus_counts() {
+    fn the_fullest_of_several_gpus_sets_the_memory_byte() {
         let gpu = |used_bytes| Gpu { memory: Some(Memory::new(8000, used_bytes)), budget_bytes: 4000, bytes: 1000 };
         let memory = |gpus: &[Gpu]| {
             let usage = Usage { gpu_budget_bytes: 4000 * gpus.len() as u64, ..Usage::new(0, 0, 1) };

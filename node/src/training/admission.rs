@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn another_run_is_refused_while_one_trains_and_waits_while_it_ends() {
+    fn a_second_run_is_refused_during_training_and_can_retry_during_cleanup() {
         let runs = Runs::default();
         let stages = [runs.admit(1, 2, "desk").unwrap(), runs.admit(1, 2, "desk").unwrap()];
         assert!(runs.admit(1, 2, "desk").is_err(), "a third stage would exceed the node's memory");

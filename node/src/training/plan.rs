@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_follow_what_nodes_hold_unless_a_disk_is_too_small() {
+    fn layers_are_divided_by_stored_bytes_unless_a_disk_is_too_small() {
         assert_eq!(check(&[(8, 99), (4, 99)]), [(1, 0..4), (2, 4..6)]);
         assert_eq!(check(&[(8, 5), (4, 99)]), [(1, 0..1), (2, 1..6)]);
         assert_eq!(check(&[(8, 99), (4, 0)]), [(1, 0..6)]);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_the_end_of_the_model_that_they_hold() {
+    fn nodes_get_the_layers_that_they_already_store() {
         let disk = |missing: [u64; 4]| Capacity { missing_bytes: missing.into(), held_bytes: 20, free_bytes: 99 };
         let nodes = [(NodeId(1), disk([9, 9, 1, 1])), (NodeId(2), disk([1, 1, 9, 9]))];
         assert_eq!(divide(&nodes, 4), [(NodeId(2), 0..2), (NodeId(1), 2..4)]);

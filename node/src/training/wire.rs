@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_any_length_survive_the_socket() {
+    fn messages_of_any_length_round_trip_through_the_socket_encoding() {
         for length in [0, 1, CHUNK_BYTES, 2 * CHUNK_BYTES + 1] {
             let message: Vec<u8> = (0..length).map(|index| (index % 251) as u8).collect();
             let (mut assembler, mut whole) = (Assembler::new(length), Vec::new());

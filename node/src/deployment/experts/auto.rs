@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_counts_as_slow_for_fusion_from_one_prompt_to_the_next() {
+    fn each_prefill_updates_whether_a_link_is_slow() {
         let mut times = CallTimes::default();
         let is_slow = [5e9, 12.5e6, 1.25e6, 5e9].map(|bytes_s| {
             answer(&mut times, WirePrecision::BALANCED, bytes_s, 1e-3);

@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_serves_all_it_can() {
+    fn experts_are_grouped_on_a_host_that_is_needed_anyway() {
         let mut world = world(&[(0, &[2]), (1, &[2, 3]), (2, &[2, 3])]);
         world.pace(2, Duration::from_micros(10));
         assert_eq!(world.hosts(&[&[0, 1, 2]]), [(2, vec![(0, 0), (1, 0), (2, 0)])]);
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_cool_down_are_asked_last() {
+    fn hosts_in_cooldown_are_chosen_last() {
         let mut world = world(&[(0, &[2, 3]), (1, &[2])]);
         world.hosts.failed(NodeId(2), world.now);
         assert_eq!(world.hosts(&[&[0]]), [(3, vec![(0, 0)])]);
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_contacted_host_is_left_only_for_one_that_is_clearly_faster() {
+    fn a_contacted_host_is_preferred_unless_another_is_clearly_faster() {
         let mut world = world(&[(0, &[2, 3])]);
         world.contacted = nodes([2]);
         world.pace(2, Duration::from_millis(5));
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_host_is_avoided_before_any_call_is_late_and_the_idle_ones_share() {
+    fn gossiped_load_spreads_calls_over_the_idle_hosts() {
         let mut world = world(&[(0, &[2, 3, 4, 5])]);
         world.contacted = nodes([2]);
         world.hosts.gossiped(NodeId(2), 0);
@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_precision_is_asked_before_an_exact_host_that_is_overloaded_or_cools_down() {
+    fn lower_precision_is_preferred_to_an_overloaded_or_failed_exact_host() {
         let mut world = world(&[]);
         world.hold(0, 2, Precision::Q8);
         world.hold(0, 3, Precision::Exact);

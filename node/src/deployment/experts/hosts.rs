@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn load_counts_before_anything_was_measured() {
+    fn rows_in_flight_raise_the_estimate_of_an_unmeasured_host() {
         let mut hosts = HostTable::default();
         let idle = hosts.estimate(HOST, None, 2);
         assert_eq!(idle, ROUND_TRIP_PRIOR + Duration::from_secs_f64(2.0 * ROW_SECONDS_PRIOR));

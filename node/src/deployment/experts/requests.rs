@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_keep_requests_apart_and_need_several_rows_of_one() {
+    fn difference_coding_keeps_request_boundaries_and_needs_a_multi_row_request() {
         let whole = CallRequests::new([(2, None), (3, None)], false);
         assert_eq!(whole.part(&[1, 2, 4], true), CallRequests::new([(1, None), (2, None)], true));
         assert!(whole.part(&[1, 2], true).is_plain());

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn another_host_ends_the_wait_too() {
+    fn a_new_ready_replica_ends_the_wait() {
         let (mut waits, start) = (ExpertWait::default(), Instant::now());
         let mut mesh = replicas(&[2, 4]);
         waits.step(&mesh, start);
@@ -158,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_history_waits_longer_than_allowed_or_asks_too_often(
+        fn waits_respect_the_timeout_and_the_retry_delay(
             looks in proptest::collection::vec((0u64..5000, any::<bool>(), any::<bool>()), 1..200),
         ) {
             let (mut waits, start) = (ExpertWait::default(), Instant::now());

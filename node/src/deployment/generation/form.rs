@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_json_schema_allows_calls_beside_it() {
+    fn only_a_json_schema_allows_tool_calls_as_an_alternative() {
         let calls_beside = |form: Option<Form>| {
             let tools = vec![json!({"function": {"name": "f"}})];
             let request = GenerateRequest {

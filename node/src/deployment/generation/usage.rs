@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn burn_at_home_or_at_a_host_is_not_batch_invariant() {
+    fn local_or_remote_burn_kernels_are_not_batch_invariant() {
         use Precision::{Exact, Q8};
         assert!(counted(&[Q8], &["cuda/exact and cpu-avx2/q4"], Exact).is_batch_invariant());
         assert!(!counted(&[Exact], &["cpu-avx2/exact", "burn-cpu/q4"], Exact).is_batch_invariant());
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn stages_of_this_nodes_class_are_named_only_until_that_class_is_known() {
+    fn own_kernel_class_is_removed_from_other_classes_once_known() {
         let (mut usage, classes) = (Usage::default(), ["cpu-avx2/exact", "cuda/q4"].map(String::from));
         add_classes(&mut usage, classes.clone(), None);
         assert_eq!(usage.other_classes, classes);

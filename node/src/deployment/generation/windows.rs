@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kept_rows_have_their_own_remote_pairs() {
+    fn only_the_pairs_of_accepted_rows_are_counted() {
         let pairs = Pairs { local: 6, remote: 6, by_row: Some(vec![0, 0, 2]) };
         assert_eq!([1, 2, 3].map(|kept| pairs.share(kept, 3)), [(0, 4), (4, 4), (6, 6)]);
         assert_eq!(Pairs { by_row: None, ..pairs }.share(1, 3), (2, 2));

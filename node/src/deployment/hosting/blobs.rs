@@ -391,7 +391,7 @@ mod tests {
     use coel_transfer::sources::Likelihood;
 
     #[test]
-    fn only_an_upgrade_waits_for_an_unresponsive_holder_instead_of_reading_the_cloud() {
+    fn only_a_precision_upgrade_waits_for_an_unresponsive_peer() {
         let awaits = |fault, likelihood, priority| {
             let peer = BlobSource { source: Source::Peer(PeerId::random()), name: "desk".into(), likelihood };
             let tried = vec![("desk".into(), fault)];

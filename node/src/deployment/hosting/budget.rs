@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_keep_their_meaning_within_the_free_memory() {
+    fn vram_and_memory_flags_are_capped_by_free_gpu_memory() {
         let on = |free: u64, vram: Option<u64>, memory: Option<u64>| {
             let request = request(vram.map(|mib| mib * MIB), memory.map(|mib| mib * MIB));
             mib(request.limits_on(Some(card(free * MIB))))
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_default_kv_cache_is_shortened_before_the_gpu_is_given_up() {
+    fn a_default_kv_cache_is_shortened_before_falling_back_to_the_cpu() {
         let (sizes, default) = (sizes(), request(None, None));
         let needs = |tokens| OVERHEAD + sizes.fixed_bytes(tokens, Precision::Q4);
         let on = |free, request: Request| {
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_a_fraction_of_each_memory_however_much_other_models_have_taken() {
+    fn a_share_is_a_fixed_fraction_of_gpu_and_host_memory() {
         let quarter = |request: Request, at_start: Option<u64>, now: Option<u64>| {
             let [at_start, now] = [at_start, now].map(|free| free.map(|mib| card(mib * MIB)));
             let device = request.limits_on(at_start);
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_only_ever_lowered() {
+    fn lowering_a_budget_never_raises_it() {
         let budget = Budget { granted: request(Some(400 * MIB), None).limits, scratch_bytes: OVERHEAD };
         let lowered = budget.lowered_to(100 * MIB, 8192).net();
         assert_eq!((mib(lowered), lowered.kv_tokens), ((100, Some(100), None), 8192));

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarting_node_leaves_awaited_experts_to_one_that_has_everything() {
+    fn a_restarting_node_discards_needed_experts_only_if_a_peer_has_the_whole_model() {
         static NOTHING: HeldExperts = HeldExperts::new();
         let goes = |complete| {
             check(|view| (view.held, view.complete) = (&NOTHING, complete), u64::MAX).contains(&"0.2 base".into())
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn experts_of_a_pending_layout_stay() {
+    fn experts_of_a_pending_layout_are_kept() {
         let host = |node, precision| BTreeMap::from([(NodeId(node), precision)]);
         let next = [("0.1", host(1, Precision::Q4)), ("0.3", host(2, Precision::Q4))];
         let next = next.map(|(name, hosts)| (name.parse().unwrap(), hosts));

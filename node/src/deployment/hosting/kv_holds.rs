@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shrink_waits_for_long_requests_only_and_new_ones_cannot_delay_it() {
+    fn shrinking_a_pool_waits_only_for_existing_long_requests() {
         let holds = KvHolds::default();
         let (long, short) = (holds.hold(), holds.hold());
         short.set(100);

@@ -531,7 +531,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expert_on_disk_is_held_until_it_is_dropped_and_one_in_memory_is_not_paged() {
+    fn held_and_paged_sets_follow_loads_and_drops() {
         let loaded = Loaded::default();
         let (one, two) = (ExpertId::new(0, 1), ExpertId::new(0, 2));
         loaded.add_paged(one, Precision::Q4);

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_read_before_it_is_written_and_written_rarely() {
+    fn the_predictor_file_is_loaded_first_and_saves_are_rate_limited() {
         let now = Instant::now();
         assert_eq!(Stored::default().action(5000, now), Some(Action::Load));
         let stored = Stored { tokens: Some(1000), saved_at: None };

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn only_time_without_progress_counts() {
+    fn only_time_without_progress_counts_towards_the_timeout() {
         let loading = || ServiceError::NotReady("loading".into());
         assert_eq!(fails_at(|s| Observed { progress: s / 20, is_troubled: true, ..seen() }), None);
         assert_eq!(fails_at(|_| Observed { is_behind_requests: true, ..seen() }), None);

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_invite_says_so() {
+    fn a_truncated_invite_is_reported_as_incomplete() {
         let line = invite().to_string();
         for end in PREFIX.len()..line.len() {
             let error = line[..end].parse::<Invite>().unwrap_err().to_string();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_does_not_reach_a_log_file() {
+    fn debug_output_omits_the_token() {
         let invite = invite();
         assert!(!format!("{invite:?}").contains(&format!("{:?}", invite.token)));
     }

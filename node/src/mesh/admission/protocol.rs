@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_refusal_means_that_a_node_is_unknown() {
+    fn only_the_no_record_refusal_means_that_a_node_is_unknown() {
         let refused =
             |reason: &str| Membership::from_reply(&Message::Refused { reason: reason.into(), for_now: false });
         assert_eq!([NO_RECORD, "expected Hello", "timed out"].map(refused), [Some(Membership::Unknown), None, None]);

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_bounded_alike_by_sender_and_receiver() {
+    fn limiting_steps_bounds_their_size_and_is_idempotent() {
         let long = "é".repeat(10_000);
         let sent = shown(vec![step(Purpose::Import(long.clone()), &long); 100]);
         assert!(sent.len() == STEPS_MAX && format!("{:?}", sent[0]).len() < 1000, "{:?}", sent[0]);

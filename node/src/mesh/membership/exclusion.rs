@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_skips_only_members_that_are_off() {
+    fn a_leader_skips_only_unreachable_members() {
         let start = Instant::now();
         let now = start + 3 * PERIOD;
         let off = PeerView {

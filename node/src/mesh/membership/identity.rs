@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_named() {
+    fn the_error_for_a_missing_folder_names_the_path() {
         let error = load_or_create(Path::new("/nonexistent/identity")).expect_err("no folder");
         assert!(error.to_string().contains("/nonexistent/identity"), "{error}");
     }

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_left_stays_admitted_while_it_votes_and_a_vouched_peer_until_the_log_knows_it() {
+    fn removed_voters_and_vouched_peers_are_admitted_temporarily() {
         let [one, two, stranger] = [PeerId::random(), PeerId::random(), PeerId::random()];
         let member =
             |peer| Member { peer: ids::peer_key(peer), name: String::new(), addresses: vec![], ..Member::default() };

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_verdict_needs_a_majority() {
+    fn orphan_detection_needs_a_majority_of_voters() {
         let (unknown, known) = (Some(Membership::Unknown), Some(Membership::Undisputed));
         let verdicts = |replies: &[_]| [false, true].map(|has_diverged| is_orphan(replies, has_diverged));
         assert_eq!(verdicts(&[unknown, unknown, known]), [true, true]);

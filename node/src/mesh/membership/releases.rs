@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn identify_tells_older_and_newer_releases_from_this_one() {
+    fn identify_messages_reveal_older_and_newer_releases() {
         assert_eq!(identified(&agent(), &[]), None);
         assert_eq!(identified(&format!("coel/9.0.0; {}", formats::spoken()), &[]), None, "only versions count");
         assert_eq!(identified("coel/0.1.0", &[GOSSIP_PROTOCOL]), None, "its gossip has its versions");

@@ -405,7 +405,7 @@ fn rounded_sums_do_not_depend_on_the_split_among_hosts() {
 }
 
 #[test]
-fn auto_learns_which_link_is_slow_and_rounds_on_that_one_alone() {
+fn auto_rounds_rows_only_on_the_slow_link() {
     let (fast, slow) = (NodeId(2), NodeId(3));
     let mut home = home(&[&[0, 1]], &[(0, &[2]), (1, &[3])]);
     let mut formats = Vec::new();
@@ -445,7 +445,7 @@ fn an_exact_replica_is_asked_first_and_a_lower_one_when_it_fails() {
 }
 
 #[test]
-fn where_no_replica_is_live_the_call_fails_at_once_and_names_the_holders() {
+fn a_call_without_live_replicas_fails_at_once_and_names_the_holders() {
     let mut home = home(&[&[0, 1, 2]], &[(0, &[2]), (1, &[9]), (2, &[])]);
     let (missing, failures) = missing(home.finishes(CallInput::Start));
     assert_eq!(missing.experts, [(expert(1), vec![NodeId(9)]), (expert(2), vec![])].into());
@@ -454,7 +454,7 @@ fn where_no_replica_is_live_the_call_fails_at_once_and_names_the_holders() {
 }
 
 #[test]
-fn experts_whose_hosts_are_away_or_not_ready_are_unavailable_and_not_missing() {
+fn experts_on_down_or_loading_hosts_are_unavailable_rather_than_missing() {
     let mut home = home(&[&[0, 1, 2]], &[(0, &[2]), (1, &[9]), (2, &[])]);
     home.replicas.loading.insert(2, [HOME, NodeId(3)].into());
     home.handle(home.mesh_changed());
@@ -517,7 +517,7 @@ fn a_retry_after_the_sole_host_recovers_gives_the_same_outputs() {
 }
 
 #[test]
-fn a_permanent_failure_is_not_waited_for() {
+fn a_permanent_host_failure_is_reported_as_missing_experts() {
     let refused = ReplyHeader::Refused("rows of 3 values".into());
     let for_good: [Outcome<'_>; 3] =
         [&|got| got.reply(&refused), &|got| got.not_held(9), &|got| got.reply(&ReplyHeader::NotHeld(vec![]))];
@@ -637,7 +637,7 @@ fn a_fault_of_this_nodes_engine_ends_the_call() {
 }
 
 #[test]
-fn a_cancelled_call_ends_and_nothing_is_in_flight() {
+fn cancelling_a_call_ends_it_and_clears_its_rows_in_flight() {
     let mut home = home(&[&[0, 1]], &[(0, &[2]), (1, &[3])]);
     let [two, three] = home.asked(CallInput::Start).try_into().expect("two hosts");
     assert_eq!(home.hosts.rows_in_flight(NodeId(3)), 1);

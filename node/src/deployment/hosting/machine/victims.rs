@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_choice_fits_is_minimal_and_is_stable(
+        fn the_paged_set_is_sufficient_minimal_and_stable(
             experts in proptest::collection::vec((1u64..20, any::<bool>(), any::<bool>(), 0u32..5), 0..40),
             room in 0u64..500,
             cache in 1u64..60,
