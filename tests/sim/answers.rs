@@ -49,7 +49,7 @@ fn output(expert: ExpertId, row: f32) -> f32 {
     (hash(&[expert.layer.into(), expert.index.into(), row.to_bits()]) & 0xffff) as f32
 }
 
-/// The experts of a row, ascending.
+/// The experts that a row is routed to, ascending.
 fn routes(layer: u16, row: f32) -> Vec<u16> {
     let first = (hash(&[layer.into(), row.to_bits()]) % u32::from(EXPERTS)) as u16;
     let mut experts: Vec<u16> = (0..EXPERTS_PER_TOKEN).map(|nth| (first + nth) % EXPERTS).collect();
@@ -85,7 +85,8 @@ pub struct Home {
 }
 
 impl Home {
-    /// Completes a prompt. Tokens that differ from the reference are a violation; an error is not.
+    /// Generates the completion of a prompt. Tokens that differ from the reference are a violation; a failed request is
+    /// not.
     pub async fn answer(self, prompt: u32) {
         let hosts = Arc::new(Mutex::new(HostTable::default()));
         let (mut row, mut tokens, mut waits) = (prompt as f32, Vec::new(), ExpertWait::default());

@@ -216,8 +216,9 @@ impl Checker {
         self.with(|seen| seen.acknowledged.values().map(BTreeSet::len).sum())
     }
 
-    /// The final durability check: `state` must have every command that its mesh acknowledged. Former meshes are
-    /// exempt, because recovery knowingly discards their invites and the entries that the survivor lacked.
+    /// The final durability check: `state` must have every command that its mesh acknowledged. Commands from before a
+    /// recovery are exempt, because recovery deliberately discards the invites and any entries that the survivor
+    /// lacked.
     pub fn check_durability(&self, state: &State) {
         if self.forks(state.mesh) {
             return;

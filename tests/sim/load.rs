@@ -15,16 +15,16 @@ use crate::world::World;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Use {
     cores: f64,
-    /// In multiples of the budget. The node itself uses 0.8, and tries to keep 0.1 free.
+    /// Memory use in multiples of the budget. The node itself uses 0.8, and tries to keep 0.1 free.
     memory: f64,
 }
 
 pub type Outside = Arc<Mutex<Use>>;
 
 const IDLE: Use = Use { cores: 0.0, memory: 0.0 };
-/// The node can keep what it holds, but not its whole budget.
+/// A load that leaves the node its current memory use, but not its whole budget.
 const HEAVY: Use = Use { cores: 1.0, memory: 1.08 };
-/// Memory runs out.
+/// A load that exhausts the machine's memory.
 const EXHAUSTING: Use = Use { cores: 0.0, memory: 1.2 };
 const LAPTOP: usize = 1;
 

@@ -129,8 +129,8 @@ fn caught(faults: Faults, first: u64, says: &str) {
 
 #[test]
 fn an_unsynced_vote_is_caught() {
-    // Before the node can vote again, its peers report the term in which it voted, so the lost vote looks like a
-    // rollback.
+    // Before the node can vote again, its peers report the term in which it voted. The lost vote is therefore detected
+    // as a rollback, not as a double vote.
     caught(Faults { unsynced_vote: true, ..Faults::default() }, 3, "no disk was rolled back");
 }
 

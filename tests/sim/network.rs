@@ -61,7 +61,8 @@ pub struct Port {
     pub log: Arc<Mutex<Option<Log>>>,
     /// The experts that it holds.
     pub held: Arc<Mutex<Held>>,
-    /// Closed once gossip has found no other process with this identity. Unlike a `watch`, it wakes waiters in order.
+    /// Closed once gossip has confirmed that no other process has this identity. A semaphore wakes waiters in order,
+    /// unlike a `watch`.
     pub confirmed: Arc<Semaphore>,
 }
 
@@ -399,7 +400,7 @@ impl Transport for LogTransport {
                 refusals.fetch_add(1, Ordering::Relaxed);
             }
             match (answer, lies) {
-                // Even a refusal from this node's own log counts as a response.
+                // Planted bug: answer from this node's own log. Even a refusal makes the peer look alive.
                 (Err(why), Some(own)) => {
                     let log = own.log.lock().unwrap().clone();
                     let log = log.ok_or(Unreachable(why))?;

@@ -84,7 +84,8 @@ pub struct Setup {
     pub disk: SimulatedDisk,
     /// The number of exact experts that fit its memory.
     pub room: u64,
-    /// The data folder's state outside the log: the membership marker and the welcome.
+    /// The data folder's state outside the log: the membership marker, and the member list from the join's welcome
+    /// message.
     pub folder: Arc<Mutex<Folder>>,
     pub clock: WallClock,
     pub ended: Endings,
@@ -306,13 +307,13 @@ async fn admission(
     };
     let nonce = setup.network.ask(&node.port, via, greet).await?;
     let handshake = Handshake { mesh, joiner: setup.identity.peer_id(), host: via, nonce };
-    // The joiner has no log of this mesh. If it was admitted before, it never learned of that.
+    // The joiner has no log of this mesh, so it joins as a new member, even if an earlier admission never reached it.
     let me = Newcomer { name: setup.machine.0.to_string(), addresses: vec![], former: None, anew: true };
     let answer = handshake.prove(&token, me);
     setup.network.ask(&node.port, via, move |there| admit(there, handshake, answer, token).boxed()).await
 }
 
-/// The issuer's side.
+/// The invite issuer's side of the join handshake.
 async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, token: TokenHash) -> Option<Admitted> {
     let log = there.log.lock().unwrap().clone()?;
     let now_ms = there.clock.now_ms();
@@ -323,7 +324,7 @@ async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, to
     };
     match outcome {
         Ok(Outcome::Joined { node }) => Some((node, welcome(&log))),
-        // The operator requests another invite.
+        // Simulate the operator requesting another invite.
         Ok(Outcome::Refused(Refusal::ExpiredInvite { .. } | Refusal::UsedUpInvite)) => {
             let invite = Command::Invite { token, uses: 1, expires_at_ms: now_ms + INVITE_TTL_MS };
             let _ = log.propose(invite, PROPOSE_DEADLINE).await;
@@ -415,8 +416,8 @@ async fn stay(setup: Setup, node: Node, log: Log) {
     }
 }
 
-/// Stops a node that is no longer a member, once it has handed over its vote. This happens if it was removed, or if it
-/// left and was stopped before the handover.
+/// Stops a node that is no longer a member, once it has handed over its vote. This applies to a removed node, and to
+/// one that left but was stopped before the handover.
 async fn stop_if_removed(setup: Setup, node: Node, log: Log) {
     let (mut states, id, me) = (log.state(), log.node_id(), peer_key(setup.identity.peer_id()));
     let is_removed = |state: &Arc<State>| state.next_node_id > id.0 && state.node_of(&me).is_none();
@@ -550,7 +551,7 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
     }
 }
 
-/// Keeps gossip's members equal to the log's, and checks every state.
+/// Keeps gossip's member set equal to the log's, and checks every applied state.
 async fn follow_state(setup: Setup, node: Node, log: Log, members: Members) {
     let mut states = log.state();
     let me = peer_key(setup.identity.peer_id());

@@ -102,7 +102,7 @@ async fn leader_disk_restored(world: &mut World) {
     let behind = (leader + 1) % 3;
     world.back_up(leader);
     world.partition(&[behind], &[leader, (leader + 2) % 3], true);
-    // Briefly enough that no node is suspected.
+    // Keep the partition short enough that no node is suspected.
     for _ in 0..5 {
         world.write(leader);
         world.sleep(200).await;
@@ -128,7 +128,7 @@ fn ignoring_gossiped_log_progress_is_caught() {
 fn two_nodes_with_restored_disks_wait_for_the_third() {
     hold(30, async |world| {
         settled(world, 3).await;
-        // Until all three vote.
+        // Wait until all three are voters.
         world.sleep(10_000).await;
         world.back_up(0);
         world.back_up(1);

@@ -132,7 +132,7 @@ fn a_member_catches_up_from_a_large_snapshot() {
         world.kill(away);
         commit(world, leader, registration(LARGE_MODEL, "large")).await;
         assert!(matches!(commit(world, leader, placement(world, leader)).await, Outcome::Epoch(_)));
-        // More entries than the log keeps.
+        // Write more entries than the log retains, to force a snapshot transfer.
         for _ in 0..60 {
             world.write(leader);
             world.sleep(1000).await;

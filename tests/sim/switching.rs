@@ -1,4 +1,4 @@
-//! Two or three machines are shut down, sleep, crash and return, in every order and in the middle of a handover.
+//! Two or three machines shut down, sleep, crash and return, in every order and in the middle of a vote handover.
 //!
 //! The checker watches for a second leader in a term and for lost commands. In addition, a shutdown or a return must
 //! not lose the quorum, and the voter set must be restored once all machines are back. `COEL_SEED` varies the timing.
@@ -131,7 +131,7 @@ impl<'a> House<'a> {
         sets.all(|voters| voters.intersection(&on).count() >= majority(voters.len()))
     }
 
-    /// Whether every machine that is on can write, if there is one.
+    /// Whether every running machine can write; `None` if no machine is running.
     async fn has_quorum(&mut self) -> Option<bool> {
         let on = self.machines(Return);
         self.until("the logs open", |world| on.iter().all(|machine| world.log_of(*machine).is_some())).await;
@@ -261,7 +261,7 @@ fn every_order_of_switching_loses_nothing() {
     check_orders(1);
 }
 
-/// A handover, and the fault that interrupts it.
+/// A vote handover, and the fault that interrupts it.
 #[derive(Debug)]
 struct Interruption {
     machines: usize,
@@ -291,7 +291,8 @@ fn interruptions() -> Vec<Interruption> {
 fn check_interruptions(stride: usize) {
     let struck = Mutex::new(BTreeSet::new());
     check(&interruptions(), stride, async |world, case| {
-        // Cases are 1 ms apart, and every message and write takes at least that long, so the fault hits every state.
+        // Fault delays are 1 ms apart, and every message and write takes at least that long, so some case hits each
+        // intermediate state.
         let ms = Duration::from_millis;
         world.set_speeds(Link { delay: ms(1)..ms(2), bits_per_s: None }, ms(2)..ms(3));
         let mut house = House::new(world, case.machines).await;

@@ -52,7 +52,7 @@ pub struct Host {
     started: Duration,
     /// The start time by its own wall clock.
     started_ms: u64,
-    /// A previous process has run on it.
+    /// Whether a previous process has run on it.
     old: bool,
     /// Backups of the disk and the folder.
     images: Vec<Image>,
@@ -246,7 +246,7 @@ impl World {
         self.hosts[machine].node.as_ref().and_then(Node::log)
     }
 
-    /// Starts a joiner with an invite from `via`, if that can issue one. Does not wait for its admission.
+    /// Starts a joiner with an invite from `via`; `None` if `via` cannot issue one. Does not wait for the admission.
     pub async fn join(&mut self, via: usize) -> Option<usize> {
         let origin = self.invite(via).await?;
         let machine = self.add(Some(origin));
@@ -277,8 +277,8 @@ impl World {
         self.start(machine);
     }
 
-    /// Whether a machine is in the mesh, or about to enter it unaided. A removed node counts until it has handed over
-    /// its vote.
+    /// Whether a machine is in the mesh, or will enter it without an operator's help. A removed node counts until it
+    /// has handed over its vote.
     pub fn is_in(&self, machine: usize) -> bool {
         let host = &self.hosts[machine];
         let Some(log) = self.log_of(machine) else {

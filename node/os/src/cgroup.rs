@@ -17,7 +17,7 @@ pub fn memory_limit() -> Option<u64> {
 
 fn memory_limit_by(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let files = folders_by("memory", &read).into_iter().flat_map(|folder| LIMITS.map(|limit| folder.join(limit)));
-    // Without a limit the text is `max`, or more than any machine has.
+    // Without a limit, cgroup v2 reports `max` and v1 a very large number.
     files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
 }
 

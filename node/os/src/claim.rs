@@ -11,7 +11,8 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Takes the lock; `None` if it is already held. If the system cannot tell, the claim is granted.
+    /// Takes the lock, or returns `None` if it is already held. On any other error, the claim is granted without a
+    /// lock.
     pub fn new(name: &str) -> Option<Self> {
         #[cfg(target_os = "linux")]
         return Self::of(bind(name));

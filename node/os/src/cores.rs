@@ -13,7 +13,7 @@ pub fn physical_cores() -> usize {
 }
 
 fn machine_cores() -> Option<usize> {
-    // Each step waits for its slowest thread, so only the fastest kind of core counts.
+    // Each compute step waits for its slowest thread, so count only the performance cores.
     #[cfg(target_os = "macos")]
     if let Some(cores) = crate::macos::sysctl_number(c"hw.perflevel0.physicalcpu") {
         return Some(cores as usize);

@@ -38,7 +38,7 @@ fn folder_by(value: impl Fn(&str) -> Option<OsString>, variable: &str, below_hom
     absolute(value(variable)).or_else(|| Some(absolute(value(HOME))?.join(below_home)))
 }
 
-/// By the XDG rules, a path that is empty or relative counts as none.
+/// Ignores an empty or relative path, as the XDG specification requires.
 fn absolute(value: Option<OsString>) -> Option<PathBuf> {
     value.map(PathBuf::from).filter(|path| path.is_absolute())
 }

@@ -1,4 +1,4 @@
-//! Reads macOS's kernel variables.
+//! Reads `sysctl` variables on macOS.
 
 use std::{ffi::CStr, ptr};
 

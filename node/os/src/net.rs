@@ -1,4 +1,4 @@
-//! TCP options of Linux. Other systems keep their defaults.
+//! Linux-only TCP socket options. Other systems keep their defaults.
 
 use std::io;
 use std::time::Duration;

@@ -27,12 +27,12 @@ pub fn is_device(path: &Path) -> bool {
     path.starts_with("/dev") || HAS_DRIVES && path.as_os_str().as_encoded_bytes().starts_with(br"\\.\")
 }
 
-/// Whether it names standard input or output. On Windows, only `file::open` and `file::create` know these paths.
+/// Whether `path` names standard input or output. On Windows, only `file::open` and `file::create` accept these paths.
 pub fn is_standard_stream(path: &Path) -> bool {
     path == "/dev/stdin" || path == "/dev/stdout"
 }
 
-/// Whether a file name has a special meaning on this system, such as a device or a stream.
+/// Whether a file name has a special meaning on this system, such as a device or an NTFS alternate data stream.
 pub fn is_reserved(name: &str) -> bool {
     HAS_DRIVES && is_reserved_on_windows(name)
 }

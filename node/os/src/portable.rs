@@ -1,5 +1,5 @@
 //! Readings through `sysinfo`, for systems without `/proc`. They are compiled everywhere, so that tests on Linux can
-//! compare the two.
+//! compare them with `/proc`.
 
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

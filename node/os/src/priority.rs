@@ -18,7 +18,7 @@ pub fn lower_to(nice: i32) {
     }
 }
 
-/// Sets the priority on systems that let a thread raise it again, which Linux does not. Returns whether it changed.
+/// Sets the priority, except on Linux, where a thread cannot raise it again. Returns whether the priority changed.
 pub fn switch_to(nice: i32) -> bool {
     let has_changed = cfg!(not(target_os = "linux")) && nice != current() && set(nice).is_ok();
     if has_changed {
@@ -31,7 +31,7 @@ pub fn lower_by(steps: i32) {
     lower_to(current() + steps);
 }
 
-/// Wraps the body of a new thread so that it runs at the caller's priority. Only Linux does that by itself.
+/// Wraps the body of a new thread so that it runs at the caller's priority. Only Linux threads inherit it by default.
 pub fn inherited<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
     let nice = current();
     move || {

@@ -80,7 +80,7 @@ pub fn memory(id: u32) -> Option<Memory> {
 
 #[cfg(target_os = "macos")]
 pub fn memory(id: u32) -> Option<Memory> {
-    // SAFETY: all zeros are a valid value, and the structure is that of the flavor.
+    // SAFETY: all zeros are a valid value, and the structure matches the requested flavor.
     let usage = unsafe {
         let mut usage: libc::rusage_info_v4 = std::mem::zeroed();
         (libc::proc_pid_rusage(id.cast_signed(), libc::RUSAGE_INFO_V4, (&raw mut usage).cast()) == 0)
@@ -117,7 +117,7 @@ pub fn cpu_time(id: u32) -> Option<Duration> {
     if procfs::EXISTS { procfs::cpu_time(&procfs::read(format!("/proc/{id}/stat"))?) } else { portable::cpu_time(id) }
 }
 
-/// Returns free heap memory to the system. glibc keeps an arena per thread, and an arena keeps what finished work freed.
+/// Returns free heap memory to the system. glibc otherwise retains freed memory in its per-thread arenas.
 pub fn trim_heap() {
     // SAFETY: malloc_trim has no preconditions; it takes the locks it needs.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -126,14 +126,17 @@ pub fn trim_heap() {
     }
 }
 
-/// Bounds the free memory at the top of each thread's arena, which `trim_heap` cannot return, by a share of `budget_bytes`.
+/// Limits the free memory at the top of each thread's arena, which `trim_heap` cannot return, to a fraction of
+/// `budget_bytes`.
 ///
-/// glibc keeps up to 64 MiB there. A node with a large budget needs that, or each layer of a prefill faults its buffers in again.
+/// By default glibc keeps up to 64 MiB there. A node with a large budget keeps that default, since each layer of a
+/// prefill would otherwise page-fault its buffers in again.
 pub fn limit_free_heap(budget_bytes: u64) {
     const GLIBC_MAX: u64 = 64 << 20;
     let kept_bytes = (budget_bytes / 32).max(1 << 20);
     if kept_bytes < GLIBC_MAX {
-        // SAFETY: mallopt takes only numbers. Setting one threshold stops glibc from raising the other, so both are set.
+        // SAFETY: mallopt takes only numbers. Setting one threshold stops glibc from raising the other, so both are
+        // set.
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         unsafe {
             libc::mallopt(libc::M_TRIM_THRESHOLD, kept_bytes as libc::c_int);
@@ -142,16 +145,16 @@ pub fn limit_free_heap(budget_bytes: u64) {
     }
 }
 
-/// Files and connections that this process may have open.
+/// The limit on this process's open files and sockets.
 pub fn open_files_max() -> usize {
     #[cfg(unix)]
     return getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-    // Windows allows millions. Limits that are derived from this stay as on Linux.
+    // Windows allows millions. Report the value used on Linux, so that derived limits are the same.
     #[cfg(windows)]
     return OPEN_FILES_WANTED as usize;
 }
 
-/// Raises that limit if it can. Unix starts a process with a low one.
+/// Raises the soft limit on open files if possible, since the Unix default is low.
 pub fn raise_open_files() {
     #[cfg(unix)]
     {
@@ -168,8 +171,8 @@ pub fn raise_open_files() {
     }
 }
 
-/// With glibc, makes the process exit without the exit handlers that libraries have registered so far. The handler that is
-/// registered last runs first, and this one ends the process. Rust has flushed stdout by then.
+/// With glibc, skips the exit handlers that libraries have registered so far. Handlers run in reverse order of
+/// registration, so this registers one that calls `_exit`. Rust has flushed stdout by then.
 pub fn skip_exit_handlers() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {

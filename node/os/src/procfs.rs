@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-/// Whether this system has `/proc`. Elsewhere it is an ordinary path, and under Wine it would describe the host.
+/// Whether to read `/proc`. On other systems it is an ordinary path, and under Wine it would describe the Linux host.
 pub(crate) const EXISTS: bool = cfg!(target_os = "linux");
 
 pub(crate) fn read(path: impl AsRef<Path>) -> Option<String> {

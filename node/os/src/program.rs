@@ -1,4 +1,4 @@
-//! Finding an installed program, and handing this process over to it.
+//! Finds an installed program, and replaces this process with it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -13,7 +13,8 @@ pub fn find(name: &str) -> Option<PathBuf> {
     find_in(&std::env::var_os("PATH")?, name)
 }
 
-/// Relative folders are skipped, so that a file in the working directory never passes for an installed program.
+/// Searches a `PATH` value. Relative folders are skipped, so that a file in the working directory is never mistaken for
+/// an installed program.
 fn find_in(folders: &OsStr, name: &str) -> Option<PathBuf> {
     let folders = std::env::split_paths(folders).filter(|folder| folder.is_absolute());
     let mut paths = folders.flat_map(|folder| SUFFIXES.iter().map(move |end| folder.join(format!("{name}{end}"))));
@@ -27,17 +28,18 @@ fn is_executable(path: &Path) -> bool {
     path.is_file()
 }
 
-/// Replaces this process with the command, which gets its terminal and signals and decides its exit status. Returns only if the
-/// command cannot start.
+/// Replaces this process with the command, which gets its terminal and signals and decides its exit status. Returns
+/// only if the command cannot start.
 #[cfg(unix)]
 pub fn hand_over(command: &mut Command) -> io::Error {
     std::os::unix::process::CommandExt::exec(command)
 }
 
-/// Runs the command on this console, leaves Ctrl-C to it, and exits with its code. Returns only if the command cannot start.
+/// Runs the command on this console, leaves Ctrl-C to it, and exits with its code. Returns only if the command cannot
+/// start.
 #[cfg(windows)]
 pub fn hand_over(command: &mut Command) -> io::Error {
-    // A child would inherit the flag that ignores Ctrl-C, but not a handler.
+    // Ignore Ctrl-C with a handler, because the child would inherit the process-wide ignore flag.
     unsafe extern "system" fn ignore(_event: u32) -> i32 {
         1
     }

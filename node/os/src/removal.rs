@@ -19,7 +19,7 @@ fn is_in_use(_: &io::Error) -> bool {
     false
 }
 
-/// The files that wait for their deletion, by their former path.
+/// The files that were moved aside and await deletion, keyed by their former path.
 fn pending() -> MutexGuard<'static, BTreeMap<PathBuf, Vec<PathBuf>>> {
     static PENDING: Mutex<BTreeMap<PathBuf, Vec<PathBuf>>> = Mutex::new(BTreeMap::new());
     PENDING.lock().unwrap_or_else(PoisonError::into_inner)
@@ -35,7 +35,8 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Renames `from` over `to`, which must be reproducible: on Windows, a crash may leave it missing if it was in use.
+/// Renames `from` over `to`. The caller must be able to recreate `to`: on Windows, a crash may leave it missing if it
+/// was in use.
 pub fn rename_over(from: &Path, to: &Path) -> io::Result<()> {
     if cfg!(windows) && to.is_file() && from.is_file() {
         if fs::rename(from, to).is_ok() {

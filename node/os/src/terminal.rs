@@ -1,4 +1,4 @@
-//! The modes of the terminal or console.
+//! Saves, restores and sets up the mode of the terminal or console.
 
 /// The mode of the terminal on stdin, which is restored on drop.
 #[doc(hidden)]
@@ -9,7 +9,7 @@ impl TerminalMode {
         Self(system::mode(&std::io::stdin()))
     }
 
-    /// Leaves the terminal as it is.
+    /// Drops the guard without restoring the mode.
     pub fn dismiss(mut self) {
         self.0 = None;
     }
@@ -23,7 +23,7 @@ impl Drop for TerminalMode {
     }
 }
 
-/// Runs a program's `main` under the conditions that Unix provides: escape sequences work, and the stack has 8 MiB.
+/// Runs a program's `main` with Unix's defaults on every system: ANSI escape sequences work, and the stack has 8 MiB.
 pub fn run_main<T: Send>(main: impl FnOnce() -> T + Send) -> T {
     #[cfg(unix)]
     return main();

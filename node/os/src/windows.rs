@@ -28,7 +28,7 @@ pub(crate) fn has_code(error: &io::Error, codes: &[u32]) -> bool {
     error.raw_os_error().is_some_and(|code| codes.contains(&code.cast_unsigned()))
 }
 
-/// Whether the cause may be that the file is open or mapped.
+/// Whether the error may mean that the file is open or mapped.
 pub(crate) fn is_in_use(error: &io::Error) -> bool {
     has_code(error, &[ERROR_ACCESS_DENIED, ERROR_SHARING_VIOLATION, ERROR_USER_MAPPED_FILE])
 }
@@ -94,7 +94,8 @@ pub(crate) fn user_sid() -> io::Result<String> {
     }
 }
 
-/// A security descriptor that admits only this process's user. It inherits nothing, and a folder passes it on.
+/// A security descriptor that grants access only to this process's user. It ignores the parent's ACL, and a folder's
+/// children inherit it.
 pub(crate) struct OwnerOnly(PSECURITY_DESCRIPTOR);
 
 impl OwnerOnly {

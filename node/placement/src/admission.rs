@@ -7,8 +7,8 @@
 //! Invariants:
 //! - a drain is reported only when no request runs, and none starts afterwards unless the drain is cancelled;
 //! - hosting never stops under a running request, even if the log has unloaded the model without this node's report;
-//! - a request that waited for a load is served by it, however soon the next drain follows, unless that load cannot
-//!   finish.
+//! - a request that waited for a load is served by that load, even if a drain begins right after it. The exception is a
+//!   load that cannot finish.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub enum Residence {
 }
 
 impl Residence {
-    /// The state for `node`, from the model's entry in the residency.
+    /// The load state as seen by `node`, from the model's residency entry in the log.
     pub fn of(resident: Option<&Resident>, node: NodeId) -> Self {
         match resident {
             None => Self::Unloaded,
@@ -129,7 +129,7 @@ impl Admission {
         self.add(turn)
     }
 
-    /// Adds another completion of a running request.
+    /// Adds a request in the same state as `ticket`, for an additional completion of the same prompt.
     pub fn fork(&mut self, ticket: Ticket) -> Option<Ticket> {
         self.turn(ticket).map(|turn| self.add(turn))
     }
@@ -140,7 +140,7 @@ impl Admission {
         Ticket(self.next_ticket)
     }
 
-    /// `None` once the request has left.
+    /// The request's state, or `None` once it has left.
     pub fn turn(&self, ticket: Ticket) -> Option<Turn> {
         self.requests.get(&ticket).copied()
     }
@@ -217,7 +217,7 @@ impl Admission {
     }
 }
 
-/// Keeps hosting running under the current load number, instead of restarting it.
+/// Reassigns the running hosting to the log's current load number, so that it is not restarted.
 pub fn adopt_load(admission: &mut Admission) {
     if admission.hosted.is_some() && !admission.is_stopping {
         admission.hosted = admission.residence.load().or(admission.hosted);
@@ -241,7 +241,7 @@ mod tests {
         Residence::Draining { load, drain, is_reported }
     }
 
-    /// Follows the log, and starts hosting if that is due.
+    /// Applies the log's state, and starts hosting if that is due.
     fn follow(admission: &mut Admission, residence: Residence) {
         admission.follow(residence);
         if let Some(Duty::Start { load }) = admission.duty() {

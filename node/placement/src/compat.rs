@@ -1,5 +1,5 @@
-//! Released planner inputs, superseded methods, and the deprecated names of release 4994005 that `coel-node`
-//! re-exports.
+//! Backward compatibility: the planner input types of the released API, superseded methods, and the deprecated names
+//! from release 4994005 that `coel-node` re-exports.
 
 pub(crate) mod facts;
 pub(crate) mod models;
@@ -36,8 +36,8 @@ impl ModelSizes {
 }
 
 impl Since {
-    /// Classifies down members as awaited or given up, from the downtimes in `self`. Members that have only just gone
-    /// down are in neither set. Only members with replicas in `placed` are awaited.
+    /// Classifies down members by downtime as awaited (expected to return) or given up. Members that have only just
+    /// gone down are in neither set. Only members with replicas in `placed` are awaited.
     pub fn unavailable(&self, placed: Option<&Placement>, now: Instant) -> Unavailable {
         self.unavailable_if(|node| placed.is_some_and(|placed| placed.of(*node).next().is_some()), now)
     }

@@ -1,4 +1,5 @@
-//! Covers every expert within the budgets, and chooses precisions, paging and safe steps. It knows nothing of speed.
+//! Assigns every expert to nodes within their budgets, and chooses precisions, paging and safe transitions between
+//! placements. It does not consider speed.
 
 pub(crate) mod assign;
 mod displace;

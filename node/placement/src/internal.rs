@@ -20,7 +20,7 @@ use crate::budget::{Limits, ModelSizes};
 use crate::models::{ModelPlanner, Step};
 use crate::{Decisions, Effect, Leader, PipelinePlan, Proposal, RoutingBase, RoutingTracker, RoutingWindow};
 
-// As methods of released types, these would be released too.
+// These are free functions, because methods on the released types would become part of the released API.
 
 pub fn plan_model(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Decisions {
     leader.decide(facts, now)
@@ -65,7 +65,7 @@ pub fn routing_update(
     tracker.propose(facts, windows, now)
 }
 
-/// Whether time alone may change the tracker's next decision.
+/// Whether the tracker's next decision may change with the passage of time alone.
 pub fn is_routing_timed(tracker: &mut RoutingTracker, now: Instant) -> bool {
     tracker.is_timed(now)
 }

@@ -34,15 +34,15 @@ use crate::facts::since::Since;
 
 /// A voter that is down this long is replaced by a learner, if there is one.
 const DEMOTE_AFTER: Duration = Duration::from_secs(30);
-/// A member that is up this long may become a voter. Gossip detects a dead process within 250 ms, so one that joins and
-/// crashes at once is never promoted.
+/// A member that is up this long may become a voter. Gossip detects a dead process within 250 ms, so a member that
+/// crashes right after joining is never promoted.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
-/// A live member that has made no offer for this long is no longer waited for: it runs another version, or its device
-/// does not start. Some GPUs take many seconds to compile their kernels.
+/// A live member that has made no offer for this long is no longer waited for. It presumably runs another version, or
+/// its device fails to start. The timeout is long because some GPUs take many seconds to compile their kernels.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An admitted member that has not appeared for this long is removed: it was stopped before it learned of its
-/// admission.
+/// An admitted member that has not appeared for this long is removed. It was presumably stopped before it learned of
+/// its admission.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The minimum interval between adopting new reports, which change constantly with traffic. A home's first report is
@@ -86,7 +86,7 @@ pub struct Decisions {
     /// appends them once the log has accepted the placement. Empty for later steps towards the same plan.
     pub moves: Vec<Move>,
     /// An update to propose before the effects: it prepares, withdraws or deploys a layout of stages. For a deployment,
-    /// `moves` lists its changes. If nothing needs to change, it records the offers that were considered.
+    /// `moves` lists the changes. If nothing needs to change, the update records which offers the plan considered.
     pub update: Option<Update>,
 }
 
@@ -125,8 +125,8 @@ pub struct Leader {
     idle: Option<Idle>,
 }
 
-/// The inputs of a step that had nothing to do and no deadline. The cost of comparing them does not depend on the
-/// number of experts.
+/// The inputs of the last step that had nothing to do and no deadline. Planning is skipped while they are unchanged.
+/// The cost of comparing them does not depend on the number of experts.
 #[derive(Debug)]
 struct Idle {
     facts: PlanFacts,
@@ -201,8 +201,7 @@ impl Leader {
         Decisions { effects, moves, update }
     }
 
-    /// Updates the timers, and returns whether [`Self::decide`] would return only the membership duties. It never
-    /// plans.
+    /// Updates the timers without planning, and returns whether [`Self::decide`] would return only membership effects.
     pub(crate) fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
             return false;
@@ -299,8 +298,8 @@ impl Leader {
     }
 }
 
-/// An update that records the current offers as considered by the deployed plan. `None` if the log already has them, or
-/// an offer or a layout is pending.
+/// An update that records the current memory offers as considered by the deployed plan. `None` if the log already has
+/// them, or if an offer or a layout is pending.
 fn considered(facts: &PlanFacts, unavailable: &Unavailable) -> Option<Update> {
     let (_, model) = facts.served()?;
     let deployment = facts.state.deployment(model.id);

@@ -17,8 +17,8 @@
 //! layers instead, and which device then runs which range. A dense model has no experts, so its placement is empty
 //! either way.
 //!
-//! Outside load does not change that plan. Each node's [`Governor`] detects sustained load, and [`search::shed`]
-//! derives a temporary plan for its duration.
+//! Outside load, meaning other programs' use of a node's memory or CPU, does not change that plan. Each node's
+//! [`Governor`] detects sustained load, and [`search::shed`] derives a temporary plan for its duration.
 //!
 //! With several models, [`models`] decides which are loaded and their shares of each node. Each is then planned as
 //! above.

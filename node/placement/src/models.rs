@@ -4,8 +4,8 @@
 //! [`Leader`](crate::Leader) as if it were alone. Any node can use its `Facts` to explain why a model cannot be loaded.
 //!
 //! Invariants, checked over random meshes:
-//! - the shares of a node add up to at most its budget, and a sole model has every whole budget unless memory pressure
-//!   has withdrawn one;
+//! - the shares of a node add up to at most its budget, and a model that is loaded alone gets every node's whole
+//!   budget, unless memory pressure has withdrawn it from a node;
 //! - a model's own planner finds a placement within its shares;
 //! - a model is unloaded only after every live node has drained it, and never while it is pinned;
 //! - every request for a model that fits is eventually served, and unchanged demand changes nothing.

@@ -45,7 +45,7 @@ impl Plan {
     }
 }
 
-/// Whether each node holds each expert: `[homes][layers][experts]`.
+/// Whether each node holds each expert: `[nodes][layers][experts]`.
 pub(crate) type Kept = Vec<Vec<Vec<bool>>>;
 
 /// The current replicas at their target precisions.

@@ -67,9 +67,9 @@ pub struct HomeProposal {
     pub name: String,
     /// The traffic that its predictions are based on.
     pub judged_by: JudgedBy,
-    /// Under the current placement.
+    /// Its experts and speed under the current placement.
     pub now: Share,
-    /// Under the plan.
+    /// Its experts and speed under the plan.
     pub planned: Share,
     /// Bytes that it would download.
     pub fetch_bytes: u64,
@@ -107,7 +107,7 @@ pub struct Share {
     pub remote_rounds: f64,
     /// Decode speed of one request, in tokens per second. `None` if an expert has no replica.
     pub tokens_s: Option<f64>,
-    /// Prefill speed in tokens per second. Also `None` if a node's speed is unknown.
+    /// Prefill speed in tokens per second. `None` if an expert has no replica or a node's speed is unknown.
     pub prompt_tokens_s: Option<f64>,
 }
 
@@ -126,7 +126,7 @@ impl Proposal {
     }
 
     /// Plans with the members that are up. Placements are evaluated on the tokens of `trace` and at a concurrency of
-    /// `answers` requests. Both default to recent traffic. `split` replaces the mesh's setting.
+    /// `answers` requests. Both default to recent traffic. `split` overrides the mesh's setting.
     pub(crate) fn plan(
         facts: &PlanFacts,
         trace: Option<&RouteTrace>,

@@ -115,8 +115,8 @@ impl RoutingBase {
 }
 
 impl RoutingWindow {
-    /// Adds what a finished request has `routed`. A window of an earlier base is discarded first. Counts that do not
-    /// have the model's shape are ignored.
+    /// Adds the expert selections of a finished request. If the window belongs to an earlier base, it is cleared first.
+    /// Counts that do not have the model's shape are ignored.
     pub fn record(&mut self, base: &RoutingBase, routed: &RoutedRows, experts_per_token: usize) {
         if !same_shape(&routed.rows, &base.shares) || !same_shape(&routed.gate_energy, &base.shares) {
             return;
@@ -193,8 +193,8 @@ fn normalized(counts: &[Vec<u32>]) -> Vec<Vec<f64>> {
     counts.iter().map(layer).collect()
 }
 
-/// The mean squared gate weight of each expert's `rows`, smoothed with one row of the layer's mean. `None` unless all
-/// are usable.
+/// The mean squared gate weight of each expert's `rows`, smoothed with one row of the layer's mean. `None` unless every
+/// value is finite and positive.
 fn mean_gates(energy: &[Vec<f32>], rows: &[Vec<u32>]) -> Option<Vec<Vec<f64>>> {
     let layer = |(energy, rows): (&Vec<f32>, &Vec<u32>)| {
         let mean = energy.iter().copied().map(f64::from).sum::<f64>() / sum(rows);

@@ -97,7 +97,7 @@ impl Size {
     /// Parses a budget or limit. Unlike [`str::parse`], it refuses a number from 1 to 1023 without a unit.
     ///
     /// # Errors
-    /// The cause, and what to write instead.
+    /// [`BadSize`], whose message gives the cause and a correct spelling.
     pub fn parse_limit(text: &str) -> Result<Self, BadSize> {
         match text.parse()? {
             Self(bytes @ 1..1024) if Decimal::split(text).is_ok_and(|(_, unit)| unit.is_empty()) => {
@@ -153,7 +153,7 @@ impl Rate {
             ("ps", "b") => true,
             ("ps", "") => return either("it may count bytes or bits"),
             ("ps", "B") if unit.ends_with("PS") => return either("it may count bytes or bits"),
-            // `Mb/s` is bits. In `mb/s` the case is uninformative, so it means the size `mb` per second.
+            // `Mb/s` is bits. In all-lowercase `mb/s` the case carries no information, so it is read as megabytes.
             (_, "b") if prefix.starts_with(|c: char| c.is_ascii_uppercase()) => true,
             _ => false,
         };

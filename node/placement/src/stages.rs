@@ -1,12 +1,13 @@
 //! The stage planner, which decides whether to split a model by layers, and which device runs which range.
 //!
-//! [`StageInput::decide`] compares complete copies ([`whole`]) with chains of stages ([`chain`]) and their
-//! [`replicas`]. Each of these [`contenders`] is evaluated at the highest grade of the [`quality`] scale that it
-//! reaches. The deployed layout is one of them, and no worse one replaces it ([`choice`]). The search works on totals
-//! per layer. Only the winner's experts are planned one by one ([`layout`]).
+//! [`StageInput::decide`] compares the whole mode, in which nodes run all layers without stages ([`whole`]), with
+//! chains of stages ([`chain`]) and their [`replicas`]. Each of these [`contenders`] is evaluated at the highest grade
+//! of the [`quality`] scale that it reaches. The deployed layout is one of them, and no worse one replaces it
+//! ([`choice`]). The search works on totals per layer. Only the winner's experts are planned one by one ([`layout`]).
 //!
 //! Invariants, checked over random meshes: no device exceeds its memory or disk; the stages tile all layers; a replica
-//! holds what its stage holds; the same input gives the same layout; planning again from a layout returns it.
+//! has the same precisions as the stage that it copies; the same input gives the same layout; replanning from a layout
+//! returns that layout.
 
 mod capacity;
 mod chain;
@@ -83,7 +84,8 @@ pub(crate) struct StageInput<'a> {
     pub split: Split,
     pub preference: Preference,
     pub replicas: usize,
-    /// The deployed stages and then the pending ones, if they are worth keeping. Empty stages mean the whole mode.
+    /// The layouts that are preferred to new ones: the deployed stages, then the pending ones. An empty entry means the
+    /// whole mode.
     pub incumbents: Vec<Stages>,
     /// The nodes that are assigned every expert, if the whole mode is deployed.
     pub complete: BTreeSet<NodeId>,
@@ -93,7 +95,7 @@ pub(crate) struct StageInput<'a> {
     pub context_floor: usize,
     /// The speedup that a layout needs to replace an incumbent of the same quality. At 1 there is no hysteresis.
     pub gain_min: f64,
-    /// An incumbent that still fits stays, whatever another layout would gain.
+    /// Whether an incumbent that still fits must stay, however much another layout would gain.
     pub is_held: bool,
 }
 

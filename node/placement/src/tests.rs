@@ -1,4 +1,4 @@
-//! Plans for small meshes. [`worlds`] has the invariants over random ones.
+//! Tests of the expert planner on small meshes. [`worlds`] checks the invariants over random ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -325,8 +325,8 @@ fn skewed() -> (ExpertSizes, ExpectedLoss, ExpectedLoss) {
 fn mixed_precision_beats_uniform_and_popularity_alone_at_equal_bytes() {
     let (experts, loss, popularity_alone) = skewed();
     let uniform = |precision: Precision| -> f64 { experts.keys().map(|&expert| loss.of(expert, precision)).sum() };
-    // Besides the exchange headroom, there are 6 bits per weight, where uniform precision is Q4, and then 11, where it
-    // is Q8.
+    // Besides the exchange headroom, the budget is 6 bytes per expert, where the best uniform precision is Q4, and then
+    // 11, where it is Q8.
     for (budget, uniform_at) in [(32 * 6 + 9, Precision::Q4), (32 * 11 + 9, Precision::Q8)] {
         let node = mesh_of(&[(budget, Bounds::AUTO)]);
         let mixed = plan(&experts, &node, &Current::new(), &loss).unwrap();

@@ -84,7 +84,7 @@ impl Driver {
         demand
     }
 
-    /// Replaces the advert: at once if a decision may depend on the change, or after a second if only request counts
+    /// Publishes a new advert: at once if a decision may depend on the change, or after a second if only request counts
     /// have changed.
     pub fn publish(&self) {
         let (limits, registered) = (self.broker.limits(), self.whole());

@@ -1,5 +1,5 @@
-//! Five models without tensors: a dense one, a small one, two that each span a typical mesh and do not fit it together,
-//! and a ladder whose higher rungs are in the cloud.
+//! Five models without tensors: a dense one, a small one, two large ones that each need most of a typical mesh's
+//! memory, and a ladder whose higher rungs are in the cloud.
 
 use std::sync::{Arc, LazyLock};
 
@@ -106,7 +106,7 @@ pub fn registration(id: ModelId) -> Update {
     Update::RegisterModel { id, model, details: details(id) }
 }
 
-/// A node that was given `--memory` and no other flag.
+/// The limits of a node that was given `--memory` and no other flag.
 pub fn limits(memory_bytes: u64) -> Limits {
     Limits {
         memory_bytes,

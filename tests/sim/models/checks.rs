@@ -30,7 +30,8 @@ pub struct Request {
     pub model: ModelId,
     /// The number of the model load that serves it, once it has started.
     pub load: Option<u64>,
-    /// Its machine has restarted. The previous process may have reported a drain that this one has not yet applied.
+    /// Whether its machine has restarted. The previous process may have reported a drain that the new one has not yet
+    /// applied.
     pub is_after_restart: bool,
 }
 
@@ -45,7 +46,7 @@ pub struct Hardware {
     pub allowance: Allowance,
     pub disk: Disk,
     pub process: Option<Process>,
-    /// It is permanently lost, so removing it may lose last copies.
+    /// Whether it is permanently lost, in which case its removal may lose the last copies of weights.
     pub is_lost: bool,
 }
 
@@ -61,7 +62,7 @@ pub struct Truth {
     pub cloud_bytes: u64,
     /// Every advert that was published. Gossip carries positions in this list.
     pub adverts: Vec<Arc<Advert>>,
-    /// Counts the changes of all engines.
+    /// The total number of changes to all engines.
     pub changes: u64,
     pub requests: BTreeMap<u64, Request>,
     pub last_request: u64,

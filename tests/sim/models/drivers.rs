@@ -35,7 +35,7 @@ pub struct Deployment {
     pub problem: Option<String>,
     /// The problem that the leader's planner reports.
     pub shortage: Option<String>,
-    /// Whether the disk has every blob, and which it has.
+    /// Whether the disk has every blob of the model, and the blobs that it has.
     pub inventory: (bool, Option<Holdings>),
     pub is_ready: bool,
     pub waiting_since: BTreeMap<Ticket, Instant>,
@@ -84,7 +84,7 @@ impl Driver {
         let broker =
             Broker::new(vec![catalog::limits(if scene.has(Bug::OverstatesItsBudget) { 2 * budget } else { budget })]);
         let (scoped, (deployments, is_stopping)) = (MODELS.map(|id| log.for_model(id)), Default::default());
-        // The node's handle on this driver would keep both alive.
+        // Clear this copy's handle to the driver, which would form a reference cycle.
         node.driver = Arc::default();
         let driver = Self(Arc::new(Shared {
             setup,

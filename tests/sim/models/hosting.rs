@@ -92,7 +92,7 @@ impl Driver {
         let (leased_bytes, unleased_bytes) = (lease.bytes(), lease.unleased_bytes());
         Surroundings {
             log_changes: facts.state.applied.index,
-            // The offer lists the blobs, and files never disappear unnoticed.
+            // Disk changes need no counter here: the offer lists the blobs, and files never disappear unnoticed.
             disk_changes: 0,
             space_bytes: None,
             facts,

@@ -62,7 +62,7 @@ impl Run {
         self.sleep(4000).await?;
         let first = self.driver(0).expect("nothing has disturbed it");
         first.operate(vec![Update::Split(split)]);
-        // A simulated import may register a model without its weights.
+        // Put the weights on disk first, because a simulated import may register a model without them.
         self.scene.truth().machines[0].disk.import(LADDER);
         first.import(LADDER);
         assert_eq!(self.settles("before the calibration").await?, (0, 0), "{split}");

@@ -323,7 +323,7 @@ fn a_lifecycle_seed_replays_exactly() {
 
 #[test]
 fn planted_bugs_in_the_handling_of_models_are_caught() {
-    // The search begins at a seed that is known to show the bug, and goes on if the simulator has changed since.
+    // Start at a seed that is known to show the bug, and try later seeds in case the simulator has changed.
     for (bug, first, says) in [
         (Bug::OverstatesItsBudget, 1, "exceed the budget"),
         (Bug::ReportsDrainedAtOnce, 4, "cut off"),

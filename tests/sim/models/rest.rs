@@ -114,7 +114,8 @@ impl Run {
             self.any_member()?.request(model, Duration::from_secs(1), None);
         }
         self.within(REST_S, "at rest", |run| run.scene.truth().unserved()).await?;
-        // `coel join` exits once a kick has revoked its invite. A simulated joiner would ask forever.
+        // Destroy joiners that were never admitted. `coel join` exits once a kick has revoked its invite, but a
+        // simulated joiner would retry forever.
         for machine in self.world.running() {
             if self.driver(machine).is_none() {
                 self.world.destroy(machine);
@@ -176,7 +177,8 @@ impl Run {
 
     async fn undo_commands(&mut self, model: ModelId) -> Result<(), String> {
         if self.models.len() > 1 {
-            // Shares adapt to the last requests after a minute, with or without these commands.
+            // Wait for the shares to adapt to the last requests, which takes a minute and would look like an effect of
+            // the commands.
             self.becomes_quiet(65).await?;
         }
         let (before, node) = (self.behaviour(), self.any_member()?);
@@ -194,7 +196,7 @@ impl Run {
         }
     }
 
-    /// A node shuts down and stays off.
+    /// Checks that the model is still served after a node shuts down and stays off.
     async fn switch_off(&mut self, model: ModelId) -> Result<(), String> {
         let (mut others, going) = (self.members(), self.members().pop().expect("there are members"));
         others.pop();
@@ -212,7 +214,7 @@ impl Run {
         self.serves(&others[0], model, REST_S, "while a machine is off").await
     }
 
-    /// Of two nodes that each hold all of a model, one runs out of memory.
+    /// Checks that a node drops its copy of a model under memory pressure, if another node has a complete copy.
     async fn press_spare_copy(&mut self, model: ModelId) -> Result<(), String> {
         let (mut copies, experts) = (self.members(), catalog::facts(model).manifest.experts.len());
         copies
@@ -226,7 +228,7 @@ impl Run {
         self.serves(node, model, REST_S, "under pressure").await
     }
 
-    /// A node whose downloads take hours serves through its peers.
+    /// Checks that a joiner whose downloads take hours serves requests through its peers.
     async fn join_slowly(&mut self, model: ModelId) -> Result<(), String> {
         // A joiner may change the shares of loaded models, and a model that moves is paused until its download
         // finishes.
@@ -249,7 +251,8 @@ impl Run {
         .await
     }
 
-    /// The node with the exact weights is kicked, and the others restart with memory for them.
+    /// Checks that the model is still served after the only node with the exact weights is kicked, and the others
+    /// restart with enough memory for exact weights.
     async fn lose_the_importer(&mut self, model: ModelId) -> Result<(), String> {
         let (importers, others): (Vec<_>, Vec<_>) =
             self.members().into_iter().partition(|it| it.with(model, |it| it.inventory.0));

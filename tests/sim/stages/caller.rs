@@ -14,9 +14,10 @@ use super::engine::{VOCABULARY, WRONG_DRAFT, reference};
 
 #[derive(Clone, Copy)]
 pub enum Style {
-    /// The share of decode steps that are guesses.
+    /// Decode token by token. Holds the fraction of steps that are random guesses.
     Guesses(f64),
-    /// The most windows in flight, the most rows of each, and the share of drafts that are right.
+    /// Speculative decoding with up to `windows` windows in flight, of up to `rows` rows each. `right` is the fraction
+    /// of correct drafts.
     Drafts { windows: usize, rows: usize, right: f64 },
 }
 
@@ -27,7 +28,7 @@ pub struct Caller {
     verified: usize,
     /// The start position of the next advance.
     position: usize,
-    /// The rows that each unanswered advance asks about.
+    /// The rows whose outputs each pending advance requests.
     unanswered: VecDeque<Range<usize>>,
     steps_left: usize,
     is_guess: bool,
@@ -48,7 +49,7 @@ impl Caller {
         (self.steps_left == 0).then_some(self.verified - 1)
     }
 
-    /// The next advance, if there is room for one. `is_decoding` is false until the prompt is answered.
+    /// The next advance, unless the maximum number is in flight. `is_decoding` is false until prefill has finished.
     pub fn advance(&mut self, is_decoding: bool, random: &mut StdRng) -> Option<Advance<'_>> {
         let (rows, verified) = match self.style {
             Style::Drafts { windows, rows, right } if is_decoding && self.unanswered.len() < windows => {
@@ -67,7 +68,7 @@ impl Caller {
         Some(advance)
     }
 
-    /// Checks the answer to the oldest advance. Returns whether the next advance rolls back.
+    /// Checks the reply to the oldest pending advance. Returns whether the next advance rolls back.
     pub fn accept(&mut self, answer: &[u8], random: &mut StdRng) -> Result<bool, String> {
         let rows = self.unanswered.pop_front().ok_or("got an answer too many")?;
         let outputs = &reference(&self.tokens)[rows.clone()];

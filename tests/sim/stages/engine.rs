@@ -1,5 +1,5 @@
-//! An engine whose rows are hashes. Each depends on every earlier row of its layer, so a wrong, missing or stale
-//! position changes all later answers.
+//! A mock engine whose rows are hashes. Each row depends on every earlier row of its layer, so a wrong, missing or
+//! stale position changes all later outputs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -101,7 +101,7 @@ impl Engine {
         self.sessions.values_mut().for_each(|positions| positions.truncate(kept));
     }
 
-    /// `None` if the session was released meanwhile.
+    /// Runs a job. Returns `None` if the session was released meanwhile.
     pub fn run(&mut self, key: SessionKey, job: &Job) -> Option<Result<Outcome, Fault>> {
         let mut positions = self.sessions.remove(&key)?;
         let result = match job {

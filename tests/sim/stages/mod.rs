@@ -18,7 +18,7 @@ use caller::Style;
 use engine::LAYERS;
 use world::{Layout, NODES, Record, World, nodes};
 
-/// Faults stop after this many steps of up to 1.5 s, so no request has a reason to give up.
+/// The number of fault steps, of up to 1.5 s each. The total is short enough that no request should time out.
 const STEPS: usize = 40;
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -25,13 +25,13 @@ const TICK: Duration = Duration::from_millis(200);
 pub type Layout = BTreeMap<Slot, Range<u16>>;
 
 enum Event {
-    /// Lost if its connection has ended.
+    /// A message arrives. It is dropped if its connection has ended.
     Deliver {
         from: NodeId,
         connection: Option<u64>,
         bytes: Vec<u8>,
     },
-    /// Lost if the engine has been replaced.
+    /// A job finishes. The event is dropped if the engine has been replaced.
     JobDone {
         device: u8,
         engine: u64,
@@ -91,7 +91,7 @@ pub struct World {
     pub duplicates: f64,
     /// The decoding style of new requests.
     pub style: Style,
-    /// The share of results that are read late, so that faults can come between an answer and its rollback.
+    /// The fraction of results that are read late, so that faults can occur between a reply and its rollback.
     pub late_reads: f64,
     /// A job's fixed time, excluding its rows.
     pub job_time: Duration,
@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    /// Ends a job without computing it. At random, the cancellation comes too late.
+    /// Cancels a job before it is computed. With a probability of 0.3, the cancellation comes too late.
     fn cancel_job(&mut self, slot: Slot, key: SessionKey) {
         if self.random.random_bool(0.3) {
             return;
@@ -467,7 +467,8 @@ impl World {
         }
     }
 
-    /// A killed process (`is_noticed`) has its connections reset. A machine that loses power goes silent.
+    /// Crashes a node. If `is_noticed`, its connections are reset, as for a killed process. Otherwise it goes silent,
+    /// as after a power cut.
     pub fn crash(&mut self, node: NodeId, is_noticed: bool) {
         self.nodes.remove(&node);
         self.frozen_until.remove(&node);

@@ -30,7 +30,7 @@ impl World {
         }
     }
 
-    /// `coel forget` of `other` on `machine`, if that considers it down.
+    /// Runs `coel forget` on `machine` to remove `other`, if `machine` considers it down.
     pub fn forget(&self, machine: usize, other: usize) {
         let (Some(node), Some(log)) = (&self.hosts[machine].node, self.log_of(machine)) else { return };
         let peer = self.hosts[other].identity.peer_id();
@@ -120,7 +120,7 @@ impl World {
         let logs: Vec<_> = self.running().into_iter().filter_map(|other| self.log_of(other)).collect();
         let may_vote = logs.iter().filter(|log| log.standing().borrow().may_vote());
         let there: BTreeSet<NodeId> = may_vote.map(|log| log.node_id()).collect();
-        // During a change of voters the old set needs a majority too, and a set of two cannot lose one.
+        // During joint consensus the old voter set needs a majority too, which a set of two loses with either voter.
         let views: Vec<BTreeSet<NodeId>> = logs.iter().flat_map(|log| log.electorates()).collect();
         let left = |voters: &BTreeSet<NodeId>| voters.intersection(&there).filter(|voter| **voter != node).count();
         let goes_on = |voters: &BTreeSet<NodeId>| left(voters) >= majority(voters.len());
@@ -168,8 +168,9 @@ impl World {
         }
     }
 
-    /// Restores a backup of a machine's disk and starts it. Requires at least three voters, at the backup and now, all
-    /// of them up. The others know its log progress, so it detects the rollback.
+    /// Restores a backup of a machine's disk and starts it. Does nothing unless there are at least three voters, both
+    /// in the backup and now, and all are up. The other voters know the machine's log progress, so it detects the
+    /// rollback.
     pub async fn roll_back(&mut self, machine: usize) {
         self.network.heal_all();
         self.simulation.resume_all();
@@ -228,7 +229,7 @@ impl World {
         let linked = |other: usize| other == machine || (self.hears(machine, other) && self.hears(other, machine));
         let mut there = (0..self.hosts.len()).filter(|other| !self.hosts[*other].gone);
         let votes = self.log_of(machine).map(|log| log.voters().borrow().clone()).unwrap_or_default();
-        // If a voter is lost, entries that only it and this machine held could not be recovered.
+        // Require all voters to be running: entries held only by a lost voter and this machine could not be recovered.
         let all_left =
             votes.iter().all(|voter| self.running().into_iter().any(|other| self.node_id(other) == Some(*voter)));
         votes.len() >= 3 && all_left && there.all(|other| may_vote(other) && linked(other))
@@ -240,10 +241,10 @@ impl World {
         others.any(|other| self.hears(machine, other) && self.hears(other, machine))
     }
 
-    /// Starts a copy of a machine's data folder elsewhere, and waits until one of the two processes has stopped. They
-    /// detect each other through a member that both reach, so no member may be leaving. Without other voters, stopping
-    /// the original would lose its latest writes. The copy must then be the one that stops, so its clock must show a
-    /// later start.
+    /// Starts a copy of a machine's data folder on another machine, and waits until one of the two processes has
+    /// stopped. They detect each other through a member that both reach, so this is skipped while a member is leaving.
+    /// Without other voters, stopping the original would lose its latest writes. In that case the copy must be the one
+    /// that stops, so it runs only if its clock shows a later start time.
     pub async fn start_copy(&mut self, machine: usize) {
         let is_later = self.hosts[machine].clock.now_ms() > self.hosts[machine].started_ms;
         let departs = self.nodes().any(Node::departs);
@@ -267,7 +268,7 @@ impl World {
         }
     }
 
-    /// Starts another machine with a copy of a machine's data folder, while that one runs.
+    /// Starts another machine with a copy of a running machine's data folder.
     pub async fn copy(&mut self, machine: usize) -> Option<usize> {
         self.log_of(machine)?;
         let copy = self.add(self.hosts[machine].origin.clone());

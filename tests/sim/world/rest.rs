@@ -19,7 +19,8 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MS: u64 = 1000;
 
 impl World {
-    /// The members' common state, if they agree and no node has applied more. A leader that has left can be ahead.
+    /// The members' common state, if they all agree and it is the latest that any node has applied. A leader that has
+    /// left may have applied more.
     fn agreed(&self) -> Option<Arc<State>> {
         let mut states = self.nodes().filter_map(Node::state);
         let first = states.next()?;

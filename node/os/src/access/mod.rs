@@ -17,7 +17,7 @@ pub use system::{check_writable, create_private_folder, home_of, is_private, own
 pub enum Open {
     Truncate,
     Append,
-    /// Fail.
+    /// Fail with `AlreadyExists`.
     New,
 }
 

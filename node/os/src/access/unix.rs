@@ -12,7 +12,7 @@ pub(super) fn open_private(path: &Path, options: &mut OpenOptions, is_new: bool)
     options.create(true).create_new(is_new).mode(0o600).open(path)
 }
 
-/// Creates a folder for its owner alone, with its parents, unless it exists.
+/// Creates a folder and any missing parents with mode 0700. An existing folder is left unchanged.
 pub fn create_private_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

@@ -15,7 +15,7 @@ pub(super) struct User {
     pub home: PathBuf,
 }
 
-/// The id that this process accesses files with.
+/// The effective user id of this process.
 pub(super) fn own_id() -> uid_t {
     // SAFETY: takes no arguments and cannot fail.
     unsafe { libc::geteuid() }

@@ -18,7 +18,7 @@ use windows_sys::Win32::Storage::FileSystem::{
 use super::Ownership;
 use crate::windows::{OwnerOnly, check, open_any, sid_text, user_sid, wide_path};
 
-/// The system and the administrators.
+/// The SIDs of LocalSystem and the Administrators group.
 const PRIVILEGED: [&str; 2] = ["S-1-5-18", "S-1-5-32-544"];
 const ACCESS_ALLOWED_ACE_TYPE: u8 = 0;
 
@@ -78,7 +78,7 @@ pub fn is_private(path: &Path) -> io::Result<bool> {
                 && !sid_text((&raw mut (*entry).SidStart).cast())
                     .is_ok_and(|sid| sid == user || PRIVILEGED.contains(&&*sid))
         };
-        // Without a list, everybody has access.
+        // A null DACL grants everyone access.
         let is_private = !list.is_null() && !(0..(*list).AceCount).any(admits_others);
         LocalFree(descriptor);
         Ok(is_private)

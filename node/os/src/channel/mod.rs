@@ -19,13 +19,13 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens at `path`, replacing any file there. It must not be longer than [`PATH_BYTES_MAX`].
+    /// Listens at `path`, replacing any file there. The path must not be longer than [`PATH_BYTES_MAX`].
     pub fn bind(path: &Path) -> io::Result<Self> {
         let _ = std::fs::remove_file(path);
         Ok(Self { acceptor: system::Acceptor::bind(path)?, path: path.to_owned() })
     }
 
-    /// Cancel safe.
+    /// Accepts the next connection. Cancel safe.
     pub async fn accept(&mut self) -> io::Result<Stream> {
         self.acceptor.accept().await
     }

@@ -36,7 +36,7 @@ pub async fn connect(path: &Path) -> io::Result<Stream> {
     Stream::connect(path).await
 }
 
-/// Each read and write fails after `timeout`.
+/// Connects without an async runtime. Each read and write times out after `timeout`.
 pub fn connect_blocking(path: &Path, timeout: Duration) -> io::Result<BlockingStream> {
     let stream = BlockingStream::connect(path)?;
     stream.set_read_timeout(Some(timeout))?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::ptr::{null, null_mut};
 use std::time::{Duration, Instant};
 
-/// Either end of a connection. tokio's type for clients reads and writes in the same way.
+/// Either end of a connection. tokio's server type works for clients too, since both read and write in the same way.
 pub use tokio::net::windows::named_pipe::NamedPipeServer as Stream;
 use tokio::net::windows::named_pipe::ServerOptions;
 use windows_sys::Win32::Foundation::{ERROR_IO_PENDING, ERROR_PIPE_BUSY, HANDLE, WAIT_OBJECT_0};
@@ -26,7 +26,8 @@ use crate::windows::{OwnerOnly, check, has_code, sid_text, user_sid};
 
 /// The general path length limit, since the path names an ordinary file.
 pub const PATH_BYTES_MAX: usize = 32_000;
-/// Pipes have no backlog, so a client retries until the one before it has been accepted.
+/// The delay between connection attempts. Pipes have no backlog, so a client retries until the previous client has been
+/// accepted.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 const TRANSFER_BYTES_MAX: usize = 1 << 20;
 
@@ -69,7 +70,7 @@ fn instance(id: u64, is_first: bool) -> io::Result<Stream> {
     unsafe { options.create_with_security_attributes_raw(pipe_name(id), (&raw mut attributes).cast()) }
 }
 
-/// `None` while the pipe is busy.
+/// Opens the client end of the pipe. Returns `None` if the pipe is busy.
 fn try_open(path: &Path) -> io::Result<Option<File>> {
     let id = io::read_to_string(File::open(path)?.take(32))?.parse().or(Err(ErrorKind::ConnectionRefused))?;
     let mut options = File::options();
@@ -104,7 +105,7 @@ pub async fn connect(path: &Path) -> io::Result<Stream> {
     }
 }
 
-/// Each read and write fails after `timeout`.
+/// Connects without an async runtime. The connection attempt and each read and write time out after `timeout`.
 pub fn connect_blocking(path: &Path, timeout: Duration) -> io::Result<BlockingStream> {
     let began = Instant::now();
     let pipe = loop {

@@ -79,7 +79,7 @@ impl Tied {
         }
     }
 
-    /// Kills and reaps it.
+    /// Kills the child and its descendants, and reaps the child.
     pub fn kill(&mut self) {
         self.signal(Signal::Kill);
         if self.ended.is_none() {
@@ -113,7 +113,7 @@ mod tests {
         command
     }
 
-    /// Copies stdin to stderr, itself or through a tied child.
+    /// The subprocess that the other tests run. It copies stdin to stderr, directly or through a tied child.
     #[test]
     fn helper_process() {
         let mut output = io::stderr();

@@ -85,7 +85,7 @@ pub fn spawn_leader(mut command: Command) -> io::Result<Child> {
             if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                 return Err(io::Error::last_os_error());
             }
-            // The parent may have gone before the request was made.
+            // The parent may have exited before the `prctl` call.
             if libc::getppid().cast_unsigned() == parent {
                 Ok(())
             } else {

@@ -47,8 +47,8 @@ pub fn ending_signal(_: ExitStatus) -> Option<i32> {
     None
 }
 
-/// Gives the child a hidden console instead of ours. It also must not inherit our standard handles beside its own, or
-/// whoever reads our output would wait until it ends.
+/// Gives the child its own hidden console. Also makes our standard handles non-inheritable: otherwise a reader of our
+/// output would not see EOF until the child exits.
 pub fn without_console(command: &mut Command) -> &mut Command {
     for handle in [io::stdin().as_raw_handle(), io::stdout().as_raw_handle(), io::stderr().as_raw_handle()] {
         // SAFETY: an invalid handle only fails the call. `Stdio::inherit` still works, since it passes a duplicate.

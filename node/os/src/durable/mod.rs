@@ -28,7 +28,7 @@ pub fn sync(file: &File) -> io::Result<()> {
     synced
 }
 
-/// Like [`sync`], but the file's times may be lost.
+/// Like [`sync`], but the file's timestamps may not be durable.
 pub fn sync_data(file: &File) -> io::Result<()> {
     if cfg!(target_os = "macos") { sync(file) } else { file.sync_data() }
 }

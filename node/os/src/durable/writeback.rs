@@ -15,8 +15,7 @@ pub fn begin_writing(_file: &File) {
     }
 }
 
-/// Syncs the file system of `path` if that is cheaper than `count` fsyncs. Returns whether everything on it is durable
-/// now.
+/// Syncs the file system of `path` if that is cheaper than `count` fsyncs. Returns whether it was synced.
 pub fn sync_together(_path: &Path, _count: usize) -> bool {
     #[cfg(target_os = "linux")]
     return linux::sync_together(_path, _count).unwrap_or(false);
@@ -24,8 +23,8 @@ pub fn sync_together(_path: &Path, _count: usize) -> bool {
     false
 }
 
-/// Reports a failed write of a file that was [synced together](sync_together) with others. `syncfs` reports it to one
-/// caller only.
+/// Checks for a writeback error on a file that was [synced together](sync_together) with others. This is needed because
+/// `syncfs` reports each error to only one caller.
 pub fn check_written(_file: &File) -> std::io::Result<()> {
     #[cfg(target_os = "linux")]
     {

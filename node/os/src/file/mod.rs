@@ -32,7 +32,7 @@ impl Stamp {
 /// File system usage. Blocks that are reserved for other users are neither used nor available.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// 0 if it reports no sizes.
+    /// 0 if the file system reports no sizes.
     pub total_bytes: u64,
     pub used_bytes: u64,
     pub available_bytes: u64,
@@ -42,7 +42,7 @@ fn temporary_name(folder: &Path) -> PathBuf {
     folder.join(format!(".coel-{:016x}", rand::random::<u64>()))
 }
 
-/// A private file in `folder`, which is gone however the process ends.
+/// Creates a private file in `folder` that is deleted on close, even if the process is killed.
 pub fn temporary(folder: &Path) -> io::Result<File> {
     system::temporary(&temporary_name(folder))
 }

@@ -27,13 +27,12 @@ pub fn folder_lock(folder: &Path) -> io::Result<File> {
     File::open(folder)
 }
 
-/// Gives an empty file this length, and the disk blocks for it.
+/// Extends an empty file to `bytes` and allocates its disk blocks.
 pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
 }
 
-/// Lets the parts of a file that are never written take no space, where the file system can. That is the default on
-/// Unix.
+/// Marks a file as sparse, if the file system supports that. A no-op on Unix, where files are sparse by default.
 pub fn make_sparse(_: &File) {}
 
 pub fn space(folder: &Path) -> io::Result<Space> {

@@ -23,7 +23,7 @@ pub const NULL: &str = r"\\.\NUL";
 /// The Unix epoch as a Windows file time, in units of 100 ns since 1601.
 const UNIX_EPOCH: i128 = 116_444_736_000_000_000;
 
-/// Like Unix's, except that every call moves the file's cursor.
+/// Like the Unix `FileExt`, except that every call moves the file's cursor.
 pub trait FileExt {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
@@ -74,7 +74,7 @@ pub fn create(path: &Path) -> io::Result<File> {
     }
 }
 
-/// A symbolic link needs a privilege. Without it this makes a hard link, or else a copy.
+/// Creates a symlink to a file. Without the symlink privilege, falls back to a hard link and then to a copy.
 pub fn link_file(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
     let link = link.as_ref();
     link_or(target.as_ref(), link, symlink_file, |target| {
@@ -138,7 +138,7 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
     let file = open_any(path, File::options().access_mode(FILE_READ_ATTRIBUTES))?;
     let (mut ids, mut times, mut sizes) =
         <(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_STANDARD_INFO)>::default();
-    // SAFETY: the handle is open, and each structure is that of its class.
+    // SAFETY: the handle is open, and each structure matches its information class.
     unsafe {
         let query = |class, size, into| check(GetFileInformationByHandleEx(file.as_raw_handle(), class, into, size));
         check(GetFileInformationByHandle(file.as_raw_handle(), &mut ids))?;

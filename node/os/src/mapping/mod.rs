@@ -45,8 +45,8 @@ impl MappedFile {
         if file.metadata()?.len() == 0 {
             return Ok(None);
         }
-        // SAFETY: the mapping is read-only. Nobody writes to files of weights; if one is truncated, the watch puts
-        // zeros in its place.
+        // SAFETY: the mapping is read-only, and weight files are never modified. If one is truncated, the SIGBUS
+        // handler maps zeros over the missing pages.
         let map = unsafe { Mmap::map(&file)? };
         Ok(Some(Self {
             #[cfg(unix)]
@@ -98,7 +98,7 @@ impl MappedFile {
         None
     }
 
-    /// Whether zeros were read in place of its content.
+    /// Whether any part of the file became unreadable and was replaced with zeros.
     pub fn is_lost(&self) -> bool {
         #[cfg(unix)]
         return self.watch.as_ref().is_some_and(lost::Watch::is_lost);

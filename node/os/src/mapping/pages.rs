@@ -89,7 +89,7 @@ impl Drop for Pages {
             #[cfg(target_os = "linux")]
             if self.is_split {
                 // This splits the huge pages at both ends. Linux would otherwise free their unmapped parts only under
-                // pressure.
+                // memory pressure.
                 libc::madvise(self.start().cast(), self.bytes, libc::MADV_COLD);
             }
             #[cfg(unix)]

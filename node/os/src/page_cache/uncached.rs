@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
-/// Shorter reads gain more from readahead.
+/// The minimum length for direct I/O. Shorter reads benefit more from readahead.
 const BYTES_MIN: usize = 128 << 10;
 /// A multiple of common disks' block sizes.
 const ALIGN: usize = 4096;
@@ -49,7 +49,7 @@ pub fn read(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
     Ok(is_read)
 }
 
-/// `None` on older kernels, and for another user's read-only file.
+/// The bytes of a range that are in the page cache. `None` before Linux 6.5, and for another user's read-only file.
 fn cached_bytes(file: &File, offset: u64, len: usize) -> Option<usize> {
     let (range, mut counts) = ([offset, len as u64], [0u64; 5]);
     // SAFETY: the arrays have the layouts of `cachestat_range` and `cachestat`. sysconf has no preconditions.

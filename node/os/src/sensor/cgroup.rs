@@ -1,5 +1,4 @@
-//! Parses what the kernel reports of a cgroup, in versions 1 and 2. `read` returns the text of a file in the group's
-//! folder.
+//! Parses cgroup v1 and v2 statistics. In each function, `read` returns the text of a file in the group's folder.
 
 use std::time::Duration;
 
@@ -20,7 +19,8 @@ pub(super) fn memory(read: impl Fn(&str) -> Option<String>, machine_bytes: u64) 
     Some(Memory::new(limit_bytes, number(&usage)?.saturating_sub(cache_bytes)))
 }
 
-/// The total time in which all runnable tasks waited, from a pressure file of a group or of the machine.
+/// The total time in which all non-idle tasks were stalled, from the `full` line of a cgroup's or the machine's PSI
+/// file.
 pub(super) fn stalled(pressure: &str) -> Option<Duration> {
     let full = pressure.lines().find(|line| line.starts_with("full "))?;
     number(full.split_once("total=")?.1).map(Duration::from_micros)

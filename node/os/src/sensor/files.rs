@@ -10,7 +10,7 @@ use std::path::Path;
 
 use crate::file::FileExt;
 
-/// The files that have been read; `None` for those that do not exist.
+/// Cached file handles by path; `None` for a file that does not exist.
 #[derive(Default)]
 pub(super) struct OpenFiles(RefCell<BTreeMap<OsString, Option<File>>>);
 

@@ -26,9 +26,9 @@ pub struct Sample {
     pub machine: Option<Memory>,
     /// Each cgroup with a limit.
     pub groups: Vec<Memory>,
-    /// Anonymous memory of this process and of those that are counted as part of it.
+    /// Anonymous memory of this process and of the processes passed to [`Sensor::count_as_own`].
     pub anonymous_bytes: Option<u64>,
-    /// Each cgroup's quota, then the allowed cores. Empty in the first sample.
+    /// One entry per cgroup with a CPU quota, then one for the CPU affinity. Empty in the first sample.
     pub cpu: Vec<Cpu>,
 }
 
@@ -54,7 +54,7 @@ pub struct Cpu {
     pub used_by_others: f64,
 }
 
-/// The machine, as this process sees it.
+/// Samples the memory and CPU usage of the machine and of this process's cgroups.
 #[derive(Default)]
 pub struct Sensor {
     usage: usage::Usage,
@@ -83,12 +83,12 @@ enum Counter {
     Stalled(Option<PathBuf>),
 }
 
-/// The last value of each cumulative time.
+/// The last value of each cumulative time counter, and when it was read.
 #[derive(Default)]
 struct Rates(BTreeMap<Counter, (Duration, Instant)>);
 
 impl Rates {
-    /// Seconds counted per second since the last call; `None` at the first.
+    /// The counter's growth in seconds per second since the last call; `None` on the first call.
     fn of(&mut self, counter: Counter, total: Option<Duration>) -> Option<f64> {
         let (total, now) = (total?, Instant::now());
         let (before, at) = self.0.insert(counter, (total, now))?;
@@ -106,7 +106,7 @@ impl Sensor {
         bytes
     }
 
-    /// Blocks. Rates are means since the last call, which must be at least 200 ms ago.
+    /// Takes a sample with blocking I/O. Rates are averages since the last call, which must be at least 200 ms ago.
     pub fn read(&mut self) -> Sample {
         let mut sample = procfs::EXISTS.then(|| self.read_proc()).flatten().unwrap_or_else(|| self.read_portable());
         sample.anonymous_bytes = sample.anonymous_bytes.map(|bytes| bytes + self.own.1);

@@ -1,4 +1,4 @@
-//! The memory warnings of macOS and Windows, which stand in for Linux's stall times.
+//! The low-memory notifications of macOS and Windows, used in place of Linux's pressure stall information.
 
 /// Always false, since Linux has no such warning.
 #[cfg(target_os = "linux")]

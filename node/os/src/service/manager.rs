@@ -21,7 +21,7 @@ pub trait Manager {
         Ok(self.path()?.with_file_name("coel.env"))
     }
 
-    /// The text of the definition. Fails for a value that it cannot hold.
+    /// The text of the definition. Fails if a value cannot be represented in its format.
     fn definition(&self, unit: &Unit) -> io::Result<String>;
 
     /// The text of the file for secrets.
@@ -29,7 +29,7 @@ pub trait Manager {
         unit.shell_environment()
     }
 
-    /// The variable that a line of either file sets.
+    /// The name of the variable that `line` sets, for a line of the definition or of the secrets file.
     fn assigned_name<'a>(&self, line: &'a str) -> Option<&'a str>;
 
     /// Enables and starts the service once its files are written. Returns a message that says whether it will start at

@@ -69,7 +69,8 @@ impl Manager for Startup {
     }
 
     fn stop(&self) -> io::Result<()> {
-        // The file may name a program that has been moved or deleted.
+        // Ignore the error unless the node is still running: the batch file may name a program that was moved or
+        // deleted.
         self.call(&["stop"]).or_else(|error| if self.call(&["status"]).is_ok() { Err(error) } else { Ok(()) })
     }
 
@@ -84,7 +85,7 @@ impl Manager for Startup {
 
 impl Startup {
     fn call(&self, args: &[&str]) -> io::Result<()> {
-        // A process keeps its working directory from being deleted.
+        // Run in `APPDATA`, because a process's working directory cannot be deleted.
         run(Command::new(self.path()?).args(args).current_dir(folder("APPDATA")?)).map(drop)
     }
 }

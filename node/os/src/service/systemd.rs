@@ -11,8 +11,8 @@ use crate::folders::user_folder;
 
 const UNIT: &str = "coel.service";
 
-/// Restarts without a limit. The delay grows from 5 s to a minute; before version 254, systemd ignores the steps and
-/// keeps it at 5 s. Exit code 2 is a usage or configuration error.
+/// Restarts the node indefinitely, except after exit code 2, which is a usage or configuration error. The delay grows
+/// from 5 s to a minute; before version 254, systemd ignores the steps and keeps it at 5 s.
 const RESTART: &str =
     "Restart=on-failure\nRestartSec=5\nRestartSteps=4\nRestartMaxDelaySec=60\nRestartPreventExitStatus=2";
 
@@ -87,8 +87,8 @@ impl Systemd {
 
     fn write(&self, unit: &Unit, f: &mut String) -> fmt::Result {
         let Unit { program, variables, environment_file, owner, .. } = unit;
-        // No RequiresMountsFor: systemd never retries a unit whose dependency failed. `--require-mesh` fails and is
-        // retried.
+        // RequiresMountsFor is not used, because systemd never retries a unit whose dependency failed. If the data
+        // folder is not mounted yet, `--require-mesh` makes the node fail, and systemd restarts it.
         writeln!(f, "# {HEADING}\n[Unit]\nDescription=A node of a coel mesh\nStartLimitIntervalSec=0")?;
         if self.is_system {
             writeln!(f, "Wants=network-online.target\nAfter=network-online.target")?;

@@ -38,7 +38,7 @@ impl StopSignals {
     /// Handles `stops` from now on, except for a SIGHUP that the process was started to ignore, as by `nohup`.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Fails if a signal handler cannot be installed.
     pub fn new(stops: &[Stop]) -> io::Result<Self> {
         let mut receivers = Vec::new();
         for &stop in stops {
@@ -47,7 +47,7 @@ impl StopSignals {
         Ok(Self(receivers))
     }
 
-    /// Waits for the next one. Cancel safe.
+    /// Waits for the next signal. Cancel safe.
     pub async fn next(&mut self) -> Stop {
         std::future::poll_fn(|context| {
             let stop =

@@ -34,12 +34,12 @@ pub fn end_process(stop: Stop) -> ! {
         libc::signal(number(stop), libc::SIG_DFL);
         libc::raise(number(stop));
     }
-    // The first process of a container is immune to default actions.
+    // PID 1 in a container ignores signals that have no handler.
     std::process::exit(128 + number(stop))
 }
 
-/// Lets a closed pipe end this process quietly, as it ends other commands: `coel generate ... | head`. Call it before
-/// any other thread starts.
+/// Restores the default SIGPIPE action, so that `coel generate ... | head` exits quietly like other commands. Call it
+/// before any other thread starts.
 pub fn end_on_closed_pipe() {
     // SAFETY: no other thread runs yet, and the default action needs no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };

@@ -46,8 +46,8 @@ impl Receiver {
 pub fn listen(stop: Stop) -> io::Result<Option<Receiver>> {
     Ok(match stop {
         Stop::Interrupt => {
-            // Leak one receiver. Otherwise Ctrl-C would end the process again after the last one is dropped, unlike on
-            // Unix.
+            // Leak one receiver so that the handler stays installed, as on Unix. Otherwise Ctrl-C would end the process
+            // once the last receiver is dropped.
             static KEPT: std::sync::Once = std::sync::Once::new();
             KEPT.call_once(|| std::mem::forget(ctrl_c()));
             Some(Receiver::Interrupt(ctrl_c()?))
@@ -61,7 +61,7 @@ pub fn end_process(stop: Stop) -> ! {
     std::process::exit(if stop == Stop::ClosedPipe { 1 } else { STATUS_CONTROL_C_EXIT })
 }
 
-/// Windows has no signal for a closed pipe. The write fails, and [`is_stdout_closed`] tells why.
+/// A no-op, since Windows has no SIGPIPE. The write fails instead, and [`is_stdout_closed`] identifies the cause.
 pub fn end_on_closed_pipe() {}
 
 /// Whether stdout is a pipe that nobody reads any more.
@@ -70,7 +70,7 @@ pub fn is_stdout_closed() -> bool {
     const CLOSING: u32 = 4;
     let (mut status, mut fields) = (IO_STATUS_BLOCK::default(), [0_u32; 10]);
     let (stdout, bytes) = (io::stdout().as_raw_handle(), size_of_val(&fields) as u32);
-    // SAFETY: `fields` has the layout of FILE_PIPE_LOCAL_INFORMATION, and a handle that is no pipe only fails the call.
+    // SAFETY: `fields` has the layout of FILE_PIPE_LOCAL_INFORMATION, and a non-pipe handle only fails the call.
     unsafe { NtQueryInformationFile(stdout, &mut status, fields.as_mut_ptr(), bytes, PIPE_LOCAL_INFORMATION) };
     let [.., state, _end] = fields;
     state == CLOSING

@@ -8,10 +8,10 @@ const WRAPPERS: [&str; 14] = [
     "timeout", "time", "sudo", "doas", "su", "runuser", "flock", "setsid", "unshare", "strace", "perf", "make", "just",
     "cargo",
 ];
-/// Words with which a shell script reads stdin, or loads code that may.
+/// Shell keywords and builtins that read stdin, or load code that may read it.
 const READERS: [&str; 5] = ["read", "while", "mapfile", "readarray", "source"];
 const SCRIPT_BYTES_MAX: u64 = 1 << 20;
-/// A longer chain of callers is not followed.
+/// The maximum number of ancestor processes to examine.
 const DEPTH_MAX: usize = 32;
 
 /// Whether stdin is inherited from a caller that may read it, as in `cat questions | while read ...`.

@@ -6,7 +6,7 @@ use coel_store::internal::Rounded;
 use super::{Limits, ModelSizes};
 use crate::size::Size;
 
-/// A limit that a model does not fit. `Display` names both numbers and the remedy.
+/// A node limit that is too small for a model. The message gives the limit, the requirement and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TooSmall {
     /// Memory does not hold the trunk, KV cache and buffers.

@@ -8,8 +8,8 @@ use crate::size::Size;
 
 /// The context that coding agents need.
 const AGENT_TOKENS: usize = 32_768;
-/// The KV cache has priority over precision for `1 / MEMORY_PARTS` of the memory, or more if the context floor requires
-/// it.
+/// The KV cache gets up to `1 / MEMORY_PARTS` of the memory before any is spent on higher weight precision. It gets
+/// more if the minimum context (`floor`) requires that.
 const MEMORY_PARTS: u64 = 4;
 /// Context lengths derived from memory are multiples of this.
 const ROUNDED_TO: usize = 256;
@@ -38,7 +38,7 @@ impl ModelSizes {
     }
 
     /// Advice on raising a context of `tokens`; `None` at the model's limit. `is_set` means that a node's `--kv-tokens`
-    /// caps it.
+    /// caps the context.
     pub(crate) fn context_advice(&self, tokens: usize, kv: KvPrecision, floor: usize, is_set: bool) -> Option<String> {
         let goals = [floor, AGENT_TOKENS, tokens.saturating_mul(2)].map(|goal| goal.min(self.context_tokens));
         let goal = goals.into_iter().find(|goal| *goal > tokens)?;

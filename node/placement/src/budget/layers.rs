@@ -37,7 +37,7 @@ pub(crate) struct LayerSizes {
     layers: [LayerSums; 3],
     tables: [LayerSums; 3],
     embeddings: [u64; 3],
-    /// The final norm and the output head, unless that is the embedding table.
+    /// The final norm and the output head. A head that is tied to the embedding table is not included.
     head: [u64; 3],
     is_head_tied: bool,
     footprints: Vec<Footprint>,
@@ -45,7 +45,7 @@ pub(crate) struct LayerSizes {
     pub buffer_bytes: u64,
 }
 
-/// A KV pool of one size and format, by layer.
+/// The per-layer sizes of a KV pool with a given token capacity and precision.
 #[derive(Debug, Clone)]
 pub(crate) struct PoolSizes {
     layers: LayerSums,
@@ -108,8 +108,8 @@ impl LayerSizes {
         self.layers[precision as usize].of(layers)
     }
 
-    /// Bytes that a stage reads for one token. It needs only a row of the embedding table, unless that is also the
-    /// head.
+    /// Bytes that a stage reads for one token. The embedding table is excluded, since only one row is read, unless it
+    /// is tied to the output head.
     pub fn read_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
         let tied = if self.is_head_tied { self.embeddings[precision as usize] } else { 0 };
         let head = if layers.end == self.count() { self.head[precision as usize] + tied } else { 0 };
@@ -128,7 +128,7 @@ impl LayerSizes {
         self.tables[precision as usize].of(layers)
     }
 
-    /// Bytes of a stage's trunk on disk, with those tables.
+    /// Bytes of a stage's trunk on disk, including its n-gram tables.
     pub fn stored_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
         self.trunk_bytes(layers, precision) + self.table_bytes(layers, precision)
     }
@@ -153,7 +153,7 @@ impl LayerSizes {
         Some(ExpertRoom { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
     }
 
-    /// The pool of `tokens`, a whole number of pages.
+    /// The sizes of a KV pool for `tokens`, which must be a whole number of pages.
     pub fn pool(&self, tokens: usize, kv: KvPrecision) -> PoolSizes {
         let saved = |footprint: &Footprint| footprint.saved_row_bytes().saturating_mul(tokens as u64);
         let each = self.footprints.iter().map(|layer| layer.kv_bytes(kv, tokens).saturating_sub(saved(layer)));
@@ -169,7 +169,8 @@ impl PoolSizes {
     }
 }
 
-/// Bisects for the end of the longest range from `start` up to `limit` that `fits`; `start` if none does.
+/// Finds by bisection the end of the longest range `start..end` that `fits`, with `end <= limit`. Returns `start` if
+/// none fits.
 pub(crate) fn longest_fit(start: usize, limit: usize, fits: impl Fn(Range<usize>) -> bool) -> usize {
     // The last stage saves no rows, so it may fit where a shorter range does not.
     if start >= limit || fits(start..limit) {

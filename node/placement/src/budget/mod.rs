@@ -3,8 +3,8 @@
 //! Owns [`ModelSizes`], the sizes of one model; [`Offer`], the resources that a node advertises; and [`Holdings`], the
 //! expert blobs on its disk. The planner, hosting, import, `coel model inspect` and the testnet all use them.
 //!
-//! Pure arithmetic. Invariant: a size is never less than the engine's or the blob store's actual use. It does not know
-//! the placement or the current free space.
+//! Pure arithmetic. Invariant: a size is never less than the engine's or the blob store's actual use. This module does
+//! not know the placement or the current free space.
 
 mod checks;
 mod context;
@@ -74,7 +74,7 @@ pub type ExpertSizes = BTreeMap<ExpertId, SizeByPrecision>;
 pub struct SizeByPrecision {
     /// In the order of [`Precision::ALL`].
     bytes: [Option<u64>; 3],
-    /// Each precision is a separate blob.
+    /// Whether each precision is an independent blob, as in a ladder, instead of nested slices.
     is_separate: bool,
 }
 
@@ -106,8 +106,8 @@ impl SizeByPrecision {
         self.bytes(Precision::Q8).or(self.bytes(Precision::Q4).filter(|_| self.is_separate))
     }
 
-    /// Bytes to download for a precision change. Slices are derived from local weights, and the lowest rung stays on
-    /// disk.
+    /// Bytes to download for a precision change. A downgrade needs none, since slices are derived from local weights,
+    /// except to a ladder's middle rung. A ladder's lowest rung always stays on disk.
     pub(crate) fn fetch_bytes(&self, from: Option<Precision>, to: Precision) -> u64 {
         let bytes = |precision| self.bytes(precision).unwrap_or(0);
         match from {
@@ -158,8 +158,8 @@ pub struct Fit {
     pub trunk: Precision,
     /// Trunk, KV cache and buffers.
     pub fixed_bytes: u64,
-    /// The number of experts that fit as well, at Q4, Q8 and exact; `None` if the folder lacks that precision, or the
-    /// fixed part alone exceeds the budget.
+    /// The number of experts that fit in the remaining memory, at Q4, Q8 and exact; `None` if the model lacks that
+    /// precision, or if `fixed_bytes` alone exceeds the budget.
     pub experts: [Option<usize>; 3],
 }
 
@@ -186,7 +186,7 @@ pub struct ModelSizes {
     shared_widths: Vec<usize>,
     /// Bytes of the layers without their routed experts, at exact precision or the nearest available.
     layers_bytes: u64,
-    /// Mean bytes of an exact weight of the layers.
+    /// Mean bytes per weight in the layers' trunk, at exact precision.
     weight_bytes: f64,
     exact_only: ExactOnly,
     rungs: Rungs,
@@ -237,7 +237,8 @@ impl ModelSizes {
         sizes.with_weight_bytes().with_exact_only()
     }
 
-    /// Derives the size of a quantized weight from that of the layers, because `config.json` does not give it.
+    /// For a quantized checkpoint, derives the bytes per weight from the layers' size, because `config.json` does not
+    /// give it.
     fn with_weight_bytes(mut self) -> Self {
         if self.spec.quantization().is_some() && self.layers_bytes > 0 {
             let tensors = (0..self.spec.layers().len()).flat_map(|layer| layer_tensors(&self.spec, layer));
@@ -248,7 +249,7 @@ impl ModelSizes {
         self
     }
 
-    /// Mean bytes of an exact weight of the layers' trunk.
+    /// Mean bytes per weight in the layers' trunk, at exact precision.
     pub(crate) fn weight_bytes(&self) -> f64 {
         self.weight_bytes
     }
@@ -397,7 +398,7 @@ impl ModelSizes {
         self.trunk.iter().map(|(_, part)| part.nearest(precision)).sum()
     }
 
-    /// Bytes of the n-gram tables that go with the trunk at this precision. They stay on disk.
+    /// Bytes of the n-gram tables for a trunk at this precision. They stay on disk.
     #[doc(hidden)]
     pub fn table_bytes(&self, precision: Precision) -> u64 {
         self.tables.iter().map(|(_, shard)| shard.nearest(precision)).sum()
@@ -453,8 +454,8 @@ impl ModelSizes {
         trunks.map(fit).collect()
     }
 
-    /// The precisions at which a node accepts the trunk. For a dense model, `--precision` applies unless `--trunk`
-    /// narrows them.
+    /// The precisions at which a node accepts the trunk. For a dense model, `--precision` applies unless `--trunk` is
+    /// set.
     pub fn trunk_bounds(&self, limits: &Limits) -> Bounds {
         match self.is_dense() && limits.trunk == Bounds::AUTO {
             _ if self.exact_only.trunk => Bounds::only(Precision::Exact),
@@ -509,8 +510,8 @@ impl ModelSizes {
         self.embeddings.nearest(trunk) + (LOADS_MAX as u64 + 2) * self.largest_expert_bytes(Precision::Exact)
     }
 
-    /// The limit of a node's ledger: its memory minus the [reserved part](Self::offload_fixed_bytes) of its offload
-    /// memory.
+    /// The limit of a node's memory ledger: its budget minus the [reserved part](Self::offload_fixed_bytes) of its
+    /// offload memory.
     pub fn memory_bytes(&self, limits: &Limits, trunk: Precision) -> u64 {
         let offload = limits.offload_bytes.map_or(0, |bytes| bytes.min(self.offload_fixed_bytes(trunk)));
         limits.memory_bytes - offload
@@ -521,8 +522,8 @@ impl ModelSizes {
         self.memory_bytes(limits, trunk).saturating_sub(self.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk))
     }
 
-    /// Bytes of memory left for caching paged experts, after the resident experts in `ledger` and `more` bytes of
-    /// further ones. A GPU with CPU offload caches them only in the offload memory.
+    /// Bytes of memory left for caching paged experts, after the resident experts in `ledger` and another `more` bytes
+    /// of resident experts. A GPU with CPU offload caches paged experts only in the offload memory.
     pub fn paging_room(&self, limits: &Limits, trunk: Precision, ledger: &Ledger, more: u64) -> u64 {
         let rest = self.expert_room(limits, trunk).saturating_sub(ledger.expert_bytes + more);
         let offloaded = ledger.cpu_offload_bytes.saturating_sub(ledger.disk_cache_bytes_reserved);
@@ -557,8 +558,8 @@ impl ModelSizes {
     }
 
     /// Bytes of expert blobs that a node with this offer may store; `None` without a disk budget, in which case it
-    /// never pages. A node that `has_all` blobs needs no more space. Any other keeps headroom for an exchange, during
-    /// which an expert is stored twice.
+    /// never pages. A node that already stores every blob (`has_all`) can hold every expert. Other nodes keep headroom
+    /// for a precision change, during which an expert is stored twice.
     pub fn offered_disk(&self, offer: &Offer, has_all: bool) -> Option<u64> {
         let disk_bytes = offer.disk_bytes?;
         if has_all {
@@ -570,8 +571,8 @@ impl ModelSizes {
         Some(self.assignable_bytes(left, uncounted + self.experts_bytes(Precision::Q4)))
     }
 
-    /// A node's capacity for experts in bytes: in memory, and in total if it pages (0 if it cannot). Both are 0 if it
-    /// accepts none of the precisions that the mesh has `wanted`.
+    /// A node's capacity for experts in bytes, as (in memory, in total with paging). The second is 0 if it cannot page.
+    /// Both are 0 if it accepts none of the precisions in the mesh's `wanted` bounds.
     pub fn offered_room(&self, offer: &Offer, has_all: bool, wanted: Bounds) -> (u64, u64) {
         let Some(accepts) = self.expert_bounds(offer.accepts, wanted) else { return (0, 0) };
         let (memory, disk) = (self.offered_memory(offer).unwrap_or(0), self.offered_disk(offer, has_all));

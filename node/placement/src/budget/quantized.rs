@@ -22,7 +22,7 @@ pub enum Unmet {
 }
 
 impl ModelSizes {
-    /// Records which weights have no slices because of the checkpoint's format.
+    /// Records which weights exist only at exact precision, because the checkpoint's format cannot be sliced.
     pub(super) fn with_exact_only(mut self) -> Self {
         let is_quantized = self.spec.quantization().is_some();
         let has_slices = self.experts.values().any(|bytes| bytes.bytes(Precision::Q4).is_some());
@@ -40,7 +40,8 @@ impl ModelSizes {
         if self.exact_only.experts || is_empty_slot { Some(Bounds::only(Precision::Exact)) } else { both }
     }
 
-    /// A suffix for advice that suggests a lower precision; empty if the model has slices.
+    /// A suffix for messages that suggest a lower precision, saying how to get one for a quantized model or a ladder.
+    /// Empty if the model has slices.
     pub(crate) fn quantized_remedy(&self) -> String {
         if let Some(lowest) = self.rungs.get(Precision::Q4) {
             return format!(". The model's lowest rung is {}; a ladder from a smaller file needs less", lowest.name);
@@ -59,7 +60,7 @@ impl ModelSizes {
         format!(". The model's weights are {source} and are held as they are; for a lower precision, {remedy}")
     }
 
-    /// Checks that the experts can be held within `bounds`, where a quantized type counts by its bits.
+    /// Checks that the experts can be held within `bounds`. A quantized type is compared with them by its bit width.
     ///
     /// # Errors
     /// [`Unmet`]. The experts are still held at the checkpoint's precision.

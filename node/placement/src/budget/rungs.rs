@@ -1,4 +1,4 @@
-//! The sizes of a model whose precisions are the rungs of a ladder.
+//! Size calculations for a ladder: a model whose precisions, called rungs, come from separately quantized files.
 
 use coel_store::Precision;
 use coel_store::internal::Rungs;
@@ -30,14 +30,15 @@ impl ModelSizes {
         self.is_ladder() && self.rungs.get(Precision::Q8).is_none()
     }
 
-    /// The bytes of the lowest rung that stay on disk beside a trunk and all experts at these precisions.
+    /// Bytes of the lowest rung that stay on disk as a fallback when the trunk and all experts are at these precisions.
     pub(crate) fn fallback_bytes(&self, trunk: Precision, experts: Precision) -> u64 {
         let kept = |at: Precision, bytes| if self.is_ladder() && at > Precision::Q4 { bytes } else { 0 };
         kept(trunk, self.stored_trunk_bytes(Precision::Q4)) + kept(experts, self.experts_bytes(Precision::Q4))
     }
 
-    /// The bytes of weights that may be assigned to a disk of `disk_bytes`, which also keeps `fallback_bytes` of the
-    /// lowest rung. An upgrade grows the assignment by the size difference, but disk use by the whole higher blob.
+    /// Bytes of weights that may be assigned to a disk of `disk_bytes`, which also keeps `fallback_bytes` of the lowest
+    /// rung. An upgrade adds only the size difference to the assigned bytes, but adds the whole higher blob to the
+    /// disk.
     pub(crate) fn assignable_bytes(&self, disk_bytes: u64, fallback_bytes: u64) -> u64 {
         let Some(spare) = disk_bytes.checked_sub(fallback_bytes).filter(|_| self.is_ladder()) else {
             return disk_bytes;

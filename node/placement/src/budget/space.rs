@@ -15,7 +15,8 @@ impl ModelSizes {
     #[doc(hidden)]
     pub fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
         let margin = self.table_bytes(Precision::Exact) / MARGIN_PARTS;
-        // Add `files_bytes` back, since the planner subtracts it. It is an estimate until slices are attached.
+        // Add `files_bytes` back, since the planner subtracts it. That size is an estimate until the manifest lists the
+        // slices.
         let all = held_bytes.saturating_add(free_bytes).saturating_add(self.files_bytes());
         last.filter(|last| (all.saturating_sub(2 * margin)..=all).contains(last))
             .unwrap_or(all - margin.min(free_bytes))

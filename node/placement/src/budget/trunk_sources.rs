@@ -10,8 +10,8 @@ use coel_weights::parts::PartKind;
 
 use super::Offer;
 
-/// The highest precision at which `holders` together have the trunk of `layers`; `None` if they lack a part of it. A
-/// holder that has not listed its blobs is assumed to have all of them.
+/// The highest precision at which `holders` together have the trunk of `layers`; `None` if some part is missing. A
+/// holder that has not advertised its blobs is assumed to have all of them.
 pub fn best_trunk(
     (model, manifest, spec): (ModelId, &Manifest, &ModelSpec),
     layers: &Range<usize>,
@@ -25,7 +25,7 @@ pub fn best_trunk(
     needed_parts(manifest, spec, layers).map(best).min().unwrap_or(Some(Precision::Exact))
 }
 
-/// The positions of the trunk parts that `layers` need.
+/// The indices in `manifest.trunk` of the parts that `layers` need.
 pub(crate) fn needed_parts(
     manifest: &Manifest,
     spec: &ModelSpec,

@@ -1,5 +1,5 @@
-//! The released inputs of one model's planner, and the entry points that take them. Each converts them to
-//! [`PlanFacts`].
+//! The single-model planner's input types in the released API, and the entry points that take them. Each entry point
+//! converts them to [`PlanFacts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +45,8 @@ pub struct MeshContext {
     pub extensions: Arc<Extensions>,
     /// Each member's reduced offer under outside load.
     pub allowances: BTreeMap<NodeId, Allowance>,
-    /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
+    /// Each member's gossiped compute share: the fraction of its CPU that other programs leave free, where 255 is 100
+    /// %.
     pub compute: BTreeMap<NodeId, u8>,
     /// The bounds within which each member may change its trunk's precision. A member without an entry keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
@@ -63,7 +64,8 @@ impl MeshFacts {
     pub(crate) fn with(&self, context: &MeshContext) -> PlanFacts {
         let (Self { node, leader, state, members, model, reports }, context) = (self.clone(), context.clone());
         let mut mesh = gather(&state, &context.extensions).only(model_to_serve(&state).map(|(id, _)| id));
-        // Before the first placement, the served model may not be the default one, whose settings are in `state`.
+        // `state` holds the default model's settings. Apply them to the served model, which may be a different one
+        // before the first placement.
         for settings in mesh.models.values_mut().map(|record| &mut Arc::make_mut(record).precision) {
             (settings.bounds, settings.preference) = (state.precisions, state.preference);
             settings.preferred.clone_from(&state.preferred);
@@ -91,7 +93,7 @@ impl MeshFacts {
         self.with(&MeshContext::default())
     }
 
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub fn leads(&self) -> bool {
         self.leader == Some(self.node)
     }
@@ -153,7 +155,7 @@ pub fn can_hold(facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable
 }
 
 impl MeshContext {
-    /// Like [`can_spare`], with stages, a frozen assignment and the trunks that members would accept.
+    /// Like [`can_spare`], but considers stages, a frozen assignment and the trunk precisions that members accept.
     ///
     /// # Errors
     /// [`Unplaceable`].
@@ -161,7 +163,7 @@ impl MeshContext {
         facts.with(self).can_spare(node)
     }
 
-    /// Like [`can_hold`], with stages, a frozen assignment and the trunks that members would accept.
+    /// Like [`can_hold`], but considers stages, a frozen assignment and the trunk precisions that members accept.
     ///
     /// # Errors
     /// [`Unplaceable`].
@@ -187,7 +189,8 @@ impl Leader {
         self.step(facts, &MeshContext { incompatible: incompatible.clone(), ..MeshContext::default() }, now).effects
     }
 
-    /// Like [`Self::handle`], with the mesh's settings and outside load, and with the cause of each placement change.
+    /// Like [`Self::handle`], but considers the mesh's settings and outside load, and also returns the cause of each
+    /// placement change.
     pub fn step(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Decisions {
         self.decide(&facts.with(context), now)
     }
@@ -222,7 +225,7 @@ impl Proposal {
         Self::with_stages(facts, context, trace, answers, None).map(|(proposal, _)| proposal)
     }
 
-    /// Like [`Self::with_context`], with the stages and routes. `split` replaces the mesh's setting.
+    /// Like [`Self::with_context`], but also returns the stages and routes. `split` overrides the mesh's setting.
     ///
     /// # Errors
     /// As for [`Self::of`].

@@ -19,11 +19,11 @@ pub struct Facts {
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// The whole log's state.
+    /// The committed state of the log, for all models.
     pub state: Arc<State>,
-    /// Its extensions, as of the same entry.
+    /// The state's extensions, as of the same log entry.
     pub extensions: Arc<Extensions>,
-    /// The members that gossip knows, this node included. One that is missing is down.
+    /// The members known through gossip, including this node. A member that is missing here is down.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The sizes of the models whose manifests this node has.
     pub sizes: BTreeMap<ModelId, Arc<ModelSizes>>,

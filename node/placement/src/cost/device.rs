@@ -36,7 +36,7 @@ impl DeviceSpeed {
         Self { byte_s: [byte_s; 3], mac_s: [byte_s / MACS_PER_BYTE; 3], is_measured: false }
     }
 
-    /// A device that was measured on blocks of `block_weights`.
+    /// The speed of a device that was benchmarked on feed-forward blocks of `block_weights` weights.
     pub fn measured(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, block_weights: u64) -> Self {
         let [q4, q8] = speed.sliced_bytes_s.unwrap_or([speed.bytes_s; 2]);
         let exact_s = 1.0 / (speed.rows_s as f64 * block_weights.max(1) as f64);
@@ -64,9 +64,9 @@ impl DeviceSpeed {
         self.byte_s.iter_mut().chain(&mut self.mac_s)
     }
 
-    /// Estimates the speeds `at_work` of devices that have only a startup benchmark, `at_start`. Real work is slower
-    /// than the benchmark, so they would look faster than identical devices. They get the geometric mean of the others'
-    /// slowdowns.
+    /// Adjusts the entries of `at_work` that still equal their startup benchmark in `at_start`. Real work is slower
+    /// than the benchmark, so such devices would look faster than identical ones that have been measured under load.
+    /// They are scaled by the geometric mean of the other devices' slowdowns.
     pub fn extrapolate(at_work: &mut [Self], at_start: &[Self]) {
         let ratios = at_work.iter_mut().zip(at_start).map(|(now, &(mut then))| {
             now.figures().zip(then.figures()).map(|(now, then)| *now / *then).collect::<Vec<f64>>()
@@ -82,8 +82,8 @@ impl DeviceSpeed {
 }
 
 /// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values. A
-/// recurrent layer passes over its state three times, whatever the context. An indexer scores every block, and limits
-/// what is attended to.
+/// recurrent layer passes over its state three times, regardless of the context. A sparse-attention indexer scores
+/// every block, and attention then covers only the top-k blocks.
 pub(crate) fn attention_macs(layer: &LayerSpec, context: usize) -> u64 {
     let chosen =
         layer.indexer().map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));

@@ -9,8 +9,8 @@ use super::speed::Speeds;
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
-/// Synthetic tokens, drawn by popularity, that are added to a home's 256 sampled ones. The best of 0, 32, 64, 128 and
-/// 256 (docs/design/placement.md).
+/// The number of synthetic tokens, drawn by expert popularity, that are added to a home's 256 sampled tokens. 64
+/// measured best among 0, 32, 64, 128 and 256 (docs/design/placement.md).
 const SYNTHETIC_TOKENS: usize = 64;
 
 /// The inputs of the cost model.
@@ -34,8 +34,8 @@ impl Evidence {
         self.traffic.get(&home).unwrap_or(&self.assumed)
     }
 
-    /// The home's routes for planning, `[layers]` of `[tokens, experts per token]`. Synthetic tokens are appended,
-    /// because a sample alone generalizes poorly to other texts.
+    /// The home's expert selections for planning, `[layers]` of `[tokens, experts per token]`. Synthetic tokens are
+    /// appended, because a sample alone generalizes poorly to other texts.
     pub(crate) fn routes_of(&self, home: NodeId) -> Vec<Vec<u16>> {
         let Some(seen) = self.traffic.get(&home) else { return self.assumed.routes().cloned().collect() };
         let assumed = SYNTHETIC_TOKENS * self.assumed.experts_per_token();

@@ -9,8 +9,8 @@ use coel_store::NodeId;
 use super::speed::Speeds;
 use crate::plan::Kept;
 
-/// Mean seconds per prefill row at each of the `nodes`. `routes` has one prompt chunk per node, `[layers]` of `[rows,
-/// chosen]`. `None` if some node's speed is unknown, or a needed expert has no replica.
+/// Mean seconds per prefill row at each of the `nodes`. `routes` has the expert selections of one prompt chunk per
+/// node, `[layers]` of `[rows, chosen]`. `None` if some node's speed is unknown, or a needed expert has no replica.
 pub(crate) fn prompt_row_s(
     speeds: &Speeds,
     nodes: &[NodeId],

@@ -7,8 +7,8 @@
 //! waits for every job present, including queued ones. A home's call rate depends on its time per token, so the
 //! solution is iterated. Invariant: at convergence, no device's utilization exceeds 1.
 //!
-//! It does not predict future load, and counts the concurrent requests of one home as one, without modelling their
-//! shared weight reads.
+//! The model does not predict future load. It treats the concurrent requests of one home as a single request, without
+//! modelling their shared weight reads.
 
 use std::collections::BTreeMap;
 

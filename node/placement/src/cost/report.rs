@@ -37,7 +37,7 @@ pub struct HomeReport {
     /// The overhead of its expert calls to each host, once there are enough samples.
     #[serde(default)]
     pub ways: BTreeMap<NodeId, WayReport>,
-    /// The precision of its calls on the wire.
+    /// The wire precision of its expert calls.
     #[serde(default)]
     pub wire: WireMode,
     /// Its expert speed, measured on real work.

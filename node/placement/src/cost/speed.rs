@@ -22,7 +22,7 @@ pub(crate) const BYTES_S: f64 = 17e9;
 const LINK_BYTES_S: f64 = 117e6;
 /// Read throughput of a typical SSD.
 pub(crate) const DISK_BYTES_S: f64 = 2e9;
-/// The default and the minimum overhead of a call, whatever the distance: encoding, thread wake-ups and decoding.
+/// The default and the minimum overhead of a call, excluding network latency: encoding, thread wake-ups and decoding.
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
 /// Measurements on busy machines vary by up to this factor.
@@ -252,7 +252,7 @@ pub(crate) fn round_trip_s(ping_us: u32) -> f64 {
     CALL_S + f64::from(ping_us) * 1e-6
 }
 
-/// A reported call overhead in seconds, raised to the minimum whatever the peer reports.
+/// A reported call overhead in seconds, clamped to at least `CALL_S_MIN`.
 pub(crate) fn call_s(call_us: u32) -> f64 {
     (f64::from(call_us) * 1e-6).max(CALL_S_MIN)
 }
@@ -267,7 +267,7 @@ fn keep(
     figures.entry(pair).and_modify(|known| *known = better(*known, found)).or_insert(found);
 }
 
-/// Copies the links of `like` to `node`. The link between the two gets the best of them.
+/// Copies the link measurements of `like` to `node`. The link between those two nodes gets the best of these values.
 fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: NodeId, better: fn(f64, f64) -> f64) {
     let of_like = links.iter().filter(|((a, b), _)| *a == like || *b == like);
     let of_like: Vec<_> = of_like.map(|(&(a, b), &found)| (if a == like { b } else { a }, found)).collect();
@@ -296,7 +296,7 @@ fn level_each(figures: &BTreeMap<NodeId, [f64; 2]>) -> BTreeMap<NodeId, [f64; 2]
     q4.into_iter().zip(q8.into_values()).map(|((node, q4), q8)| (node, [q4, q8])).collect()
 }
 
-/// Replaces all values that are similar to the median with it, then recurses on those below and above.
+/// Sets all values that are within noise of the median to the median, then recurses on the values below and above.
 fn level_sorted<K>(figures: &mut [(K, f64)]) {
     let Some(&(_, median)) = figures.get(figures.len() / 2) else { return };
     let below = figures.partition_point(|(_, figure)| *figure < median && !within_noise(*figure, median));
@@ -315,7 +315,7 @@ pub(crate) struct Decoding<'a> {
     pub nodes: &'a [NodeId],
     /// The experts that each node holds.
     pub kept: &'a Kept,
-    /// Each node's sampled routes, `[layers]` of `[tokens, chosen]`.
+    /// Each node's sampled expert selections, `[layers]` of `[tokens, chosen]`.
     pub routes: &'a [&'a [Vec<u16>]],
     /// Experts per token (top-k).
     pub chosen: usize,

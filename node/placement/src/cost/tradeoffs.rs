@@ -7,7 +7,8 @@ pub(crate) const LOWER_PRECISION_GAIN: f64 = 1.1;
 /// The slowdown up to which higher precision is preferred. Beyond it a slow node is left out, even if other nodes must
 /// then lower some experts' precision.
 pub(crate) const PRECISION_SLOWDOWN_MAX: f64 = 2.0;
-/// A move must save this multiple of its download time within `HORIZON_S` of continuous decoding.
+/// A move is worthwhile only if it saves `PAYBACK_FACTOR` times its download time within `HORIZON_S` of continuous
+/// decoding.
 pub(crate) const PAYBACK_FACTOR: f64 = 1.5;
 pub(crate) const HORIZON_S: f64 = 3600.0;
 

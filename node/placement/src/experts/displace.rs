@@ -1,4 +1,4 @@
-//! Makes room for a replica on a full node, by dropping or moving another one.
+//! Frees memory for a replica on a full node, by dropping or moving another replica.
 //!
 //! Candidates are indexed by size. Scanning the table for each replica would be quadratic in the number of experts.
 
@@ -29,7 +29,7 @@ impl<K: Ord, T: Ord + Copy> Index<K, T> {
     }
 }
 
-/// The bytes that `node` lacks for `expert`; `None` if it accepts no precision of it.
+/// The additional bytes that `node` needs to hold `expert`; `None` if it accepts none of the expert's precisions.
 fn lacking_bytes(table: &Table<'_>, expert: ExpertId, node: NodeId) -> Option<u64> {
     Some(table.bytes(expert, table.floor(expert, node)?).saturating_sub(table.room(node)))
 }

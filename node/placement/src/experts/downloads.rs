@@ -1,4 +1,4 @@
-//! Discounts upgrades to ladder rungs that must be downloaded from the cloud.
+//! Lowers the priority of precision upgrades whose ladder rung must first be downloaded from the cloud.
 //!
 //! A finished download only raises the gain of upgrades that the plan already chose, so the plan is stable while rungs
 //! arrive.
@@ -9,13 +9,13 @@ use coel_store::{ExpertId, Holdings, Precision, Slice};
 
 use crate::budget::ModelSizes;
 
-/// The discount on a download: it beats a rung that is already on disk only if it saves a third more loss per byte. The
-/// value is a guess.
+/// The weight of an upgrade that needs a download. It beats a rung that is already on disk only if it saves a third
+/// more loss per byte. The value is a guess.
 const WEIGHT: f64 = 0.75;
-/// The discount while downloads are stalled: they get only the memory that rungs already on disk cannot use.
+/// The weight while downloads are stalled. Such upgrades then get only the memory that rungs on disk cannot use.
 const STALLED_WEIGHT: f64 = WEIGHT / (1u64 << 40) as f64;
 
-/// A ladder, and the blobs that the live members have listed.
+/// A ladder's sizes, and the blobs that the live members advertise.
 #[derive(Debug, Clone)]
 pub(crate) struct Downloads {
     pub sizes: Arc<ModelSizes>,
@@ -31,7 +31,7 @@ impl Downloads {
             && !self.sizes.expert_position(expert).is_some_and(is_listed)
     }
 
-    /// The factor on the loss that a step up to `rung` saves.
+    /// The weight to apply to the loss that an upgrade to `rung` saves.
     pub fn weight(&self, expert: ExpertId, rung: Precision) -> f64 {
         match self.is_needed(expert, rung) {
             true if self.is_stalled => STALLED_WEIGHT,

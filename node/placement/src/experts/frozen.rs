@@ -1,7 +1,8 @@
 //! The planner's input while precisions are frozen.
 //!
-//! Each expert is offered at its frozen precision only, so no plan changes it, whoever joins or leaves. If that does
-//! not fit, the planner pages experts or reports a shortfall, as it does under `coel model precision exact`.
+//! The planner sees each expert at its frozen precision only, so no plan changes a precision when members join or
+//! leave. If the experts do not fit, the planner pages them or reports a shortfall, as it does under `coel model
+//! precision exact`.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use coel_store::{Bounds, ExpertId, Precision};
 
 use crate::budget::ExpertSizes;
 
-/// Appended to a shortfall while precisions are frozen.
+/// Appended to a shortfall message while precisions are frozen.
 pub(crate) const REMEDY: &str = ". Precisions are frozen; `coel model precision --unfreeze` allows lower ones";
 
 /// `experts` restricted to their `frozen` precisions. An expert stays unrestricted if its precision is outside the

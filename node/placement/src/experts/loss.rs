@@ -2,8 +2,9 @@
 //!
 //! [`ExpectedLoss`] is popularity times the relative error of the expert's output, per precision. Invariant: it is
 //! never negative, never grows with precision, and is zero for the checkpoint's own weights. An unmeasured expert gets
-//! its layer's mean. Without any measurement, the error follows from Q4's step being 16 times Q8's, so size alone
-//! decides among equally popular experts. On a ladder, the measured loss is scaled by each rung's weight error.
+//! its layer's mean. Without any measurement, all experts get the same error, based on Q4's quantization step being 16
+//! times Q8's, so size alone decides among equally popular experts. On a ladder, the measured loss is scaled by each
+//! rung's weight error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ pub(crate) struct RungErrors {
 
 impl RungErrors {
     /// `None` without a ladder. Errors are estimated from samples, so they are forced to be positive and strictly
-    /// decreasing. An empty slot has the error of the one below.
+    /// decreasing. A precision without a rung gets the error of the rung below.
     pub fn of(rungs: &Rungs) -> Option<Self> {
         let falling = |error: fn(&RungSummary) -> f32| {
             let mut below = f64::MAX;
@@ -64,7 +65,7 @@ pub(crate) fn trunk_weight(sizes: &ModelSizes) -> f64 {
 pub struct ExpectedLoss {
     preferred: BTreeMap<ExpertId, Precision>,
     popularity: Popularity,
-    /// Replaces `popularity` in the loss.
+    /// Live routing counts. If present, they weight the loss instead of `popularity`.
     routing: Option<Popularity>,
     sensitivity: Vec<Vec<Loss>>,
     /// The mean measured sensitivity of each layer.
@@ -74,7 +75,7 @@ pub struct ExpectedLoss {
 }
 
 impl ExpectedLoss {
-    /// Builds it from a model's calibration, preferred precisions and live routing counts.
+    /// Builds the loss from a model's calibration, preferred precisions and live routing counts.
     pub(crate) fn of_record(record: &ModelRecord) -> Self {
         let ModelRecord { registration, details, precision, routing, .. } = record;
         let loss = Self::new(Popularity::new(registration.popularity.clone()), registration.sensitivity.clone());
@@ -93,7 +94,7 @@ impl ExpectedLoss {
         Self { downloads, ..self }
     }
 
-    /// Sets whether the downloads of those rungs have stalled.
+    /// Sets whether rung downloads from the cloud have stalled.
     pub(crate) fn with_stall(self, is_stalled: bool) -> Self {
         Self { downloads: self.downloads.map(|it| Downloads { is_stalled, ..it }), ..self }
     }
@@ -134,13 +135,14 @@ impl ExpectedLoss {
         Precision::ALL.map(|precision| TRUNK_SENSITIVITY * read / active * total(precision))
     }
 
-    /// The hot experts, whose second replica takes priority over precision. A ladder has none, because its lowest rung
-    /// loses too much, and the copies of that rung on disk cover a failure.
+    /// The hot experts, whose second replica takes priority over precision. Empty for a ladder, because its lowest rung
+    /// loses too much quality, and the on-disk copies of that rung already cover a node failure.
     pub(crate) fn replicated_first(&self, experts: &ExpertSizes) -> BTreeSet<ExpertId> {
         if self.is_ladder() { BTreeSet::new() } else { self.popularity.hot(experts.keys().copied()) }
     }
 
-    /// From popularity and sensitivity `[layers][experts]`; an empty sensitivity means that nothing was measured.
+    /// Builds the loss from popularity and `sensitivity`, `[layers][experts]`. An empty `sensitivity` means that
+    /// nothing was measured.
     pub fn new(popularity: Popularity, sensitivity: Vec<Vec<Loss>>) -> Self {
         let means = sensitivity.iter().map(|layer| mean(layer)).collect();
         Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means, rungs: None, downloads: None }
@@ -184,7 +186,7 @@ impl ExpectedLoss {
             (None, Precision::Q8) => f64::from(loss.q8.min(loss.q4)),
             (None, Precision::Exact) => 0.0,
         };
-        // Add-one smoothing: other texts select experts that this one never did.
+        // Add-one smoothing, because an expert with a count of zero may still be selected for other texts.
         (f64::from(self.routing.as_ref().unwrap_or(&self.popularity).of(expert)) + 1.0) * loss
     }
 
@@ -201,8 +203,8 @@ impl ExpectedLoss {
         each.sum()
     }
 
-    /// Whether `plan` loses less than `other` by the fraction `share`. Experts below their preferred precision are
-    /// compared first, then all experts.
+    /// Whether the loss of `plan` is lower than that of `other` by more than the fraction `share`. Experts below their
+    /// preferred precision are compared first, then all experts.
     pub fn saves(&self, plan: &Plan, other: &Plan, share: f64) -> bool {
         let below = |plan| self.sum(plan, |expert, precision| self.is_below_preferred(expert, precision));
         let (now, before) = (below(plan), below(other));

@@ -13,8 +13,8 @@ use crate::budget::{ExpertSizes, Holdings, SizeByPrecision};
 
 /// A model's experts at the precisions obtainable from `holders` and from the replicas in `serves`.
 ///
-/// If any holder has not listed its blobs, everything counts as obtainable. So does an expert that no node has, since
-/// it must return with the node that held it.
+/// If any holder has not advertised its blobs, every precision counts as obtainable. The same holds for an expert that
+/// no live node has, on the assumption that its holder will return.
 pub fn obtainable(
     model: ModelId,
     manifest: &Manifest,
@@ -43,8 +43,8 @@ pub fn obtainable(
     each.collect()
 }
 
-/// An error message with a remedy if some experts have no `accepted` precision, regardless of memory; otherwise `None`.
-/// `lowest` is the lowest accepted precision.
+/// An error message with a remedy if some experts cannot be obtained at any `accepted` precision; otherwise `None`.
+/// Memory is not considered. `lowest` is the lowest accepted precision.
 pub fn explain_unobtainable(
     manifest: &Manifest,
     obtainable: &ExpertSizes,
@@ -137,7 +137,7 @@ mod tests {
     fn precisions_without_a_holder_are_unobtainable() {
         let (one, other) = (holds(&["0 base", "1 base"]), holds(&["0 refine", "2 exact"]));
         check(&[one.as_ref(), other.as_ref()], &[], [&[Q4, Q8], &[Q4], &[EXACT]]);
-        // No node holds the second expert. Then one node has not listed its blobs.
+        // No node holds the second expert. In the later cases, one node has not advertised its blobs for this model.
         check(&[other.as_ref()], &[(0, Q4)], [&[Q4, Q8], &[Q4, Q8, EXACT], &[EXACT]]);
         check(&[one.as_ref(), None], &[], [&[Q4, Q8, EXACT], &[Q4, Q8, EXACT], &[EXACT]]);
         let foreign = Holdings::of(ModelId([2; 32]), &manifest(), |_| true).unwrap();

@@ -14,7 +14,7 @@ use super::table::Table;
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Current};
 
-/// Fixed-point scale of a memory's load: millionths.
+/// Fixed-point scale of a node's load, which is the ratio of its assigned bytes to its memory.
 const LOAD_SCALE: u128 = 1_000_000;
 
 /// Places every expert once at the lowest accepted precision, overflowing to disk, and up to `replicas` times in
@@ -46,7 +46,7 @@ pub(crate) fn paged<'a>(
 }
 
 struct Paging<'a> {
-    /// Each node's capacity here is its memory or its disk, whichever is larger.
+    /// In this table, a node's capacity is the larger of its memory and its disk budget.
     table: Table<'a>,
     /// Each node's memory for experts, excluding the exchange headroom.
     memory: BTreeMap<NodeId, u64>,
@@ -70,8 +70,8 @@ impl Paging<'_> {
         }
     }
 
-    /// Assigns the remaining experts to disks so that all nodes are equally overcommitted, keeping current holders
-    /// where that allows. Returns those that fit nowhere.
+    /// Assigns the remaining experts to disks so that all nodes are equally overcommitted. An expert stays with its
+    /// current holder if that keeps the balance. Returns the experts that fit nowhere.
     fn share_out(&mut self, ranked: &[ExpertId]) -> Vec<ExpertId> {
         let mut open: Vec<_> = ranked.iter().copied().filter(|&expert| self.table.count(expert) == 0).collect();
         let limits = self.limits(&open);
@@ -94,7 +94,7 @@ impl Paging<'_> {
         open
     }
 
-    /// Adds a replica in leftover memory for each expert that has `level - 1`.
+    /// Adds a replica in leftover memory for each expert that has `level - 1` replicas.
     fn replicate(&mut self, ranked: &[ExpertId], level: usize) {
         for &expert in ranked.iter().filter(|expert| self.table.count(**expert) == level - 1).collect::<Vec<_>>() {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.fits_memory(expert, node)).collect();

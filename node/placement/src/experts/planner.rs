@@ -18,15 +18,17 @@ use crate::plan::{Candidate, Current, Plan};
 
 /// Default replicas per expert: one to serve, one to survive a node's failure.
 pub(crate) const REPLICAS_DEFAULT: usize = 2;
-/// Most replicas of a hot expert that take priority over precision. Further ones use only memory that precision cannot.
+/// The number of replicas of a hot expert that take priority over precision. Further replicas get only memory that
+/// upgrades cannot use.
 const HOT_REPLICAS_MAX: usize = 2;
-/// A node gives up experts once its free fraction is this far below the emptiest node's, in millionths.
+/// When budgets are levelled, an expert leaves its node if that node's free fraction is more than this far below the
+/// emptiest node's. In millionths.
 const LAG_MAX: u64 = 30_000;
 /// The fraction of expected loss that moving experts for balance must save.
 const GAIN_MIN: f64 = 0.02;
-/// The most times that the planner replans from its own result, to see whether further moves pay off.
+/// The maximum number of times that the planner replans from its own result, to see whether further moves pay off.
 const MOVES_MAX: usize = 4;
-/// The most rebalancing rounds. Each improves the plan; one or two suffice in practice.
+/// The maximum number of rebalancing rounds. Each improves the plan; one or two suffice in practice.
 const REBALANCES_MAX: usize = 8;
 
 /// The budgets cannot hold every expert once.
@@ -39,13 +41,13 @@ const REBALANCES_MAX: usize = 8;
     Rounded::Up(missing_bytes.div_ceil((*nodes).max(1) as u64))
 )]
 pub struct Shortfall {
-    /// Nodes that were counted.
+    /// The number of candidate nodes.
     pub nodes: usize,
     /// The size of all experts, once each, at the lowest precision that any node accepts.
     pub needed_bytes: u64,
     /// The capacity of the memory and disk budgets, in whole experts.
     pub available_bytes: u64,
-    /// The difference.
+    /// `needed_bytes - available_bytes`.
     pub missing_bytes: u64,
     /// The best possible table, in which some experts have no replica.
     pub partial: Plan,
@@ -156,9 +158,9 @@ struct ExpertPlanner<'a> {
     candidates: &'a [Candidate],
     current: &'a Current,
     loss: &'a ExpectedLoss,
-    /// Replicas wanted of each expert; at least 1.
+    /// The target number of replicas per expert; at least 1.
     replicas: usize,
-    /// The most popular first.
+    /// All experts, the most popular first.
     ranked: Vec<ExpertId>,
 }
 
@@ -236,8 +238,8 @@ impl<'a> ExpertPlanner<'a> {
     }
 
     /// Like [`Self::mixed`], but fills the budgets evenly: an expert stays only if its node's free fraction is close to
-    /// the emptiest node's. Experts are placed one by one, so that moved experts are as popular as those that stay.
-    /// Levelling the result again changes nothing. `None` if some expert fits nowhere.
+    /// the emptiest node's. The decision is made per expert, so that those that move are on average as popular as those
+    /// that stay. Levelling the result again changes nothing. `None` if some expert fits nowhere.
     fn levelled(&self, hot: &BTreeSet<ExpertId>, kept: impl Fn(ExpertId) -> usize) -> Option<Table<'a>> {
         let mut table = self.empty();
         for &expert in &self.by_weight() {
@@ -282,7 +284,8 @@ impl<'a> ExpertPlanner<'a> {
         table.emptiest(nodes.into_iter().map(|(&node, _)| node))
     }
 
-    /// Keeps existing replicas. In case a budget has shrunk, experts with one holder come first, then the most popular.
+    /// Adds up to `kept` existing replicas of each expert to the table. A budget may have shrunk, so experts with a
+    /// single holder come first, then the most popular.
     fn keep(&self, table: &mut Table<'_>, kept: impl Fn(ExpertId) -> usize) {
         let holders = |expert: &ExpertId| self.current.get(expert).map_or(0, |nodes| nodes.len());
         let mut ranked = self.ranked.clone();
@@ -318,7 +321,7 @@ impl<'a> ExpertPlanner<'a> {
         by_weight
     }
 
-    /// Adds a replica of each `wanted` expert that has fewer than `level`, the most popular first.
+    /// Adds a replica of each `wanted` expert that has fewer than `level` replicas, the most popular first.
     fn replicate(&self, table: &mut Table<'_>, level: usize, wanted: impl Fn(ExpertId) -> bool) {
         let mut exchanges = Exchanges::default();
         for &expert in &self.ranked {
@@ -332,7 +335,7 @@ impl<'a> ExpertPlanner<'a> {
     fn fill(&self, table: &mut Table<'_>) {
         let holds = |expert, node| self.current.get(&expert).is_some_and(|nodes| nodes.contains_key(&node));
         self.by_level(table, |table, level| {
-            // Existing replicas up to this level were considered before precisions were chosen.
+            // Existing replicas up to `HOT_REPLICAS_MAX` were already considered before precisions were chosen.
             if level > HOT_REPLICAS_MAX {
                 self.fill_on(table, level, holds);
             }
@@ -340,7 +343,8 @@ impl<'a> ExpertPlanner<'a> {
         });
     }
 
-    /// Adds a replica of each expert that has fewer than `level`, at the highest precision, on an `allowed` node.
+    /// Adds a replica of each expert that has fewer than `level` replicas, at the highest precision, on an `allowed`
+    /// node.
     fn fill_on(&self, table: &mut Table<'_>, level: usize, allowed: impl Fn(ExpertId, NodeId) -> bool) {
         for &expert in &self.ranked {
             if table.count(expert) < level {
@@ -381,7 +385,8 @@ impl<'a> ExpertPlanner<'a> {
     }
 }
 
-/// Puts the expert on the emptiest node (by share of its budget) that has room and does not hold it.
+/// Adds a replica on the emptiest node (by fraction of its budget) that has enough free memory and does not hold the
+/// expert. Returns whether there was such a node.
 fn place(table: &mut Table<'_>, expert: ExpertId) -> bool {
     table.emptiest_for(expert).map(|node| table.put_floor(expert, node)).is_some()
 }

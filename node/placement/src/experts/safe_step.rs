@@ -10,15 +10,15 @@ use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Replica};
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Plan};
 
-/// On a deadlocked node, one in this many of the waiting replicas displaces a spare one per step.
+/// On a deadlocked node, `1 / DISPLACE_ONE_IN` of the waiting replicas displace a spare replica in each step.
 const DISPLACE_ONE_IN: usize = 4;
 
 /// The part of `plan` that may be proposed now.
 ///
-/// Until one of its planned nodes serves it, an expert also stays on its current node, at its current precision. It
-/// also stays on nodes in `leaving`, ready or not, so that an expert whose last holder died can still be traced to that
-/// holder. If this exceeds a node's budget, the node's growth is deferred: upgrades first, then new replicas. If full
-/// nodes then deadlock, some temporarily drop replicas that others also serve.
+/// An expert stays on its current node, at its current precision, until one of its planned nodes serves it. Until then
+/// it also stays on any node in `leaving`, ready or not, so that the placement still names the last holder of an expert
+/// after that holder has died. If this exceeds a node's budget, the node's growth is deferred: upgrades first, then new
+/// replicas. If full nodes then deadlock, some temporarily drop replicas that other nodes also serve.
 pub fn next_safe_step(
     mut plan: Plan,
     placed: &Placement,
@@ -66,7 +66,7 @@ pub fn next_safe_step(
     // A transfer in progress may unblock the next step by itself.
     let mut held = placed.replicas.values().flatten().filter(|(node, _)| budgets.contains_key(node));
     let is_at_rest = held.all(|(_, replica)| replica.is_settled());
-    // With mixed precision, the next plan would adapt to the dropped replicas.
+    // Displace only under uniform precision. With mixed precision, dropping replicas would change the next plan.
     let may_displace = is_at_rest && aim.uniform_precision().is_some();
     if may_displace && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
         for (node, waiting) in waiting {
@@ -76,8 +76,8 @@ pub fn next_safe_step(
     plan
 }
 
-/// Breaks a deadlock: some of the replicas `waiting` for memory on `node` displace ones that other nodes serve and will
-/// keep.
+/// Breaks a deadlock: some of the replicas `waiting` for memory on `node` displace replicas of experts that another
+/// node serves and will keep.
 fn displace_spares(
     plan: &mut Plan,
     aim: &Plan,
@@ -122,7 +122,7 @@ fn serves(replica: &Replica) -> Option<Precision> {
 struct Budget {
     /// The overall limit: its disk or its memory, whichever is larger.
     bytes_max: u64,
-    /// The limit for upgrades. A node that is to stop paging upgrades nothing until it has stopped.
+    /// The limit for upgrades. If the plan fits in the node's memory, upgrades wait until the node has stopped paging.
     upgrades_bytes_max: u64,
 }
 

@@ -1,8 +1,8 @@
 //! Spends the remaining memory on precision.
 //!
-//! Greedy per node: the upgrade that saves the most expected loss per byte comes first. Invariant: with the same
-//! holders, more memory never gives more loss. If a smaller budget must skip an upgrade, whatever it takes instead is
-//! smaller and saves less per byte.
+//! The algorithm is greedy per node: the upgrade that saves the most expected loss per byte comes first. Invariant:
+//! with the same holders, more memory never gives more loss. This holds because any upgrade that a smaller budget takes
+//! in place of a skipped one is smaller and saves less per byte.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;

@@ -1,4 +1,4 @@
-//! Applies a model's shares, settings, live routing counts and outside load to the planner's inputs.
+//! Applies a model's memory shares, settings, live routing counts and outside load to the planner's inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -33,8 +33,8 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    // `offered_disk` subtracts exchange headroom, so add it back: offered space has its own margin, and on a full disk
-    // equals the stage's size.
+    // `offered_disk` subtracts exchange headroom, so add it first. `space_bytes` already has its own margin, and on a
+    // full disk it equals the size of the stored stage.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
     let (disk_bytes, pages) = (offer.disk_bytes.or(space_bytes), offer.disk_bytes.is_some());
@@ -49,8 +49,8 @@ pub(crate) fn devices_of(
         fixed_bytes_max: device.fixed_bytes_max,
         disk_bytes: disk.map(|bytes| {
             let weights = u128::from(bytes.saturating_sub(sizes.files_bytes()));
-            // Without paging, the other devices store no more than fits their memory, so this one may use the rest for
-            // an n-gram table.
+            // Without paging, the other devices store no more than fits their memory, so this device may use the rest
+            // of the disk for an n-gram table.
             let rest = if pages { 0 } else { weights.saturating_sub(memory - u128::from(device.memory_bytes)) };
             rest.max(weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
         }),
@@ -65,7 +65,7 @@ pub(crate) fn devices_of(
     each.collect()
 }
 
-/// The device of a node that has only one, with these limits. It holds the whole trunk at `trunk`.
+/// The device of a single-device node with these limits. `trunk` is the precision at which it holds the whole trunk.
 pub(crate) fn sole_device(
     sizes: &ModelSizes,
     (node, limits): (NodeId, &Limits),
@@ -81,7 +81,7 @@ pub(crate) fn sole_device(
 }
 
 impl PlanFacts {
-    /// Whether members run stages. A mesh of simulated nodes does not.
+    /// Whether members can run stages. False for simulated nodes that make no stage offers.
     pub(crate) fn has_stages(&self) -> bool {
         self.expects_stage_offers || !self.stage_offers.is_empty()
     }
@@ -100,7 +100,7 @@ impl PlanFacts {
         (&self.up() - &offered).into_iter().filter(computes).collect()
     }
 
-    /// The reason that the model has no placement, if it is a lack of disk space. Works on any member, not only the
+    /// An error message if the model has no placement because disk space is short. Works on any member, not only the
     /// leader.
     #[doc(hidden)]
     pub fn lack_of_space(&self) -> Option<String> {
@@ -114,7 +114,7 @@ impl PlanFacts {
         matches!(why, NoChain::Space { .. }).then(|| why.to_string())
     }
 
-    /// Members that are too small for the whole trunk.
+    /// Members that are too small for the whole trunk, or have no memory share for the model.
     pub(crate) fn trunkless(&self) -> BTreeSet<NodeId> {
         let lacks_trunk = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.trunk.is_none());
         self.stage_offers.keys().copied().filter(lacks_trunk).chain(self.without_share()).collect()
@@ -159,7 +159,7 @@ impl PlanFacts {
         reports: &BTreeMap<NodeId, HomeReport>,
     ) -> StageInput<'a> {
         let mut links = Speeds::measured([], reports);
-        // Until two nodes report their round trip, use the larger of this node's pings to them.
+        // If two nodes have not reported the round trip between them, use the larger of this node's ping times to them.
         let ping_us = |node: &NodeId| if *node == self.node { Some(0) } else { self.round_trips_us.get(node).copied() };
         let nodes: BTreeSet<NodeId> = resources.devices.iter().map(|device| device.slot.node).collect();
         for (a, b) in nodes.iter().flat_map(|a| nodes.range(a..).skip(1).map(move |b| (a, b))) {
@@ -213,7 +213,7 @@ impl PlanFacts {
         starts
     }
 
-    /// The speed of a device. A report covers the node's first device, and is newer than the offer.
+    /// The speed of a device. A home's report takes precedence over its offer, but covers only its first device.
     pub(crate) fn speed(
         &self,
         model: &ModelFacts,
@@ -266,9 +266,10 @@ impl PlanFacts {
     }
 }
 
-/// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that
-/// is the best precision that a member stores or runs, or failing that the one assigned to an absent or restarting
-/// node. A ladder has no such limit, because a stage serves from a lower rung until it can obtain the planned one.
+/// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, it is
+/// the best precision that a member stores or runs. If no member has the layer, it is the precision assigned to the
+/// absent or restarting node. A ladder has no such limit, because a stage serves from a lower rung until it can obtain
+/// the planned one.
 fn trunk_max(
     facts: &PlanFacts,
     model: &ModelFacts,

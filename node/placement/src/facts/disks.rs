@@ -10,15 +10,15 @@ use crate::budget::trunk_sources::precision;
 pub(crate) struct Disks<'a> {
     pub model: ModelId,
     pub manifest: &'a Manifest,
-    /// It can be downloaded from outside the mesh.
+    /// Whether the model can be downloaded from outside the mesh.
     pub has_origin: bool,
     /// The offer of each live member, if it has made one.
     pub offers: Vec<Option<&'a Offer>>,
 }
 
 impl Disks<'_> {
-    /// Whether every part is obtainable at some precision. A member that has not listed its blobs is assumed to have
-    /// all.
+    /// Whether every part is obtainable at some precision. A member that has not advertised its blobs is assumed to
+    /// have all of them.
     pub fn is_obtainable(&self) -> bool {
         self.best().iter().all(Option::is_some)
     }

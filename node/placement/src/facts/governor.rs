@@ -1,18 +1,19 @@
-//! Hysteresis between a node's gossiped headroom and its placement.
+//! Applies hysteresis to a node's free memory and CPU before they affect the placement.
 //!
-//! Dispatch reacts to the status bytes at once, but every placement change is a download. Each node therefore runs a
-//! [`Governor`] over its own status and advertises the result, an [`Allowance`]. The leader and the node's hosting both
-//! follow that one value, and it survives a change of leader.
+//! A node gossips two status bytes, from 0 to 255: the usable fraction of its memory budget, and the fraction of its
+//! CPU that other programs leave free. Dispatch reacts to them at once, but every placement change costs a download.
+//! Each node therefore runs a [`Governor`] over its own status and advertises the result, an [`Allowance`]. The leader
+//! and the node's hosting both follow that one value, and it survives a change of leader.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// Memory pressure must last this long to count. That ignores a 5 s burst and leaves time to hand experts over within
-/// 15 s.
+/// Memory pressure must last this long before it sets a limit. That ignores a 5 s burst and leaves time to hand experts
+/// over within 15 s.
 const PRESSURE_AFTER: Duration = Duration::from_millis(6500);
-/// The same delay when memory is about to run out.
+/// Replaces `PRESSURE_AFTER` when memory is about to run out.
 const CRITICAL_PRESSURE_AFTER: Duration = Duration::from_secs(1);
 /// A new limit is the highest reading in this window, so that a ramp produces one limit instead of several.
 const LIMIT_WINDOW: Duration = Duration::from_secs(1);
@@ -27,10 +28,12 @@ const MEMORY_FULL: u8 = u8::MAX - MEMORY_STEP + 1;
 const BUSY_AFTER: Duration = Duration::from_secs(15);
 const BUSY_BELOW: u8 = 102;
 const IDLE_ABOVE: u8 = 153;
-/// The fraction of compute samples that must agree. Busy programs pause occasionally, and idle machines have spikes.
+/// The fraction of compute samples that must be past the threshold to change `busy`. Busy programs pause occasionally,
+/// and idle machines have spikes.
 const AGREEMENT_MIN: f64 = 0.9;
 
-/// How long a load must be gone before the node takes work back. It doubles whenever the load returns soon afterwards.
+/// The time without outside load after which the node is released and takes work back. It doubles whenever the load
+/// recurs.
 const RELEASE_AFTER: Duration = Duration::from_secs(20);
 const RELEASE_AFTER_MAX: Duration = Duration::from_secs(120);
 /// A load that returns within this time of a release counts as recurring.
@@ -73,7 +76,7 @@ struct Sample {
     critical: bool,
 }
 
-/// The wait before a release.
+/// Exponential backoff for the time without load that a release requires.
 #[derive(Debug)]
 struct Backoff {
     wait: Duration,
@@ -142,7 +145,7 @@ impl Governor {
         }
         let recent = self.window(self.memory_release.wait, now);
         let Some(least) = recent.and_then(|samples| samples.map(|sample| sample.memory).min()) else { return };
-        // Once memory has run out, restoring the last sixteenth of the budget would exhaust it again.
+        // If memory has ever run out, do not round up to the whole budget: the last sixteenth would exhaust it again.
         let full = if self.critical_at.is_some() { u8::MAX } else { MEMORY_FULL };
         if self.limit.is_some() && (least >= full || least.saturating_sub(limit) >= MEMORY_STEP) {
             self.limit = (least < full).then_some(least);

@@ -60,7 +60,7 @@ pub struct ModelFacts {
     pub sizes: Arc<ModelSizes>,
 }
 
-/// One node's snapshot of the mesh and of one model, the default of `state`.
+/// One node's snapshot of the mesh for planning one model, which is the default model of `state`.
 #[derive(Debug, Clone, Default)]
 pub struct PlanFacts {
     /// This node.
@@ -85,7 +85,7 @@ pub struct PlanFacts {
     pub allowances: BTreeMap<NodeId, Allowance>,
     /// The share of each member's CPU that other programs leave free, as gossiped, from 0 to 255.
     pub compute: BTreeMap<NodeId, u8>,
-    /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
+    /// The bounds within which each member may change its trunk's precision. A member without an entry keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
     /// Each member's stage offer, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
@@ -97,12 +97,13 @@ pub struct PlanFacts {
 }
 
 impl PlanFacts {
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub fn leads(&self) -> bool {
         self.leader == Some(self.node)
     }
 
-    /// Whether both have the same model, leader, members and offers. The log's state and measurements are not compared.
+    /// Whether both snapshots have the same model, leader, members and offers. The log's state and measurements are not
+    /// compared.
     pub fn has_same_offers(&self, other: &Self) -> bool {
         let model = |facts: &Self| facts.model.as_ref().map(|it| (Arc::as_ptr(&it.manifest), Arc::as_ptr(&it.sizes)));
         (self.leader, &self.members, model(self)) == (other.leader, &other.members, model(other))
@@ -316,8 +317,8 @@ pub(crate) fn why_unobtainable(model: &ModelFacts, experts: &ExpertSizes, candid
     explain_unobtainable(&model.manifest, experts, accepted, lowest)
 }
 
-/// The candidate for a node with this offer, under the mesh's `precisions`. `has_all` means that it has every blob of
-/// the model.
+/// The candidate for a node with this offer, under the mesh's `precisions`. `has_all` means that the node has every
+/// blob of the model.
 pub(crate) fn candidate(
     sizes: &ModelSizes,
     node: NodeId,

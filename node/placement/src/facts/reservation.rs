@@ -1,7 +1,7 @@
 //! The context that a node reserves while it runs all layers.
 //!
-//! Like its trunk's precision, this follows from budgets and settings, so it needs no log entry. The node states it in
-//! its offer.
+//! Like the trunk's precision, it is derived from budgets and settings, so it needs no log entry. The node advertises
+//! it in its offer.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +35,8 @@ impl PlanFacts {
         StageInput { split, context_floor, ..StageInput::new(&model.sizes, &experts, &loss, devices) }.home_kv_tokens(0)
     }
 
-    /// The precision of this node's whole trunk. A node that can serve alone chooses it as if it were alone, unless
-    /// `split` pools the experts.
+    /// The precision of this node's whole trunk. A node that can serve the model alone ignores the other members,
+    /// unless `split` is `Split::Experts`.
     pub fn own_trunk(&self, limits: &Limits, split: Split, gone: &BTreeSet<NodeId>) -> Option<Precision> {
         let others = self.state.members.keys().copied().filter(|node| *node != self.node).collect();
         self.trunk_precision(limits, if split == Split::Experts { gone } else { &others })

@@ -8,9 +8,10 @@ use coel_store::NodeId;
 /// After this downtime, other nodes with free memory take over the experts that only the down node served. Not zero,
 /// since a restart is quicker than a download.
 pub(crate) const COVER_AFTER: Duration = Duration::from_secs(2);
-/// After this downtime, the mesh is planned without the node. It is about the time that others need to fetch or slice
-/// its weights and load them (one thread slices 14 GB in 40 s, and reads and verifies them in less), so waiting costs
-/// at most twice the optimum. A process restarts well within it, and so does a small machine.
+/// After this downtime, the mesh is planned without the node. This is about the time that other nodes need to fetch or
+/// slice its weights and load them (one thread slices 14 GB in 40 s, and reads and verifies them in less), so the
+/// outage lasts at most twice as long as with the best choice in hindsight. A process restart takes much less, and so
+/// does the reboot of a small machine.
 pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(30);
 
 /// The time since which a condition has held for each member.

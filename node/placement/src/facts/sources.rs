@@ -11,11 +11,11 @@ use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::trunk_sources::needed_parts;
 use crate::experts::downloads::{Downloads, blob_of};
 
-/// The blobs that the live members have listed. Without a ladder, every method returns its `target`.
+/// The blobs that the live members advertise. Without a ladder, every method that takes a `target` returns it.
 pub struct Sources<'a> {
     model: Option<&'a ModelFacts>,
     lists: Vec<&'a Holdings>,
-    /// Some member has not listed its blobs.
+    /// Some live member has not advertised its blobs.
     is_partial: bool,
     /// The lowest precisions that this node may hold.
     trunk_min: Precision,
@@ -38,7 +38,8 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// Ignores the lists, for use when they name unreadable files.
+    /// Ignores the advertised blobs, so that loads start at the lowest rung. Used when those blobs turn out to be
+    /// unreadable.
     #[must_use]
     pub fn lowest_only(self) -> Self {
         Self { lists: Vec::new(), ..self }

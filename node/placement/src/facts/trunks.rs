@@ -71,7 +71,7 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
         return highest;
     }
     let upgrades = ExpertUpgrades::new(sizes, loss, nodes);
-    // A trunk serves the requests of its own node only.
+    // A trunk serves only its own node's requests, so its loss counts for `1 / nodes.len()` of the traffic.
     let trunk_loss = loss.of_trunk(sizes).map(|loss| loss / nodes.len() as f64);
     let mut chosen = vec![0; nodes.len()];
     for to in [Precision::Q8, Precision::Exact] {
@@ -142,7 +142,7 @@ impl ExpertUpgrades {
         whole_experts.fold(0, u64::saturating_add).checked_sub(self.floor_bytes)
     }
 
-    /// The loss that a further `bytes` would save once `spare` bytes are spent.
+    /// The loss saved by `bytes` of expert upgrades, after the first `spare` bytes have been spent on better uses.
     fn displaced(&self, spare: u64, bytes: u64) -> f64 {
         let start = spare.saturating_sub(self.replica_bytes);
         let (end, mut at) = (start.saturating_add(bytes), 0);

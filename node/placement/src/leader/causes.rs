@@ -69,8 +69,8 @@ impl Reason {
         moves.into_values().collect()
     }
 
-    /// Like [`Self::moves`], for a change of stages. One that moves no expert, as in a dense model, still records its
-    /// cause.
+    /// Like [`Self::moves`], for a change of stages. A change that moves no expert, as in a dense model, still records
+    /// its cause.
     pub fn stage_moves(&self, before: (&Stages, &Plan), after: (&Stages, &Plan)) -> Vec<Move> {
         let moves = self.moves(before.1, after.1);
         let slots = before.0.keys().chain(after.0.keys()).filter(|slot| before.0.get(slot) != after.0.get(slot));

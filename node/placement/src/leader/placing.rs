@@ -73,7 +73,8 @@ impl Leader {
             Some(placed) if !inputs.awaited.is_empty() => {
                 let popularity = Popularity::new(registered.popularity.clone());
                 let replicas = restore_coverage(placed, &loads.limit(candidates), &absent, experts, &popularity);
-                // Experts that are still uncovered may exceed an allowance: the node under pressure pages them.
+                // Cover the remaining experts within the full budgets. A node whose allowance this exceeds pages the
+                // excess.
                 let mut covered = placed.clone();
                 for (expert, nodes) in &mut covered.replicas {
                     for (&node, &precision) in &replicas[expert] {
@@ -240,7 +241,7 @@ impl Leader {
     }
 }
 
-/// Whether the placement cannot serve from memory, for a reason other than a member that has just gone down.
+/// Whether the placement cannot serve from memory. False while a candidate has only just gone down.
 fn is_outgrown(facts: &PlanFacts, model: &ModelFacts, candidates: &[Candidate]) -> bool {
     let placed = as_plan(facts.state.placement_of(model.id));
     let pages = |node: &Candidate| placed.bytes_on(model.sizes.experts(), node.node) > node.expert_bytes_max;

@@ -16,8 +16,8 @@ pub(super) struct Restart {
     nodes: BTreeSet<NodeId>,
     stages: Stages,
     replicas: Current,
-    /// When the first of those nodes returned. Offers change a few times after that, so several plans start from the
-    /// saved layout.
+    /// When the first of `nodes` returned. A returning node's offer changes a few times, so all plans within
+    /// `REPLACE_AFTER` start from the saved layout.
     back_at: Option<Instant>,
 }
 
@@ -37,12 +37,12 @@ impl Restart {
         }
     }
 
-    /// The stages to prefer, right after a return.
+    /// The saved stages, which plans should prefer. `None` unless a node has just returned.
     pub fn stages(&self) -> Option<&Stages> {
         self.back_at.and(Some(&self.stages)).filter(|stages| !stages.is_empty())
     }
 
-    /// The replicas to plan from, right after a return.
+    /// The saved replicas, which plans should start from. `None` unless a node has just returned.
     pub fn replicas(&self) -> Option<&Current> {
         self.back_at.and(Some(&self.replicas))
     }

@@ -1,8 +1,8 @@
 //! Takes the mesh from the deployed layout to the target layout.
 //!
-//! A node whose layers change restarts its engines. If such a node serves now, the layout is prepared first: nodes
-//! download their parts while the old one still serves. Any other change is made at once, and experts move in safe
-//! steps.
+//! A node whose layers change restarts its engines. If such a node is serving, the new layout is prepared first: nodes
+//! download their weights while the old layout still serves. Any other change is deployed at once, and experts move in
+//! safe steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::plan::Plan;
 use crate::stages::{StageInput, StagedPlan};
 
 /// The base timeout for downloading a pending layout. It grows by one second per [`FETCH_BYTES_S_MIN`] bytes of the
-/// largest part.
+/// largest download of any node.
 const FETCH_WAIT: Duration = Duration::from_secs(600);
 const FETCH_BYTES_S_MIN: u64 = 10_000_000;
 /// A layout that was not downloaded in time is withdrawn, and prepared again after this long.
@@ -121,7 +121,8 @@ impl Rollout {
         action.into()
     }
 
-    /// Whether the experts of `plan` are placed and recorded. Unlike a step, this copies no table.
+    /// Whether the experts of `plan` are placed and their moves recorded. This is a fast path that avoids copying the
+    /// plan.
     fn is_done(&self, plan: &StagedPlan, placed: &Placement) -> bool {
         self.recorded.as_ref().is_some_and(|(recorded, _)| *recorded == plan.experts)
             && placed.replicas.len() == plan.experts.replicas.len()
@@ -133,7 +134,7 @@ impl Rollout {
         self.failed.as_ref().map(|(.., why)| why)
     }
 
-    /// Gives the layers of absent nodes to idle ones, and changes nothing else.
+    /// Assigns the layers of absent nodes to idle nodes, and changes nothing else.
     pub fn cover(
         facts: &PlanFacts,
         model: &ModelFacts,
@@ -155,7 +156,7 @@ impl Rollout {
         Action { update, moves, ..Action::default() }.into()
     }
 
-    /// The step while `plan` is being downloaded; `None` once every node has its part.
+    /// The step to take while `plan` is being downloaded; `None` once every node has its weights.
     fn prepare(
         &mut self,
         facts: &PlanFacts,
@@ -180,8 +181,8 @@ impl Rollout {
         };
         let takers =
             layout.stages.keys().map(|slot| slot.node).chain(plan.candidates.iter().map(|candidate| candidate.node));
-        // The plan drops a down node within seconds. Until then, a layout that needs that node must not replace one
-        // that serves.
+        // Count a down node as missing: until the plan drops it, within seconds, a layout that needs it must not
+        // replace one that serves.
         let missing = &takers.collect::<BTreeSet<_>>() - &(&pending.fetched - &facts.down());
         if missing.is_empty() {
             return None;
@@ -220,7 +221,7 @@ impl Rollout {
         Action { update, moves, ..Action::default() }
     }
 
-    /// A change of experts under the same stages. Only its first step carries records.
+    /// Proposes the next step of an expert change under the same stages. Only the first step carries move records.
     fn place(
         &mut self,
         facts: &PlanFacts,
@@ -253,7 +254,7 @@ impl Rollout {
     }
 }
 
-/// Whether `stages` restart the engines of a node that serves now.
+/// Whether deploying `stages` would restart the engines of a node that is serving.
 fn interrupts(facts: &PlanFacts, deployment: &Deployment, placed: &Placement, stages: &Stages) -> bool {
     let ranges = |stages: &Stages, node: NodeId| -> Vec<_> {
         stages.iter().filter(|(slot, _)| slot.node == node).map(|(slot, stage)| (*slot, stage.layers.clone())).collect()

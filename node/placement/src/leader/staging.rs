@@ -1,8 +1,8 @@
 //! Chooses the leader's target layout, and decides when to replan.
 //!
-//! A change of budgets, members or settings triggers replanning at once. If only measurements change, the required
-//! speedup is higher the more recently layers moved, because each move costs downloads and a pause. A new leader counts
-//! its election as such a move.
+//! A change of budgets, members or settings triggers replanning at once. If only measurements change, moving layers
+//! requires a minimum speedup, because each move costs downloads and a pause. The more recently layers moved, the
+//! higher that minimum. A new leader counts its election as a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const SETTLE_FOR: Duration = Duration::from_secs(600);
 const LARGE_GAIN: f64 = 1.5;
 /// The minimum time before layers move again for speed. It doubles with each such move in the last hour.
 const HOLD_FOR: Duration = Duration::from_secs(15);
-/// A smaller gain also waits until no node's speed has changed for this long.
+/// A gain below `LARGE_GAIN` moves layers only once every node's speed has been steady for this long.
 const STEADY_FOR: Duration = Duration::from_secs(300);
 /// How long a plan waits for the first round trip to a new member.
 const PING_WAIT: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ struct LayoutGoal {
 pub(super) enum Aim {
     /// There are no stages and none are wanted, so the expert planner is in charge.
     Experts,
-    /// This layout, which has no stages if the mesh returns to the whole mode.
+    /// Roll out this layout. It has no stages if the mesh returns to running all layers on every node.
     Layout {
         plan: StagedPlan,
         /// The deployed layout is complete and fits its nodes, so it serves again once a restarted node has loaded it.
@@ -100,7 +100,8 @@ pub(super) struct Staging {
 }
 
 impl Staging {
-    /// The next step towards the layout that the facts call for. `former` stages are preferred like the deployed ones.
+    /// The next step towards the target layout for these facts. The planner prefers the `former` stages, as it does the
+    /// deployed ones.
     pub fn step(
         &mut self,
         facts: &PlanFacts,
@@ -236,7 +237,7 @@ impl Staging {
     }
 }
 
-/// The layout with which a mesh that has stages returns to the whole mode.
+/// The layout that takes a staged mesh back to running all layers on every node.
 fn without_stages(
     facts: &PlanFacts,
     model: &ModelFacts,

@@ -26,7 +26,7 @@ impl Stall {
     /// Updates the state from changed facts. Scans every replica.
     pub fn observe(&mut self, facts: &PlanFacts, now: Instant) {
         let Some((downloads, placed)) = Sources::of(facts).downloads().zip(facts.state.placement()) else { return };
-        // Check readiness too, because a replica is reported ready before its blob is listed.
+        // Check readiness too, because a replica is reported ready before its blob is advertised.
         let is_missing = |&(expert, rung): &(ExpertId, Precision)| {
             placed.hosts(expert).all(|(_, ready)| ready != rung) && downloads.is_needed(expert, rung)
         };
@@ -40,7 +40,7 @@ impl Stall {
         self.since = is_timed.then(|| self.since.unwrap_or(now));
     }
 
-    /// Advances the timer. If no pending download could end a stall, plans use the cloud again after an hour.
+    /// Advances the timer. If no download is pending that could end a stall, the stall expires after an hour.
     pub fn advance(&mut self, now: Instant) {
         self.since.take_if(|since| self.awaited.is_empty() && now >= *since + HOUR);
         self.is_stalled = self.since.is_some_and(|since| now >= since + STALLED_AFTER);

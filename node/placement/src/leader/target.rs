@@ -60,7 +60,7 @@ pub(super) struct Target {
     pub loads: Loads,
     /// The plan for the full budgets, to which the mesh returns when outside load ends.
     pub full: Plan,
-    /// That plan under `loads`.
+    /// `full` after shedding for `loads`.
     pub plan: Plan,
     /// Outside load displaces replicas in this target, or did so when it was created.
     pub follows_load: bool,
@@ -76,7 +76,7 @@ pub(super) struct TargetChange {
 }
 
 impl Target {
-    /// The records that describe this target, unless the log has them.
+    /// The move records for this target; empty if the log already has them.
     pub fn moves(&self) -> Vec<Move> {
         self.unrecorded.as_ref().map(|change| change.reason.moves(&change.from, &self.plan)).unwrap_or_default()
     }

@@ -24,20 +24,20 @@ use crate::usage::popularity::Popularity;
 pub struct Unavailable {
     /// Members that are expected back.
     pub waited_for: BTreeSet<NodeId>,
-    /// Members that are given up.
+    /// Members that are no longer waited for.
     pub gone: BTreeSet<NodeId>,
 }
 
 impl Unavailable {
-    /// All of them.
+    /// The union of both sets.
     pub fn all(&self) -> BTreeSet<NodeId> {
         self.waited_for.union(&self.gone).copied().collect()
     }
 }
 
 impl Since {
-    /// Classifies down members as awaited or given up, from the downtimes in `self`. Members that have only just gone
-    /// down are in neither set. Only a member that `holds` something is awaited.
+    /// Classifies down members by downtime as awaited or given up. Members that have only just gone down are in neither
+    /// set. Only a member for which `holds` is true is awaited.
     pub(crate) fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
         let down = self.longer_than(COVER_AFTER, now);
         let mut gone = self.longer_than(REPLACE_AFTER, now);
@@ -48,7 +48,8 @@ impl Since {
 }
 
 /// The members that a model's plans wait for, and those that they exclude. Both the leader and each node's choice of
-/// trunk follow this. `down_since` tracks the down members, except those that only run another release.
+/// trunk follow this. `down_since` tracks the down members, except those that are listed as down only because they run
+/// another release.
 pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unavailable {
     let (placed, without_share, down) = (facts.state.placement(), facts.without_share(), facts.down());
     let holds = |node: &NodeId| {

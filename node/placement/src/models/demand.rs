@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Demand {
     /// Requests that wait for the model to be loaded.
     pub waiting: u32,
-    /// The wait of the oldest of them.
+    /// How long the oldest waiting request has waited.
     pub waited_ms: u64,
     /// Requests that were admitted and have not ended.
     pub running: u32,
@@ -19,21 +19,22 @@ pub struct Demand {
     pub per_minute: u32,
     /// The time since a request last ran; `None` if none has.
     pub idle_ms: Option<u64>,
-    /// The number of the load under which the node serves requests; `None` while it does not serve.
+    /// The load number under which the node serves requests; `None` while it does not serve.
     pub ready: Option<u64>,
-    /// A training run holds the model. That can last hours, so it counts as pinned.
+    /// Whether a training run is using the model. That can last hours, so the model counts as pinned.
     pub kept: bool,
     /// Memory that each of the node's devices needs for this model beyond its ledger: a GPU's overhead, or burn's
     /// working memory.
     pub scratch_bytes: u64,
     /// The part of the node's disk quota taken by last copies of the model's blobs, which cannot be evicted.
     pub disk_kept_bytes: u64,
-    /// The further part that the model takes while it is loaded.
+    /// The additional part of the disk quota that the model takes while it is loaded.
     pub disk_used_bytes: u64,
 }
 
 impl Demand {
-    /// The report as of `age` later. Its timers advance, so a node need not gossip unchanged demand again.
+    /// The report as it would be `age` later. Receivers advance its timers, so a node need not gossip unchanged demand
+    /// again.
     #[must_use]
     pub fn aged(self, age: Duration) -> Self {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);

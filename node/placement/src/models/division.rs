@@ -1,8 +1,8 @@
 //! Divides the nodes' memory among the models that are loaded together.
 //!
-//! Every model gets its minimum. The rest goes to precision, by demand per byte; then to existing placements; then to
-//! copies of models that are in use; then to KV caches. A node's whole budget is handed out, since adapters and
-//! training also come out of a model's share.
+//! Every model gets its minimum. The rest goes to precision, by demand per byte; then to keeping existing placements;
+//! then to extra copies of models that are in use; then to KV caches. A node's whole budget is handed out, since
+//! adapters and training also come out of a model's share.
 
 use std::cmp::Reverse;
 
@@ -23,7 +23,7 @@ pub(super) struct Quality {
 }
 
 impl Tenant<'_> {
-    /// The quality that `shares` of `rooms` give it.
+    /// The quality that this model gets from `shares` of `rooms`.
     pub fn quality(&self, shares: &Shares, rooms: &Rooms) -> Quality {
         let own = within(shares, rooms);
         let level = self.needs.level(&own);
@@ -33,7 +33,7 @@ impl Tenant<'_> {
         Quality { level, copies: own.iter().filter(is_copy).count(), nodes: own.len() }
     }
 
-    /// Whether it can be served from `shares` of `rooms` at all.
+    /// Whether this model can be served from `shares` of `rooms` at all, with paging if necessary.
     pub fn is_served(&self, shares: &Shares, rooms: &Rooms) -> bool {
         let own = within(shares, rooms);
         self.needs.level(&own).is_some() || self.needs.is_servable(&own)
@@ -129,8 +129,8 @@ impl Division<'_> {
         }
     }
 
-    /// Grants the memory that existing replicas and stages need to stay. Stages that were kept on disk count too, since
-    /// different ones would have to be downloaded.
+    /// Grants the memory that existing replicas and stages need to stay in place. The stages of an unloaded model count
+    /// too, since their weights are still on disk and other stages would need a download.
     fn keep_placements(&mut self) {
         for index in self.by_weight.clone() {
             let tenant = self.tenants[index];

@@ -33,7 +33,7 @@ pub struct NodeFacts {
     pub offers: BTreeMap<ModelId, Arc<Offer>>,
     /// Its reduced budget under outside load.
     pub allowance: Allowance,
-    /// It is down after announcing its shutdown.
+    /// Whether it is down after announcing its shutdown.
     pub stopped: bool,
 }
 
@@ -52,14 +52,14 @@ pub struct ResidencyFacts {
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// The whole log's state.
+    /// The committed state of the log, for all models.
     pub state: Arc<MeshState>,
 
-    /// The members that gossip knows, this node included. One that is missing is down.
+    /// The members known through gossip, including this node. A member that is missing here is down.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The sizes of the models whose manifests this node has.
     pub sizes: BTreeMap<ModelId, Arc<ModelSizes>>,
-    /// Those manifests.
+    /// The manifests of the models in `sizes`.
     pub manifests: BTreeMap<ModelId, Arc<Manifest>>,
 }
 
@@ -80,7 +80,8 @@ impl ResidencyFacts {
         self.live().filter(|(_, facts)| facts.budget.is_none()).map(|(node, _)| node).collect()
     }
 
-    /// The whole budgets of the live members that compute and are not leaving, minus the disk space of last copies.
+    /// The whole budgets of the live members that compute and are not leaving. Disk quotas exclude the space taken by
+    /// the last copies of blobs.
     pub(super) fn rooms(&self) -> Rooms {
         let staying = self.live().filter(|(node, _)| !self.state.members[node].leaving);
         let room = |(node, facts): (NodeId, &NodeFacts)| {
@@ -92,7 +93,8 @@ impl ResidencyFacts {
         staying.filter_map(room).collect()
     }
 
-    /// Whether the live members or a source outside the mesh have the weights of `model`, or may have them.
+    /// Whether the live members or a source outside the mesh have the weights of `model`. Also true while that is
+    /// unknown.
     pub fn can_obtain(&self, model: ModelId) -> bool {
         self.disks(model).is_none_or(|disks| disks.is_obtainable())
     }
@@ -156,8 +158,8 @@ impl ResidencyFacts {
         rooms.keys().filter_map(host).collect()
     }
 
-    /// The claim of `model` on `rooms`, without any demand; `None` until its sizes are known. `precisions` replace its
-    /// own. `former` are the nodes that had a share when it was last loaded.
+    /// The memory claim of `model` on `rooms`, ignoring demand; `None` until its sizes are known. `precisions`
+    /// overrides the model's own bounds. `former` are the nodes on which it had a share when it was last loaded.
     pub(super) fn tenant(
         &self,
         model: ModelId,

@@ -1,5 +1,5 @@
-//! Plans without a quorum: finds the models that one node can serve alone, decides when it takes over, and forks the
-//! state for it.
+//! Planning without a Raft quorum: finds the models that this node can serve alone, decides when it takes them over,
+//! and makes a local fork of the log's state for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,39 +14,39 @@ use crate::facts::disks::Disks;
 use crate::facts::inputs::{PlanFacts, is_serving};
 use crate::facts::since::COVER_AFTER;
 
-/// How long a request for a local model yields to those for a shared one.
+/// How long a request for a model that this node can serve alone waits behind requests for a model that spans peers.
 const TURN: Duration = Duration::from_secs(10);
 
-/// The live nodes that serve a model under the committed placement.
+/// Which live nodes are needed to serve a model under the committed placement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Cover {
-    /// It is unloaded, or a part of it is on no live node.
+    /// The model is unloaded, or a part of it is on no live node.
     #[default]
     Missing,
-    /// This node has all of it.
+    /// This node serves the whole model.
     Own,
-    /// It needs live peers.
+    /// The model is served only with the help of live peers.
     Peers,
 }
 
 /// A model's status on a node without a quorum.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Prospect {
-    /// It is complete on this node's disk and fits its budget.
+    /// The model is complete on this node's disk and fits its budget.
     pub is_servable: bool,
     pub cover: Cover,
-    /// It is loaded, or a load is requested.
+    /// The model is loaded, or a load is requested.
     is_wanted: bool,
     /// Some live node is still loading its part.
     is_loading: bool,
-    /// A node that cannot serve it alone has a request for it, and the live nodes together can serve it under the
+    /// The model has a request on a node that cannot serve it alone, and the live nodes together can serve it under the
     /// committed placement.
     pub needs_peers: bool,
-    /// This node cannot serve it, but a live peer loads it on demand.
+    /// This node cannot serve the model, but a live peer will load it on demand.
     pub has_host: bool,
-    /// That peer, once it is ready. `None` if the committed placement has a route.
+    /// The peer that `has_host` refers to, once it is ready. `None` if the committed placement has a route.
     pub borrowed_from: Option<NodeId>,
-    /// The longest wait of the requests of this node and its guests.
+    /// The longest wait among the requests of this node and its guests.
     waited: Option<Duration>,
     is_running: bool,
 }
@@ -55,7 +55,7 @@ pub struct Prospect {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prospects {
     models: BTreeMap<ModelId, Prospect>,
-    /// The live peers that cannot serve a model, and rely on this node for it.
+    /// The guests: live peers that cannot serve a model, and forward their requests for it to this node.
     guests: BTreeSet<(ModelId, NodeId)>,
 }
 
@@ -70,7 +70,7 @@ impl Prospects {
             let is_ready = |host: &NodeId| facts.demand(id).any(|(node, it)| node == *host && it.ready.is_some());
             let (is_servable, has_route) =
                 (able.contains(&facts.node), serves(facts, agreed, id, |node| down.contains(node)));
-            // Every live node makes the same choice.
+            // The choice of host is deterministic, so every live node makes the same one.
             let hosts = able.into_iter().filter(|host| !has_route || serves(facts, agreed, id, |node| node != host));
             let host = hosts.min_by_key(|host| (!is_ready(host), *host));
             all.guests.extend(unable.into_iter().filter(|_| host == Some(facts.node)).map(|guest| (id, guest)));
@@ -115,12 +115,13 @@ impl Prospects {
         facts.alone()
     }
 
-    /// The models whose requests go to a peer that has loaded them by itself.
+    /// The borrowed models, each with its host: a peer that has loaded it in its own fork and serves this node's
+    /// requests for it.
     pub fn borrowed(&self) -> impl Iterator<Item = (ModelId, NodeId)> {
         self.models.iter().filter_map(|(id, it)| Some((*id, it.borrowed_from?)))
     }
 
-    /// Shows each borrowed model as loaded on its host, under the number `load`.
+    /// Marks each borrowed model in `state` as loaded on its host, with the load number `load`.
     pub fn show_borrowed(&self, state: &mut MeshState, load: u64) {
         for (model, host) in self.borrowed() {
             let Some(record) = state.models.get_mut(&model).map(Arc::make_mut) else { continue };
@@ -139,8 +140,9 @@ impl Prospects {
         self.models.keys().copied().filter(|id| self.get(*id).is_servable).collect()
     }
 
-    /// Whether the node should plan by itself, after the quorum has been `lost_for` this long. It keeps the committed
-    /// placement while that serves, and returns to it for a model that only the live nodes together can hold.
+    /// Whether this node should plan by itself. `lost_for` is the time without a quorum, and `is_alone` says whether it
+    /// does so already. The node keeps the committed placement while that serves, and returns to it for a model that
+    /// only the live nodes together can hold.
     pub fn plans_alone(&self, is_alone: bool, lost_for: Duration) -> bool {
         let is_sharing = self.models.values().any(|it| it.cover == Cover::Peers);
         let needs_peers = self.models.values().any(|it| it.needs_peers);
@@ -157,17 +159,17 @@ impl Prospects {
         servable.any(|it| is_stuck(it) && (!needs_peers || it.waited >= Some(TURN)))
     }
 
-    /// Whether time alone can change [`Self::plans_alone`].
+    /// Whether [`Self::plans_alone`] may change with the passage of time alone.
     pub fn is_timed(&self, lost_for: Duration) -> bool {
         lost_for < COVER_AFTER || self.models.values().any(|it| it.waited.is_some())
     }
 
-    /// Prepares `model` for plans that `node` makes by itself. The node's loaded weights stay if they are useful
-    /// without the other nodes.
+    /// Rewrites the record of `model` in the forked `state`, so that `node` can plan it by itself. The node keeps its
+    /// loaded weights if they are useful without the other nodes.
     pub fn take_over(&self, state: &mut MeshState, node: NodeId, model: ModelId) {
         let Some(record) = state.models.get_mut(&model).map(Arc::make_mut) else { return };
         let Prospect { is_servable, cover, is_running, .. } = self.get(model);
-        // Any other pin relied on the memory of other nodes.
+        // Keep a pin only if this node already serves the whole model. Otherwise the pin relied on other nodes' memory.
         record.pinned &= cover == Cover::Own;
         if !is_servable {
             record.wish.take_if(|wish| matches!(*wish, Wish::Load | Wish::Added));

@@ -19,14 +19,14 @@ use crate::facts::devices::devices_of;
 use crate::stages::{StageInput, nearest};
 use crate::usage::popularity::Popularity;
 
-/// A step of the quality scale that the stage planner climbs: an index into [`LEVELS`].
+/// A quality level, as an index into [`LEVELS`]. Higher is better.
 pub(super) type Level = usize;
 /// The lowest accepted precisions, with the smallest KV cache. All higher levels also reserve memory for context.
 pub(super) const FLOOR: Level = 0;
 /// The highest precisions.
 pub(super) const BEST: Level = LEVELS.len() - 1;
 
-/// The precisions of trunk and experts at each level. A node takes the nearest that it accepts.
+/// The precisions of trunk and experts at each level. A node uses the nearest precision that it accepts.
 const LEVELS: [(Precision, Precision); 6] = {
     use Precision::{Exact, Q4, Q8};
     [(Q4, Q4), (Q4, Q4), (Q8, Q4), (Q8, Q8), (Exact, Q8), (Exact, Exact)]
@@ -48,10 +48,10 @@ pub(super) type Rooms = BTreeMap<NodeId, Room>;
 pub(super) struct Host {
     pub budget: NodeBudget,
     pub scratch_bytes: u64,
-    /// It has every blob, so the model takes none of its quota.
+    /// The node has every blob of the model, so the model takes none of its disk quota.
     pub is_complete: bool,
-    /// See [`Demand`](super::Demand). A [`Room`] excludes the kept bytes of all models. During packing it also excludes
-    /// the tenants' used bytes.
+    /// See [`Demand`](super::Demand). A [`Room`]'s disk excludes the `disk_kept_bytes` of all models. During packing it
+    /// also excludes the tenants' `disk_used_bytes`.
     pub disk_kept_bytes: u64,
     pub disk_used_bytes: u64,
 }
@@ -67,15 +67,15 @@ impl Host {
 /// The sizes of the model on one node. Arrays are indexed by target precision, in the order of [`Precision::ALL`].
 struct OnNode {
     host: Host,
-    /// By level.
+    /// The KV pool sizes at each level.
     pools: [PoolSizes; LEVELS.len()],
     trunk: [Precision; 3],
-    /// `None` if the node does not accept every expert.
+    /// Expert bytes by layer. `None` if some expert has no precision that the node accepts.
     experts: Option<[LayerSums; 3]>,
     largest_bytes: [u64; 3],
 }
 
-/// One device under a share.
+/// One device's limits under a given share of its node.
 #[derive(Clone, Copy)]
 struct DeviceShare<'a> {
     sized: &'a OnNode,
@@ -96,7 +96,7 @@ pub(super) struct Needs<'a> {
     nodes: BTreeMap<NodeId, OnNode>,
     exchange_bytes: u64,
     largest_bytes: u64,
-    /// A ladder's lowest rung, which stays on disk beside the higher ones.
+    /// Bytes of a ladder's lowest rung, which stays on disk alongside the higher ones.
     fallback_bytes: u64,
     /// The reserved part of a GPU's CPU offload memory, and the smallest useful amount of that memory.
     offload_fixed_bytes: u64,
@@ -160,7 +160,7 @@ impl<'a> Needs<'a> {
         self.holds_on(&rooms.iter().filter_map(|(node, room)| self.device(*node, *room)).collect::<Vec<_>>(), level)
     }
 
-    /// Whether nodes with these memory `budgets` and no disk quota would hold it.
+    /// Whether the model would fit at `level` if the nodes had these hypothetical memory `budgets` and no disk quota.
     pub fn holds_beyond_budgets(&self, budgets: impl Iterator<Item = (NodeId, u64)>, level: Level) -> bool {
         let device = |(node, bytes): (NodeId, u64)| {
             let sized = self.nodes.get(&node)?;
@@ -171,7 +171,7 @@ impl<'a> Needs<'a> {
         self.holds_on(&budgets.filter_map(device).collect::<Vec<_>>(), level)
     }
 
-    /// The best level at which `rooms` hold it.
+    /// The best level at which `rooms` hold the model.
     pub fn level(&self, rooms: &Rooms) -> Option<Level> {
         (FLOOR..=BEST).rev().find(|level| self.holds(rooms, *level))
     }
@@ -183,7 +183,7 @@ impl<'a> Needs<'a> {
     }
 
     /// The smallest share with which a device of `node` holds `layers` with their `trunk`, `expert_bytes` and the
-    /// context of `level`. The whole budget if none does.
+    /// context of `level`. Returns the node's whole budget if no share is enough.
     pub fn share_for(
         &self,
         node: NodeId,
@@ -202,7 +202,7 @@ impl<'a> Needs<'a> {
         })
     }
 
-    /// Whether `room` lets `node` take any part in the model.
+    /// Whether `room` is enough for `node` to run at least one layer, or the whole trunk under `--split experts`.
     pub fn can_use(&self, node: NodeId, room: Room) -> bool {
         self.device(node, room).is_some_and(|device| self.can_take_part(&device))
     }
@@ -279,7 +279,7 @@ impl<'a> Needs<'a> {
     }
 
     fn holds_on(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
-        // `--split layers` makes two stages wherever it can, also at the cost of precision or by paging.
+        // `--split layers` makes two stages wherever it can, even if that needs a lower precision or paging.
         let may_be_whole = self.split != Split::Layers
             || self.layers.count() < 2
             || nodes.iter().filter(|device| self.can_take_part(device)).count() < 2;
@@ -289,7 +289,7 @@ impl<'a> Needs<'a> {
             || (may_pool && self.holds_experts(nodes, level))
     }
 
-    /// Each device of `node` as the node would offer it under `room`; `None` if it would not start.
+    /// The limits that each device of `node` would offer under `room`; `None` if the model could not start there.
     fn device(&self, node: NodeId, room: Room) -> Option<DeviceShare<'_>> {
         let sized = self.nodes.get(&node).filter(|_| room.memory_bytes > 0)?;
         let Host { budget, scratch_bytes, is_complete, .. } = sized.host;
@@ -343,9 +343,9 @@ impl<'a> Needs<'a> {
         longest_fit(start, limit, |layers| self.fits(device, &layers, level))
     }
 
-    /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the
-    /// two largest at the ends, where the embeddings and the head are. With an n-gram table, it also tries them by
-    /// disk.
+    /// Whether the largest devices can form a chain of stages in the stage planner's fallback order: by size, with the
+    /// two largest at the ends, which hold the embeddings and the head. With an n-gram table, ordering them by disk
+    /// space is also tried.
     fn holds_stages(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
         let count = self.layers.count();
         let mut ranked: Vec<(usize, DeviceShare<'_>)> = Vec::new();

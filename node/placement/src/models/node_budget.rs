@@ -14,17 +14,17 @@ use crate::budget::Limits;
 pub struct NodeBudget {
     /// The memory of all its devices, scratch included. The shares of its models add up to at most this.
     pub memory_bytes: u64,
-    /// The part of that which is on GPUs.
+    /// The part of `memory_bytes` that is on GPUs.
     pub vram_bytes: Option<u64>,
-    /// The part of it that is host memory for CPU offload.
+    /// The part of `memory_bytes` that is host memory for CPU offload.
     pub offload_bytes: Option<u64>,
-    /// The number of devices, which divide it equally.
+    /// The number of devices. Each has an equal part of `memory_bytes`.
     pub devices: u8,
     /// Its disk quota.
     pub disk_bytes: Option<u64>,
     /// The smallest KV cache that it gives a model.
     pub kv_tokens: u64,
-    /// Whether plans may reserve a larger one.
+    /// Whether plans may reserve a KV cache larger than `kv_tokens`.
     pub grows_kv: bool,
     /// The precision of the KV cache.
     pub kv: KvPrecision,

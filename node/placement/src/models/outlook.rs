@@ -11,8 +11,8 @@ use crate::experts::loss::ExpectedLoss;
 use crate::facts::devices::sole_device;
 use crate::stages::{Device, StageInput};
 
-/// The reason that the live members cannot serve `model`, loaded or not, naming the missing machines or bytes. Also
-/// `None` while that is not known.
+/// The reason that the live members cannot serve `model`, whether or not it is loaded, naming the missing machines or
+/// bytes. `None` if they can serve it, or if that is not known yet.
 pub fn obstacle(facts: &ResidencyFacts, model: ModelId) -> Option<String> {
     let has_origin = facts.state.registration(model)?.source.is_some();
     let is_alone = facts.live().all(|(node, _)| node == facts.node) && !facts.down().is_empty();
@@ -38,8 +38,8 @@ pub fn is_starved(facts: &ResidencyFacts, model: ModelId) -> bool {
     })
 }
 
-/// The KV pool of the largest route if `model` were loaded alone, in its last layout. Given a member and its smallest
-/// pool, `grows` returns whether that size is the default, so that the pool may grow.
+/// The KV pool of the largest route, in tokens, if `model` were loaded alone in its last layout. `grows(node, tokens)`
+/// returns whether that member's minimum pool size is the default, in which case the pool may grow.
 pub fn expected_kv_tokens(
     facts: &ResidencyFacts,
     model: ModelId,
@@ -72,7 +72,7 @@ pub fn expected_kv_tokens(
     };
     let mut stages: Vec<_> = deployment.stages.iter().filter(|(_, it)| usize::from(it.layers.end) <= count).collect();
     stages.sort_by_key(|(_, stage)| stage.layers.start);
-    // The largest pool of the routes up to each layer.
+    // `largest[layer]` is the largest pool of any chain of stages that ends before that layer.
     let mut largest = vec![None; count + 1];
     largest[0] = Some(usize::MAX);
     for (slot, stage) in stages {

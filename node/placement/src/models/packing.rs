@@ -1,7 +1,8 @@
 //! Finds the smallest shares that hold several models at given levels.
 //!
-//! A model goes whole on one node if any has room, and spans as few nodes as possible otherwise. This is bin packing,
-//! so a few orders are tried. Models stay where they are, and a newcomer avoids the memory that others use.
+//! A model is placed on a single node if one has enough free memory, and otherwise spans as few nodes as possible. This
+//! is bin packing, so a few orders are tried. Loaded models stay where they are if possible, and a new model avoids the
+//! memory that others use.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,14 +25,16 @@ pub(super) struct Tenant<'a> {
     pub is_pinned: bool,
     /// Its current shares of the live nodes; `None` if it is not loaded.
     pub shares: Option<Shares>,
-    /// The share that its placement takes on each node. For an unloaded model, this shows where its blobs are.
+    /// The share that its placement takes on each node. For an unloaded model, this is its last placement, which shows
+    /// where its blobs are.
     pub placed: Shares,
     pub is_staged: bool,
     /// The nodes that have all its blobs.
     pub complete: BTreeSet<NodeId>,
     /// The nodes at which its requests arrive.
     pub entries: BTreeSet<NodeId>,
-    /// The number of copies that it should get if memory is free. With more than one, its entry nodes get one too.
+    /// The number of copies that it should get if memory is free. If this exceeds 1, each of its entry nodes also gets
+    /// a copy.
     pub copies: usize,
 }
 
@@ -52,13 +55,13 @@ impl<'a> Tenant<'a> {
         }
     }
 
-    /// The memory of `node` that it cannot give up without changing its placement.
+    /// The memory on `node` that this model cannot give up without changing its placement.
     pub fn used(&self, node: NodeId) -> u64 {
         let on = |shares: &Shares| shares.get(&node).copied().unwrap_or(0);
         self.shares.as_ref().map_or(0, |shares| on(shares).min(on(&self.placed)))
     }
 
-    /// Its preference for `node`: whether its blobs are there, then whether its requests arrive there.
+    /// This model's preference for `node`: whether its blobs are there, then whether its requests arrive there.
     pub fn affinity(&self, node: NodeId) -> (bool, bool) {
         (self.placed.contains_key(&node) || self.complete.contains(&node), self.entries.contains(&node))
     }
@@ -93,7 +96,7 @@ impl Packing {
     }
 }
 
-/// The order in which tenants choose.
+/// The order in which tenants are packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
     LoadedFirst,
@@ -132,7 +135,7 @@ fn pack_in(
     is_tight: bool,
 ) -> Option<Packing> {
     let mut packing = Packing { shares: vec![Shares::new(); tenants.len()], free: rooms.clone() };
-    // A loaded model does not lower its precision to give up disk.
+    // Reserve the disk that loaded models already use, since they do not lower their precision to free disk space.
     for (node, room) in &mut packing.free {
         let used = tenants.iter().map(|tenant| tenant.needs.disk_used_bytes(*node));
         room.disk_bytes = room.disk_bytes.map(|bytes| used.fold(bytes, u64::saturating_sub));
@@ -161,7 +164,7 @@ fn pack_in(
 }
 
 /// The penalty if the tenant at `index` leaves only `left_bytes` free on `node`. It is zero if the other tenants'
-/// placements still fit, and highest if it displaces one whose requests arrive there.
+/// placements still fit. Otherwise it is 1, plus the demand of the displaced tenants whose requests arrive at `node`.
 fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: NodeId, left_bytes: u64) -> u64 {
     let others = tenants.iter().zip(&packing.shares).enumerate().filter(|(other, _)| *other != index);
     let (mut claimed, mut harm) = (0u64, 1);
@@ -173,8 +176,8 @@ fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: Nod
     if claimed <= left_bytes { 0 } else { harm }
 }
 
-/// Shares that span several nodes: within the tenant's placement if that holds it, then on the same nodes, then on
-/// more. If `is_tight`, the largest nodes are filled instead, which limits fragmentation.
+/// Shares for a tenant that spans several nodes. Tries the shares of its current placement, then all free memory on the
+/// same nodes, then more nodes. If `is_tight`, the largest nodes are filled instead, which limits fragmentation.
 fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Option<Shares> {
     let holds = |rooms: &Rooms| tenant.needs.holds(rooms, level);
     let mut rooms = Rooms::new();

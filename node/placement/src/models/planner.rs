@@ -11,11 +11,12 @@ use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 
 /// A model whose last request ended less than this ago is busy: its client may be about to send the next one.
 pub(super) const BUSY_GAP: Duration = Duration::from_millis(100);
-/// A busy model keeps its memory for twice the time that it took to load, within these bounds. Loading then takes at
-/// most a third of the time.
+/// The bounds of a turn: the time for which a busy model is protected from eviction. A turn lasts twice the model's
+/// load time, so that loading takes about a third of the time.
 const TURN_MIN: Duration = Duration::from_secs(1);
 const TURN_MAX: Duration = Duration::from_secs(60);
-/// Displaced models return one after another. One that has found no memory by then is loaded on its next request.
+/// Models evicted by memory pressure are reloaded one at a time, for this long after the pressure ends. After that, a
+/// model is loaded on its next request.
 const RETURN_WITHIN: Duration = Duration::from_secs(600);
 
 /// The result of one [`ModelPlanner::step`].
@@ -40,12 +41,12 @@ pub struct ModelPlanner {
     pub(super) wished_since: BTreeMap<ModelId, Instant>,
     /// The nodes that had a share of each model when it was last loaded.
     pub(super) former: BTreeMap<ModelId, BTreeSet<NodeId>>,
-    /// Models that were evicted while one of their hosts was under memory pressure, with the last time of that
-    /// pressure.
+    /// Models that were evicted while one of their hosts was under memory pressure, each with the last time that the
+    /// pressure was seen.
     pub(super) displaced: BTreeMap<ModelId, Instant>,
     /// The residency, and the time of its last change.
     residency: Option<(BTreeMap<ModelId, Resident>, Instant)>,
-    /// The inputs for which the shares last needed no change.
+    /// The inputs of the last round in which the shares needed no change.
     pub(super) settled: Option<Settled>,
 }
 
@@ -59,7 +60,7 @@ pub(super) struct Stay {
 }
 
 impl Stay {
-    /// The time that a busy model may still keep its memory.
+    /// The remaining time for which the model is protected from eviction if it is busy.
     pub fn turn_left(&self, now: Instant) -> Duration {
         let end = match self.ready_at {
             Some(at) => at + (2 * at.duration_since(self.since)).clamp(TURN_MIN, TURN_MAX),
@@ -71,11 +72,11 @@ impl Stay {
 
 /// The members that are down or have not reported their budgets, classified by duration.
 pub(super) struct Missing {
-    /// One has only just gone missing, which may be a false alarm.
+    /// Some member has only just gone missing, which may be a false alarm.
     pub is_unsure: bool,
-    /// One is still expected back.
+    /// Some missing member is still expected back.
     pub is_expected: bool,
-    /// Those whose drain reports are not waited for.
+    /// The members whose drain reports are not waited for.
     pub excused: BTreeSet<NodeId>,
 }
 

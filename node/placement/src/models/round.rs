@@ -1,7 +1,7 @@
 //! One decision of the model planner: the next model to load, drain or unload, or a change of shares.
 //!
-//! A drain has no recorded reason. Each round recomputes which models must be evicted, so a new leader continues a
-//! drain, and one that is no longer needed is cancelled.
+//! The log does not record why a model is draining. Each round recomputes which models must be evicted, so a new leader
+//! continues a drain, and a drain that is no longer needed is cancelled.
 
 mod pressure;
 
@@ -18,11 +18,12 @@ use super::needs::{BEST, Level, Rooms};
 use super::packing::{Shares, Tenant};
 use super::planner::{BUSY_GAP, Missing, ModelPlanner, Stay, Step};
 
-/// A model that was used within this time is active. One that is idle for `LONG_IDLE` may be unloaded to raise an
-/// active one's precision.
+/// A model that was used within this time is active. A model that is idle for `LONG_IDLE` may be unloaded to raise an
+/// active model's precision.
 const ACTIVE_FOR: Duration = Duration::from_secs(60);
 const LONG_IDLE: Duration = Duration::from_secs(300);
-/// A model gets more copies once it has served this long, so that they do not slow down its first requests.
+/// A model gets more copies only once it has served this long, so that loading them does not slow down its first
+/// requests.
 const COPY_AFTER: Duration = Duration::from_secs(10);
 /// One model may gain precision at another's expense only once the shares are this old, and only if its demand-weighted
 /// gain is `TRADE_GAIN` times the loss.
@@ -68,7 +69,7 @@ pub(super) struct Round<'a> {
     allowed: Shares,
     /// The models whose weights are only on members that are down. They get no memory on the others.
     stranded: BTreeSet<ModelId>,
-    /// The models that are loaded or wanted, as far as their sizes are known.
+    /// The models that are loaded or wanted, except those whose sizes are unknown.
     tenants: BTreeMap<ModelId, Tenant<'a>>,
     change: ResidencyChange,
     reasons: Vec<String>,
@@ -134,7 +135,8 @@ impl<'a> Round<'a> {
         (Step { update, reason, again_in: self.again_in }, self.settled)
     }
 
-    /// Whether the shares need no change, and the models have been idle so long that only an event can alter that.
+    /// Whether the shares need no change and every time-based rule has expired, so that only new facts can change the
+    /// decision.
     fn have_timers_ended(&self) -> bool {
         let is_idle = |(&id, stay): (&ModelId, &Stay)| {
             self.idle(id) >= LONG_IDLE && stay.ready_at.is_none_or(|at| self.now >= at + ACTIVE_FOR)
@@ -176,8 +178,8 @@ impl<'a> Round<'a> {
         let removed = self.with_wish(&[Wish::Remove]);
         let unloaded =
             self.facts.state.models.keys().filter(|id| !self.residency.contains_key(id) && !removed.contains(id));
-        // A new version waits for the old one's removal. Loading both would resize the old one, whose file may have
-        // been overwritten.
+        // A new version of a model waits until the old version is removed. Loading both would change the old version's
+        // share and make it reload weights from a file that may have been overwritten.
         let unloaded = unloaded
             .filter(|id| !self.facts.state.record(**id).details.replaces().is_some_and(|old| removed.contains(&old)));
         let mut wanted: Vec<_> = unloaded.filter_map(|&id| Some((Reverse(waited(id)?), id))).collect();
@@ -185,8 +187,8 @@ impl<'a> Round<'a> {
         wanted.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Makes room for the first of `wanted` that can be loaded. A later one goes ahead only if it evicts nothing.
-    /// Returns whether any can be loaded.
+    /// Frees memory for the first model in `wanted` that can be loaded. A later model is loaded ahead of it only if
+    /// that needs no eviction. Returns whether any can be loaded.
     fn load(&mut self, wanted: &[ModelId]) -> bool {
         let mut next = None;
         for &id in wanted {
@@ -214,7 +216,8 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Loads a newly registered model if that costs the others nothing. Returns whether it decided on one.
+    /// Loads a newly registered model if the other models lose nothing, and otherwise defers it until its first
+    /// request. Returns whether it did either.
     fn add(&mut self, added: &[ModelId]) -> bool {
         let Some(&id) = added.iter().find(|id| self.may_add(**id)) else { return false };
         let keeps_all = |(other, shares): (&ModelId, &Shares)| {
@@ -239,7 +242,7 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Whether a model that no request waits for may be decided on now.
+    /// Whether now is a valid time to consider loading `model`, for which no request is waiting.
     fn may_add(&self, model: ModelId) -> bool {
         // The other models' memory use is known only once they are loaded.
         let is_loading =
@@ -251,7 +254,7 @@ impl<'a> Round<'a> {
             && self.knows(self.residency.keys().chain([&model]))
     }
 
-    /// Follows changes of members, budgets, settings and demand while nothing waits to be loaded.
+    /// Adapts the shares to changes of members, budgets, settings and demand while nothing waits to be loaded.
     fn rebalance(&mut self) {
         let loaded = self.with(&[], None);
         if loaded.len() < 2 || !self.knows(&loaded) {
@@ -288,8 +291,8 @@ impl<'a> Round<'a> {
                 .iter()
                 .any(|(id, shares)| !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms));
         let division = self.divide(loaded);
-        // A restarting node returns before others could fetch its part, so it is replaced only if no model loses
-        // precision.
+        // A restarting node returns before others could fetch its weights, so it is replaced only if every model then
+        // gets its best precision.
         let (victims, is_due) = match self.missing.is_expected {
             true => {
                 let is_best = |(id, shares): (&ModelId, &Shares)| {
@@ -368,8 +371,8 @@ impl<'a> Round<'a> {
         fewest(&victims, &candidates, |victims| active_levels(victims) >= most && fits(victims)).or(Some(victims))
     }
 
-    /// Like [`Self::victims`], but ignoring demand, as [`ResidencyFacts::can_load`] does. Demand steers the packing,
-    /// and a request that its node found loadable must not wait forever. On success, the rest of the round ignores
+    /// Like [`Self::victims`], but ignores demand, as [`ResidencyFacts::can_load`] does. Demand affects which packings
+    /// are found, and a request that passed `can_load` must not wait forever. On success, the rest of the round ignores
     /// demand too.
     fn victims_without_demand(&mut self, newcomer: ModelId) -> Option<Vec<ModelId>> {
         let plain = |(&id, tenant): (&ModelId, &Tenant<'_>)| {
@@ -385,7 +388,8 @@ impl<'a> Round<'a> {
         victims
     }
 
-    /// Drains each of `victims` once its turn has ended, and cancels the drains that are no longer needed.
+    /// Starts draining `victims` once each is idle or has finished its turn, and cancels the drains that are no longer
+    /// needed.
     fn drain(&mut self, victims: &[ModelId], why: &str) {
         let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
         for id in self.change.draining.clone() {
@@ -435,8 +439,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The shares that a model keeps outside the division: on leaving nodes, which serve until they have handed their
-    /// part over, and on the absent nodes that it cannot do without.
+    /// The shares that a model keeps in addition to those from `divide`: on leaving nodes, which serve until they have
+    /// handed their weights over, and on down nodes if only they have the model's weights.
     fn kept_shares(&self, model: ModelId) -> Shares {
         let (mut shares, down) = (self.logged_shares(model), self.facts.down());
         shares.retain(|node, _| match down.contains(node) {
@@ -467,7 +471,7 @@ impl<'a> Round<'a> {
         if (tenant.weight > 1 || tenant.is_pinned) && ready_at.is_some_and(|at| self.now >= at + COPY_AFTER) {
             tenant.copies = self.facts.state.settings.replicas();
         }
-        // A training run does not keep a model that an operator has unloaded.
+        // An operator's unload overrides the implicit pin of a training run.
         tenant.is_pinned &= !self.with_wish(&[Wish::Unload, Wish::Remove]).contains(&model);
         Some(tenant)
     }
@@ -566,7 +570,7 @@ fn unused_for(demand: &Demand) -> Option<Duration> {
 fn fewest(given: &[ModelId], candidates: &[ModelId], is_enough: impl Fn(&[ModelId]) -> bool) -> Option<Vec<ModelId>> {
     let mut prefixes = (0..=candidates.len()).map(|count| [given, &candidates[..count]].concat());
     let mut chosen = prefixes.find(|chosen| is_enough(chosen))?;
-    // The last one was needed. Of the others, the more recently used are spared first.
+    // The last candidate is always needed. Try to drop the others, the most recently used first.
     for index in (given.len()..chosen.len().saturating_sub(1)).rev() {
         let mut fewer = chosen.clone();
         fewer.remove(index);

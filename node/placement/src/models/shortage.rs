@@ -23,7 +23,7 @@ pub enum Unloadable {
     /// Some inputs are not available yet; retry shortly.
     #[error("{0}")]
     NotYet(&'static str),
-    /// It does not fit.
+    /// The model does not fit.
     #[error("{0}")]
     Short(Box<Shortage>),
 }
@@ -38,9 +38,9 @@ pub struct Shortage {
     pub needed_bytes: u64,
     /// The capacity of the live members, excluding the pinned models.
     pub available_bytes: u64,
-    /// Whether those are bytes of disk, not of memory.
+    /// Whether the two sizes refer to disk instead of memory.
     pub is_disk: bool,
-    /// The names of the pinned models that are in the way.
+    /// The names of the pinned models without which this model would fit.
     pub pinned: Vec<String>,
     /// The names of the members that were not counted because they are down.
     pub down: Vec<String>,
@@ -146,7 +146,7 @@ impl ResidencyFacts {
         if !self.mute().is_empty() {
             return Err(Unloadable::NotYet("not every member has reported its budgets yet"));
         }
-        // Pins are to blame only if it would fit without them.
+        // Report pinned models only if this model would fit without them.
         let pinned = if !pinned.is_empty() && fit(&[tenant], rooms) { pinned } else { &[] };
         let others = &others[..pinned.len()];
         let free = pack(others, &vec![FLOOR; others.len()], rooms).map(|packing| packing.free).unwrap_or_default();
@@ -168,7 +168,7 @@ impl ResidencyFacts {
     }
 }
 
-/// The disk that is needed and available, if larger quotas would be enough.
+/// The required and available disk space; `None` unless larger quotas would make the model fit.
 fn short_of_disk(needs: &Needs<'_>, free: &Rooms) -> Option<(u64, u64)> {
     let quotas = || free.iter().filter_map(|(node, room)| Some((*node, room.disk_bytes?)));
     let needed = quotas().map(|(node, _)| needs.disk_bytes(node, FLOOR)).max()?;

@@ -210,8 +210,8 @@ impl Mesh {
         (share > 0).then_some(Limits { memory_bytes, vram_bytes, ..limits })
     }
 
-    /// The facts of the leader of `model` once every node has made an offer for its share. Each has fixed its trunk
-    /// before hearing from the others, as a node with a GPU or a disk quota does.
+    /// The leader's facts for `model` once every node has made an offer for its share. Each node has chosen its trunk
+    /// before receiving the others' offers, as a node with a GPU or a disk quota does.
     fn scoped(&self, model: ModelId) -> PlanFacts {
         let (state, sizes) = (self.facts.state.only(Some(model)), &self.models[&model].sizes);
         let member =

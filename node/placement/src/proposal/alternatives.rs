@@ -11,7 +11,7 @@ use crate::search::outlook::PlannerInput;
 
 /// The memory that the alternative adds.
 pub(super) const MORE_BYTES: u64 = 1 << 30;
-/// The most nodes on which more memory is tried, since each needs a plan.
+/// The maximum number of nodes on which more memory is tried, since each try runs the planner.
 const TRIED_MAX: usize = 4;
 
 /// A change that the user could make to the mesh.
@@ -36,8 +36,8 @@ pub struct Alternative {
 }
 
 impl PlannerInput<'_> {
-    /// The best place for one more GiB, another node like the median one, and a lower precision if that is clearly
-    /// faster.
+    /// Up to three alternatives: one more GiB on the node where it helps most, another node like the median one, and a
+    /// lower precision if that is clearly faster.
     pub fn alternatives(&self, now: &Outlook) -> Vec<Alternative> {
         if self.experts.is_empty() {
             // Every alternative changes how experts are held.

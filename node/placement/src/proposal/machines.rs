@@ -48,7 +48,7 @@ pub struct Machine {
     pub limits: Limits,
     /// Its decode bandwidth in bytes per second. Defaults to a typical machine's.
     pub bytes_s: Option<f64>,
-    /// Its ping time in microseconds; a link has the larger of its two ends'. Defaults to a typical LAN's.
+    /// Its ping time in microseconds. A link uses the larger value of its two machines. Defaults to a typical LAN's.
     pub ping_us: Option<u32>,
     /// Its link's throughput in bytes per second. Defaults to 1 Gbit/s.
     pub link_bytes_s: Option<f64>,
@@ -72,10 +72,10 @@ impl Proposal {
     }
 
     /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a
-    /// machine that is too small for the whole trunk is no error.
+    /// machine may be too small for the whole trunk.
     ///
     /// # Errors
-    /// As for [`Self::for_machines`]; or why the model fits in neither way.
+    /// As for [`Self::for_machines`], or a message if the model fits neither with nor without stages.
     pub fn for_machines_with_stages(
         model: &str,
         sizes: &ModelSizes,

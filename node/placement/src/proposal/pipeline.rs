@@ -17,7 +17,7 @@ use crate::stages::{Device, Forecast, StageInput, StagedPlan};
 #[serde(default)]
 #[non_exhaustive]
 pub struct PipelinePlan {
-    /// The setting that it was planned with.
+    /// The `--split` setting that it was planned with.
     pub split: Split,
     /// The length of the prompt that prefill is predicted for.
     pub prompt_tokens: usize,
@@ -29,9 +29,9 @@ pub struct PipelinePlan {
     pub trunks: Vec<Precision>,
     /// The context that the plan reserves. KV caches may grow beyond it into free memory.
     pub context_tokens: Option<usize>,
-    /// Advice on raising it; `None` at the model's limit.
+    /// Advice on raising the context; `None` at the model's limit.
     pub context_advice: Option<String>,
-    /// The decode speed that the plan gives up for precision or context, if that is more than 5 %.
+    /// A message about the decode speed that the plan gives up for precision or context, if that is more than 5 %.
     pub tradeoff: Option<String>,
 }
 

@@ -14,7 +14,7 @@ const LEFT_OUT_MAX: usize = 6;
 /// The approximate slowdown up to which requests are forwarded to a more precise copy.
 const FORWARDING_SLOWDOWN_MAX: f64 = 1.5;
 
-/// Completes the description of `decision`.
+/// Adds the context length, forwarding speeds and speed trade-off of `decision` to its proposal.
 pub(super) fn annotate(
     (mut proposal, mut pipeline): (Proposal, PipelinePlan),
     input: &StageInput<'_>,
@@ -39,8 +39,8 @@ pub(super) fn annotate(
     (proposal, pipeline)
 }
 
-/// Gives each home the speed of the copy that its requests go to. Homes that use their own less precise copy are
-/// removed from `merit`.
+/// Gives each home the speed of the copy that its requests are forwarded to. A home whose own, less precise copy is
+/// much faster does not forward, and is removed from `merit`.
 fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
     let own = proposal.homes.clone();
     for home in &mut proposal.homes {

@@ -53,7 +53,7 @@ fn routed(rows: &[Vec<u32>], gate: impl Fn(usize) -> f32) -> RoutedRows {
     routed
 }
 
-/// Three nodes that were calibrated on `domain(0)`, and whose leader replans whenever `routing` changes.
+/// Three nodes with a model that was calibrated on `domain(0)`. The leader replans whenever `routing` changes.
 struct Mesh {
     experts: ExpertSizes,
     candidates: Vec<Candidate>,

@@ -1,8 +1,8 @@
 //! Decides when the leader commits blended routing counts. Pure: time is an argument.
 //!
-//! [`Update::Routing`] makes the leader replan, so it is proposed only if other precisions at the same bytes would lose
-//! clearly less. Otherwise the blend is saved now and then as an [`Update::RoutingCheckpoint`], which the planner does
-//! not read.
+//! [`Update::Routing`] makes the leader replan, so it is proposed only if reassigning precisions within the same bytes
+//! would clearly lower the expected loss. Otherwise the blend is saved periodically as an
+//! [`Update::RoutingCheckpoint`], which the planner does not read.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -29,7 +29,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The longest time that counts may go without a checkpoint.
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(300);
 
-/// The leader's timers. The counts are not here, so a change of leader loses none.
+/// The leader's timers for routing updates. The counts are in the log and the nodes' windows, so a change of leader
+/// loses none.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct RoutingTracker {
@@ -96,8 +97,9 @@ impl RoutingTracker {
 }
 
 impl Inputs<'_> {
-    /// Whether precisions chosen by the `blended` counts lose clearly less than those chosen by the planned ones. Both
-    /// are chosen here, because a placement can be suboptimal for reasons that new counts would not fix.
+    /// Whether precisions chosen by the `blended` counts have a clearly lower loss than those chosen by the committed
+    /// counts. Both sets are recomputed here, because the actual placement can be suboptimal for reasons that new
+    /// counts would not fix.
     fn is_worth_replanning(&self, blended: &[Vec<u32>]) -> bool {
         let mut precisions = self.placement.replicas.values().flatten().map(|(_, replica)| replica.precision);
         if precisions.next().is_none_or(|first| precisions.all(|precision| precision == first)) {

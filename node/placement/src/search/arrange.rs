@@ -28,13 +28,13 @@ use crate::usage::written::weights;
 
 /// The fraction of its time per token that some home must save.
 pub(super) const GAIN_MIN: f64 = 0.05;
-/// The mesh-wide speedup required if the gain rests on small differences between measurements.
+/// The mesh-wide speedup required if the gain depends on differences between measurements that are within noise.
 const SPEED_GAIN: f64 = 1.2;
-/// The most safe steps in which a plan must be reachable. Each frees memory for the next.
+/// A plan must be reachable within this many safe steps. Each step frees memory for the next.
 const STEPS_MAX: usize = 16;
-/// The most that slower homes may lose when a complete placement is replaced, as a fraction of what faster homes gain.
-/// Passing layers from one home to another hardly changes the total, so without this limit any new measurement could
-/// trigger it.
+/// When a complete placement is replaced, the homes that get slower may lose at most this fraction of the time that the
+/// others gain. Moving layers from one home to another hardly changes the total, so without this limit any new
+/// measurement could trigger such a move.
 const LOSS_MAX: f64 = 0.5;
 
 /// Moves the plan's experts between nodes at the same precision, if that makes some home faster and the mesh no slower.
@@ -65,7 +65,8 @@ pub(crate) fn arrange_replicated(
     let now = space.kept(now.map(|(expert, (&node, _))| (expert, node)));
     let planned = plan.replicas.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
     let planned = space.kept(planned);
-    // Keep the current placement if it has enough replicas. The plan may have fewer, since it has no copies for speed.
+    // Keep the current placement if it has enough replicas. `plan` may have fewer, since it lacks the extra replicas
+    // that were added for speed.
     let stay = if space.fits(&now) && space.is_enough(&now, &copies) { now } else { planned };
     let alternatives = space.alternatives(&copies);
     if alternatives.is_empty() {
@@ -131,7 +132,7 @@ struct SearchSpace<'a> {
 }
 
 impl<'a> SearchSpace<'a> {
-    /// `None` where the experts of this plan cannot be moved for speed.
+    /// `None` if the experts of this plan cannot be moved for speed.
     fn of(
         plan: &Plan,
         sizes: &ExpertSizes,
@@ -226,7 +227,7 @@ impl<'a> SearchSpace<'a> {
         })
     }
 
-    /// The result of each search in its fastest region, with spare replicas.
+    /// The result of each search on its fastest set of hosts (region), with spare replicas added.
     fn alternatives(&self, copies: &[Vec<usize>]) -> Vec<Kept> {
         let regions = self.regions();
         let fastest = |search: &dyn Fn(&[bool]) -> Option<Kept>| {
@@ -302,8 +303,8 @@ impl<'a> SearchSpace<'a> {
         limits.map(|limit| answers_s.iter().map(|seconds| *seconds <= limit).collect()).filter(holds_all).collect()
     }
 
-    /// The required replicas of each expert: the number of whole models that fit the budgets, plus one for hot experts
-    /// if they fit too, capped at the mesh's setting.
+    /// The required replicas of each expert: the number of complete copies of all experts that fit the budgets, plus
+    /// one for hot experts if they fit too, capped at the mesh's setting.
     fn copies(&self) -> Vec<Vec<usize>> {
         let total: u64 = self.bytes.iter().flatten().sum();
         let room: u64 = self.room_bytes.iter().map(|bytes| bytes.min(&total)).sum();
@@ -339,7 +340,8 @@ impl<'a> SearchSpace<'a> {
         if self.replicas == 1 { Some(submodels) } else { self.spread(copies, region, Some(&submodels)) }
     }
 
-    /// The experts that each home chooses to keep, in addition to those `pinned` to it.
+    /// Runs the home coverage search: each home keeps the experts that its tokens need most, in addition to those
+    /// `pinned` to it.
     fn spread(&self, copies: &[Vec<usize>], region: &[bool], pinned: Option<&Kept>) -> Option<Kept> {
         let homes = self.nodes.iter().enumerate().map(|(index, &node)| {
             let others = self.nodes.iter().zip(region).filter(|(other, inside)| **other != node && **inside);
@@ -421,7 +423,7 @@ mod tests {
 
     #[test]
     fn the_candidate_that_is_predicted_faster_is_chosen() {
-        // Meshes in which home coverage wins, and in which sub-models do.
+        // The number of meshes in which home coverage wins, and in which sub-models win.
         let mut wins = [0, 0];
         for seed in crate::tests::seeds(40) {
             let (experts, nodes, evidence) = random_mesh(seed);

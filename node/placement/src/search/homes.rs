@@ -2,9 +2,9 @@
 //!
 //! The KV cache is at the home, so a layer costs a round trip if one selected expert is remote, and little more if all
 //! are. It therefore pays to keep whole layers, and different ones on different homes. In [`spread`], homes choose in
-//! turn, each dropping the experts that its own tokens miss least. Dropping an under-replicated expert has a price,
+//! turn, each dropping the experts that its own tokens need least. Dropping an under-replicated expert has a price,
 //! which rises each round until every expert has enough replicas. If only one replica is allowed, keeping a duplicate
-//! has that price instead, so the home that needs it least drops it.
+//! has that price too, so the home that needs the expert least drops it.
 //!
 //! Invariants: no home exceeds its budget; the result is deterministic. It is a heuristic; see docs/design/placement.md
 //! for results. It sees only bytes, not precisions, and models the cost of a move only as a preference for the current
@@ -28,7 +28,7 @@ pub(crate) struct Home<'a> {
     pub has: Vec<Vec<bool>>,
     /// The experts that it must keep, `[layers][experts]`. They must fit.
     pub pinned: Option<&'a [Vec<bool>]>,
-    /// Whether other homes call it. If not, its replicas serve them only if a host fails.
+    /// Whether other homes call it. If not, its replicas serve other homes only after a host fails.
     pub is_host: bool,
 }
 
@@ -37,9 +37,9 @@ pub(crate) struct Home<'a> {
 const PRICE_INITIAL: f64 = 0.0005;
 const PRICE_GROWTH: f64 = 2.0;
 const PRICE_ROUNDS: usize = 18;
-/// The fraction of a remote layer's time that a layer must save to replace one that the home already holds.
+/// The bonus for keeping a layer that the home already holds, as a fraction of a remote layer's time.
 const KEEP_BONUS: f64 = 0.1;
-/// The cost of dropping a pinned expert, in remote layers. It exceeds the highest price.
+/// The cost of dropping a pinned expert, as a multiple of a remote layer's time. It exceeds the highest price.
 const PINNED_COST: f64 = 1e5;
 
 /// Chooses the experts that each home keeps, minimizing `cost`. `bytes` has each expert's size and `copies` its
@@ -117,7 +117,7 @@ fn count(held: &mut [Vec<usize>], kept: &[Vec<bool>], change: impl Fn(&mut usize
 /// One layer at one home, with its cached eviction order.
 struct Layer<'a> {
     used: LayerUse<'a>,
-    /// The cost of dropping each expert because it is already held, or pinned.
+    /// The extra cost of dropping each expert that the home already holds, or that is pinned to it.
     stays: Vec<f64>,
     /// The coverage prices from which `order` was computed.
     missing: Vec<f64>,

@@ -1,7 +1,7 @@
 //! Computes the order in which a home drops a layer's experts, and how many of each layer it keeps.
 //!
-//! This dominates planning time, so costs are updated incrementally: the cost of dropping an expert changes only when a
-//! token that needs it loses another expert that affects its latency.
+//! This dominates planning time, so costs are updated incrementally. Dropping an expert changes the cost of another
+//! only if a token needs both, and that token's marginal latency changes.
 
 /// Experts per block. Each block caches its minimum, so that finding the overall minimum needs no full scan.
 const BLOCK: usize = 16;
@@ -16,7 +16,7 @@ pub(crate) struct LayerUse<'a> {
     /// The marginal cost in seconds of one more remote expert, indexed by a token's remote experts so far, `[chosen +
     /// 1]`.
     steps: Vec<f64>,
-    /// A token's seconds with all experts remote, divided by the number of tokens.
+    /// The layer's time with all experts remote, divided by the number of tokens.
     most_s: f64,
     tokens_of: Vec<Vec<u32>>,
 }
@@ -89,7 +89,7 @@ impl LayerOrder {
         Self { order, loss, bytes: kept_bytes, hull_points }
     }
 
-    /// Seconds saved per byte where `more` are kept instead of `now`.
+    /// Seconds saved per byte by keeping `more` experts instead of `now`.
     fn gain(&self, now: usize, more: usize) -> f64 {
         (self.loss[now] - self.loss[more]) / (self.bytes[more] - self.bytes[now]).max(1) as f64
     }

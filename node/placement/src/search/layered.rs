@@ -1,4 +1,4 @@
-//! Gives nodes whole layers where memory forces mixed precision.
+//! Assigns whole layers to nodes when memory is short enough to require mixed precision.
 //!
 //! The precision planner spreads every layer over all nodes, so a token needs a remote call in each layer. This module
 //! assigns whole layers in proportion to memory instead, and lets the planner choose their precisions. Layers are
@@ -39,7 +39,7 @@ impl PlannerInput<'_> {
         let saved = 1.0 - self.outlook_of(&spread).tokens_s / self.outlook_of(&layered).tokens_s;
         let is_repaid =
             HORIZON_S * saved > PAYBACK_FACTOR * (self.fetch_s(&layered, &nodes) - self.fetch_s(&spread, &nodes));
-        // If nothing has to move, a tie goes to the plan with fewer calls.
+        // If the layered plan needs no moves, prefer it for its fewer remote calls unless it is clearly slower.
         let is_free = self.current.values().all(BTreeMap::is_empty) || layered.replicas == self.placed();
         let is_worth_it = if is_free && whole_layers(&layered) > whole_layers(&spread) {
             saved > -GAIN_MIN

@@ -17,10 +17,10 @@ use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::{Shortfall, held_as, plan_replicated};
 use crate::plan::{Candidate, Current, Plan, assignment};
 
-/// Most planning passes in one plan. Two or three are typical.
+/// The maximum number of passes for one plan. Two or three are typical.
 const PASSES_MAX: usize = 12;
 
-/// The inputs of the whole-mode planner.
+/// The inputs of the planner for a mesh in which every node runs all layers.
 pub(crate) struct PlannerInput<'a> {
     pub experts: &'a ExpertSizes,
     pub candidates: &'a [Candidate],
@@ -39,9 +39,9 @@ pub(crate) struct PlannerInput<'a> {
 impl PlannerInput<'_> {
     /// The most precise plan, or the fastest one if the mesh prefers speed.
     ///
-    /// A pass starts from the current placement, so it may improve on its own result. Passes repeat until a placement
-    /// recurs; otherwise the next leader would move experts although nothing changed. They end early only at a
-    /// placement that safe steps cannot reach directly, or after [`PASSES_MAX`].
+    /// A pass starts from the current placement, so another pass may improve on its result. Passes repeat until a
+    /// placement recurs; otherwise the next leader would move experts although nothing changed. They stop earlier only
+    /// if safe steps cannot reach the next result from the current placement, or after [`PASSES_MAX`].
     ///
     /// # Errors
     /// [`Shortfall`] if some experts cannot be placed.

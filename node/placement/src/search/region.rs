@@ -1,9 +1,9 @@
 //! Excludes slow nodes as hosts under mixed precision.
 //!
 //! Under mixed precision, each additional host raises precision, but a slow or distant one delays all the others.
-//! [`PlannerInput::without_slow`] excludes such nodes if decode becomes much faster. If everything fits at the highest
-//! accepted precision, [`arrange`](super::arrange) decides instead. Invariant: an excluded node holds only spare
-//! replicas, at the precision of the primary, in case a host fails.
+//! [`PlannerInput::without_slow`] excludes such nodes if decode becomes much faster. The remaining hosts are called a
+//! region. If everything fits at the highest accepted precision, [`arrange`](super::arrange) decides instead.
+//! Invariant: an excluded node holds only spare replicas, at the precision of the primary, in case a host fails.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use crate::plan::{Candidate, Plan, fetch_bytes};
 
 /// A node may be excluded if its response time is this multiple of the next faster node's.
 const SLOW_RATIO_MIN: f64 = 1.25;
-/// The most sets of slow nodes to try excluding. Each costs as much as a full plan.
+/// The maximum number of regions to try. Each costs as much as a full plan.
 const REGIONS_MAX: usize = 3;
 /// The factor on [`PRECISION_SLOWDOWN_MAX`] for a node that is already excluded, as hysteresis.
 const EXCLUDED_HYSTERESIS: f64 = 0.75;
@@ -34,7 +34,8 @@ pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
 }
 
 impl PlannerInput<'_> {
-    /// The plan `all`, or one in which only the faster nodes are hosts, if that decodes much faster.
+    /// Returns a plan in which only the faster nodes are hosts, if it decodes much faster than `all`, which uses every
+    /// node. Otherwise returns `all`.
     pub(crate) fn without_slow(&self, all: Plan, candidates: &[Candidate]) -> Plan {
         let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
         let highest = hosts.iter().map(|host| host.accepts.highest()).max();
@@ -94,8 +95,8 @@ impl PlannerInput<'_> {
         !self.current.is_empty() && self.current.values().all(|held| best(held, true) <= best(held, false))
     }
 
-    /// Adds the plan's missing replicas on the `spare` nodes: those that they already hold, then the most popular.
-    /// Spares have the primary's precision, since a node computes the experts that it holds.
+    /// Adds the plan's missing replicas on the `spare` nodes: first the experts that they already hold, then the most
+    /// popular. Spares have the primary's precision, because a node uses its own replicas for its own requests.
     pub(super) fn with_spares<'c>(&self, mut plan: Plan, spare: impl Iterator<Item = &'c Candidate>) -> Plan {
         let keeps = exchange_bytes(self.experts);
         let mut room: Vec<(&Candidate, u64)> =

@@ -1,6 +1,6 @@
 //! Adapts a plan to outside load on its nodes.
 //!
-//! The input is the plan for the full budgets, and it is not changed by load, so the mesh returns to it afterwards. A
+//! The input is the plan for the full budgets. Load does not change that plan, so the mesh returns to it afterwards. A
 //! node that is short of memory sheds in this order, and stops as soon as the rest fits:
 //!
 //! 1. It drops spare replicas.
@@ -21,7 +21,8 @@ use crate::budget::ExpertSizes;
 use crate::experts::planner::exchange_bytes;
 use crate::plan::{Candidate, Plan};
 
-/// The most times that the limits of nodes under pressure are raised when even the lowest precision does not fit.
+/// The maximum number of planning attempts. If even the lowest precision does not fit, each retry raises the limits of
+/// the nodes under pressure.
 const RELAXATIONS_MAX: usize = 4;
 
 /// Outside load on the candidates.
@@ -34,8 +35,8 @@ pub(crate) struct Loads {
 }
 
 impl Loads {
-    /// The candidates with the memory that they have now. A node under pressure can always page, since its weights are
-    /// on its disk. Unless it was given a disk budget for paging, at least half of its share must stay in memory.
+    /// The candidates with their reduced memory. A node under pressure can always page, since its weights are on its
+    /// disk. Unless it has a disk budget for paging, at least half of its experts must stay in memory.
     pub fn limit(&self, candidates: &[Candidate]) -> Vec<Candidate> {
         let limited = |full: &Candidate| match self.rooms.get(&full.node) {
             Some(&room) => Candidate {
@@ -90,7 +91,7 @@ struct Shedding<'a> {
     reserve: u64,
     /// The nodes whose experts exceeded their reduced memory at the start.
     short: BTreeSet<NodeId>,
-    /// Each peer's replicas that may be dropped to make room, the next one last.
+    /// Each node's replicas in reverse eviction order. They may be dropped to free memory for a handover.
     evictable: BTreeMap<NodeId, Vec<ExpertId>>,
 }
 
@@ -152,7 +153,7 @@ impl<'a> Shedding<'a> {
         }
     }
 
-    /// Whether the node holds the expert, and another node that `counts` holds it at least as precisely.
+    /// Whether `node` holds the expert, and another node for which `counts` is true holds it at least as precisely.
     fn is_spare(&self, expert: ExpertId, node: NodeId, counts: impl Fn(NodeId) -> bool) -> bool {
         let nodes = &self.replicas[&expert];
         let Some(own) = nodes.get(&node) else { return false };
@@ -163,7 +164,7 @@ impl<'a> Shedding<'a> {
         !self.short.contains(&node) && !self.loads.busy.contains(&node)
     }
 
-    /// The node's experts in eviction order. Those that it has already dropped come first, so that a new leader
+    /// The node's experts in eviction order. Those that are no longer placed on it come first, so that a new leader
     /// continues the same shedding. The rest go layer by layer, because a layer costs a round trip once any of its
     /// experts is remote.
     fn shedding_order(&self, node: NodeId) -> Vec<ExpertId> {
@@ -183,7 +184,7 @@ impl<'a> Shedding<'a> {
     }
 
     fn drop_spares(&mut self) {
-        // Replicas that a node without load also holds go first.
+        // First drop the replicas that a node without outside load also holds.
         for is_strict in [true, false] {
             for node in self.short.clone() {
                 for expert in self.shedding_order(node) {
@@ -207,7 +208,7 @@ impl<'a> Shedding<'a> {
         }
     }
 
-    /// Replans without spare replicas, if a node still holds more excess than it may page.
+    /// Replans with one replica per expert, if a node still exceeds its memory by more than it may page.
     fn lower_precision(&self) -> Option<Plan> {
         let may_page = !self.input.loss.is_ladder();
         let pages = |node: NodeId| may_page && self.candidates[&node].page_bytes_max >= self.used(node);

@@ -1,17 +1,17 @@
 //! The CoEL paper's sub-models: a partition of the experts that keeps a token's path from layer to layer on one node.
 //!
 //! Owns [`partition`]. Two experts of adjacent layers are linked by the number of sampled tokens that chose both. Each
-//! node gets a share of every layer in proportion to its memory, and experts of a layer swap nodes for as long as that
-//! keeps more of those transitions within a node. A token's home counts as one more neighbor of each expert that it
-//! chose, which puts a sub-model on the node that uses it.
+//! node gets a share of every layer in proportion to its memory. Experts of a layer are then swapped between nodes for
+//! as long as that keeps more of those transitions within a node. A token's home counts as one more neighbor of each
+//! expert that it chose, which puts a sub-model on the node that uses it.
 //!
 //! Invariants: every expert is in exactly one sub-model; each sub-model fits its node; the same input gives the same
-//! result. The result is a local optimum. Replicas and predicted speed are up to [`arrange`](super::arrange).
+//! result. The result is a local optimum. [`arrange`](super::arrange) adds replicas and predicts the speed.
 
 use crate::plan::Kept;
 use crate::usage::traffic::Traffic;
 
-/// Most sweeps over all layers after the first pass in each direction.
+/// The maximum number of sweeps over all layers, after the first pass in each direction.
 const SWEEPS_MAX: usize = 8;
 /// A swap that gains less than this is rounding error. One token of one home counts about 1/256.
 const GAIN_MIN: f64 = 1e-9;
@@ -36,8 +36,8 @@ pub(crate) fn partition(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Optio
     let layers = 0..bytes.len();
     let previous = |layer: usize| layer.checked_sub(1);
     let next = |layer: usize| Some(layer + 1).filter(|next| *next < bytes.len());
-    // The first passes look only at the side that is already grouped; the other side would pull towards the arbitrary
-    // start.
+    // The first two passes consider only the neighboring layer that is already grouped. The other neighbor would bias
+    // the result towards the arbitrary initial assignment.
     for layer in layers.clone() {
         search.regroup(layer, [previous(layer), None]);
     }
@@ -88,7 +88,8 @@ struct Partitioner<'a> {
 }
 
 impl Partitioner<'_> {
-    /// Swaps equally large experts of `layer` between parts until no swap gains. Returns whether any did.
+    /// Swaps equally large experts of `layer` between parts until no swap improves affinity. Returns whether any were
+    /// swapped.
     fn regroup(&mut self, layer: usize, neighbors: [Option<usize>; 2]) -> bool {
         let affinity = self.affinity(layer, neighbors);
         let (owners, bytes) = (&mut self.owners[layer], &self.bytes[layer]);

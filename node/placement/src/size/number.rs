@@ -1,7 +1,7 @@
 //! Decimal numbers with the separators of any locale: `1.5`, `1,5`, `1 024`, `1_000`, `1,000,000`, `8e9`.
 
-/// Removes surrounding whitespace, invisible characters and pairs of quotes, as env files and word processors leave
-/// them.
+/// Removes the surrounding whitespace, invisible characters and pairs of quotes that env files and word processors
+/// leave in a value.
 pub fn unquote(text: &str) -> &str {
     const SINGLE: [char; 4] = ['\'', '‘', '’', '‚'];
     const DOUBLE: [char; 4] = ['"', '“', '”', '„'];
@@ -100,7 +100,8 @@ fn is_grouping(c: char) -> bool {
     is_blank(c) || matches!(c, '\'' | '’')
 }
 
-/// Takes `e9` or `E-3` from the start of what follows the digits. `EB` is a unit.
+/// Parses an exponent such as `e9` or `E-3` at the start of `rest`, and returns it with the unit after it. `EB` is a
+/// unit, not an exponent.
 fn exponent(rest: &str) -> Result<(i32, &str), BadNumber> {
     let Some(signed) = rest.strip_prefix(['e', 'E']) else { return Ok((0, rest)) };
     let digits = signed.strip_prefix(['+', '-']).unwrap_or(signed);

@@ -34,7 +34,8 @@ pub(super) enum Overflow {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Level {
     pub trunk: Precision,
-    /// The target expert precision, from 0 (all lowest) to [`FILL_MAX`] (all best).
+    /// The target expert precision on a continuous scale: 0 is all at the lowest, 1 all at Q8, and [`FILL_MAX`] all at
+    /// the best. Fractions mix adjacent precisions.
     pub fill: f64,
     pub overflow: Overflow,
     /// Excludes devices that do not accept the mesh's best precisions.
@@ -88,7 +89,7 @@ impl Mix {
 struct ExpertSums {
     bytes: [[LayerSums; 3]; 3],
     count: [[LayerSums; 3]; 3],
-    /// Experts that it cannot hold at any precision.
+    /// The number of experts that the device cannot hold at any precision.
     refused: LayerSums,
 }
 
@@ -112,7 +113,7 @@ impl ExpertSums {
     }
 }
 
-/// The highest accepted precision of an expert up to `target`, or else its lowest.
+/// The highest accepted precision of an expert up to `target`, or its lowest accepted one if all are higher.
 pub(crate) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: Precision) -> Option<Precision> {
     let accepts = accepts?;
     sizes
@@ -237,7 +238,7 @@ impl<'a> Planner<'a> {
         self.input.experts.range(ExpertId::new(layers.start as u16, 0)..ExpertId::new(layers.end as u16, 0))
     }
 
-    /// Whether more memory could not lower this loss.
+    /// Whether `loss` is as low as any device could reach with unlimited memory.
     pub fn is_best(&self, loss: f64) -> bool {
         self.least_loss.iter().all(|least| loss <= least + EPSILON)
     }
@@ -303,7 +304,7 @@ impl<'a> Planner<'a> {
         if mix.precisions().all(|precision| precision == Precision::Exact) { 0 } else { self.exchange_bytes }
     }
 
-    /// The stage, if it fits at this level.
+    /// The stage that runs `layers` on `device`, if it fits at this level.
     pub fn fit(&self, device: usize, layers: Range<usize>, level: Level) -> Option<Fitted> {
         let trunk = self.trunk(device, &layers, level.trunk);
         let room = self.room(device, &layers, trunk).filter(|_| self.can_hold(device, &layers))?;

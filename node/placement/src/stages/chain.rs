@@ -1,7 +1,8 @@
-//! Searches for chains of stages at one quality level: which devices, in which order, and where to cut.
+//! Searches for chains of stages at one quality level: chooses the devices, their order and the layer boundaries.
 //!
-//! Subsets and orders are too many to try, so devices are ranked in a few ways and each ranking contributes its
-//! shortest prefixes that hold the model. The cut of an ordered set is found by dynamic programming.
+//! There are too many subsets and orders to try, so devices are ranked in a few ways and each ranking contributes its
+//! shortest prefixes that hold the model. For each ordered set, dynamic programming finds the cut, that is, the layer
+//! boundaries.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,10 +12,11 @@ use super::timing::Timing;
 use crate::cost::device::OUTPUT_TOKENS;
 
 /// The number of a ranking's prefixes that are tried, starting at the first that might hold the model, and the number
-/// kept.
+/// of resulting chains that are kept.
 const PREFIXES_TRIED: usize = 8;
 const PREFIXES_KEPT: usize = 4;
-/// The slowdown tolerated for a chain whose weights are prefetched. Deployed layers would not move for less either.
+/// The slowdown tolerated for a chain whose weights are prefetched. It equals the minimum gain for moving deployed
+/// layers.
 const PREFETCHED_COST_MAX: f64 = 1.1;
 
 /// The search at one level.
@@ -129,8 +131,8 @@ impl<'a> Search<'a> {
             let entry = planner.entries.iter().find(|(entry, _)| planner.node(*entry) == planner.node(device));
             entry.map_or(0.0, |(_, share)| *share)
         };
-        // A request saves a hop if it arrives at either end, so the ring starts at the busiest node and ends with the
-        // next.
+        // A request saves a hop if it arrives at either end of the chain, so start at the busiest entry node. Then
+        // follow the nearest neighbor. Ties favor idle nodes, which leaves the second busiest for the end.
         let mut rest: Vec<usize> = set.iter().copied().collect();
         rest.sort_by(|&a, &b| share(b).total_cmp(&share(a)));
         let mut ring = vec![*rest.first()?];
@@ -161,7 +163,7 @@ impl<'a> Search<'a> {
     }
 
     /// Chains that reuse the downloads made during the import: first with the same layer boundaries, then with only the
-    /// same device order. Otherwise measurement noise would decide both.
+    /// same device order. Without this, measurement noise would decide the boundaries and the order.
     fn as_prefetched(&self, set: &BTreeSet<usize>) -> Option<Vec<Vec<Fitted>>> {
         let planner = self.planner;
         let start = |&device: &usize| Some((*planner.input.prefetched.get(&planner.node(device))?, device));
@@ -176,7 +178,8 @@ impl<'a> Search<'a> {
         Some(stages.collect::<Option<_>>().into_iter().chain(self.cut(&order)).collect())
     }
 
-    /// The deployed devices in their current order, which moves the fewest layers. Lost devices are skipped.
+    /// A new cut over the deployed devices in their current order, which moves the fewest layers. Lost devices are
+    /// skipped.
     pub fn repaired(&self) -> Option<Vec<Fitted>> {
         let input = self.planner.input;
         let start = |device: usize| Some(input.incumbents.first()?.get(&input.devices[device].slot)?.layers.start);

@@ -31,7 +31,7 @@ const CONTEXT_HYSTERESIS: f64 = 1.25;
 /// Whether and how the model is split.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Mode {
-    /// Every node that holds the trunk runs all layers, and these nodes hold complete copies. The expert planner
+    /// Every node that holds the trunk runs all layers, and the listed nodes hold complete copies. The expert planner
     /// decides the rest.
     Whole(BTreeSet<NodeId>),
     Staged(StagedPlan),
@@ -41,7 +41,7 @@ pub(crate) enum Mode {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Decision {
     pub mode: Mode,
-    /// It is an incumbent, possibly with other replicas or precisions.
+    /// Whether the layout is an incumbent, possibly with other replicas or precisions.
     pub is_incumbent: bool,
     /// `None` if nodes pool their experts without stages.
     pub merit: Option<Merit>,
@@ -66,13 +66,14 @@ pub(crate) enum NoChain {
 }
 
 impl StageInput<'_> {
-    /// Whether nodes could obtain their whole trunks. That is in doubt only once there are stages and no complete copy.
+    /// Whether the nodes could obtain the whole trunk. This can be false only if there are stages and no member has a
+    /// complete copy.
     pub fn can_be_whole(&self) -> bool {
         let wanted = self.devices.iter().filter_map(|device| device.whole_trunk).max();
         self.incumbents.first().is_none_or(Stages::is_empty) || self.trunk_max.iter().all(|max| wanted <= Some(*max))
     }
 
-    /// Whether the model stays whole whatever the speeds are.
+    /// Whether the whole mode is chosen regardless of the measured speeds.
     pub fn is_plainly_whole(&self) -> bool {
         match self.devices.as_slice() {
             _ if self.split == Split::Experts => true,
@@ -117,7 +118,7 @@ impl StageInput<'_> {
         })
     }
 
-    /// Whether the model can be served in either mode, if need be from disk.
+    /// Whether the model can be served in either mode, with paging if necessary.
     pub fn is_servable(&self) -> bool {
         if self.is_plainly_whole() { Planner::new(self).is_whole_feasible() } else { self.decide().is_ok() }
     }
@@ -205,8 +206,9 @@ impl Planner<'_> {
         self.cheapest(&both, least_loss)
     }
 
-    /// The best contender that continues the deployed layout. Those that keep its context come first, ranked by
-    /// precision, then context, then speed. If none continues it, the complete copies are the baseline.
+    /// The contender that others must beat: the best one that continues the deployed layout. Those that keep its
+    /// context come first, ranked by precision, then context, then speed. If none continues it, the complete copies are
+    /// the baseline.
     fn baseline(&self, all: &[Contender]) -> Option<Contender> {
         let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
         if deployed.is_empty() && self.has_hysteresis() {
@@ -258,17 +260,19 @@ impl Planner<'_> {
             || (is_more_precise && (is_free || self.is_best(new.loss) || is_worth_bits))
     }
 
-    /// Whether no node decodes noticeably more slowly. Once some nodes have users, the idle ones do not count.
+    /// Whether no entry node decodes noticeably more slowly. If any node has its own traffic, only such nodes count.
     fn keeps_speed(&self, old: &Merit, new: &Contender) -> bool {
         let mut entries: Vec<NodeId> = old.tokens_s.keys().copied().collect();
         prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
-        // Only a change to the mesh may cost speed. If later refinements could too, their losses would accumulate.
+        // A replan that only measurements have triggered may not lose any speed, because repeated losses would
+        // accumulate.
         let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && !new.is_incumbent;
         let (new, lost) = (&new.merit, if is_refinement { EPSILON } else { SLOWDOWN_MAX });
         entries.iter().all(|node| new.tokens_s[node] >= (1.0 - lost) * old.tokens_s[node])
     }
 
-    /// Drops the layouts that gain only prefill speed or replicas, at the cost of independence or of decode speed.
+    /// Drops the multi-node layouts that do not decode enough faster than the best single-node one, and the new ones
+    /// that are noticeably slower than the fastest layout. Faster prefill or more replicas do not justify either.
     fn keep_independent_or_fast(&self, all: &mut Vec<Contender>) {
         let is_settled = self.entries.len() > 1 && all.iter().any(|one| one.is_incumbent && self.is_on_one_node(one));
         let is_alone = |one: &Contender| {
@@ -297,7 +301,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Whether it is a single stage that its node could also run in the whole mode.
+    /// Whether `one` is a single stage that its node could also run in the whole mode.
     fn is_copy(&self, one: &Contender) -> bool {
         let has_trunk = |device: usize| self.input.devices[device].whole_trunk.is_some();
         self.is_on_one_node(one) && one.chain().is_some_and(|it| it.len == 1 && has_trunk(it.stages[0].device))
@@ -339,7 +343,7 @@ impl Planner<'_> {
     }
 }
 
-/// Keeps only the `wanted` ones, if there are any.
+/// Keeps only the items for which `wanted` is true, unless there are none.
 fn prefer<T>(all: &mut Vec<T>, wanted: impl Fn(&T) -> bool) {
     if all.iter().any(&wanted) {
         all.retain(wanted);

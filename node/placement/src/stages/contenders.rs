@@ -19,7 +19,7 @@ use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 /// The relative time penalty for a chain in which no layer has its wanted replicas. Spare devices therefore replicate
 /// stages before they lengthen the chain.
 const UNREPLICATED_PENALTY: f64 = 1.0;
-/// The most routes through the deployed stages that are considered as the chain to keep.
+/// The maximum number of routes through the deployed stages that are considered as the chain to keep.
 const ROUTES_MAX: usize = 16;
 
 /// A layout's predicted quality and speed.
@@ -64,11 +64,11 @@ pub(super) struct Contender {
     pub merit: Merit,
     /// The context that clients see, which may exceed the reserved one.
     pub offered_tokens: usize,
-    /// The time by which it is compared with others of its mode.
+    /// The predicted time in seconds by which it is ranked against contenders of the same mode.
     pub cost_s: f64,
     /// The time penalty factor for its downloads.
     pub fetching: f64,
-    /// Whether it continues the deployed layout. `is_incumbent` also includes a pending one.
+    /// Whether it continues the deployed layout. `is_incumbent` is also true if it continues the pending layout.
     pub is_deployed: bool,
     pub is_incumbent: bool,
 }
@@ -80,7 +80,8 @@ impl Planner<'_> {
         for (index, stages) in self.input.incumbents.iter().enumerate().filter(|(_, stages)| !stages.is_empty()) {
             let mut kept =
                 self.climb(&grades, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
-            // A newcomer that accepts higher precisions changes what counts as lossless, but not what is deployed.
+            // Always try the deployed stages with their helpers. `climb` may skip them once a node that accepts higher
+            // precisions has joined, because that raises the lossless level.
             let tokens = stages.values().map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
             let is_set = self.input.devices.iter().any(|it| !it.grows_kv && stages.contains_key(&it.slot));
             if !self.input.helpers.is_empty() && (is_set || tokens >= self.input.context_floor.max(1)) {
@@ -93,15 +94,15 @@ impl Planner<'_> {
         all
     }
 
-    /// The ceilings on the experts' precision that are tried.
+    /// The upper limits on `fill` to try. Lower ones are tried only if the mesh prefers speed.
     pub fn fill_ceilings(&self) -> impl Iterator<Item = f64> + use<> {
         let prefers_speed = self.input.preference == Preference::Speed && !self.input.experts.is_empty();
         [FILL_MAX, 1.0, 0.0].into_iter().take(if prefers_speed { 3 } else { 1 })
     }
 
-    /// The results of `search` at the highest grade that has any. It runs with all devices, and again without those
-    /// whose settings would lower precision or context. Experts overflow from their stage only if that keeps the model
-    /// lossless, or if nothing else fits.
+    /// The results of `search` at the highest grade for which it finds any. The search runs with all devices, and again
+    /// without those whose settings would lower precision or context. Experts overflow from their stage only if that
+    /// keeps the model lossless, or if nothing else fits.
     fn climb(&self, grades: &[Grade], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = grades.iter().position(|grade| grade.level == Level::BEST) else { return Vec::new() };
         let longest = self.reserving(grades[grades.len() - 1].tokens);
@@ -135,7 +136,8 @@ impl Planner<'_> {
         all
     }
 
-    /// New chains, cut for the typical request and for decode.
+    /// New chains, with layer boundaries optimized for the typical request and, under `--split auto`, also for decode
+    /// alone.
     pub fn fresh(&self, level: Level, stages_min: usize) -> Vec<Contender> {
         let mut search = Search::new(self, level);
         let mut chains = search.chains(stages_min);
@@ -217,7 +219,8 @@ impl Planner<'_> {
         Some(merit)
     }
 
-    /// The time penalty factor for the longest download that `stages` need, which an hour of requests must repay.
+    /// The penalty factor on request time for the longest download that `stages` need, amortized over an hour of
+    /// requests.
     pub fn fetching(&self, stages: &[Fitted]) -> f64 {
         let input = self.input;
         let nodes: Vec<_> = self.entries.iter().map(|(device, _)| self.node(*device)).collect();

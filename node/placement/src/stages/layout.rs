@@ -115,7 +115,7 @@ fn by_node(devices: Vec<Candidate>) -> Vec<Candidate> {
 }
 
 impl StageInput<'_> {
-    /// The fastest route of each node through `layout`. Nodes without a route are missing.
+    /// The fastest route of each node through `layout`. Nodes without a route are omitted.
     pub fn forecast(&self, layout: &Layout) -> BTreeMap<NodeId, Forecast> {
         let planner = Planner::new(self);
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout));

@@ -1,9 +1,9 @@
 //! The order in which a model's trunk and experts gain precision, and the expected loss at each step.
 //!
-//! Slices have a fixed order, because each precision has 256 times less error than the one below. The rungs of a ladder
-//! are closer together, so it pays to leave the coldest experts at the lowest rung until the trunk has reached the
-//! highest. A ladder's levels are therefore the Pareto front of bytes and expected loss. The front uses calibration
-//! data only, so traffic never changes a trunk's precision.
+//! Nested slices use a fixed order, because Q8 has 256 times less error than Q4. The rungs of a ladder are closer
+//! together, so it pays to leave the coldest experts at the lowest rung until the trunk has reached the highest. A
+//! ladder's levels are therefore the Pareto front of bytes and expected loss. The front uses calibration data only, so
+//! traffic never changes a trunk's precision.
 
 use coel_store::Precision;
 
@@ -13,7 +13,7 @@ use crate::experts::upgrade::ranked_steps;
 
 /// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
 pub(super) const FILL_MAX: f64 = 2.0;
-/// The number of fill steps between two files of a ladder.
+/// The number of fill steps between two adjacent rungs of a ladder.
 const FILLS: u32 = 64;
 
 /// The steps of one model. Arrays are in the order of [`Precision::ALL`].
@@ -59,12 +59,14 @@ impl Levels {
         (low + fill.fract() * (high - low)) as u64
     }
 
-    /// The fill at which randomly chosen experts would lose as little as the planner's choice does at `fill`.
+    /// The fill at which upgrading randomly chosen experts gives the same loss as upgrading the most important ones to
+    /// `fill`.
     pub fn effective_fill(&self, fill: f64) -> f64 {
         self.effective.get((fill * f64::from(FILLS)) as usize).copied().filter(|_| fill < FILL_MAX).unwrap_or(fill)
     }
 
-    /// Each fill with the experts' error once its bytes are spent greedily, weighted by their importance.
+    /// The experts' importance-weighted error at each fill, if its bytes go to the best upgrades first. Returns (fill,
+    /// error) pairs.
     fn error_curve(&self, sizes: &ModelSizes, loss: &ExpectedLoss) -> Vec<(f64, f64)> {
         let mut steps =
             ranked_steps(sizes.experts(), loss, Precision::Q4..=Precision::Exact, |_| 1).into_iter().peekable();

@@ -1,8 +1,9 @@
 //! Adapts stages to outside load on their nodes.
 //!
-//! The mode follows the full budgets. A node that is short of memory drops a replica or hands layers to others if that
-//! costs no precision. Failing that it pages, as long as half of its experts stay in memory, and only then is precision
-//! lowered. A ladder steps down first, and pages only if its lowest rung does not fit.
+//! The choice between stages and the whole mode is based on the full budgets. A node that is short of memory drops a
+//! replica or hands layers to others if that costs no precision. Failing that it pages, as long as half of its experts
+//! stay in memory, and only then is precision lowered. A ladder moves to lower rungs first, and pages only if its
+//! lowest rung does not fit.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -34,7 +34,7 @@ pub(super) fn highest<T>(mut range: Range<usize>, mut found: impl FnMut(usize) -
 }
 
 impl Planner<'_> {
-    /// The steps of precision, the lowest first.
+    /// The precision levels, the lowest first.
     pub fn levels(&self) -> impl DoubleEndedIterator<Item = Level> {
         self.levels.order.iter().map(|&(trunk, fill)| Level::new(trunk, fill))
     }

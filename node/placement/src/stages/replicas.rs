@@ -32,7 +32,7 @@ pub(super) struct Spill {
 }
 
 impl Planner<'_> {
-    /// Replicas for `chain`, up to the mesh's setting. Those of `kept` come first.
+    /// Replicas for `chain`, up to the mesh's replication setting. Existing replicas in `kept` are preferred.
     pub fn replicas(&self, chain: &[Fitted], kept: &Stages) -> Vec<Fitted> {
         let mut all = chain.to_vec();
         for copies in 2..=self.input.replicas.min(self.input.devices.len()) {
@@ -40,8 +40,8 @@ impl Planner<'_> {
                 let Some(stage) = kept.get(&budget.slot) else { continue };
                 let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
                 if layers.end <= self.layers.count() && layers.clone().all(|layer| count(&all, layer) < copies) {
-                    // A partial replica was already evaluated together with its other pieces. Evaluating it alone would
-                    // charge it for a detour that no route takes.
+                    // A piece of a multi-device replica was already evaluated together with the other pieces.
+                    // Evaluating it alone would charge it for a detour that no route takes.
                     let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
                         || chain.iter().all(|stage| stage.layers.end != layers.end);
                     let replica = self.copy(device, layers, chain, &all);
@@ -101,7 +101,7 @@ impl Planner<'_> {
         Some(all.split_off(taken.len())).filter(|pieces| self.is_useful(chain, pieces, 1.0))
     }
 
-    /// `layers` on a free device, exactly as `chain` holds them.
+    /// A replica of `layers` on a free device, at exactly the precisions of `chain`; `None` if that is not possible.
     fn copy(&self, device: usize, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
         let collides = |other: &Fitted| {
             other.device == device || (self.node(other.device) == self.node(device) && overlap(&other.layers, &layers))
@@ -117,7 +117,8 @@ impl Planner<'_> {
         for original in originals() {
             let shared = original.layers.start.max(layers.start)..original.layers.end.min(layers.end);
             let mix = |fill| self.mix(original.device, &shared, fill);
-            // With mixed precision, the planner spends the original's bytes on any precision that it accepts.
+            // With mixed precision, the original may hold experts at any precision that it accepts, so the replica must
+            // accept the whole range.
             let is_mixed = mix(original.fill).bytes != mix(FILL_MAX).bytes;
             let mut used = mix(FILL_MAX).precisions().chain(mix(if is_mixed { 0.0 } else { FILL_MAX }).precisions());
             let is_accepted = used.all(|precision| self.accepts[device].is_some_and(|accepts| accepts.has(precision)));
@@ -131,9 +132,9 @@ impl Planner<'_> {
         (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
     }
 
-    /// Whether a route through `replicas` is within `slack` times the limits for a replica. The chain must meet the
-    /// same limits relative to that route. Otherwise a slow or distant node could get a stage, with a fast node as its
-    /// replica.
+    /// Whether a route through `replicas` is within `slack` times the limits `SLOWER_MAX` and `FARTHER_MAX`, relative
+    /// to the chain. The chain must meet the same limits relative to that route. Otherwise a slow or distant node could
+    /// get a stage, with a fast node as its replica.
     fn is_useful(&self, chain: &[Fitted], replicas: &[Fitted], slack: f64) -> bool {
         let has_traffic = |stage: &Fitted| self.input.written.get(&self.node(stage.device)) >= Some(&OWN_TRAFFIC);
         let keeps_up = |route: Timing, other: Timing, has_traffic: bool| {
@@ -145,9 +146,9 @@ impl Planner<'_> {
             && keeps_up(usual, detour, chain.iter().any(has_traffic))
     }
 
-    /// Moves the experts that do not fit `chain` to nodes without a stage, the fastest first. It takes whole layers
-    /// from the end of each stage, because a layer pays for a call if any of its experts is remote. `None` if some fit
-    /// nowhere. A chain that `is_deployed` uses only its current helpers.
+    /// Moves the experts that do not fit `chain` to helpers, which are nodes without a stage, the fastest first. Takes
+    /// whole layers from the end of each stage, because a layer pays for a call if any of its experts is remote. `None`
+    /// if some experts fit nowhere. If `is_deployed`, only the current helpers are used.
     pub fn spill(&self, chain: &[Fitted], level: Level, is_deployed: bool) -> Option<Spill> {
         let staged: BTreeSet<_> = chain.iter().map(|stage| self.node(stage.device)).collect();
         let helpers = self.entries.iter().map(|(device, _)| *device);

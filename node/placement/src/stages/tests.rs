@@ -178,7 +178,7 @@ struct Mesh {
     leader: Leader,
     now: Instant,
     report: LeaderReport,
-    /// The kinds of the entries that the log has accepted.
+    /// The kind of each entry that the log has accepted.
     log: Vec<&'static str>,
     moves: Vec<Move>,
     /// Nodes whose downloads never finish.

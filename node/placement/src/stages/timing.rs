@@ -22,9 +22,10 @@ const LOCAL_HOP_S: f64 = 10e-6;
 /// the cut for throughput.
 const CONTENTION: f64 = 0.25;
 
-/// Delays up to this occur within one LAN.
+/// The largest round-trip time that is assumed to occur within one LAN.
 pub(super) const LAN_S: f64 = 5e-3;
-/// A node that has generated this many tokens lately has users of its own, however far it is from the others.
+/// A node that has generated this many tokens recently counts as having its own traffic, however far it is from the
+/// others.
 pub(super) const OWN_TRAFFIC: f64 = 1000.0;
 
 /// The fraction of requests that arrive at each of `nodes`. A node without traffic counts less the farther it is from
@@ -88,7 +89,7 @@ impl Timing {
         self.latency_s
     }
 
-    /// Seconds of the typical request without that latency.
+    /// Seconds for the typical request, excluding network latency.
     pub(super) fn compute_s(&self) -> f64 {
         Self { latency_s: 0.0, ..*self }.request_s()
     }
@@ -126,7 +127,7 @@ impl Planner<'_> {
         if from == to { 0.0 } else { bytes as f64 / self.input.links.link_bytes_s(from, to) }
     }
 
-    /// `timing`, continued over the link between two stages, which carries f32 rows.
+    /// Adds the link between two stages to `timing`. The link carries f32 rows.
     pub fn forwarded(&self, timing: Timing, from: usize, to: usize) -> Timing {
         let row_s = self.transfer_s(from, to, 4 * self.input.sizes.spec().residual_width() as u64);
         timing.with(Work { token_s: row_s, row_s }).delayed(self.hop_s(from, to))
@@ -177,8 +178,8 @@ impl Planner<'_> {
         work
     }
 
-    /// The chain of `stages` that decodes fastest for requests that arrive at the device `entry`: its indices and its
-    /// time. `works` has an element for each stage.
+    /// The route through `stages` that decodes fastest for requests that arrive at the device `entry`, as stage indices
+    /// and timing. `works` has an element for each stage.
     pub fn route(&self, stages: &[Fitted], works: &[Work], entry: usize) -> Option<(Vec<usize>, Timing)> {
         let mut order: Vec<usize> = (0..stages.len()).collect();
         order.sort_by_key(|&index| stages[index].layers.start);
@@ -210,7 +211,7 @@ impl Planner<'_> {
         timing.delayed(each.sum())
     }
 
-    /// The time of one chain, for the mean entry node.
+    /// The timing of one chain, averaged over the entry nodes.
     pub fn chain_timing(&self, chain: &[Fitted]) -> Timing {
         let stages = chain.iter().fold(Timing::default(), |timing, stage| timing.with(self.work(stage, &[])));
         let linked =

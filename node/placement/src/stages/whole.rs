@@ -52,7 +52,8 @@ impl Planner<'_> {
             let home = planner.homes(Precision::Q4).find(|(home, _)| *home == device)?;
             Some(planner.pooled_copies([home].into_iter()))
         };
-        // If the homes together hold less than one copy, experts may also need the safety margin, so reserve nothing.
+        // If the homes together hold less than one copy, experts may also need the headroom that `pooled_copies`
+        // excludes, so reserve nothing.
         let copies = self.pooled_copies(self.homes(Precision::Q4));
         let needed = own(self).filter(|_| !input.experts.is_empty() && copies >= 1.0)? / copies;
         let most = input.sizes.context_in(budget.memory_bytes, budget.kv, input.context_floor);

@@ -1,4 +1,4 @@
-//! The replication setting, from the covering plan to the one optimized for speed.
+//! Tests of the replication setting, from the initial covering plan to the plan optimized for speed.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -240,7 +240,7 @@ proptest! {
         let coldest = popularity.len().saturating_sub(in_memory as usize);
         let least: u64 = popularity[..coldest].iter().sum();
         prop_assert!(misses(&plan, &world.experts, &world.nodes, &world.loss) <= least);
-        // No node is overcommitted by more than one expert beyond any other that could take one more.
+        // The nodes' overcommitment differs by at most one expert, except where a node's disk is full.
         let overrun = |c: &Candidate| used(&plan, &world.experts, c.node) as f64 / c.expert_bytes_max.saturating_sub(9).max(1) as f64;
         for one in world.nodes.iter().filter(|c| plan.paged_bytes.contains_key(&c.node)) {
             let cap = |c: &Candidate| c.expert_bytes_max.saturating_sub(9).max(c.page_bytes_max);

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use coel_common::trace::RouteTrace;
 use coel_store::ExpertId;
 
-/// Routed rows per expert: `counts[layer][expert]`, counted at import on a named text (paper, Deployment: expert
-/// popularity).
+/// Routed rows per expert, `counts[layer][expert]`, counted on the calibration text at import. See "Deployment: expert
+/// popularity" in the CoEL paper.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Popularity {
     counts: Vec<Vec<u32>>,
@@ -40,7 +40,7 @@ impl Popularity {
         ranked
     }
 
-    /// The smallest set of experts with half of the routed mass.
+    /// The hot experts: the smallest set that receives half of all routed rows.
     pub fn hot(&self, experts: impl IntoIterator<Item = ExpertId>) -> BTreeSet<ExpertId> {
         let ranked = self.ranked(experts);
         let total: u64 = ranked.iter().map(|&expert| u64::from(self.of(expert))).sum();

@@ -1,8 +1,8 @@
 //! Samples of the experts that tokens select together.
 //!
-//! [`RecentTraffic`] samples a home's tokens into a [`Traffic`]. A token whose experts are all local costs no round
-//! trip, and one remote expert costs as much as all of them. The sample therefore keeps whole selections instead of
-//! pairwise counts.
+//! [`RecentTraffic`] samples a home's tokens into a [`Traffic`]. A layer costs no round trip if all of a token's
+//! experts are local, and the same round trip whether one or all are remote. The sample therefore keeps whole
+//! selections instead of pairwise counts.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ impl Traffic {
         let mut choose = |experts: &[ExpertId]| -> Vec<u16> {
             // Weighted sampling without replacement: take the smallest exponential variates, with the weights as rates.
             let time = |expert: &ExpertId| {
-                // Add-one smoothing: other texts select experts that this one never did.
+                // Add-one smoothing, because an expert with a count of zero may still be selected for other texts.
                 let rate = f64::from(popularity.of(*expert)) + 1.0;
                 (-random.random::<f64>().ln() / rate, expert.index)
             };

@@ -1,4 +1,4 @@
-//! The leader under outside load: the order of shedding, the return, and the recorded causes.
+//! Tests of the leader under outside load: the order of shedding, recovery, and the recorded causes.
 
 use coel_store::Cause;
 use rand::rngs::StdRng;
@@ -128,7 +128,8 @@ fn disk_comes_before_lower_precision() {
     let mut mesh = Mesh::new(&[6, 6]);
     assert_eq!(only(mesh.limit(LAPTOP, 3)).paged_bytes, 3 * EXACT);
     assert!(mesh.is_exact());
-    // With a disk budget there is no bound on the paged share. Paging needs a few pages of memory at the full budget.
+    // With a disk budget, any fraction of a node's experts may be paged. The node's budget is large because paging has
+    // a minimum memory.
     let mut mesh = Mesh::with(&[4, 2000], |mesh| mesh.give_disk(LAPTOP));
     let shed = only(mesh.limit(LAPTOP, 3));
     assert!(mesh.is_exact());
@@ -275,7 +276,8 @@ fn any_sequence_of_loads_settles_and_the_mesh_recovers() {
             }
             let room = rng.random_range(0..=rooms[index]);
             mesh.limit(node, room);
-            // If the allowances hold every expert at Q4 with room to exchange, at most half of a share is paged.
+            // If the allowances hold every expert at Q4 plus exchange headroom, a node pages at most half of its
+            // experts.
             let allowed = |(index, room): (usize, &u64)| {
                 let sizes = &mesh.world.facts.model.as_ref().unwrap().sizes;
                 let allowance = mesh.context.allowances.get(&NodeId(index as u64 + 1)).and_then(|a| a.memory_bytes);

@@ -1,8 +1,8 @@
 //! Relieves a node's memory pressure before its models page or lose precision, by withdrawing spare copies and then
 //! idle models.
 //!
-//! Models are always fitted to the whole budgets, and pressure only removes what the mesh does not need. It therefore
-//! never blocks a request.
+//! Models are always fitted to the whole budgets, and pressure removes only copies and models that the mesh does not
+//! need. Pressure therefore never blocks a request.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -73,7 +73,7 @@ impl Round<'_> {
         true
     }
 
-    /// `division` without new shares that exceed a node's allowance and that the model does not need.
+    /// Removes from `division` each new share that exceeds a node's allowance, if the model does not need that node.
     pub(super) fn without_pressed_nodes(&self, mut division: Division) -> Division {
         for &node in self.allowed.keys() {
             for (id, _) in self.tenants.iter().filter(|(_, tenant)| !tenant.has_share(node)) {
@@ -101,7 +101,7 @@ impl Round<'_> {
             && models.iter().any(exceeds_its_part)
     }
 
-    /// The memory that a loaded model takes on `node`, which may have its trunk and no experts.
+    /// The memory that a loaded model takes on `node`, including a trunk that the node holds without any experts.
     fn held_bytes(&self, model: ModelId, node: NodeId) -> u64 {
         self.tenants[&model].used(node).max(self.trunk_bytes(model, node))
     }
@@ -115,7 +115,8 @@ impl Round<'_> {
             .map_or(0, |at| tenant.needs.share_for(node, &tenant.needs.all(), at, 0, FLOOR))
     }
 
-    /// Whether the others serve a model as well without `node`. A training run needs the layers where they are.
+    /// Whether the other nodes serve `model` at the same level without `node`. Never true during a training run, which
+    /// needs the layers to stay in place.
     fn is_spare(&self, model: ModelId, node: NodeId) -> bool {
         !self.facts.demand(model).any(|(_, demand)| demand.kept)
             && self.can_do_without(model, &self.logged_shares(model), node)
@@ -145,7 +146,7 @@ impl Round<'_> {
         self.covers(node, division.iter().filter_map(most))
     }
 
-    /// Whether the allowance of `node` covers the loaded models, plus the placement that `model` has kept.
+    /// Whether the allowance of `node` covers the loaded models, plus the last placement of the unloaded `model`.
     fn has_room_for_placed(&self, node: NodeId, model: ModelId) -> bool {
         let placed = self.tenants[&model].placed.get(&node).copied();
         self.covers(node, self.tenants.values().map(|tenant| tenant.used(node)).chain(placed))

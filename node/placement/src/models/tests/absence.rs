@@ -1,4 +1,4 @@
-//! Members that have shut down, and models whose weights are only on them.
+//! Tests with members that have shut down, and models whose weights are only on those members.
 
 use coel_store::Holdings;
 

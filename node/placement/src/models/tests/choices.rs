@@ -7,7 +7,7 @@ use super::*;
 
 const NOTHING: [&str; 0] = [];
 
-/// One node that holds `count` of three equal models, at Q4 only.
+/// Three identical models, and one node with memory for `count` of them at Q4, the only precision that it accepts.
 fn equals(count: f64) -> Mesh {
     let node = NodeBudget { experts: Bounds::only(Q4), ..holding(count + 0.2, DENSE, Q4) };
     Mesh::with([node], &[DENSE; 3])

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// `nodes` nodes that each hold all of `models` models, which are loaded and placed.
+/// A mesh of `nodes` nodes with `models` loaded and placed models. Each node has memory for all of them.
 fn serving(nodes: usize, shape: Shape, models: usize) -> Mesh {
     let mut mesh = Mesh::with(vec![holding(1.3 * models as f64, shape, Precision::Exact); nodes], &vec![shape; models]);
     for model in [A, B].into_iter().take(models) {

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 
 const WORLDS: u64 = 60;
-/// Seeds in which `--split layers` could page needlessly, and in which demand changes the feasible packings.
+/// Regression seeds: cases in which `--split layers` could page needlessly, or demand changes which packings are found.
 const HARD: [u64; 4] = [2001, 2115, 2585, 3537];
 const SHAPES: [Shape; 5] =
     [SMALL, DENSE, TINY, Shape { is_tied: true, vocabulary: 32_000, ..DENSE }, Shape { layers: 2, ..SMALL }];
@@ -65,8 +65,8 @@ fn disturb(mesh: &mut Mesh, random: &mut StdRng) {
     mesh.after(31.0);
 }
 
-/// Disturbs one mesh a few times, checking it after each. Returns the number of times that a model was placed alongside
-/// others, and that it also spanned several nodes.
+/// Applies several random events to one mesh, and checks it after each. Returns how often a model was placed alongside
+/// others, and how often such a model also spanned several nodes.
 fn check_world(seed: u64) -> (u64, u64) {
     let (mut shared, mut spanning) = (0, 0);
     let (mut mesh, mut random) = random_mesh(seed);
@@ -104,7 +104,7 @@ fn shares_suffice_for_each_model_and_are_stable() {
     assert!(shared >= WORLDS && spanning >= WORLDS / 2, "{shared} shared, {spanning} spanning");
 }
 
-/// Clients that never pause, with more models than fit.
+/// Every model has constant demand, and not all of them fit at once.
 #[test]
 fn every_busy_model_gets_its_turns_and_no_turn_is_short() {
     for seed in crate::tests::seeds(WORLDS / 3) {

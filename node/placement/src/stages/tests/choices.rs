@@ -60,8 +60,8 @@ fn prefill_is_predicted_at_the_rate_of_the_precision_that_is_held() {
         let mesh = Mesh::settled(GRANITE, [Node { accepts: Bounds::only(precision), ..node(8 * GB) }]);
         mesh.plan(None).0.homes[0].planned.prompt_tokens_s.unwrap()
     };
-    // A row takes 378 M multiply-adds at 2.2 times the exact rate of 34.6 G/s, and attention over 256 tokens 12.6 M at
-    // half of it.
+    // A row takes 378 M multiply-adds at 2.2 times the exact rate of 34.6 G/s. Attention over 256 tokens takes 12.6 M
+    // at half the exact rate.
     let expected = 1.0 / (378.3e6 / (2.2 * 34.6e9) + 12.6e6 / (0.5 * 34.6e9));
     assert!((predicted(Q4) / expected - 1.0).abs() < 0.01, "{} {expected}", predicted(Q4));
     assert!((1.9..2.15).contains(&(predicted(Q4) / predicted(Exact))), "attention does not get faster");
@@ -257,7 +257,8 @@ fn dozens_of_nodes_share_a_deep_model() {
     mesh.check();
 }
 
-/// A mesh whose model has a table of 100 GB. The leader has every blob but no memory, and `nodes` are numbered from 2.
+/// A mesh whose model has an n-gram table of 100 GB. The leader has every blob but no memory, and `nodes` are numbered
+/// from 2.
 fn with_table(nodes: impl IntoIterator<Item = Node>) -> Mesh {
     let plain = SMALL.model();
     let mut manifest = Manifest::clone(&plain.manifest);

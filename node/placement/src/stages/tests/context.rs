@@ -4,7 +4,8 @@ use coel_store::Precision::{Exact, Q4};
 
 use super::*;
 
-/// Large weights beside a KV cache of 8 KiB a token, so that a quarter of the memory always holds 32,768 tokens.
+/// A model with large weights and a KV cache of 8 KiB per token, so that a quarter of the memory always holds 32,768
+/// tokens.
 const LARGE: Shape = Shape { heads: [16, 4, 64], experts: [32, 4], context: 131_072, ..SMALL };
 
 fn automatic(memory_bytes: u64) -> Node {

@@ -1,4 +1,5 @@
-//! The plan that an import makes from the headers, and the leader's first plan after it.
+//! Tests of the plan that an import predicts from the checkpoint's headers, and of the leader's first plan after the
+//! import.
 
 use coel_store::{BlobId, Holdings};
 

@@ -11,12 +11,12 @@ use crate::facts::sources::Sources;
 use crate::stages::capacity::{Level, Planner};
 use crate::{Allowance, Plan};
 
-/// A name, tenths of a bit per weight, and a weight error.
+/// A GGUF file: its name, its bits per weight in tenths, and its weight error.
 type File = (&'static str, u64, f32);
 const THREE: [File; 3] = [("Q2_K", 29, 6e-2), ("Q4_K_M", 48, 4e-3), ("Q8_0", 85, 3e-5)];
 const TWO: [File; 2] = [THREE[0], THREE[2]];
 
-/// A calibrated mesh without nodes. A layer's experts matter in proportion to the square of their index.
+/// A mesh with a calibrated model and no nodes. An expert's importance is proportional to the square of its index.
 fn mesh(files: &[File], is_in_cloud: bool) -> Mesh {
     let (plain, mut mesh) = (GRANITE.model(), Mesh::new(GRANITE, []));
     let rungs = files.iter().map(|&(name, bits, error)| {
@@ -28,8 +28,8 @@ fn mesh(files: &[File], is_in_cloud: bool) -> Mesh {
     let (ladder, mut lowest) = (Ladder::new(rungs.collect()).unwrap(), plain.manifest.source());
     lowest.slices_mut().for_each(|part| part.exact.bytes = part.exact.bytes * files[0].1 / 160);
     let manifest = Arc::new(ladder.combine(&lowest));
-    // A GGUF model derives its bytes per weight from its highest rung. This config implies 2 bytes, which halves the
-    // trunk's share of the loss.
+    // A real GGUF model derives its bytes per weight from its highest rung. This BF16 config implies 2 bytes instead,
+    // which halves the trunk's share of the loss.
     let sizes = Arc::new(ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec()).with_rungs(ladder.rungs()));
     mesh.facts.model = Some(ModelFacts { id: MODEL, manifest, sizes });
     mesh.extensions().details.entry(MODEL).or_default().ladder = Some(Arc::new(ladder));
@@ -55,7 +55,7 @@ impl Mesh {
         (loss.of_trunk(&sizes)[trunk as usize] + planned) / (loss.of_trunk(&sizes)[file as usize] + uniform)
     }
 
-    /// The facts while node 1 has the lowest rung and these further blobs.
+    /// Makes node 1 advertise the lowest rung and the blobs in `more`, and returns the facts.
     fn listing(&mut self, more: &[BlobId]) -> PlanFacts {
         let manifest = &self.facts.model.as_ref().unwrap().manifest;
         let holds = Holdings::of(MODEL, manifest, |id| *id == BlobEntry::default().id || more.contains(id));
@@ -170,7 +170,7 @@ fn rungs_are_never_derived_and_cloud_rungs_are_always_obtainable() {
     }
 }
 
-/// A settled mesh with memory between the two lower files: one node, or two stages.
+/// A settled mesh whose memory is between the sizes of the two lower files: one node, or two stages.
 fn halfway(nodes: u64) -> Mesh {
     let mut mesh = mesh(&THREE, true);
     let bytes =

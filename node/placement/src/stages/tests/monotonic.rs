@@ -37,7 +37,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
         };
         planner.expert_loss(&mix) + planner.all().map(trunk).sum::<f64>()
     };
-    // Copies are routes of one stage.
+    // Treat each complete copy as a route of one stage.
     let whole = |offer: &Offer| coel_store::Stage::new(0..planner.all().end as u16, offer.trunk.unwrap());
     layout.stages.extend(mesh.copies().map(|(node, offer)| (Slot::new(node, 0), whole(offer))));
     let copies: BTreeMap<_, _> = mesh.copies().map(|(node, _)| (node, loss_of(&layout, Some(node)))).collect();
@@ -57,7 +57,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
     })
 }
 
-/// The monotonicity rule that `mesh` violates, given its `old` service from before it grew.
+/// The monotonicity rule that `mesh` violates, if any. `old` is its service before it grew.
 fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     let Some(new) = service(mesh) else { return Some("it no longer serves".into()) };
     let speedups = || old.tokens_s.iter().map(|(node, before)| new.tokens_s[node] / before);

@@ -33,7 +33,7 @@ fn random_mesh(seed: u64) -> (Mesh, Shape, StdRng) {
     (mesh.with(split, random.random_range(1..4)), shape, random)
 }
 
-/// Checks the budgets, and that neither time nor a new leader changes the stages. Returns whether there are any.
+/// Checks the budgets, and that neither time nor a new leader changes the stages. Returns whether there are stages.
 fn is_sound_and_stable(mesh: &mut Mesh, seed: u64, refined: &mut u64) -> bool {
     // The search also starts from the deployed layout, so it occasionally improves on its own result.
     let first = mesh.stages();
