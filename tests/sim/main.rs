@@ -140,6 +140,6 @@ fn a_missing_author_check_is_caught() {
 }
 
 #[test]
-fn a_reply_that_counts_twice_is_caught() {
+fn double_counted_reply_is_caught() {
     caught(Faults { counts_twice: true, ..Faults::default() }, 142, "wrong tokens");
 }

@@ -271,7 +271,7 @@ fn a_mesh_that_lost_its_only_voter_cannot_write_without_recovery() {
 }
 
 #[test]
-fn a_member_that_was_forgotten_comes_back_under_a_new_id() {
+fn forgotten_member_rejoins_under_a_new_id() {
     hold(30, async |world| {
         settled(world, 3).await;
         let before = world.node_id(2);
@@ -372,7 +372,7 @@ async fn power_cut_after_vote(world: &mut World) {
 }
 
 #[test]
-fn a_vote_outlives_a_power_cut() {
+fn vote_survives_a_power_cut() {
     hold(20, power_cut_after_vote);
 }
 
@@ -416,7 +416,7 @@ fn a_log_that_fails_on_a_full_disk_is_caught() {
 }
 
 #[test]
-fn leaving_strands_only_a_member_that_knows_none_of_the_others() {
+fn leaving_strands_only_an_absent_member_that_knows_no_remaining_member() {
     hold(3, async |world: &mut World| {
         settled(world, 3).await;
         let (absent, known) = (world.node_id(1).unwrap(), world.node_id(2).unwrap());

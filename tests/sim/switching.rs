@@ -346,7 +346,7 @@ fn every_interrupted_handover_loses_nothing() {
 }
 
 #[test]
-fn machines_that_shut_down_together_leave_the_quorum_to_the_last() {
+fn concurrent_shutdowns_leave_the_last_machine_as_sole_voter() {
     hold(20, async |world| {
         let machines = world.rng.random_range(3..=5);
         let mut house = House::new(world, machines).await;
@@ -364,7 +364,7 @@ fn machines_that_shut_down_together_leave_the_quorum_to_the_last() {
 }
 
 #[test]
-fn a_mesh_that_shuts_down_as_a_whole_leaves_no_change_half_done() {
+fn full_mesh_shutdown_leaves_no_voter_change_half_done() {
     hold(20, async |world| {
         let machines = world.rng.random_range(2..=3);
         let mut house = House::new(world, machines).await;

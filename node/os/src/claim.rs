@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_held_once() {
+    fn a_claim_is_exclusive() {
         let (folder, name) = (tempfile::tempdir().unwrap(), format!("test-{}", std::process::id()));
         let claims = || [Claim::new(&name), Claim::of(lock(folder.path(), &name))];
         let held = claims();

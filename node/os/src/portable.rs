@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
-    fn the_machine_is_described_as_in_proc() {
+    fn portable_readings_agree_with_proc() {
         let ((total, available), info) = (memory(), procfs::read("/proc/meminfo").unwrap());
         assert_eq!(Some(total), procfs::bytes_field(&info, "MemTotal:"));
         assert!(available.abs_diff(procfs::bytes_field(&info, "MemAvailable:").unwrap()) < total / 16);

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cpu_time_of_another_process_is_read_past_its_name() {
+    fn cpu_time_is_parsed_when_the_process_name_contains_parentheses() {
         let stat = "42 (a) b) R 1 42 42 0 -1 4194304 90 0 0 0 250 50 7 7 39 19 3 0 100";
         assert_eq!(cpu_time(stat), Some(Duration::from_secs(3)));
     }

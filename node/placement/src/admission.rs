@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_restarts_after_its_report_hosts_for_the_others_and_admits_nothing() {
+    fn node_restarted_after_its_drain_report_hosts_but_admits_no_requests() {
         let mut admission = Admission::default();
         let waiting = admission.arrive();
         follow(&mut admission, draining(1, 2, true));

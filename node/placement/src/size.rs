@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_size_is_refused_with_the_fix() {
+    fn invalid_size_error_suggests_a_correction() {
         for (text, fix) in [
             ("", "70MiB"),
             ("MiB", "70MiB"),

@@ -537,7 +537,7 @@ fn a_proposal_from_an_older_node_assumes_one_request() {
 }
 
 #[test]
-fn thousands_of_replicas_make_room_for_others() {
+fn replica_displacement_scales_to_thousands_of_experts() {
     let (experts, loss) = (experts(60, 512), ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()));
     let plan = |budgets: &[u64], current: &Current| {
         let nodes = Vec::from_iter(budgets.iter().map(|count| (count * EXACT, Bounds::only(Precision::Exact))));

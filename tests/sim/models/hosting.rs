@@ -366,7 +366,7 @@ impl Hosting {
 }
 
 #[test]
-fn an_idle_node_repeats_its_pass_only_after_a_change_or_a_failure() {
+fn idle_node_reconciles_again_only_after_a_change_or_a_failure() {
     let (id, limits, device) = (catalog::MODELS[0], catalog::limits(0), Device::Cpu);
     let executor = Default::default();
     let request =

@@ -68,7 +68,7 @@ mod linux {
     }
 
     #[test]
-    fn another_programs_large_writes_are_not_waited_for() {
+    fn syncfs_is_skipped_when_much_data_is_dirty() {
         let quiet = ["Cached: 9 kB\nDirty:  900 kB", "Dirty: 2000000 kB", ""].map(|meminfo| is_quiet(meminfo, 32));
         assert_eq!(quiet, [true, false, false]);
     }

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_one_lock_and_stays_empty() {
+    fn folder_lock_is_exclusive_and_creates_no_file_in_the_folder() {
         let dir = tempfile::tempdir().unwrap();
         let [first, second] = [(); 2].map(|()| folder_lock(dir.path()).unwrap());
         first.try_lock().unwrap();

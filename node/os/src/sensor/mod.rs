@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_read_alike_with_and_without_proc() {
+    fn proc_and_portable_samples_agree() {
         let [usual, portable] = [Sensor::read, Sensor::read_portable].map(|read| {
             let mut sensor = Sensor::default();
             assert_eq!(read(&mut sensor).cpu, [], "CPU use needs two samples");

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_cannot_be_quoted_is_refused_by_name() {
+    fn unquotable_value_error_names_the_variable_but_not_the_value() {
         for secret in ["s3cret\"", "s3cret\n"] {
             let error = Startup.definition(&unit(secret)).unwrap_err().to_string();
             assert!(error.contains("HF_TOKEN") && !error.contains("s3cret"), "{error}");

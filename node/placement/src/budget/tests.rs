@@ -44,7 +44,7 @@ fn limits() -> Limits {
 }
 
 #[test]
-fn a_quantized_model_is_planned_at_its_own_size_whatever_the_bounds() {
+fn quantized_model_is_planned_at_checkpoint_size_regardless_of_bounds() {
     let config = std::fs::read_to_string(fixture().join("config.json")).unwrap();
     let fp8 = r#"{"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},"#;
     let exact = |bytes| Slices::exact_only(BlobEntry { bytes, ..BlobEntry::default() });
@@ -188,7 +188,7 @@ fn ranges_of_layers_add_up_to_the_model() {
 }
 
 #[test]
-fn a_pool_with_windows_grows_further_and_stays_within_the_budget() {
+fn sliding_window_kv_pool_grows_further_within_the_budget() {
     let grown = |window: &str| {
         let config = format!(
             r#"{{"model_type": "qwen2", "hidden_size": 64, "num_hidden_layers": 4, "num_attention_heads": 4,

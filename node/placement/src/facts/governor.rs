@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn critical_pressure_does_not_wait() {
+    fn critical_pressure_sets_a_limit_after_one_second() {
         let seen = changes(30, |second| if second >= 10.0 { (100, 255, second < 12.0) } else { IDLE });
         let critical = |allowance| Allowance { critical: true, ..allowance };
         assert_eq!(

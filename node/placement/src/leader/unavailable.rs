@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_absence_leaves_an_exact_mesh_exact() {
+    fn short_absence_does_not_lower_precision() {
         let candidates = [candidate(A, 40), candidate(B, 40), candidate(C, 40)];
         let placement = placed(&candidates);
         let before: Assignment = step(&Since::default(), &placement, &candidates, Instant::now());

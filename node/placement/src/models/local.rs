@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_takes_turns_between_a_shared_model_and_a_local_one() {
+    fn minority_partition_alternates_between_a_shared_model_and_a_local_one() {
         let (large, small) = (loaded(Cover::Peers, false), loaded(Cover::Missing, true));
         let from_either = |models: &[Prospect]| [false, true].map(|is_alone| all(models).plans_alone(is_alone, LONG));
         assert_eq!(from_either(&[large, small]), [false, true]);

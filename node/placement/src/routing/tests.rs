@@ -183,7 +183,7 @@ fn a_domain_shift_changes_precisions_at_the_same_bytes_without_moving_replicas()
 }
 
 #[test]
-fn steady_traffic_and_odd_requests_move_nothing_in_thirty_minutes() {
+fn steady_traffic_and_outlier_requests_cause_no_replan() {
     let (mut mesh, prose) = (Mesh::new(MIXED), domain(0));
     let before = mesh.plan();
     // A million repetitions of one token.
@@ -234,7 +234,7 @@ fn an_exact_mesh_only_checkpoints_and_uses_the_counts_once_memory_is_short() {
 }
 
 #[test]
-fn a_frozen_mesh_keeps_counting_and_follows_once_it_is_unfrozen() {
+fn frozen_mesh_keeps_counting_and_replans_once_unfrozen() {
     let mut mesh = Mesh::new(MIXED);
     mesh.record.precision.frozen = Some(BTreeMap::new());
     mesh.serve(&domain(1), 12);

@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_pass_between_homes_only_for_a_clear_net_gain() {
+    fn layers_move_between_homes_only_for_a_clear_net_gain() {
         let sizes = SizeByPrecision::new([None, None, Some(16)]);
         let experts: ExpertSizes = (0..32).map(|index| (ExpertId::new(index / 8, index % 8), sizes)).collect();
         let [a, b] = [NodeId(1), NodeId(2)];

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_left_out_holds_spares_up_to_the_replication_setting() {
+    fn excluded_node_holds_spares_up_to_the_replication_setting() {
         let [one, two, three] = [1, 2, 3].map(|replicas| {
             let plan = replicated([15, 15, 15, 45], 50e-3, &Current::new(), Preference::Exact, replicas);
             assert_eq!(only_last(&plan.replicas), 0);

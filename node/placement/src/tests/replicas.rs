@@ -75,7 +75,7 @@ fn three_replicas_are_held_where_memory_allows() {
 }
 
 #[test]
-fn third_replicas_give_way_to_second_ones() {
+fn second_replicas_take_priority_over_third_ones() {
     let three = small(&mesh(&[88; 5]), &Current::new(), 3);
     let survivors = mesh(&[88, 88, 88, 30]);
     assert_eq!(range(&small(&survivors, &replicas_of(&three, true), 3)).0, 2);

@@ -72,13 +72,13 @@ fn no_trunk_is_exact_while_experts_are_at_q4() {
 }
 
 #[test]
-fn memory_that_experts_may_not_use_goes_to_the_trunk_and_the_reverse() {
+fn expert_precision_bounds_shift_memory_between_trunk_and_experts() {
     assert_eq!(trunks(&[900], Bounds::only(Q4)), [Exact]);
     assert_eq!(trunks(&[2500], Bounds::only(Exact)), [Q8]);
 }
 
 #[test]
-fn the_kv_cache_grows_into_what_experts_leave() {
+fn kv_cache_grows_into_memory_unused_by_experts() {
     let sizes = granite();
     let tokens = |mib, experts_mib: u64| sizes.grown_kv_tokens(&node(&sizes, mib), Exact, experts_mib * MIB);
     // 4,096 tokens take 192 MiB, and 3 MiB stay free for exchanging an expert.
@@ -129,13 +129,13 @@ fn own_trunk_in(context: &MeshContext, facts: &MeshFacts, gone: &[u64]) -> Preci
 }
 
 #[test]
-fn trunks_shrink_for_a_lost_member_only_if_that_lets_the_rest_serve() {
+fn trunk_precision_drops_after_a_member_loss_only_if_the_rest_can_then_serve() {
     let facts = mesh(&[470, 470, 2544], |_, _| {});
     assert_eq!([&[][..], &[3], &[2, 3]].map(|gone| own_trunk(&facts, gone)), [Exact, Q8, Exact]);
 }
 
 #[test]
-fn the_limits_of_other_members_count() {
+fn trunk_precision_depends_on_other_members_limits() {
     assert_eq!(own_trunk(&mesh(&[420, 500], |_, _| {}), &[]), Q8);
     assert_eq!(own_trunk_in(&flexible(&[1]), &mesh(&[480, 500], |_, _| {}), &[]), Q4, "node 2 keeps its trunk");
     let exact_only =

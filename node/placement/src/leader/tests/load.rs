@@ -100,7 +100,7 @@ fn only(moves: Vec<Move>) -> Move {
 }
 
 #[test]
-fn spare_replicas_go_first_and_return() {
+fn spare_replicas_are_shed_first_and_restored() {
     let mut mesh = Mesh::new(&[12, 12]);
     let before = mesh.placed();
     let shed = only(mesh.limit(LAPTOP, 5));
@@ -112,7 +112,7 @@ fn spare_replicas_go_first_and_return() {
 }
 
 #[test]
-fn peers_give_up_their_spares_to_take_experts_before_disk_or_precision() {
+fn peers_evict_spares_to_take_experts_before_paging_or_downgrading() {
     let mut mesh = Mesh::with(&[7, 7, 7], |mesh| mesh.give_disk(LAPTOP));
     let before = mesh.placed();
     let alone = before.values().filter(|nodes| nodes.keys().eq([&LAPTOP])).count() as u32;
@@ -124,7 +124,7 @@ fn peers_give_up_their_spares_to_take_experts_before_disk_or_precision() {
 }
 
 #[test]
-fn disk_comes_before_lower_precision() {
+fn paging_is_preferred_to_lower_precision() {
     let mut mesh = Mesh::new(&[6, 6]);
     assert_eq!(only(mesh.limit(LAPTOP, 3)).paged_bytes, 3 * EXACT);
     assert!(mesh.is_exact());
@@ -247,7 +247,7 @@ fn lowering_the_replica_setting_frees_copies() {
 }
 
 #[test]
-fn other_changes_name_their_causes() {
+fn membership_and_setting_changes_record_their_causes() {
     let causes = |moves: Vec<Move>| moves.into_iter().map(|record| (record.node.0, record.cause)).collect::<Vec<_>>();
     let mut mesh = Mesh { world: World::of(model(12), &[8, 8, 8]), context: MeshContext::default(), second: 0 };
     assert_eq!(causes(mesh.settle()), [1, 2, 3].map(|node| (node, Cause::FirstPlacement)));

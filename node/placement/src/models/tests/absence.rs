@@ -21,7 +21,7 @@ fn pair(has: bool) -> Mesh {
 }
 
 #[test]
-fn shares_move_at_once_after_a_clean_shutdown_unless_that_takes_a_download() {
+fn shares_move_at_once_after_a_clean_shutdown_unless_a_download_is_needed() {
     for (stopped, has) in [(true, true), (true, false), (false, true)] {
         let mut mesh = pair(has);
         mesh.start(3, NodeBudget::default());

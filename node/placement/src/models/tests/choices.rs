@@ -21,7 +21,7 @@ fn shortage(result: Result<(), Unloadable>) -> Shortage {
 }
 
 #[test]
-fn a_mesh_with_one_model_is_left_alone_even_if_that_does_not_fit() {
+fn sole_model_is_not_changed_even_if_it_does_not_fit() {
     let mut mesh = Mesh::with([holding(0.1, SMALL, Q4); 2], &[SMALL]);
     mesh.demand(1, A).waiting = 1;
     mesh.node(2).liveness = Liveness::Down;
@@ -29,7 +29,7 @@ fn a_mesh_with_one_model_is_left_alone_even_if_that_does_not_fit() {
 }
 
 #[test]
-fn a_small_model_sits_whole_on_a_node_while_a_large_one_spans_the_mesh() {
+fn small_model_stays_on_one_node_while_a_large_one_spans_the_mesh() {
     for large in [SMALL, DENSE] {
         let mut mesh = Mesh::with([holding(0.45, large, Exact); 3], &[large]);
         mesh.place(A);
@@ -116,7 +116,7 @@ fn a_pin_cancels_a_drain_alongside_other_changes() {
 }
 
 #[test]
-fn a_model_is_evicted_for_its_disk_too() {
+fn model_is_evicted_to_free_disk_quota() {
     let quota = DENSE.model().sizes.disk_fixed_bytes(Exact) / 10 * 11;
     let mut mesh = Mesh::new([NodeBudget { disk_bytes: Some(quota), ..holding(9.0, DENSE, Exact) }]);
     (0..2).for_each(|_| mesh.register(DENSE));
@@ -145,7 +145,7 @@ fn busy_models_take_turns_of_twice_their_load_time_in_the_order_of_their_request
 }
 
 #[test]
-fn precision_follows_lasting_demand_and_a_long_idle_model_gives_way() {
+fn precision_follows_sustained_demand_and_a_long_idle_model_is_evicted() {
     let mut mesh = Mesh::with([holding(1.5, DENSE, Exact)], &[DENSE; 2]);
     let best = |mesh: &mut Mesh| [A, B].map(|id| mesh.loaded().contains(&id) && mesh.place(id).0 == [Exact].into());
     mesh.update(&Update::Pin { model: A, pinned: true });
@@ -182,7 +182,7 @@ fn a_model_in_use_gets_copies_and_a_reload_goes_where_its_blobs_are() {
 }
 
 #[test]
-fn a_lost_node_is_replaced_at_once_only_where_that_is_free() {
+fn down_node_is_replaced_early_only_if_no_model_loses_precision() {
     let mut mesh = Mesh::with([holding(6.0, DENSE, Exact); 2], &[TINY]);
     mesh.register(DENSE);
     mesh.node(1).complete.clear();
@@ -219,7 +219,7 @@ fn a_model_that_pages_runs_alone_or_beside_pinned_ones() {
 }
 
 #[test]
-fn a_refusal_has_the_bytes_needed_and_available() {
+fn shortage_reports_needed_and_available_bytes() {
     let (node, sizes) = (holding(0.3, DENSE, Q4), DENSE.model().sizes);
     let mut mesh = Mesh::new([node; 3]);
     let short = shortage(mesh.facts.can_add("big", &sizes));
@@ -244,7 +244,7 @@ fn a_refusal_has_the_bytes_needed_and_available() {
 }
 
 #[test]
-fn a_share_is_the_same_fraction_of_every_pool() {
+fn share_scales_vram_and_offload_memory_equally() {
     let whole = NodeBudget {
         memory_bytes: 1200,
         vram_bytes: Some(400),

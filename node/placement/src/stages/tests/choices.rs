@@ -24,7 +24,7 @@ fn totals_per_layer_agree_with_the_sizes_of_a_range() {
 }
 
 #[test]
-fn two_nodes_with_most_of_granite_get_two_stages_on_every_link() {
+fn two_nodes_too_small_for_granite_get_two_stages_at_any_link_speed() {
     for ping_us in [20, 500, 5_000, 20_000] {
         for link_bytes_s in [None, Some(12_500_000), Some(5 * GB)] {
             let mut mesh = benchmark_pair(ping_us);
@@ -142,7 +142,7 @@ fn frozen_and_preferred_precisions_hold_within_stages() {
 }
 
 #[test]
-fn the_cut_follows_speed_and_memory() {
+fn layer_boundary_follows_speed_and_memory() {
     let layers = |nodes: [Node; 2]| {
         let mesh = Mesh::new(GRANITE, nodes).with(Split::Layers, 1);
         mesh.check();
@@ -300,7 +300,7 @@ fn with_space(share: f64, gigabytes: u64) -> Node {
 }
 
 #[test]
-fn a_table_leaves_a_disk_that_fills_up_for_a_peer_that_reports_no_space() {
+fn ngram_table_moves_from_a_full_disk_to_a_peer_without_a_space_limit() {
     let mut mesh = with_table([with_space(0.7, 110), with_space(0.7, 10)]);
     mesh.start(3, holding(SMALL, 0.7));
     mesh.start(2, with_space(0.7, 105));
@@ -311,7 +311,7 @@ fn a_table_leaves_a_disk_that_fills_up_for_a_peer_that_reports_no_space() {
 }
 
 #[test]
-fn free_space_is_blamed_only_if_more_would_help() {
+fn lack_of_disk_space_is_reported_only_if_more_would_help() {
     for nodes in [1, 2] {
         let mut mesh = with_table(vec![with_space(2.0, 60); nodes]);
         let why = mesh.report.problem.clone().unwrap();
@@ -328,7 +328,7 @@ fn free_space_is_blamed_only_if_more_would_help() {
 }
 
 #[test]
-fn several_devices_do_not_divide_the_space_for_a_table() {
+fn ngram_table_may_use_the_whole_disk_of_a_multi_device_node() {
     let one = with_space(0.7, 110);
     let mesh = with_table([Node { devices: one.devices.repeat(2), ..one }]);
     assert_eq!((mesh.stages().len(), mesh.precisions()), (2, [Exact].into()));
@@ -348,7 +348,7 @@ fn offered_space_ignores_the_download_and_small_writes() {
 }
 
 #[test]
-fn a_full_disk_keeps_its_stage_and_ample_space_is_no_limit() {
+fn full_disk_keeps_its_stage_and_ample_space_counts_as_unlimited() {
     let sizes = with_table([]).sizes();
     let limit = |space_bytes| {
         let devices = vec![DeviceOffer { memory_bytes: 8 * GB, ..DeviceOffer::default() }];

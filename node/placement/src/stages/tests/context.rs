@@ -19,7 +19,7 @@ fn bytes(shape: Shape, precision: Precision, tokens: usize) -> u64 {
 }
 
 #[test]
-fn context_comes_after_fitting_and_before_precision() {
+fn priority_is_fitting_then_context_then_precision() {
     let alone = |node| {
         let mesh = Mesh::settled(LARGE, [node]);
         assert_eq!(mesh.plan(None).1.context_tokens, Some(mesh.context_tokens()));
@@ -51,7 +51,7 @@ fn context_comes_before_a_second_copy() {
 }
 
 #[test]
-fn a_floor_costs_precision_until_it_is_removed() {
+fn context_floor_lowers_precision_until_it_is_removed() {
     let mut mesh = Mesh::settled(GRANITE, vec![automatic(2 * GB); 2]);
     let before = (mesh.context_tokens(), mesh.precisions());
     assert!(before.0 < 32_768 && before.1 == [Exact].into(), "{before:?}");

@@ -88,7 +88,7 @@ impl Mesh {
 }
 
 #[test]
-fn a_ladder_loses_less_than_the_file_that_fits() {
+fn ladder_has_lower_loss_than_the_largest_single_file_that_fits() {
     let [low, middle, high] = Precision::ALL.map(|rung| mesh(&THREE, true).file_bytes(rung));
     for (bytes, file, most) in [(low.midpoint(middle), Q4, 0.3), (middle, Q8, 0.7), (middle.midpoint(high), Q8, 0.3)] {
         let mut mesh = mesh(&THREE, true);
@@ -99,7 +99,7 @@ fn a_ladder_loses_less_than_the_file_that_fits() {
 }
 
 #[test]
-fn each_level_takes_more_bytes_and_loses_less() {
+fn each_level_has_more_bytes_and_lower_loss() {
     for files in [&THREE[..], &TWO] {
         let mut mesh = mesh(files, true);
         mesh.start(1, node(10 * GB));
@@ -239,7 +239,7 @@ fn a_blob_that_two_rungs_share_is_offered_at_both() {
 }
 
 #[test]
-fn a_disk_keeps_the_lowest_rung_beside_the_raised_experts() {
+fn disk_budget_includes_the_lowest_rung_of_upgraded_experts() {
     let mut mesh = mesh(&THREE, true);
     let sizes = mesh.sizes();
     let disk_bytes = 2 * mesh.file_bytes(Q4);

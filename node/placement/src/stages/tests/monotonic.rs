@@ -118,7 +118,7 @@ fn any_node(shape: Shape, random: &mut StdRng) -> Node {
 }
 
 #[test]
-fn a_further_node_never_makes_a_mesh_worse() {
+fn adding_a_node_never_makes_a_mesh_worse() {
     check(|mesh, shape, random| mesh.start(9, any_node(shape, random)));
 }
 

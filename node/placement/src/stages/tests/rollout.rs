@@ -63,7 +63,7 @@ fn a_replica_is_added_and_dropped_without_a_pause() {
 }
 
 #[test]
-fn the_layers_of_an_absent_node_go_to_an_idle_one_and_later_to_the_rest() {
+fn absent_nodes_layers_move_to_an_idle_node_and_are_replanned_after_the_timeout() {
     for shape in [SMALL, DENSE] {
         let mut mesh = Mesh::new(shape, vec![holding(shape, 0.6); 2]).with(Split::Auto, 1);
         let lost = mesh.stages().into_iter().find(|(node, _)| *node == 2).unwrap().1;
@@ -170,7 +170,7 @@ fn measurements_move_layers_only_for_a_lasting_gain() {
 }
 
 #[test]
-fn memory_pressure_hands_layers_over_or_pages_and_ends() {
+fn memory_pressure_moves_layers_or_pages_and_is_undone_when_it_ends() {
     let press = |mesh: &mut Mesh, share: Option<f64>| {
         let memory_bytes = share.map(|share| holding(SMALL, share).devices[0]);
         mesh.context.allowances.insert(NodeId(2), Allowance { memory_bytes, ..Allowance::default() });
@@ -197,7 +197,7 @@ fn memory_pressure_hands_layers_over_or_pages_and_ends() {
 }
 
 #[test]
-fn a_real_leader_waits_for_offers_and_briefly_for_a_round_trip() {
+fn leader_waits_for_expected_stage_offers_and_briefly_for_a_ping() {
     let mut mesh = benchmark_pair(100);
     mesh.context.expects_stage_offers = true;
     let offers = std::mem::take(&mut mesh.context.stage_offers);
@@ -207,7 +207,7 @@ fn a_real_leader_waits_for_offers_and_briefly_for_a_round_trip() {
 }
 
 #[test]
-fn without_a_complete_copy_trunks_are_planned_at_what_members_hold() {
+fn without_a_complete_copy_trunk_precision_is_limited_to_what_members_hold() {
     let q8 = Node { accepts: Bounds::only(Precision::Q8), ..holding(DENSE, 0.4) };
     let mut mesh = Mesh::settled(DENSE, [q8.clone(), q8]);
     Arc::make_mut(mesh.facts.members.get_mut(&NodeId(1)).unwrap().offer.as_mut().unwrap()).complete_models.clear();
@@ -265,7 +265,7 @@ fn an_offer_is_recorded_once_the_plan_for_it_is_deployed() {
 }
 
 #[test]
-fn a_clean_shutdown_is_replaced_at_once_from_disk_and_undone_by_a_restart() {
+fn stopped_node_is_replaced_at_once_from_disk_and_its_restart_restores_the_layout() {
     for (shape, split) in [(SMALL, Split::Auto), (DENSE, Split::Auto), (SMALL, Split::Experts)] {
         let mut mesh = Mesh::new(shape, vec![holding(shape, 0.7); 2]).with(split, 2);
         let before = mesh.layout();
@@ -280,7 +280,7 @@ fn a_clean_shutdown_is_replaced_at_once_from_disk_and_undone_by_a_restart() {
 }
 
 #[test]
-fn a_clean_shutdown_is_waited_for_if_others_would_download_or_are_too_small() {
+fn stopped_node_is_awaited_if_others_would_download_or_are_too_small() {
     for nodes in [vec![holding(DENSE, 0.55); 3], vec![holding(DENSE, 0.25); 2]] {
         let mut mesh = Mesh::new(DENSE, nodes).with(Split::Layers, 1);
         assert_eq!(mesh.staged_nodes().len(), mesh.nodes.len());
