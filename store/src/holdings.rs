@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{BlobId, ModelId};
 use crate::manifest::{Manifest, Slice, Slices};
 
-/// Maximum bitmap size: 65,536 experts, so that two bitmaps fit in an advert. A larger model is assumed to be available
-/// everywhere.
+/// Maximum bitmap size, enough for 65,536 experts and small enough that two bitmaps fit in a gossip advert. A larger
+/// model is assumed to be available everywhere.
 const BITS_BYTES_MAX: usize = 24 << 10;
 const SLICES: [Slice; 3] = [Slice::Exact, Slice::Base, Slice::Refine];
 

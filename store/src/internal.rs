@@ -36,12 +36,13 @@ pub fn set_down(log: &Log, down: &BTreeSet<NodeId>) {
     log.set_down(down);
 }
 
-/// Like [`mesh_state`], except while a [fork](show_fork) is shown.
+/// Like [`mesh_state`], but yields the local fork instead while one is set with [`show_fork`].
 pub fn shown_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
     log.published().view::<Shown>(None).part(log.model())
 }
 
-/// Makes [`shown_state`] return a local fork, or the replicated state again. The log is not affected.
+/// Makes [`shown_state`] yield `fork`, a local copy of the state, or the replicated state again if `fork` is `None`.
+/// The log is not affected.
 pub fn show_fork(log: &Log, fork: Option<MeshState>) {
     log.published().view::<Shown>(None).set(fork);
 }

@@ -1,8 +1,8 @@
 //! A precision ladder: two or three GGUF files of one model, used as its precisions.
 //!
 //! Each file is a *rung*. From the smallest up, the rungs fill the [`Precision`] slots `Q4`, `Q8` (only if there are
-//! three) and `Exact`. One rung is the file whose manifest is registered. For the others, the log has each part's
-//! length, and its hashes once a node has read it.
+//! three) and `Exact`. One rung is *registered*: the model's manifest lists its blobs. For the other rungs, the log
+//! stores each part's length, and adds the part's hashes once a node has read it.
 //!
 //! Parts are numbered as in [`Manifest::slices`]: the trunk, then the experts.
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The relative mean squared weight error that a quantized expert's `Loss::q4` is measured at.
+/// The relative mean squared weight error at which a quantized expert's `Loss::q4` is measured.
 pub const REFERENCE_ERROR: f32 = 0.006;
 const NAME_BYTES_MAX: usize = 64;
 const LOCATION_BYTES_MAX: usize = 4096;
@@ -29,9 +29,9 @@ pub struct Rung {
     pub name: String,
     /// Its pinned location, in the form of `Model::source`. `None` for a local file.
     pub location: Option<String>,
-    /// The relative mean squared error of its experts' weights.
+    /// The relative mean squared error of the file's expert weights.
     pub error: f32,
-    /// The same for its trunk.
+    /// The relative mean squared error of the file's trunk weights.
     pub trunk_error: f32,
     /// Whether the model's manifest lists this file's blobs.
     pub is_registered: bool,
@@ -56,14 +56,14 @@ impl Rung {
         self.lengths.iter().fold(0, |sum, bytes| sum.saturating_add(*bytes))
     }
 
-    /// Identifies the file, whichever slot it has. It hashes the name, the location and all lengths.
+    /// A hash of the name, the location and all part lengths. It identifies the file regardless of its slot.
     pub fn key(&self) -> BlobId {
         let mut bytes = format!("{}\0{}\0", self.name, self.location.as_deref().unwrap_or_default()).into_bytes();
         bytes.extend(self.lengths.iter().flat_map(|length| length.to_le_bytes()));
         BlobId::of(&bytes)
     }
 
-    /// A part's entry, if it has been recorded. Those of the registered rung are in the manifest instead.
+    /// A part's entry, if it has been recorded. The registered rung's entries are in the manifest instead.
     pub fn recorded(&self, part: u32) -> Option<&BlobEntry> {
         self.pages.get(&(part / PAGE_PARTS))?.get(&part)
     }
@@ -149,7 +149,7 @@ pub struct Ladder {
     rungs: Vec<Rung>,
 }
 
-// Errors are finite, so `Eq` holds. It lets an `Arc` compare pointers first.
+// The rungs' weight errors are never NaN, so equality is reflexive. With `Eq`, `Arc` compares pointers before contents.
 impl Eq for Ladder {}
 
 /// The slots of a ladder of this many rungs.
@@ -209,7 +209,7 @@ impl Ladder {
         self.iter().find_map(|(slot, own)| own.is_same_file(rung).then_some(slot))
     }
 
-    /// Whether each slot has the same file in both.
+    /// Whether both ladders have the same file in each slot.
     pub fn has_same_files(&self, other: &Self) -> bool {
         self.rungs.len() == other.rungs.len() && self.rungs.iter().zip(&other.rungs).all(|(a, b)| a.is_same_file(b))
     }
@@ -224,7 +224,7 @@ impl Ladder {
         }))
     }
 
-    /// Whether the registered rung has the parts of this manifest.
+    /// Whether the registered rung's part lengths match this manifest.
     pub fn fits(&self, registered: &Manifest) -> bool {
         let lengths = registered.slices().map(|slices| &slices.exact.bytes);
         self.rung(self.registered()).is_some_and(|rung| lengths.eq(rung.lengths()))
@@ -255,7 +255,7 @@ impl Ladder {
         combined
     }
 
-    /// Records the entries of parts that have none yet. After an error, nothing has changed.
+    /// Records the entries in `ranges`, skipping parts that already have one. On error, the ladder is unchanged.
     pub fn record(&mut self, ranges: &Ranges) -> Result<(), String> {
         let rung = self.rungs.iter_mut().find(|rung| rung.key() == ranges.rung);
         let rung = rung.ok_or("the hashes are of a file that is not a rung of the model")?;
@@ -304,11 +304,11 @@ pub struct RungSummary {
     pub name: String,
     pub error: f32,
     pub trunk_error: f32,
-    /// Whether any node can download its ranges.
+    /// Whether the file has a remote location, from which any node can download its parts.
     pub is_in_cloud: bool,
 }
 
-// Errors are finite.
+// The weight errors are never NaN, so equality is reflexive.
 impl Eq for RungSummary {}
 
 /// The rungs that fill a model's precision slots. The default is a model without a ladder.
@@ -336,13 +336,13 @@ impl Rungs {
         self.iter().find_map(|(at, rung)| (at == slot).then_some(rung))
     }
 
-    /// The name of the rung in this slot, or else the slot's own.
+    /// The name of the rung in this slot, or the name of the precision if the slot is empty.
     pub fn name(&self, slot: Precision) -> &str {
         self.get(slot).map_or(slot.name(), |rung| &rung.name)
     }
 
     /// The slot of the rung with this name, ignoring case. `q4`, `q8` and `exact` also name their slots, unless the
-    /// slot is empty.
+    /// model has a ladder that leaves that slot empty.
     pub fn find(&self, name: &str) -> Option<Precision> {
         let named = self.iter().find_map(|(slot, rung)| rung.name.eq_ignore_ascii_case(name).then_some(slot));
         named.or_else(|| name.parse().ok().filter(|slot| self.is_empty() || self.get(*slot).is_some()))

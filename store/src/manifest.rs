@@ -7,11 +7,11 @@
 //! Invariant: a decoded manifest is valid. Each blob has the right number of hashes for its length, names are not
 //! paths, no expert is listed twice, base and refine slices come in pairs, and encoding it again gives the same bytes.
 //!
-//! A new model is identified by its [source](Manifest::source), and the manifest with its slices is attached through
-//! the log.
+//! A new model's id is the hash of its [source manifest](Manifest::source), which has no base or refine slices. The
+//! manifest that includes those slices is attached to the model later, through the log.
 //!
-//! Format 3 differs only in its chunk values, which are plain hashes and do not combine to the blob's id. It is not
-//! converted, because that would change the model's id.
+//! Format 3 differs only in its chunk hashes, which are plain BLAKE3 hashes and do not combine to the blob's id. Such a
+//! manifest is not converted, because that would change the model's id.
 //!
 //! Blob contents are opaque here. A model's name and calibration are left out, so that two machines that import the
 //! same checkpoint get the same id.
@@ -47,7 +47,7 @@ const NAME_BYTES_MAX: usize = 256;
 /// The list of a model's blobs and their hashes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// [`FORMAT`], or that of the release that imported the model.
+    /// [`FORMAT`], or the format of the release that imported the model.
     pub format: u32,
     /// The architecture as its configuration names it.
     pub architecture: String,
@@ -212,7 +212,7 @@ impl BlobEntry {
     }
 
     /// Whether only the length is known, as for a range of a GGUF file that no node has read yet. The id is then a
-    /// unique placeholder, which no disk has.
+    /// unique placeholder that matches no stored blob.
     pub fn is_pending(&self) -> bool {
         self.bytes > 0 && self.chunks.is_empty()
     }
@@ -247,7 +247,8 @@ impl BlobEntry {
         Ok(())
     }
 
-    /// The checks that also hold for format 3. Matching chunks prove the id only if [`Self::check`] passes too.
+    /// The checks that an entry of format 3 passes too. Matching chunk hashes prove the blob's id only if
+    /// [`Self::check`] also passes.
     pub(crate) fn check_shape(&self) -> Result<(), ManifestError> {
         let unsound = |why: String| ManifestError::Unsound(format!("blob {}: {why}", self.id));
         if self.bytes > BLOB_BYTES_MAX {
@@ -364,7 +365,7 @@ impl Manifest {
         }
         let manifest: Self = cbor::from_slice(bytes, MANIFEST_BYTES_MAX)?;
         manifest.check()?;
-        // A second encoding of one manifest would give one model two ids.
+        // Accepting a second encoding of the same manifest would give one model two ids.
         if cbor::to_vec(&manifest)? != bytes {
             return Err(ManifestError::Unsound("it is not in the canonical encoding".into()));
         }
@@ -438,7 +439,7 @@ impl Manifest {
         self.trunk.iter().map(|part| &part.slices).chain(self.experts.values())
     }
 
-    /// Like [`Self::slices`].
+    /// Like [`Self::slices`], with mutable references.
     pub fn slices_mut(&mut self) -> impl Iterator<Item = &mut Slices> {
         self.trunk.iter_mut().map(|part| &mut part.slices).chain(self.experts.values_mut())
     }

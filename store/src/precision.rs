@@ -11,19 +11,19 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Precision {
-    /// The base slice: 4.5 bits a weight.
+    /// The base slice alone: 4.5 bits per weight.
     Q4,
-    /// Base and refine: 8.5 bits a weight.
+    /// The base and refine slices together: 8.5 bits per weight.
     Q8,
-    /// As in the checkpoint: BF16, F16 or F32.
+    /// The checkpoint's own precision: BF16, F16 or F32, or the blocks of a quantized checkpoint.
     Exact,
 }
 
 impl Precision {
-    /// From the least exact to the most.
+    /// All precisions, from lowest to highest.
     pub const ALL: [Self; 3] = [Self::Q4, Self::Q8, Self::Exact];
 
-    /// The precision as commands, reports and the log spell it.
+    /// The name used in commands, reports and the log.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Q4 => "q4",
@@ -79,7 +79,7 @@ impl FromStr for Preference {
 
 /// An inclusive range of accepted precisions.
 ///
-/// Written `auto` (all), `q8` (that one), `q8..` (that one and better) or `..q8` (that one and worse).
+/// Written as `auto` (all precisions), `q8` (only Q8), `q8..` (Q8 or higher) or `..q8` (Q8 or lower).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Bounds {
@@ -101,12 +101,12 @@ impl Bounds {
         Self { lowest: precision, highest: precision }
     }
 
-    /// The least exact one.
+    /// The lowest accepted precision.
     pub fn lowest(self) -> Precision {
         self.lowest
     }
 
-    /// The most exact one.
+    /// The highest accepted precision.
     pub fn highest(self) -> Precision {
         self.highest
     }
@@ -185,7 +185,7 @@ mod tests {
             assert_eq!(encoded[1..], *precision.name().as_bytes());
         }
         assert!(Precision::ALL.is_sorted());
-        // Pinned: this is on disks and on the wire.
+        // The encoding must not change, because it is stored on disk and sent on the wire.
         let pinned: [&[u8]; 3] = [b"\x62q4", b"\x62q8", b"\x65exact"];
         assert_eq!(Precision::ALL.map(|precision| cbor::to_vec(&precision).unwrap()), pinned.map(<[u8]>::to_vec));
         assert!("q5".parse::<Precision>().unwrap_err().to_string().contains("q4, q8 or exact"));

@@ -4,8 +4,8 @@ use std::fmt;
 
 /// A number of bytes that is displayed with a binary unit and one decimal.
 ///
-/// Error messages round a required size up and a limit down. The two then never look equal, and the printed requirement
-/// is enough as a budget.
+/// Error messages round a required size up and a limit down. A requirement that exceeds its limit then never prints as
+/// equal to it, and setting the budget to the printed requirement is always sufficient.
 #[derive(Clone, Copy, Debug)]
 pub enum Rounded {
     /// A plain size.

@@ -9,11 +9,12 @@ use crate::disk::space::space;
 const FREE_PARTS: u64 = 5;
 /// The cap on that reserve, which would otherwise leave hundreds of GiB of a large disk unused.
 const FREE_BYTES_MAX: u64 = 20 << 30;
-/// Spare copies leave `1 / QUOTA_PARTS` of the quota free, so that exchanging an expert or storing an adapter evicts no
-/// copy.
+/// Spare copies leave `1 / QUOTA_PARTS` of the quota free, so that swapping an expert or storing an adapter does not
+/// have to evict one.
 const QUOTA_PARTS: u64 = 16;
 
-/// Notified when a blob is added, deleted, promised, pinned or unpinned. Other programs' changes go unnoticed.
+/// Notified when a blob is added, deleted or promised, and when several blobs are pinned or unpinned at once. Changes
+/// made by other programs are not detected.
 pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
     blobs.0.changes.subscribe()
 }
@@ -35,7 +36,8 @@ pub fn partial_bytes(blobs: &Blobs) -> u64 {
         .sum()
 }
 
-/// As in `df`, a file system's size is its used plus its available space, which excludes reserved blocks.
+/// The bytes that can be written without using the file system's or the quota's reserve. As in `df`, a file system's
+/// size is its used plus its available space, which excludes reserved blocks.
 fn room(used_bytes: u64, available_bytes: u64, quota: Usage) -> u64 {
     let size_bytes = used_bytes.saturating_add(available_bytes);
     let free_bytes = size_bytes.div_ceil(FREE_PARTS).clamp(Blobs::RESERVE_BYTES, FREE_BYTES_MAX);
@@ -64,7 +66,7 @@ mod tests {
             room(used << 30, available << 30, Usage { used_bytes: 0, budget_bytes: None }) >> 30
         };
         assert_eq!([gib(0, 100), gib(0, 105), gib(3900, 100), gib(3979, 21), gib(3980, 20)], [80, 85, 80, 1, 0]);
-        // Tests have 64 GiB of 1 TiB free, whatever the real disk has.
+        // In tests, the file system reports 64 GiB free of 1 TiB, regardless of the real disk.
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(spare_room_bytes(&Blobs::open(dir.path()).unwrap()), 44 << 30);
     }

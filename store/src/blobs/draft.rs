@@ -112,7 +112,8 @@ impl Drop for Draft {
         self.file.get_mut().closed = true;
         let blobs = &self.file.get_ref().blobs;
         match self.key {
-            // A kept draft's file was already renamed. Leftovers of a crash are deleted when the store opens.
+            // If the draft was stored, its file was renamed and nothing is deleted. Files left by a crash are deleted
+            // when the store opens.
             None => drop(blobs.delete(&self.path)),
             Some(key) => {
                 if !self.path.exists() {

@@ -67,7 +67,7 @@ impl Partial {
     }
 
     fn open_claimed(blobs: &Blobs, entry: &BlobEntry) -> Result<Self, BlobError> {
-        // A blob that only references a checkpoint may still be downloaded, as is needed when the checkpoint has
+        // A blob that is only a reference into a checkpoint may still be downloaded, because the checkpoint may have
         // changed.
         if blobs.has_own(&entry.id) {
             return Err(BlobError::Held { id: entry.id });
@@ -153,7 +153,8 @@ impl Partial {
         Self::keep(std::slice::from_mut(&mut self))
     }
 
-    /// Adds complete blobs to the store with shared syncs. One incomplete or unsynced blob does not fail the others.
+    /// Adds complete blobs to the store, sharing the syncs. A blob that is incomplete or fails to sync does not fail
+    /// the others.
     pub fn finish_all(partials: Vec<Self>) -> Vec<(BlobId, Result<(), Arc<BlobError>>)> {
         let is_synced = partials.first().is_some_and(|first| sync_together(&first.path, partials.len()));
         if !is_synced {

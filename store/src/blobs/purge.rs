@@ -25,7 +25,8 @@ pub(super) struct Marks {
     used: BTreeSet<BlobId>,
 }
 
-/// Keeps the [marks](Blobs::mark_used) of imports. They are cleared when the last tracker is dropped.
+/// A guard that keeps the [marks](Blobs::mark_used) of imports in effect. The marks are cleared when the last tracker
+/// is dropped.
 #[must_use]
 pub struct Tracker(Blobs);
 

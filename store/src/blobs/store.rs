@@ -48,7 +48,8 @@ pub(super) struct Inner {
     pub pinned: Mutex<BTreeMap<BlobId, usize>>,
     /// Locked before `pinned` and `receiving`.
     pub marks: Mutex<Marks>,
-    /// The blobs that this process has verified. Only a repeated read populates the page cache.
+    /// The blobs that this process has already read for verification. A blob's first read bypasses the page cache, and
+    /// later reads populate it.
     read: Mutex<BTreeSet<BlobId>>,
     /// Counts deleted files.
     deletions: AtomicU64,
@@ -140,8 +141,8 @@ fn open_index(dir: &Path) -> Result<(Disk, bool), BlobError> {
 }
 
 impl Blobs {
-    /// Lifetime of a [promise](Self::promise). A node that relies on one first has the peer verify the blob, and must
-    /// drop its own copy within half of this time.
+    /// Lifetime of a [promise](Self::promise). A node that relies on a peer's promise must first ask that peer to
+    /// verify the blob, and must drop its own copy within half of this time.
     pub const PROMISE: Duration = Duration::from_secs(3600);
     /// Free disk space that weights never use.
     pub const RESERVE_BYTES: u64 = WEIGHTS_RESERVE_BYTES;
@@ -437,7 +438,7 @@ impl Blobs {
         renames.sync().map_err(io(&self.0.files))
     }
 
-    /// Reads one chunk without verifying it, for a peer that does.
+    /// Reads one chunk to send to a peer. It is not verified here, because the receiver verifies it.
     pub fn read_chunk(&self, id: &BlobId, chunk: u32) -> Result<Vec<u8>, BlobError> {
         let record = self.record(id)?;
         let start = u64::from(chunk) * CHUNK_BYTES as u64;

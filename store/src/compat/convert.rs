@@ -45,7 +45,8 @@ fn set<T: Clone + PartialEq>(field: &mut T, value: &T) {
     }
 }
 
-/// Sets `map` to `part` of every record that has one, reusing the unchanged values.
+/// Fills `map` with the value that `part` selects from each model's record, if any. Unchanged values are reused rather
+/// than cloned.
 fn set_each<T: Clone + PartialEq>(
     map: &mut BTreeMap<ModelId, T>,
     mesh: &MeshState,

@@ -32,7 +32,8 @@ pub struct Extensions {
     /// Popularity blended with live routing counts, `[layer][expert]` like
     /// [`Model::popularity`](crate::Model::popularity).
     pub routing: BTreeMap<ModelId, Vec<Vec<u32>>>,
-    /// Blended routing counts that are newer than `routing` but not worth a new plan. The planner does not read them.
+    /// Blended routing counts that are newer than `routing` but differ too little to justify replanning. The planner
+    /// does not read them.
     pub routing_checkpoints: BTreeMap<ModelId, Vec<Vec<u32>>>,
     /// The optional parts of each model's registration. Models without any are absent.
     pub details: BTreeMap<ModelId, ModelDetails>,
@@ -121,7 +122,7 @@ impl Extensions {
         self.table.as_ref().and_then(|table| table.unloaded_at.get(&model)).copied().unwrap_or(0)
     }
 
-    /// The change that keeps the residency as it is.
+    /// A [`ResidencyChange`] that leaves the current residency unchanged.
     pub fn unchanged_residency(&self, state: &State) -> ResidencyChange {
         let residency = self.residency(state);
         ResidencyChange {

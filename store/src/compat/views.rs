@@ -94,7 +94,7 @@ impl Replicated {
         Self { state: state.into(), extensions: extensions.into() }
     }
 
-    /// [`Extensions::project`].
+    /// The view with `model` as its only model. See [`Extensions::project`].
     pub fn for_model(&self, model: ModelId) -> Self {
         let (state, extensions) = self.extensions.project(&self.state, model);
         Self::new(state, extensions)

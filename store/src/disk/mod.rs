@@ -118,7 +118,7 @@ impl WriteBatch {
         self.0.push(Write::RemoveRange { from: from.into(), until: until.into() });
     }
 
-    /// The keys that it stores, and the first of each range that it removes.
+    /// The keys that the batch stores, and the start key of each range that it removes.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(|(Write::Put { key, .. } | Write::RemoveRange { from: key, .. })| key.as_slice())
     }

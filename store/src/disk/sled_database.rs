@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 /// Maximum size of one stored part. A page has at most 20 values, and sled keeps pages below 128 KiB inline.
 const PART_BYTES: usize = 4096;
-/// Maximum writes per fdatasync, which bounds the first one's latency.
+/// Maximum writes per fdatasync, which bounds the latency of a group's first write.
 const SHARED_SYNC_MAX: usize = 64;
 /// Capacity of the write queue. Nearly every caller waits for its own write, so it is not reached in practice.
 const QUEUE_MAX: usize = 1024;
@@ -249,7 +249,8 @@ struct Writer {
 
 impl Writer {
     fn run(&mut self) {
-        // A job that did not fit with the current group. It waits for space only after that group is acknowledged.
+        // A job for which the disk had no space in addition to the current group. It waits for space only after that
+        // group is acknowledged.
         let mut left = None;
         while let Some(first) = left.take().or_else(|| self.jobs.recv().ok()) {
             if let Err(full) = self.hold.wait(ROOM_PERIOD, || self.check_room(&first.batch, 0)) {

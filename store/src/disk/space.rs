@@ -11,7 +11,8 @@ use coel_os::file::Space;
 
 /// The environment variable that overrides the reading.
 pub const TEST_DISK_VARIABLE: &str = "COEL_TEST_DISK";
-/// The default reading in tests: 64 GiB free of 1 TiB. Spare copies fit there only because their reserve is capped.
+/// The default reading in tests: 64 GiB free of 1 TiB. This leaves space for spare copies of blobs only because the
+/// free-space reserve is capped at 20 GiB.
 pub const TEST_DISK_READING: &str = "68719476736/1099511627776";
 /// File systems up to this size are always measured.
 const FILLABLE_BYTES_MAX: u64 = 1 << 30;

@@ -6,7 +6,7 @@ use crate::manifest::{FORMAT, PartEntry, Slices};
 use Precision::{Exact, Q4, Q8};
 use std::collections::BTreeSet;
 
-/// The rung of 4 bytes is the registered one.
+/// A rung whose parts have `bytes` bytes each. It is the registered rung if `bytes` is 4.
 fn rung(bytes: u64) -> Rung {
     Rung { is_registered: bytes == 4, ..Rung::new(format!("Q{bytes}_K"), vec![bytes; 3]) }
 }

@@ -50,7 +50,8 @@ impl From<StoreError> for LogError {
     }
 }
 
-/// A corrupt log, whose node cannot continue under its id. The advice in the message never deletes data.
+/// A corrupt log. Its node cannot continue under the same node id. The steps that the message recommends never delete
+/// data.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "{damage}. This node cannot continue as {member}. Keep the data folder: the weights in it are not affected. If \
@@ -61,7 +62,7 @@ impl From<StoreError> for LogError {
      stored here with `coel model restore --name NAME`"
 )]
 pub struct DamagedLog {
-    /// The file and its fault.
+    /// The corrupt file and a description of the damage.
     pub damage: OpenError,
     /// The node and mesh, if known.
     pub member: String,

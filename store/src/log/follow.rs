@@ -32,7 +32,7 @@ pub(super) struct Sources {
     pub links: Arc<Mutex<Links>>,
     /// The voters at startup.
     pub voters: BTreeSet<NodeId>,
-    /// The voters of the last completed membership change, at startup.
+    /// The voters of the last membership change that had completed at startup.
     pub settled_voters: BTreeSet<NodeId>,
     /// The replicated state's channels.
     pub published: Published,
@@ -72,7 +72,7 @@ pub(super) fn follow(sources: Sources) -> Followed {
                 let index = seen.membership_config.log_id().map_or(0, |entry| entry.index);
                 seen.membership_config.nodes().for_each(|(node, _)| _ = known.entry(*node).or_insert(index));
             });
-            // The first half of a joint configuration is the old one.
+            // In a joint configuration, the first voter set is the old one.
             if let Some(voters) = seen.membership_config.membership().get_joint_config().first()
                 && *seen.membership_config.log_id() <= seen.last_applied
             {
@@ -118,7 +118,7 @@ fn known_leader(metrics: &Metrics, timing: Timing, links: &Mutex<Links>) -> Opti
     if leader != metrics.id {
         return Some(leader);
     }
-    // openraft does not see the replies to extra heartbeats.
+    // Also check `links`, because openraft does not see the replies to the extra heartbeats that `Heartbeats` sends.
     let voters = metrics.membership_config.membership().get_joint_config();
     let heard = metrics.millis_since_quorum_ack.is_some_and(|age| age <= timing.election_max_ms)
         || lock(links).has_quorum(&metrics.vote, voters, runtime::now());

@@ -47,7 +47,7 @@ use tokio::sync::watch;
 
 /// Timeout for a new mesh's creator to become leader. It is alone, so only a stalled disk takes this long.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the database's last reader at shutdown.
+/// Time to wait at shutdown for the database's last reader to drop its handle.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle on this node's log; cloning it is cheap.
@@ -209,7 +209,7 @@ impl Log {
         let history = Arc::default();
         let (machine, published) = StateMachine::open(disk.clone(), Arc::clone(&history), timing.digests_kept)?;
         let rollback = RollbackDetector::new(store.clone(), creates, history)?;
-        // Wait for space, because openraft stops permanently if a write fails.
+        // On a full disk, block writes until space is freed, because openraft stops permanently if a write fails.
         disk.when_full(WhenFull::Wait);
         let full = disk.full();
         let links = Arc::new(Mutex::new(Links::new(timing)));
@@ -231,7 +231,7 @@ impl Log {
             .map_err(|error| LogError::Fatal(error.to_string()))?;
         let voters = raft.with_raft_state(|state| {
             let memberships = [state.membership_state.committed(), state.membership_state.effective()];
-            // The first half of a joint configuration is the old one.
+            // In a joint configuration, the first voter set is the old one.
             let settled = memberships[0].membership().get_joint_config().first().cloned().unwrap_or_default();
             (memberships.into_iter().flat_map(|membership| membership.voter_ids()).collect(), settled)
         });
@@ -361,7 +361,7 @@ impl Log {
     /// Records the progress that member `node` reports.
     pub fn heard(&self, node: NodeId, progress: Progress) {
         self.0.rollback.heard(&self.0, node, progress);
-        // Trust only the leader: another member may be ahead on a diverged history.
+        // Measure lag only against the leader's progress: another member may be ahead on a diverged history.
         if *self.leader().borrow() == Some(node) {
             lock(&self.0.timeline).note(progress.applied.index, runtime::now());
         }
@@ -398,7 +398,8 @@ impl Log {
         self.0.voters.clone()
     }
 
-    /// The voters as of the last completed change. Until the next one completes, the mesh needs a majority of these.
+    /// The voters as of the last completed membership change. Until the next change completes, the mesh needs a
+    /// majority of them.
     pub fn settled_voters(&self) -> BTreeSet<NodeId> {
         self.0.settled_voters.borrow().clone()
     }

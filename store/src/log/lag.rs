@@ -8,7 +8,7 @@ const RESOLUTION: Duration = Duration::from_secs(1);
 /// Enough records for at least 17 minutes. A longer lag is underestimated.
 const RECORDS_MAX: usize = 1024;
 
-/// Records of a time and the highest index seen then, both ascending.
+/// Pairs of a time and the highest applied index known at that time. Both are ascending.
 #[derive(Debug, Default)]
 pub(super) struct Timeline(VecDeque<(Instant, u64)>);
 

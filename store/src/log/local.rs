@@ -35,7 +35,8 @@ pub(super) struct LocalMember {
     pub timeline: Arc<Mutex<Timeline>>,
     pub identity: Identity,
     pub timing: Timing,
-    /// At least as new as anything that a reader of the log has seen.
+    /// The replicated state. It is published here first, so it is at least as new as any state that a subscriber has
+    /// seen.
     pub state: watch::Receiver<Arc<MeshState>>,
     pub published: Subscription,
     pub leader: watch::Receiver<Option<NodeId>>,

@@ -73,7 +73,8 @@ impl Timing {
         let config = openraft::Config {
             cluster_name: "coel".into(),
             heartbeat_interval: self.heartbeat_ms,
-            // `election` triggers elections. openraft's minimum timeout is unused, and its maximum is the lease.
+            // Elections are triggered by `voting::election` instead. openraft's minimum timeout is then unused, and its
+            // maximum timeout acts as the leader lease.
             enable_elect: false,
             election_timeout_min: self.lease_ms() - 1,
             election_timeout_max: self.lease_ms(),

@@ -9,7 +9,8 @@ pub enum Nesting {
     /// `refine` extends `base`, and both can be computed from `exact`.
     #[default]
     Nested,
-    /// Each is a complete rung of a ladder: `base` the lowest, `refine` the middle one and `exact` the highest.
+    /// Each blob is self-contained and comes from one rung of a ladder: `base` from the lowest, `refine` from the
+    /// middle one and `exact` from the highest.
     Separate,
 }
 
@@ -36,7 +37,7 @@ impl Nesting {
         Some(blobs)
     }
 
-    /// Their length.
+    /// The total size of the blobs that make up `precision`.
     pub fn bytes(self, slices: &Slices, precision: Precision) -> Option<u64> {
         Some(self.blobs(slices, precision)?.into_iter().map(|(_, blob)| blob.bytes).sum())
     }

@@ -75,7 +75,7 @@ fn hashing_does_not_depend_on_how_the_content_arrives() {
     empty.check().unwrap();
 }
 
-/// The message with which the changed sample is refused.
+/// Applies `change` to the sample manifest and returns the resulting validation error.
 #[track_caller]
 fn refused(change: impl FnOnce(&mut Manifest)) -> String {
     let mut manifest = sample();

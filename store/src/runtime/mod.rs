@@ -21,7 +21,7 @@ pub(crate) fn now() -> Instant {
     Simulation::current().map_or_else(|| tokio::time::Instant::now().into_std(), |simulation| simulation.now())
 }
 
-/// The generator of this thread.
+/// The current thread's random number generator.
 pub(crate) fn rng() -> impl RngCore {
     match Simulation::current() {
         Some(simulation) => Generator::Simulated(simulation),
@@ -44,7 +44,7 @@ where
     }
 }
 
-/// Ends at `deadline`.
+/// Sleeps until `deadline`.
 pub(crate) fn sleep_until(deadline: Instant) -> Sleep {
     match Simulation::current() {
         Some(simulation) => Sleep::Simulated(simulation.sleep_until(deadline)),
@@ -56,14 +56,15 @@ type SharedSleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
 static SHARED_TIMER: OnceLock<fn(Duration) -> SharedSleep> = OnceLock::new();
 
-/// Moves the periodic work of this process's logs to a timer that other tasks share. The timer must fire once per
-/// openraft tick, which is 1.5 heartbeat intervals. `sleep` must end at the last firing within its duration, or at the
-/// next firing if there is none.
+/// Makes this process's logs schedule their periodic work on a coarse timer that is shared with other tasks. The timer
+/// must fire once per openraft tick, which is 1.5 heartbeat intervals. `sleep` must return at the timer's last firing
+/// within the given duration, or at the next firing if none falls within it.
 pub fn share_timer(sleep: fn(Duration) -> SharedSleep) {
     SHARED_TIMER.get_or_init(|| sleep);
 }
 
-/// Ends near `deadline` on the [shared timer](share_timer), or at `deadline` if there is none.
+/// Sleeps until about `deadline` on the [shared timer](share_timer), or until exactly `deadline` if there is no shared
+/// timer.
 pub(crate) fn sleep_near(deadline: Instant) -> Sleep {
     match SHARED_TIMER.get().filter(|_| Simulation::current().is_none()) {
         Some(sleep) => Sleep::Shared(sleep(deadline.saturating_duration_since(now()))),

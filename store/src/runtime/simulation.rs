@@ -338,7 +338,7 @@ impl Simulation {
         Sleep { simulation: self.clone(), number, timer }
     }
 
-    /// Ends after `duration`.
+    /// Sleeps for `duration` on the calling process's clock.
     pub fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(self.now() + duration)
     }

@@ -10,14 +10,14 @@
 //! authenticated connection, and [`authority`] defines the permitted authors. A plan made under an earlier leader is
 //! refused, and the current leader plans again.
 //!
-//! Any member may propose `Join`, because the new node has no log yet; that member has checked its proof of the invite.
-//! For an existing member, `Join` only returns its id, unless it has lost its log. Only the node itself may change its
-//! name, addresses or leaving flag.
+//! Any member may propose `Join`, because the new node has no log yet. The proposer has checked that the node holds the
+//! invite. For an existing member, `Join` only returns its id, unless that member has lost its log. Only a node itself
+//! may change its name, addresses or leaving flag.
 //!
-//! Entries without an author come from an older release and are applied unchecked, as that release did, so that the
-//! state does not depend on when a member upgrades. This grants nothing: only a leader writes entries, and it could
-//! record any author. An older release would accept entries that this one refuses and so diverge. The RPC version
-//! ([`crate::log`]) therefore keeps the two from sharing a log.
+//! Entries without an author come from an older release. They are applied without authorization, as in that release, so
+//! that the state does not depend on when a member upgrades. This opens no hole: only a leader writes entries, and a
+//! leader could record any author anyway. An older release would diverge by accepting entries that this release
+//! refuses, so the RPC version ([`crate::log`]) keeps the two releases from sharing a log.
 
 mod deployment;
 mod ladder;
@@ -114,7 +114,8 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
         Change::Replicas(count @ 1..=REPLICAS_MAX) => state.settings.replicas = Some(count),
         Change::Replicas(count) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,
-        // `Outcome` cannot get a new variant, so the previous entry's index is returned as an epoch.
+        // `Outcome` is released API and cannot get a new variant, so the previous entry's index is returned as an
+        // epoch.
         Change::Sync => return Ok(Outcome::Epoch(Epoch(state.applied.index))),
         Change::Register { id, model, details, announces } => {
             registration::register(state, id, model, details.unwrap_or(&Default::default()), announces, origin)?;

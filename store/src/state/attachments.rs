@@ -11,7 +11,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AttachedManifest {
-    /// Its hash, which also selects the model.
+    /// The manifest's hash. It can be used in place of the model's id to select the model.
     pub id: ModelId,
     /// Its encoded length.
     pub bytes: u64,
@@ -24,11 +24,11 @@ impl AttachedManifest {
     }
 }
 
-/// The work that an import has left for later.
+/// The slicing and calibration that an import has deferred.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Preparation {
-    /// The node that does it, unless it is down.
+    /// The node that does the work, unless that node is down.
     pub importer: NodeId,
     /// Whether a load or a command has waited for the slices.
     pub is_urgent: bool,
@@ -39,10 +39,10 @@ pub struct Preparation {
 }
 
 impl Preparation {
-    /// The longest `problem`.
+    /// Maximum length of `problem`, in bytes.
     pub const PROBLEM_BYTES_MAX: usize = 2048;
 
-    /// A calibration, and slices of these [lengths](Self::slice_bytes).
+    /// Describes a pending calibration, and pending slices of these [lengths](Self::slice_bytes).
     pub fn new(importer: NodeId, slice_bytes: &[Option<[u64; 2]>]) -> Self {
         let runs = slice_bytes.chunk_by(|a, b| a == b).map(|run| (run.len() as u32, run[0])).collect();
         Self { importer, is_urgent: false, problem: None, runs }
@@ -59,14 +59,14 @@ impl Preparation {
     }
 }
 
-/// A model's source, so that a later pull or import from there can update it.
+/// A model's source, recorded so that a later pull or import from the same source can update the model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance {
     /// The source, in a form that is the same for all of its versions.
     pub place: String,
     /// A hash of the weight files' versions, if their server reported them.
     pub version: Option<BlobId>,
-    /// The previous version. A new model replaces it if they have the same name.
+    /// The id of the previous version. Registering this model replaces that version if both have the same name.
     pub replaces: Option<ModelId>,
 }
 
@@ -74,14 +74,15 @@ pub struct Provenance {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Attachment {
-    /// Further precisions.
+    /// Attaches a manifest with further precisions.
     Manifest {
         /// The attached manifest that this one extends, so that concurrent additions do not overwrite each other.
         expect: Option<ModelId>,
-        /// Nodes check that it has the model's source weights.
+        /// The new manifest. Nodes check that it lists the model's source weights.
         manifest: AttachedManifest,
     },
-    /// Sets the calibration, from these parts of a registration. An existing calibration is kept.
+    /// Sets the calibration, which is read from the calibration fields of this model and its details. An existing
+    /// calibration is kept.
     Calibration(Box<(Model, ModelDetails)>),
     /// Sets [`Preparation::is_urgent`]. That starts a new attempt, so it clears the problem.
     Urgency,
@@ -90,7 +91,7 @@ pub enum Attachment {
     /// Sets the list of rungs. Files that were rungs before keep their hashes.
     #[doc(hidden)]
     Ladder(Ladder),
-    /// Hashes of a rung's parts. The first one that is recorded for a part stays.
+    /// Records the hashes of a rung's parts. A part's hashes are never overwritten once recorded.
     #[doc(hidden)]
     Ranges(Ranges),
     /// Sets the multi-token prediction layer.
@@ -105,7 +106,8 @@ impl ModelDetails {
         self.ladder.as_ref().map(|ladder| ladder.rungs()).unwrap_or_default()
     }
 
-    /// The details as a registration proposes them. The hashes of a ladder follow in batches.
+    /// The details to propose in a registration, without the ladder's hashes. The hashes are proposed afterwards, in
+    /// batches.
     #[doc(hidden)]
     #[must_use]
     pub fn without_hashes(&self) -> Self {
@@ -118,7 +120,7 @@ impl ModelDetails {
         self.provenance.as_ref()?.replaces
     }
 
-    /// A ladder takes the place of slices.
+    /// Drops attached and pending slices if the model has a ladder, since the ladder provides its precisions instead.
     pub(super) fn drop_replaced_slices(&mut self) {
         if self.ladder.is_some() {
             self.attached = None;
@@ -131,7 +133,7 @@ impl ModelDetails {
         self.attached.is_none() && self.preparation.as_deref().is_some_and(Preparation::has_slices)
     }
 
-    /// Whether a load or a command waits for them.
+    /// Whether slices are still to be attached and a load or a command is waiting for them.
     pub fn needs_slices(&self) -> bool {
         self.awaits_slices() && self.preparation.as_ref().is_some_and(|it| it.is_urgent)
     }

@@ -1,4 +1,5 @@
-//! [`Change`], the one form in which entries of every format are applied. It always names the model that it changes.
+//! [`Change`], the common form into which entries of every format are decoded before they are applied. A change to a
+//! model always names that model explicitly.
 //!
 //! [`Command`] and [`Update`] are the encodings, and document each variant. A change borrows its data from them.
 
@@ -68,7 +69,7 @@ impl<'a> Change<'a> {
         model.map_or(Self::Template(change), |model| Self::Model(model, change))
     }
 
-    /// Decodes a command. If it names no model but needs one, it is for `implied`.
+    /// Decodes a command. A per-model command that names no model applies to `implied`.
     pub fn of_command(command: &'a Command, implied: Option<ModelId>) -> Self {
         use ModelChange::{NotReady, Place, Precisions, Prefer, Ready};
         match *command {

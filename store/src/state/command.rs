@@ -45,11 +45,12 @@ pub enum Command {
         token: TokenHash,
         /// The proposer's clock, milliseconds since the Unix epoch.
         now_ms: u64,
-        /// The node has no log of this mesh. A member that lost its log gets a new id in place of the old one, because
-        /// it could otherwise vote twice in a term or lack entries that it acknowledged.
+        /// Whether the node has no log of this mesh. A member that lost its log gets a new id in place of the old one,
+        /// because it could otherwise vote twice in a term or lack entries that it acknowledged.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         anew: bool,
-        /// Whether the node promises to author an entry after joining. Entries of version 7 lack this guarantee.
+        /// Whether the node promises to author an entry after joining. Entries written with protocol version 7 lack
+        /// this guarantee.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         speaks: bool,
     },
@@ -94,14 +95,15 @@ pub enum Command {
         /// The member.
         node: NodeId,
     },
-    /// Removes a member and its replicas, whether or not it is up. Revokes all invites, since it may know them.
+    /// Removes a member and its replicas, whether or not it is up. Also revokes all invites, since the member may know
+    /// their tokens.
     Kick {
         /// The member.
         node: NodeId,
     },
-    /// Gives a member whose log was rolled back a new id, and removes the old id and its replicas. Under the old id it
-    /// could vote twice in a term or lack entries that it acknowledged. If the command is repeated, the refusal
-    /// contains the new id.
+    /// Gives a new id to a member whose log was rolled back, and removes the old id and its replicas. Under the old id,
+    /// the member could vote twice in a term or lack entries that it acknowledged. If the command is repeated, the
+    /// refusal contains the new id.
     Readmit {
         /// The member's old id.
         node: NodeId,
@@ -261,7 +263,7 @@ pub enum Refusal {
     /// The only member cannot leave.
     #[error("node {0} is the last member of the mesh")]
     LastMember(NodeId),
-    /// No other member that is up could vote in its place.
+    /// The node cannot be removed now, because no live member could replace it as a voter.
     #[error("the mesh cannot continue without node {0} now: no other member is up that could vote in its place")]
     Needed(NodeId),
     /// A member that the leader sees as up cannot be forgotten.
@@ -292,7 +294,7 @@ pub enum Refusal {
     /// The calibration is invalid or does not match the model's experts.
     #[error("invalid calibration of the model's experts: {0}")]
     Sensitivity(String),
-    /// A part of the command, or what the state would become, is larger than the log accepts.
+    /// A field of the command, or the resulting state, exceeds a size limit.
     #[error("{what}: {actual} is more than the {limit} allowed")]
     TooLarge {
         /// The quantity, with its unit.

@@ -1,7 +1,7 @@
 //! [`Update`], the proposals that [`Command`] has no variant for, and the values that they carry.
 //!
-//! `Command` and `Refusal` are exhaustive public types, so a new kind of entry is a variant of `Update`. Older builds
-//! cannot decode it, so it raises `ENTRY_FORMAT` and `RPC_VERSION`.
+//! `Command` and `Refusal` are exhaustive public types, so each new kind of entry is added as a variant of `Update`.
+//! Older builds cannot decode a new variant, so adding one requires raising `ENTRY_FORMAT` and `RPC_VERSION`.
 
 mod deployment;
 mod models;
@@ -48,9 +48,9 @@ pub enum Update {
     /// Records the causes of a placement change. Only the leader may propose it.
     Moves(Vec<Move>),
     /// [`Command::RegisterModel`](super::command::Command::RegisterModel) and the model's details, in one entry. For a
-    /// model that is already registered, each non-empty part of `details` replaces the stored one. Details with a gate
-    /// energy are a new calibration, which also replaces the model's popularity and sensitivity. A further model
-    /// does not change the default, and gets [`Wish::Added`].
+    /// model that is already registered, each non-empty part of `details` replaces the stored one, except that an
+    /// attached manifest is kept. Details with a gate energy are a new calibration, which also replaces the model's
+    /// popularity and sensitivity. Any model after the first leaves the default unchanged and gets [`Wish::Added`].
     #[serde(rename = "AddModel")]
     RegisterModel {
         /// The hash of its manifest.
@@ -111,7 +111,7 @@ pub enum Update {
         name: String,
         /// Its versions as the proposer saw them, so that concurrent changes do not overwrite each other.
         expect: Vec<AdapterVersion>,
-        /// The current one last.
+        /// The new versions, with the current version last.
         versions: Vec<AdapterVersion>,
     },
     /// Makes a registered model the default. This does not load or unload any model.
@@ -134,12 +134,13 @@ pub enum Update {
     Wish {
         /// A registered model.
         model: ModelId,
-        /// Not recorded if it is already satisfied.
+        /// The action. It is not recorded if the model is already in the requested state.
         wish: Wish,
     },
     /// Loads, drains, unloads and removes models, and sets their shares. Only the leader may propose it.
     Reside(ResidencyChange),
-    /// A node admits no more requests for a draining model and has finished its own. Only that node may propose it.
+    /// Reports that a node admits no more requests for a draining model and has finished its running ones. Only that
+    /// node may propose it.
     Drained {
         /// The model.
         model: ModelId,
@@ -157,7 +158,8 @@ pub enum Update {
         /// [`Removed::number`]. A report on another removal changes nothing.
         removal: u64,
     },
-    /// `Place`, `Precisions`, `Prefer`, `Ready` or `NotReady` for one model, with that command's authority.
+    /// Applies `Place`, `Precisions`, `Prefer`, `Ready` or `NotReady` to one model. The wrapped command determines the
+    /// permitted authors.
     Command {
         /// A registered model.
         model: ModelId,
@@ -192,7 +194,7 @@ pub enum Update {
     Context {
         /// A registered model.
         model: ModelId,
-        /// 0 removes the floor.
+        /// The floor in tokens; 0 removes it.
         tokens: u32,
     },
     /// Adds precisions or a calibration to a model.
@@ -235,7 +237,8 @@ impl Update {
         }
     }
 
-    /// The update for `model`, if it is one that leaves its model implicit.
+    /// Converts an update that names no model into the equivalent update for `model`. Other updates are returned
+    /// unchanged.
     pub(crate) fn naming(self, model: ModelId) -> Self {
         match self {
             Self::Freeze(frozen) => Self::FreezeModel { model, frozen },
@@ -304,7 +307,8 @@ pub enum UpdateRefusal {
 }
 
 impl UpdateRefusal {
-    /// The refusal as the outcome of a command, if commands have it too.
+    /// Converts a general refusal into a command's outcome. Refusals that are specific to updates are returned as
+    /// errors.
     pub(crate) fn into_outcome(self) -> Result<Outcome, Self> {
         if let Self::General(refusal) = self { Ok(Outcome::Refused(refusal)) } else { Err(self) }
     }

@@ -7,7 +7,7 @@ use crate::NodeId;
 /// Longer names are shortened in the middle.
 const NAME_CHARS_MAX: usize = 40;
 
-/// A distinct label for each of some nodes: its name, or `NAME#ID` where names would look the same.
+/// A distinct label for each node in a set: its name, or `NAME#ID` if several names look the same.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeLabels(BTreeMap<NodeId, String>);
 
@@ -16,7 +16,7 @@ impl NodeLabels {
     pub fn new<'a>(names: impl IntoIterator<Item = (NodeId, &'a str)>) -> Self {
         let mut labels: BTreeMap<_, _> = names.into_iter().map(|(node, name)| (node, shortened(name))).collect();
         let mut plain: BTreeSet<_> = labels.keys().copied().collect();
-        // A new label may equal another node's name, hence the loop.
+        // Repeat until no collisions remain, because a generated label may equal another node's name.
         loop {
             let mut uses = BTreeMap::<&str, usize>::new();
             labels.values().for_each(|label| *uses.entry(label.trim()).or_default() += 1);
@@ -58,8 +58,8 @@ impl NodeLabels {
         self.0
     }
 
-    /// Whether a user who types `text` may mean the node with this id and name. `NAME#ID` stays valid after the other
-    /// nodes of that name have gone.
+    /// Whether `text`, as typed by a user, can refer to the node with this id and name. `NAME#ID` stays valid after the
+    /// other nodes of that name have left.
     pub fn matches(text: &str, node: NodeId, name: &str) -> bool {
         let is_name = |text: &str| text == name || text == shortened(name);
         is_name(text) || text.strip_suffix(&format!("#{node}")).is_some_and(is_name)
@@ -71,7 +71,7 @@ fn shortened(name: &str) -> String {
     if chars.len() <= NAME_CHARS_MAX {
         return name.to_owned();
     }
-    // Host names differ at the start, and generated names at the end.
+    // Keep both ends: host names tend to differ at the start, and generated names at the end.
     let (head, tail) = (&chars[..NAME_CHARS_MAX / 2], &chars[chars.len() + 1 - NAME_CHARS_MAX / 2..]);
     head.iter().chain(&['…']).chain(tail).collect()
 }

@@ -1,6 +1,7 @@
 //! [`MeshState`], the value that the log replicates, and its record of each model.
 //!
-//! Snapshots encode these types. A new field needs a default, and raises `SNAPSHOT_FORMAT` and `RPC_VERSION`.
+//! Snapshots encode these types. A new field needs a default value, and requires raising `SNAPSHOT_FORMAT` and
+//! `RPC_VERSION`.
 
 use super::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
 use super::{Applied, FormerMesh, Invite, Member, MemberInfo, Model, ModelDetails, Placement};
@@ -32,7 +33,7 @@ pub struct MeshState {
     /// The meshes that this one was recovered from, the latest last.
     pub former: Vec<FormerMesh>,
     pub settings: MeshSettings,
-    /// Serves the requests that name no model. There is one whenever a model is registered.
+    /// The model that serves requests that name no model. It is set whenever any model is registered.
     pub default: Option<ModelId>,
     /// The registered models. An entry for one model leaves the other records' pointers unchanged.
     pub models: BTreeMap<ModelId, Arc<ModelRecord>>,
@@ -48,7 +49,7 @@ pub struct MeshState {
     pub loads: u64,
     /// Holds the settings that are made while no model is registered. It becomes the first model's record.
     pub template: Arc<ModelRecord>,
-    /// The model of entries that name none; see [`legacy`](super::legacy).
+    /// The model that entries apply to if they name no model; see [`legacy`](super::legacy).
     pub implied: Option<ModelId>,
 }
 
@@ -74,7 +75,7 @@ pub struct ModelRecord {
     pub details: Arc<ModelDetails>,
     /// Popularity blended with live routing counts, `[layer][expert]`.
     pub routing: Option<Arc<Vec<Vec<u32>>>>,
-    /// Counts that are newer than `routing` but not worth a new plan.
+    /// Counts that are newer than `routing` but differ too little to justify replanning.
     pub routing_checkpoint: Option<Arc<Vec<Vec<u32>>>>,
     pub precision: PrecisionSettings,
     /// An unloaded model keeps its last placement, with no replica ready.
@@ -86,7 +87,7 @@ pub struct ModelRecord {
     pub resident: Option<Resident>,
     /// The [`MeshState::revision`] at which it was last unloaded, or 0.
     pub unloaded_at: u64,
-    /// It is never evicted.
+    /// Whether it is protected from eviction.
     pub pinned: bool,
     pub wish: Option<Wish>,
 }
@@ -99,9 +100,9 @@ impl Eq for ModelRecord {}
 pub struct PrecisionSettings {
     pub bounds: Bounds,
     pub preference: Preference,
-    /// Experts that get at least this precision before others are raised.
+    /// Minimum precisions of individual experts. These are met before the precision of other experts is raised.
     pub preferred: BTreeMap<ExpertId, Precision>,
-    /// Experts that had no replica at the time of the freeze are absent.
+    /// Each expert's frozen precision, if precisions are frozen. Experts that had no replica at that time are absent.
     pub frozen: Option<BTreeMap<ExpertId, Precision>>,
 }
 
@@ -121,7 +122,7 @@ impl MeshState {
         self.models.values_mut().chain([&mut self.template]).map(Arc::make_mut)
     }
 
-    /// Drops the replicas, shares and reports of all other nodes.
+    /// Drops the replicas, shares and reports of the nodes for which `stays` is false.
     pub(super) fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool + Copy) {
         self.removed.values_mut().for_each(|removed| removed.freed.retain(stays));
         for record in self.records_mut() {
@@ -134,11 +135,11 @@ impl MeshState {
         }
     }
 
-    /// Makes `node`, with identity `peer`, the only member of the new `mesh`. Models and settings are kept. So are the
-    /// replicas on `node`, which it must report again.
+    /// Makes `node`, with identity `peer`, the only member of the new `mesh`. Models, settings and the replicas on
+    /// `node` are kept, but the node must report those replicas as ready again.
     pub(crate) fn recover(&mut self, node: NodeId, peer: Peer, mesh: MeshId) {
         let mut others = take(&mut self.members);
-        // The survivor may have left, or been forgotten.
+        // The survivor may not be a member any more, if it left or was removed with `Forget`.
         let survivor =
             others.remove(&node).unwrap_or_else(|| Member { name: format!("node-{node}"), ..Member::default() });
         self.members.insert(node, Member { peer, leaving: false, awaited: false, ..survivor });

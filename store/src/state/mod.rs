@@ -85,9 +85,10 @@ pub struct Member {
     pub name: String,
     /// Its last known addresses, in the transport's format.
     pub addresses: Vec<String>,
-    /// It is about to leave, so nothing new is placed on it.
+    /// Whether it is about to leave, so that nothing new is placed on it.
     pub leaving: bool,
-    /// It has authored no entry since its admission, so it may have stopped before learning of it.
+    /// Whether it has authored no entry since its admission. Such a node may have stopped before it learned that it was
+    /// admitted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaited: bool,
 }
@@ -112,8 +113,8 @@ pub struct Model {
     pub name: String,
     /// Length of the encoded manifest in bytes, so that a fetch knows what to expect.
     pub manifest_bytes: u64,
-    /// `[layer][expert]` routed rows counted at import. Its shape is also the list of the model's
-    /// experts; empty means that nothing was counted.
+    /// The number of rows routed to each expert during calibration, as `[layer][expert]`. Its shape also defines which
+    /// experts the model has. Empty if nothing was counted.
     pub popularity: Vec<Vec<u32>>,
     /// The text that the popularity was counted on.
     pub popularity_text: String,
@@ -139,7 +140,8 @@ pub struct ModelDetails {
     /// [`Model::popularity`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gate_energy: Vec<Vec<f32>>,
-    /// The manifest that adds precisions to the original one, whose hash is the model's id.
+    /// A manifest that adds precisions to the model's original manifest. The model's id remains the hash of the
+    /// original.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<AttachedManifest>,
     /// Set if the model was registered before it was sliced or calibrated.
@@ -166,12 +168,13 @@ impl ModelDetails {
     #[doc(hidden)]
     pub const MTP_BYTES_MAX: u64 = 16 << 30;
 
-    /// Whether there are none.
+    /// Whether every part is empty.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Replaces each part that `newer` has.
+    /// Merges in the details of a repeated registration. Non-empty parts of `newer` win, except that an attached
+    /// manifest, the id of the replaced model and the pending slice lengths are kept.
     fn update(&mut self, newer: &Self) {
         if !newer.files.is_empty() {
             self.files.clone_from(&newer.files);
@@ -197,7 +200,7 @@ impl ModelDetails {
     }
 }
 
-/// Relative squared error of an expert's output by precision; none where it is exact.
+/// The relative squared error of an expert's output at each quantized precision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Loss {
     /// At Q4.
@@ -207,7 +210,8 @@ pub struct Loss {
 }
 
 impl Model {
-    /// Whether the model has this expert. A model whose experts were not counted has any.
+    /// Whether the model has this expert. Always `true` if the experts were not counted, because the model's shape is
+    /// then unknown.
     pub fn has(&self, expert: ExpertId) -> bool {
         self.popularity.is_empty()
             || self
@@ -254,7 +258,7 @@ pub struct Placement {
     pub epoch: Epoch,
     /// The model that is placed.
     pub model: ModelId,
-    /// For each expert its replicas. An expert that lost its last replica stays, with none.
+    /// The replicas of each expert. An expert that has lost its last replica keeps an empty entry.
     pub replicas: BTreeMap<ExpertId, BTreeMap<NodeId, Replica>>,
     /// The nodes that reported a verified trunk.
     pub trunk_ready: BTreeSet<NodeId>,
@@ -292,7 +296,7 @@ impl Placement {
         self.replicas.iter().filter(|(_, hosts)| lost(hosts)).map(|(expert, _)| *expert).collect()
     }
 
-    /// Drops the other nodes. If one of them had a replica, the next epoch begins.
+    /// Drops the nodes for which `stays` is false. Advances the epoch if any of them had a replica.
     fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool) {
         self.trunk_ready.retain(&stays);
         if self.replicas.values().flat_map(BTreeMap::keys).all(&stays) {

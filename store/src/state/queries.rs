@@ -1,4 +1,4 @@
-//! Reading a [`MeshState`], whole or limited to one model.
+//! Read-only queries on a [`MeshState`], and its projection to one model.
 
 use super::command::Origin;
 use super::extensions::{Deployment, ResidencyChange, Resident, Update, UpdateRefusal, Wish};
@@ -79,7 +79,7 @@ impl MeshState {
         self.models.iter().filter_map(|(id, record)| Some((*id, record.resident.clone()?))).collect()
     }
 
-    /// The change that keeps the residency as it is.
+    /// A [`ResidencyChange`] that leaves the current residency unchanged.
     pub fn unchanged_residency(&self) -> ResidencyChange {
         let residency = self.residency();
         ResidencyChange {
@@ -119,7 +119,7 @@ impl MeshState {
         NodeLabels::new(self.members.iter().map(|(&node, member)| (node, member.name.as_str())))
     }
 
-    /// Whether this mesh was recovered from that one.
+    /// Whether this mesh was recovered from `mesh`.
     pub fn follows(&self, mesh: MeshId) -> bool {
         self.former.iter().any(|former| former.mesh == mesh)
     }
@@ -133,7 +133,8 @@ impl MeshState {
         self.clone().apply_update(&update, origin).map(drop)
     }
 
-    /// The state without the other models, and with `model` as its default. `None` keeps all.
+    /// The state without the other models, and with `model` as its default. If `model` is `None`, returns the whole
+    /// state.
     pub fn only(&self, model: Option<ModelId>) -> Self {
         let Some(model) = model else { return self.clone() };
         let default = self.models.contains_key(&model).then_some(model);
@@ -152,7 +153,7 @@ impl MeshState {
         part
     }
 
-    /// Whether the states are equal except for `applied`. Shared records are not compared.
+    /// Whether the states are equal except for `applied`. Records that both states share are compared by pointer only.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let without_models = |state: &Self| Self { models: BTreeMap::new(), applied: self.applied, ..state.clone() };
         self.models.keys().eq(other.models.keys())

@@ -1,4 +1,4 @@
-//! Extensions take the same paths as the state: forwarding, snapshots, restarts and recovery.
+//! Checks that extensions are preserved by forwarding, snapshots, restarts and recovery, as the state is.
 
 use crate::mesh::{GUARD, Mesh, peer, timing};
 use coel_store::{

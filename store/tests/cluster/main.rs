@@ -56,7 +56,7 @@ async fn the_author_of_an_entry_is_whoever_sent_it() {
                 assert!(planner == author && leader != author, "{planner} planned under {leader}");
                 plans_refused += 1;
             }
-            // Only the leader's plan is examined.
+            // Only the leader's plan passes authorization and reaches the check of the model.
             outcome => assert_eq!(outcome, Outcome::Refused(Refusal::UnknownModel(ModelId([1; 32])))),
         }
         assert_eq!(mesh.propose(name, rename(author, "chosen name")).await, Outcome::Done);
@@ -201,7 +201,8 @@ async fn foreign_and_malformed_rpcs_are_refused() {
     let mut forged = question.clone();
     let theirs = other.log("x").mesh_id();
     assert_ne!(theirs, log.mesh_id());
-    // After the version, and the heads of the array and of the byte string.
+    // The mesh id follows the version byte, the CBOR array header and the byte string header. The target node id comes
+    // next.
     let (at, to) = (3, 3 + 16);
     forged[at..at + 16].copy_from_slice(&log.mesh_id().0);
     forged[to] = 1;
@@ -240,7 +241,7 @@ async fn members_leave_and_voters_follow() {
         voters.len() == 3 && !voters.contains(&lost_id)
     })
     .await;
-    // The lost member comes back and leaves for good by its own proposal. Nobody waits for it.
+    // The lost member restarts, proposes its own departure and stops at once.
     mesh.start(&lost).await;
     assert_eq!(mesh.propose(&lost, Command::Leave { node: lost_id }).await, Outcome::Done);
     mesh.stop(&lost).await;
@@ -407,7 +408,7 @@ async fn forgetting_a_dead_member_removes_its_vote() {
         mesh.propose("b", Command::Leave { node: NodeId(3) }).await,
         Outcome::Refused(Refusal::SpeaksForAnother { author: NodeId(2), node: NodeId(3) })
     );
-    // The leader sees it as up, whatever the proposer believes.
+    // The leader still sees c as up, so it refuses, regardless of what the proposer sees.
     let follower = if mesh.leader().await == "a" { "b" } else { "a" };
     let still_up = Outcome::Refused(Refusal::StillUp(NodeId(3)));
     assert_eq!(mesh.propose(follower, Command::Forget { node: NodeId(3) }).await, still_up);
@@ -431,7 +432,7 @@ async fn a_returning_voter_does_not_disrupt_the_leader() {
     let log = mesh.log(away);
     let term = mesh.log(&leader).term();
     mesh.wires.unplug(away);
-    // It receives nothing for several election timeouts, but its own calls arrive.
+    // The unplugged node receives no calls for several election timeouts, but its own calls still arrive.
     for step in 0..5 {
         assert_eq!(mesh.propose(&leader, rename(NodeId(1), &format!("step {step}"))).await, Outcome::Done);
         // Each pre-vote asks both other voters.
@@ -477,7 +478,7 @@ async fn roll_back_sole_voter(written: usize) {
     std::fs::remove_dir_all(&folder).unwrap();
     std::fs::rename(&backup, &folder).unwrap();
 
-    // No member reports the rollback, so it becomes leader.
+    // With b cut off, no member can reveal the rollback, so a becomes leader.
     mesh.wires.cut("b");
     mesh.start("a").await;
     for round in 0..written {

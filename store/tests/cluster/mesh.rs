@@ -1,4 +1,4 @@
-//! Members in one process, joined by channels.
+//! A test mesh whose members run in one process, connected by an in-memory transport.
 
 use coel_store::{
     Command, Log, MemberInfo, NodeId, Outcome, Peer, Presence, State, Timing, TokenHash, Transport, Unreachable,
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Only a hang takes this long.
+/// A timeout that is reached only if a test hangs.
 pub const GUARD: Duration = Duration::from_secs(60);
 
 pub fn timing() -> Timing {

@@ -1,8 +1,9 @@
 //! Decides whether a peer is a member, even if this node's copy of the log is stale.
 //!
-//! After an absence, a node may be contacted by a leader that it does not know, and rejecting it would lock the node
-//! out permanently. An unknown peer is therefore admitted if a known member vouches for it, and the result is cached
-//! for a few seconds. A node that has just joined and has no state yet admits any peer that knows the mesh id.
+//! After being offline, a node may be contacted by a leader that joined in the meantime, and rejecting that leader
+//! would lock the node out permanently. An unknown peer is therefore admitted if a known member confirms its
+//! membership, and the result is cached for a few seconds. A node that has just joined and has no state yet admits any
+//! peer that knows the mesh id.
 //!
 //! Invariant: each unknown peer triggers at most one round of queries at a time.
 

@@ -43,7 +43,7 @@ pub(in crate::log) async fn roll_call(
             Ok(Some((node, reply))) => {
                 pending.remove(&node);
                 if let Ok(reply) = reply {
-                    // A refusal shows only that the node runs.
+                    // Any other reply, such as a refusal, shows only that the node is running.
                     answered
                         .insert(node, if let RpcReply::Present(reply) = reply { reply } else { RollReply::default() });
                     // Extend the wait: the other members may have the same latency, and may also need to open a stream.

@@ -27,7 +27,7 @@ use tokio::sync::MutexGuard;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for asking an arbitrary member for the leader.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest time for which a forwarded command may occupy the leader.
+/// Longest time that the leader waits for a forwarded command to commit.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes reserved in an entry for the log id and the author.
 const ENTRY_OVERHEAD: usize = 256;
@@ -85,8 +85,8 @@ fn too_long(operation: &Operation) -> Option<Outcome> {
     (bytes > limit).then_some(Outcome::Refused(refusal))
 }
 
-/// Refuses to forget the leader or a member that it sees as up. Liveness is not replicated, so the state machine cannot
-/// make this check.
+/// Refuses a `Forget` command for this leader, or for a member that this leader sees as up. Liveness is not replicated,
+/// so the state machine cannot make this check.
 fn still_up(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
     let is_up = |node: &NodeId| *node == local.identity.node || lock(&local.presence).up.contains(node);
     match operation {
@@ -115,7 +115,7 @@ async fn departure<'a>(local: &'a LocalMember, operation: &Operation) -> Option<
 
 fn can_spare(local: &LocalMember, node: NodeId) -> bool {
     let state = Arc::clone(&local.state.borrow());
-    // Exclude members that are also leaving, since they may go first.
+    // Do not count on other members that are also leaving, since they may leave first.
     let stays = state.members.iter().filter(|(other, member)| **other == node || !member.leaving);
     let members: BTreeSet<NodeId> = stays.map(|(other, _)| *other).collect();
     let mut presence = lock(&local.presence).clone();
@@ -169,8 +169,8 @@ pub(in crate::log) async fn propose(
                 return Err(error);
             }
             Attempt::Failed(error) => {
-                // No leader contacts a node that has been readmitted under a new id, and its last known leader may be
-                // gone. Any member can name the current one.
+                // If this node has been readmitted under a new id, no leader contacts this log, and its last known
+                // leader may be gone. Ask a random member for the current leader.
                 guess = any(local.others()).filter(|_| local.rollback.is_lost());
                 error
             }
@@ -183,7 +183,7 @@ pub(in crate::log) async fn propose(
         if runtime::now() + RETRY_DELAY >= until {
             return Err(match (failure, previous) {
                 (ProposeError::TimedOut { .. }, _) => ProposeError::TimedOut { waited: runtime::now() - started },
-                // An attempt that the deadline cut short says nothing about the cause.
+                // An attempt that the deadline cut short does not reveal the cause, so report the previous failure.
                 (ProposeError::Unreachable { .. }, Some(previous)) if is_cut_short => previous,
                 (failure, _) => failure,
             });
@@ -233,8 +233,8 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
 }
 
 async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Operation, until: Instant) -> Attempt {
-    // Limit the delay from a dead leader to the duration of an election. A large command also gets its transfer time,
-    // unless a new leader is known by then.
+    // Wait no longer than an election takes, in case the leader is dead. A large command also gets time for its
+    // transfer, unless a new leader is known by then.
     let election = local.timing.election_max() * 2;
     let transfer = transfer_time(cbor::to_vec(operation).map_or(0, |bytes| bytes.len()));
     let reply_timeout = until.saturating_duration_since(runtime::now()).min(election + transfer);
@@ -278,7 +278,8 @@ pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, operation: 
     if leader != Some(local.identity.node) {
         return RpcReply::NotLeader(leader.and_then(|node| Some((node, local.peer_of(node)?))));
     }
-    // A peer that was only vouched for may send RPCs, but an author must be in the replicated state.
+    // A peer whose membership another member confirmed may send RPCs, but an author must be listed in this node's
+    // replicated state.
     let Some(author) = local.state.borrow().node_of(from) else {
         return RpcReply::Refused(RpcRefusal::NotAMember(local.identity.mesh));
     };

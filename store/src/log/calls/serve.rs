@@ -1,8 +1,9 @@
 //! Authorizes and dispatches incoming RPCs.
 //!
 //! The sender is the identity that the transport authenticated. Only members are served, as [`super::admission`]
-//! determines, with two exceptions. A leader that has left may replicate until it is removed from the Raft group, or
-//! nobody would learn that it left. A former member may ask whether it is still a voter.
+//! determines, with two exceptions. A leader that has left the mesh may replicate until it is removed from the Raft
+//! group, because otherwise no follower would learn of its departure. A former member may ask whether it is still a
+//! voter.
 
 use super::admission::admits;
 use super::propose::accept;
@@ -44,7 +45,8 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
     if to != ours.node {
         return Err(RpcRefusal::OtherNode { got: to, ours: ours.node });
     }
-    // Membership queries are authorized locally. Querying others in turn could loop.
+    // Authorize membership queries from local state only. Querying other members about the sender could recurse
+    // forever.
     let admitted = match request {
         RpcRequest::Knows(_) => local.knows(from),
         RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
@@ -108,8 +110,8 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             }
         }
         RpcRequest::Append(request) => {
-            // Count the leader as heard now. The request may wait behind several fsyncs, which must not trigger an
-            // election.
+            // Reset the election timer before handling the request. It may wait behind several fsyncs, and that delay
+            // must not trigger an election.
             let is_current = request.vote >= local.raft.metrics().borrow().vote;
             if is_current {
                 lock(&local.links).heard(request.vote.leader_id.node_id, runtime::now());
@@ -130,7 +132,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             RpcReply::PreVote(full.is_none() && local.rollback.may_vote() && local.elections.grants(local, last))
         }
         RpcRequest::Recall(node) => {
-            // Borrow one at a time, so that readers of the state and of the metrics cannot block each other.
+            // Hold one watch borrow at a time, so that readers of the state and of the metrics cannot block each other.
             let durable = local.rollback.of(local, node);
             let known_as = local.state.borrow().node_of(from);
             let votes = local.voters.borrow().contains(&node);

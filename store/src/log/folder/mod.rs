@@ -55,7 +55,7 @@ pub fn open_fresh(dir: &Path) -> Result<Disk, LogError> {
             let error = format!("it holds other files ({name}), so another data folder is needed (--data)");
             return Err(OpenError::Io { path, error }.into());
         }
-        // Opening it first proves that no other process uses it.
+        // Opening the database first proves that no other process is using it.
         let is_begun = match Disk::open(&path, None) {
             Err(OpenError::Damaged { .. }) => true,
             opened => has_entries(&opened?),
@@ -82,7 +82,7 @@ pub fn exists(dir: &Path) -> bool {
     marker(dir).exists()
 }
 
-/// Opens a member's log in the data folder `dir` and checks all of it.
+/// Opens a member's log in the data folder `dir`, and checks that every entry and the snapshot can be decoded.
 ///
 /// # Errors
 /// [`LogError::Damaged`] if the log is corrupt, or another [`LogError`].

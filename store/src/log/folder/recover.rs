@@ -1,8 +1,8 @@
 //! Recovers a mesh that has lost its quorum, from one member's log.
 //!
-//! Only the operator can start a [`Recovery`]. The survivor becomes the sole voter of a mesh with a new id. This fences
-//! off the former members, and two halves that were both recovered stay separate. The survivor's whole log is applied,
-//! including entries not known to be committed, because they may have been acknowledged.
+//! Only the operator can start a [`Recovery`]. The surviving member becomes the sole voter of a mesh with a new id. The
+//! new id fences off the former members, and keeps two partitions apart if both are recovered. The survivor's whole log
+//! is applied, including entries not known to be committed, because they may have been acknowledged.
 //!
 //! Invariant: after a crash at any point, the folder holds either the complete former mesh or the complete new one.
 
@@ -65,7 +65,7 @@ impl Survivor {
         Ok((!state.members.is_empty()).then_some(Self { identity, state, term, last }))
     }
 
-    /// Whether it knows of no other member.
+    /// Whether the log lists this node as the only member.
     pub fn is_alone(&self) -> bool {
         self.state.members.keys().eq([&self.identity.node])
     }

@@ -15,8 +15,8 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// Sleeps at least this long are backoffs for an unreachable member, which may be off for days, so they use the coarse
-/// timer.
+/// Sleeps of at least this length use the coarse timer. They are openraft's backoffs for an unreachable member, which
+/// may be offline for days.
 const BACKOFF_MIN: Duration = Duration::from_millis(400);
 
 thread_local! {

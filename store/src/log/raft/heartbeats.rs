@@ -1,9 +1,11 @@
 //! Extra heartbeats from the leader, for the times when openraft sends none: while it awaits a member's reply, and
 //! while it waits for its own disk.
 //!
-//! Each is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a log.
-//! Invariant: one is sent only after openraft's main loop has run or a write has completed, so a leader with a hung or
-//! full disk falls silent and is replaced.
+//! Each heartbeat is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a
+//! log.
+//!
+//! Invariant: a heartbeat is sent only after openraft's main loop has run or a write has completed. A leader with a
+//! hung or full disk therefore stops sending them and is replaced.
 
 use super::links::Links;
 use super::network::{Transport, call};
@@ -56,7 +58,7 @@ impl Heartbeats {
         }
     }
 
-    /// A reply with a higher vote is ignored: openraft's own call gets the same one.
+    /// Sends one heartbeat. A reply with a higher vote is ignored, because openraft's own call gets the same reply.
     fn send(&self, to: NodeId, peer: Peer, vote: Vote) {
         let (transport, links) = (Arc::clone(&self.transport), Arc::clone(&self.links));
         let (mesh, useful_for) = (self.mesh, self.timing.election_max());

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 /// Timeout of a vote or an append, excluding transfer time. It covers opening a stream and several slow fsyncs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum size of a call whose outcome says something about bandwidth.
+/// Minimum size of a call whose success or timeout is used to adjust the allowed transfer time.
 const LARGE_BYTES: usize = 16 << 10;
-/// Maximum number of times that abandoned large calls double the allowed transfer time. The last doubling allows for 1
-/// KiB/s.
+/// Each abandoned large call doubles the allowed transfer time, at most this many times. The maximum corresponds to a
+/// bandwidth of 1 KiB/s.
 const DOUBLINGS_MAX: u32 = 4;
 
 /// The type of a call.
@@ -124,8 +124,8 @@ impl Links {
             Kind::Snapshot => Duration::from_millis(self.timing.snapshot_chunk_ms) + transfer,
             Kind::Append | Kind::Vote => CALL_TIMEOUT + transfer,
         };
-        // A member handles appends in order, so a much later heartbeat cannot be answered first. Three round trips
-        // allow for opening a stream and for a retransmission.
+        // A member handles appends in order. If it has acknowledged a much later heartbeat, this call or its reply was
+        // lost. The three round trips allow for opening a stream and for a retransmission.
         let overtakes = |ack: Ack| ack.sent >= call.sent + transfer + self.timing.heartbeat() + 3 * ack.round_trip;
         let why = if call.kind == Kind::Append && link.ack.is_some_and(overtakes) {
             Abandoned::Lost
@@ -149,8 +149,8 @@ impl Links {
         }
     }
 
-    /// Whether to send `node` an extra heartbeat now, because openraft cannot: it awaits the member's reply, or
-    /// `is_writing` to disk.
+    /// Whether to send `node` an extra heartbeat now. openraft sends none while it awaits the member's reply, or while
+    /// it waits for the disk (`is_writing`).
     pub fn takes_heartbeat(&mut self, node: NodeId, is_writing: bool, now: Instant) -> bool {
         let period = self.timing.heartbeat();
         let link = self.links.entry(node).or_default();

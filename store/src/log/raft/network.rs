@@ -117,7 +117,7 @@ impl PeerClient {
             }
             if let Some(why) = lock(links).abandons(&call, runtime::now()) {
                 tracing::debug!(node = %self.to, ?kind, %why, "abandoned a call");
-                // Retried without a pause.
+                // openraft retries a network error without backoff.
                 return Err(RPCError::Network(NetworkError::new(&why)));
             }
         };

@@ -66,7 +66,7 @@ impl Published {
     pub fn set(&self, next: MeshState) {
         let next = Arc::new(next);
         self.applied.send_replace(Arc::clone(&next));
-        // Sending waits for readers, who may subscribe meanwhile, so it happens outside the lock.
+        // Send outside the lock: sending waits for readers, and a reader may need the lock to subscribe.
         let views = {
             let Views { latest, all } = &mut *lock(&self.views);
             latest.clone_from(&next);
@@ -78,7 +78,7 @@ impl Published {
         self.state.send_replace(next);
     }
 
-    /// The log's own channel.
+    /// The channel that the log itself reads, which receives each state first.
     pub fn applied(&self) -> watch::Receiver<Arc<MeshState>> {
         self.applied.subscribe()
     }

@@ -79,11 +79,11 @@ pub(crate) enum RpcRequest {
 /// A member's status in a roll call.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RollReply {
-    /// Its log accepts writes and has not been rolled back.
+    /// Whether its log accepts writes and has not been rolled back.
     pub is_sound: bool,
     pub may_vote: bool,
     pub is_stopping: bool,
-    /// Its term, if it leads.
+    /// Its term, if it is the leader.
     pub led_term: Option<u64>,
     /// Seconds for which it has seen the caller offline.
     pub missed_s: u32,
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn the_encoding_of_a_proposal_is_pinned() {
-        // Pinned: a change of these bytes is a new version.
+        // Changing these bytes requires a new protocol version.
         let request = RpcRequest::Propose { command: Command::Leave { node: NodeId(3) }, wait_ms: 7 };
         let mut bytes = b"\x10\x83\x50".to_vec();
         bytes.extend([1; 16]);

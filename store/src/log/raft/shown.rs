@@ -1,4 +1,5 @@
-//! The state that a node acts on: the replicated one, or a local fork of it. The log itself never reads a fork.
+//! The state that a node acts on: normally the replicated state, or a local fork of it while one is set. The log itself
+//! never reads a fork.
 
 use super::published::{Published, View};
 use crate::ids::ModelId;
@@ -9,7 +10,7 @@ use tokio::sync::watch;
 
 pub(crate) struct Shown {
     published: Published,
-    /// The replicated state, while a fork hides it.
+    /// The latest replicated state, held back while a fork is published.
     hidden: Mutex<Option<MeshState>>,
 }
 
@@ -18,7 +19,7 @@ impl Shown {
         self.published.subscribe().part(model)
     }
 
-    /// Publishes `fork`, or the replicated state again.
+    /// Publishes `fork`. `None` switches back to the replicated state.
     pub fn set(&self, fork: Option<MeshState>) {
         let mut hidden = lock(&self.hidden);
         if fork.is_some() {

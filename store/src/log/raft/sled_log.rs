@@ -35,14 +35,16 @@ const COMMITTED: &[u8] = b"Mc";
 const PURGED: &[u8] = b"Mp";
 const IDENTITY: &[u8] = b"Mi";
 const OTHERS: &[u8] = b"Mo";
-/// The digests shared with other members. The old key `Mh` held those of entry format 1, which are not comparable.
+/// The key of the digests shared with other members. The obsolete key `Mh` holds digests of entry format 1, which
+/// cannot be compared with current ones.
 const SHARED: &[u8] = b"Mg";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
 const INITIAL_MEMBERS: &[u8] = b"Mw";
-/// The other members' offline times.
+/// The key of the other members' offline times.
 pub(in crate::log) const ABSENCES: &[u8] = b"Ma";
-/// Enough for the largest mesh, at a little over 2 KiB per member.
+/// Maximum size of a record that is keyed by member. It suffices for the largest mesh, at a little over 2 KiB per
+/// member.
 const OTHERS_BYTES_MAX: usize = 4 << 20;
 
 /// The member, and its mesh, that a folder belongs to.
@@ -141,7 +143,8 @@ impl SledLog {
         self.meta(LOST)
     }
 
-    /// Durably marks the log as invalid, because the member that detected this may be down at the next start.
+    /// Durably marks the log as invalid. The verdict must be stored, because the member that revealed the problem may
+    /// be down at the next start.
     pub async fn save_lost(&self, standing: Standing) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(LOST, &cbor::to_vec(&standing)?);

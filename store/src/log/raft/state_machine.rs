@@ -7,9 +7,9 @@
 //! Invariants: the published state is exactly the state after `applied`. A snapshot's record and bytes become durable
 //! atomically.
 //!
-//! The digest covers each entry's id and stored bytes, and nothing that this build encodes. It is zero until the first
-//! entry of format 2, which a leader writes when it is elected: earlier releases computed no digest, or one that cannot
-//! be reproduced without their encoder.
+//! The log's digest covers each entry's id and stored bytes, so it does not depend on this build's encoder. It is zero
+//! until the first entry of format 2 or later, which a leader writes when it is elected. Releases that wrote format 1
+//! computed either no digest or one that cannot be reproduced without their encoder.
 
 use super::inline_details;
 use super::published::Published;
@@ -98,7 +98,8 @@ fn load(disk: &Disk) -> Result<Option<(SnapshotRecord, Vec<u8>)>, StoreError> {
     Ok(Some((record, bytes)))
 }
 
-/// Durably replaces the stored snapshot, unless that is newer. `saving` serializes building and installing.
+/// Durably replaces the stored snapshot, unless the stored one is newer. `saving` serializes snapshot builds and
+/// installs.
 async fn save(disk: &Disk, saving: &Mutex<()>, meta: &SnapshotMeta, bytes: &[u8]) -> Result<(), StoreError> {
     let _alone = saving.lock().await;
     let old = load(disk)?.map(|(record, _)| record);
@@ -140,7 +141,7 @@ pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(Mes
     #[derive(Deserialize)]
     struct Stored(u32, StoredState, History, #[serde(default)] StoredExtensions);
 
-    // CBOR encodes the header of a short array, and a small number, in one byte each.
+    // The format is the second byte: CBOR encodes a short array's header in one byte, and a small number in another.
     if bytes.get(1) == Some(&(SNAPSHOT_FORMAT as u8)) {
         return cbor::from_slice::<(u32, _, _)>(bytes, SNAPSHOT_BYTES_MAX).map(|(_, state, history)| (state, history));
     }
@@ -156,8 +157,8 @@ pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(Mes
     Ok((upgrade(state, extensions), history))
 }
 
-/// Format 1 holds the state, with or without a history. Every entry up to `index` gets the zero digest, as on a member
-/// that replays them.
+/// Decodes a snapshot of format 1, which holds the state and optionally a history. Every entry up to `index` gets the
+/// zero digest, as it would on a member that replays those entries.
 fn format_1_contents(bytes: &[u8], index: u64) -> Option<(MeshState, History)> {
     let with_history = cbor::from_slice::<(StoredState, History)>(bytes, SNAPSHOT_BYTES_MAX).map(|(state, _)| state);
     let mut state = with_history.or_else(|_| cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX)).ok()?;
@@ -278,7 +279,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
-            // Equal logs give equal bytes, so the last log id identifies the snapshot.
+            // The same log always yields the same snapshot bytes, so the last log id identifies the snapshot.
             snapshot_id: applied,
         };
         let build = async {

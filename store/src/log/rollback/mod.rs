@@ -1,5 +1,5 @@
-//! Detects that this node's log was rolled back, for example by restoring a backup, which only other members can
-//! notice.
+//! Detects that this node's log was rolled back, for example by restoring a backup. Detection relies on the other
+//! members' records, because a rolled-back log looks consistent by itself.
 //!
 //! | module | job |
 //! |---|---|

@@ -27,7 +27,8 @@ pub(in crate::log) struct PeerRecords {
 pub(crate) struct StoredRecords {
     /// Each member's highest reported durable term and index.
     pub durable: BTreeMap<NodeId, Durable>,
-    /// The last digests that each member shares with this node. They validate its log after an absence of any length.
+    /// The last digests that each member's log has in common with this node's. They are used to validate that member's
+    /// log after an absence of any length.
     pub shared: BTreeMap<NodeId, History>,
 }
 
@@ -80,8 +81,8 @@ impl PeerRecords {
         self.known.durable.get(&node).copied().unwrap_or_default()
     }
 
-    /// Declares this node diverged if a majority of any voter set disagrees with it. A sole voter does not count as a
-    /// majority: it committed every entry, so a mismatch means that the voter was rolled back.
+    /// Returns [`Standing::Parted`] if this node's log has diverged from a majority of any voter set. A sole voter does
+    /// not count as a majority: it committed every entry, so a mismatch means that the voter itself was rolled back.
     pub fn standing(&self, voters: &[BTreeSet<NodeId>]) -> Option<Standing> {
         let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.diverged.contains_key(node)).count();
         let is_outvoted = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));

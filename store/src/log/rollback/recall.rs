@@ -20,9 +20,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Time that starting voters wait for an absent one. After a full restart, the mesh accepts no writes until then.
+/// Time that starting voters wait for an absent voter. If all nodes restart and one voter stays down, the mesh accepts
+/// no writes for this long.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
-/// Delay between query rounds before this node may vote, and afterwards.
+/// Delay between query rounds while this node's log is unconfirmed. Later rounds use [`SLOW_RETRY_DELAY`].
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -124,7 +125,8 @@ impl RollbackDetector {
         self.compare(local, is_new_conflict.then_some((leader, index)));
     }
 
-    /// Handles a member's check, before it installs a snapshot, that its applied entries are in this node's log.
+    /// Checks whether this node's log contains the entries that a member has applied. The member asks before it
+    /// installs this node's snapshot.
     pub fn compared(&self, local: &LocalMember, from: &Peer, theirs: Applied) -> Comparison {
         let node = local.state.borrow().node_of(from);
         // Release the history lock before locking `others`.
@@ -322,7 +324,7 @@ async fn ask(local: &LocalMember, nodes: BTreeMap<NodeId, Peer>, limit: Duration
 }
 
 /// Waits until this node, having left or been readmitted, is no longer a voter. Stopping earlier could cost the mesh
-/// its quorum. It polls the others, because the log may no longer be replicated to it.
+/// its quorum. The other members are polled, because the log may no longer be replicated to this node.
 pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
     let (node, started) = (local.identity.node, runtime::now());
     loop {
@@ -338,7 +340,8 @@ pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
                 _ => false,
             }
         });
-        // One confirmation is enough. Another former member may be waiting too, with equally stale state.
+        // One confirmation is enough. Do not wait for all: another former member may be polling too, with equally stale
+        // state.
         if asked.collect::<FuturesUnordered<_>>().any(std::future::ready).await {
             return;
         }

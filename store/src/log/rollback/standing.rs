@@ -4,8 +4,8 @@
 //! then voted, the mesh could lose committed entries. Only other members can detect this, so each records the
 //! [`Progress`] that the others gossip, and a starting node queries them before it votes.
 //!
-//! Invariants: a node votes only after a majority of the voters has replied and none has recorded more progress than
-//! its log has. Applied entries are never replaced.
+//! Invariants: a node votes only after a majority of the voters has replied, and only if no reply shows more progress
+//! than the node's log contains. Applied entries are never replaced.
 
 use crate::ids::{NodeId, Peer};
 use crate::log::voting::voters::majority;
@@ -70,7 +70,7 @@ pub enum Standing {
     },
     /// The log is too old for the others to check it against their digests.
     Outdated {
-        /// The index of its last entry.
+        /// The index of its last applied entry.
         index: u64,
     },
 }
@@ -90,8 +90,8 @@ impl Standing {
 /// A node's view of the voter configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Electors {
-    /// The first log index at which the configuration could differ. For an uncommitted configuration, that is its own
-    /// entry.
+    /// Orders views by recency: the index after the last applied entry, or the index of the configuration's own entry
+    /// if that is higher.
     pub index: u64,
     /// The voters: two sets during joint consensus.
     pub voters: Vec<BTreeSet<NodeId>>,
@@ -131,7 +131,7 @@ pub(in crate::log) struct RollbackQuery {
     initial_members: BTreeMap<NodeId, Peer>,
     /// Whether every running member has had time to reply.
     asked: bool,
-    /// Whether members that are still starting have had time too.
+    /// Whether the grace period for members that are still starting has ended.
     waited: bool,
     /// The members that replied, and whether each may vote.
     answered: BTreeMap<NodeId, bool>,
@@ -153,7 +153,7 @@ impl RollbackQuery {
         self.answered.insert(from, may_vote);
         self.term = self.term.max(remembered.term);
         self.learn(electors);
-        // Ids only grow.
+        // Node ids increase, so a higher id means that this node was readmitted.
         let replaced = known_as.filter(|by| *by > node).map(|by| Standing::Replaced { by });
         let went_back = remembered.is_beyond(found).then_some(Standing::WentBack { remembered, found });
         self.lost = replaced.or(self.lost).or(went_back);
@@ -398,7 +398,7 @@ pub(super) mod tests {
 
     #[test]
     fn an_uncommitted_voter_change_does_not_block_confirmation() {
-        // Entry 7 names nodes that are gone, and the others committed a different entry 7.
+        // This node's uncommitted entry 7 names voters that are gone, and the others committed a different entry 7.
         let mut left = query(&[&[1, 8, 9]]);
         let memory = Memory { may_vote: true, electors: electors(8, &[&[1, 2, 3]]), ..Memory::default() };
         left.answer(NodeId(2), NodeId(1), FOUND, memory);

@@ -13,7 +13,7 @@ async fn corruption_never_silently_loses_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let mut known = live(Disk::open(&path, None).unwrap(), 40, &mut rng, |_| ()).await;
-    // sled writes a snapshot of its own when it opens; entries come after it.
+    // Reopen the database, so that sled writes its own snapshot, and append more entries after that snapshot.
     let mut log = SledLog::open(Disk::open(&path, None).unwrap()).await.unwrap();
     let next = known.entries.last().unwrap().log_id.index + 1;
     for index in next..next + 10 {

@@ -62,12 +62,12 @@ fn tear(synced: &Files, later: &Files, rng: &mut StdRng) -> Files {
     for (name, new) in later {
         let old = old(name).unwrap_or_default();
         if name == Path::new("durable") {
-            // The later mark may record an intermediate fdatasync, which this cut pretends did not happen.
+            // Keep the old durability mark. The later one may record an fdatasync that this simulated cut precedes.
             torn.push((name.clone(), old.to_vec()));
             continue;
         }
         let mut bytes = old.to_vec();
-        // The file's length is metadata of its own: it may be ahead of the content.
+        // The file's length is persisted separately, so it may have grown without the content.
         if new.len() > bytes.len() && rng.random_bool(0.5) {
             bytes.resize(new.len(), 0);
         }
@@ -118,8 +118,8 @@ pub(super) async fn check(files: &Files, known: &Known, what: &str) {
     }
 }
 
-/// Writes to a store for a while: votes, appends of all sizes, truncation, snapshots and purges.
-/// Calls `between` with what is acknowledged before each step.
+/// Runs `steps` writes against a store: votes, appends of all sizes, truncations, snapshots and purges. Before each
+/// step, calls `between` with the writes acknowledged so far.
 pub(super) async fn live(disk: Disk, steps: u64, rng: &mut StdRng, mut between: impl FnMut(&Known)) -> Known {
     let mut log = SledLog::open(disk.clone()).await.unwrap();
     let (mut machine, _) = StateMachine::open(disk, Default::default(), 100).unwrap();

@@ -128,8 +128,8 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
     Entry::new(LogId::new(CommittedLeaderId::new(1, node), index), payload, author)
 }
 
-/// A hash of every entry's outcome and of the views after it, which include the log's digest. All refusals count as
-/// one.
+/// A hash of every entry's outcome and of the views after it, which include the log's digest. Refusals are hashed
+/// without their reason.
 fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replicated)) -> String {
     let (mut dice, mut view, mut hasher) = (Dice::new(seed), Replicated::default(), blake3::Hasher::new());
     for index in 0..ENTRIES {
@@ -145,8 +145,8 @@ fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replic
     ids::hex(&hasher.finalize().as_bytes()[..6])
 }
 
-/// Recorded with the transition function of 8d6fda7, changed only to lift a freeze when the placement passes to another
-/// model.
+/// Fingerprints recorded with the transition function of release 8d6fda7, patched in one respect: a precision freeze is
+/// lifted when the placement switches to another model.
 const RECORDED: [&str; 12] = [
     "e31e0fd71eee",
     "b405a1296590",

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 /// Half-life of an absence, in this node's uptime, so that a new usage pattern shows within days.
 const HALF_LIFE: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Gossip takes about this long to rediscover a member, so a smaller difference is noise.
+/// Differences in offline time below this many seconds are ignored, because gossip takes about this long to rediscover
+/// a member.
 const MARGIN_S: u64 = 10;
 
-/// Maximum absence that a new member starts with, to favour older members. It is longer than a few reboots and shorter
-/// than a night.
+/// Maximum offline time that a new member is charged when it joins, so that older members are preferred as voters. It
+/// is longer than a few reboots and shorter than a night.
 const HEAD_START_MAX_S: f64 = 3600.0;
 
 /// The decayed offline time of each other member.
@@ -38,7 +39,7 @@ impl Absences {
         is_new
     }
 
-    /// This node has run for `elapsed` while the members in `down` were off.
+    /// Records that this node has run for `elapsed` while the members in `down` were offline.
     pub fn advance(&mut self, down: &BTreeSet<NodeId>, elapsed: Duration) {
         self.head_start_s = HEAD_START_MAX_S.min(self.head_start_s + elapsed.as_secs_f64());
         let kept = 0.5_f64.powf(elapsed.div_duration_f64(HALF_LIFE));
@@ -66,7 +67,8 @@ mod tests {
     use super::*;
     use std::ops::Range;
 
-    /// Runs two machines for some days, each during its hours. Returns whether each would pass its vote to the other.
+    /// Simulates two machines for `days` days, each online during its range of `hours`. Returns whether each would pass
+    /// its vote to the other.
     fn passes(seen: &mut [Absences; 2], days: u32, hours: [Range<u32>; 2]) -> [bool; 2] {
         let other = |own: usize| NodeId(1 - own as u64);
         for hour in (0..days * 24).map(|hour| hour % 24) {

@@ -1,6 +1,6 @@
-//! Tracks the members' availability and answers roll calls.
+//! Tracks the members' availability and answers roll calls (liveness probes).
 //!
-//! Drives [`Absences`] and keeps them on disk. They only guide the choice of voters, so losing them is harmless.
+//! Updates [`Absences`] and stores them on disk. They only guide the choice of voters, so losing them is harmless.
 
 use super::absences::Absences;
 use crate::cbor;
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 /// Maximum time counted in one step. A longer step means that this process was suspended.
 const STEP: Duration = Duration::from_secs(10);
-/// A crash loses at most this much of an ongoing absence.
+/// Interval between saves while a member is offline. A crash loses at most this much of the recorded offline time.
 const SAVE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(in crate::log) struct Attendance {

@@ -1,7 +1,7 @@
-//! The leader's changes to the consensus group. [`super::voters`] decides them.
+//! Carries out the leader's Raft membership changes, which [`super::voters`] decides on.
 //!
-//! Invariant: a roll call and the change based on it happen under one lock, which also guards the release of a stopping
-//! node. A node that was allowed to stop is therefore never made a voter.
+//! Invariant: a roll call and the change based on it happen under one lock, and the same lock is held while a stopping
+//! node is given permission to stop. Such a node is therefore never made a voter.
 
 use super::voters::{Change, Group, Presence, majority};
 use crate::ids::NodeId;
@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a reply to a roll call.
 pub(super) const ROLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which a sole voter compares absences with the others. It must poll, because a node may not notice that
-/// it slept.
+/// Interval at which a sole voter compares offline times with the other members. It must poll, because a node may not
+/// notice that it was suspended.
 const COMPARE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The leader's state between changes.
@@ -38,7 +38,7 @@ pub(in crate::log) async fn reconcile(local: &LocalMember, mut presence: Presenc
     presence.up.insert(own);
     presence.steady.insert(own);
     let mut changes = local.changes.lock().await;
-    // At most one change of each kind (add, set voters, remove), after which `presence` may be stale.
+    // Make at most three changes (add learners, set voters, remove nodes), since `presence` may be stale after that.
     for _ in 0..3 {
         let members: BTreeSet<NodeId> = local.state.borrow().members.keys().copied().collect();
         if *local.leader.borrow() != Some(own) || members.is_empty() {
@@ -87,8 +87,8 @@ pub(super) fn lasting_members(local: &LocalMember) -> BTreeSet<NodeId> {
     lasting.map(|(node, _)| *node).collect()
 }
 
-/// Finds a silent or stopping node in `target` that would be promoted or is needed for its majority. A change depends
-/// on the new voters from its first entry.
+/// Finds an unresponsive or stopping node in `target` that would be promoted, or that is needed for a majority of
+/// `target`. A membership change needs a majority of the new voters from its first entry on.
 async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<NodeId> {
     let voting = local.voters.borrow().clone();
     let mut roll = roll_call(local, target, ROLL_TIMEOUT).await;

@@ -4,11 +4,14 @@
 //! would. A node that returns from a partition or a pause therefore does not raise the term (Ongaro, "Consensus:
 //! Bridging Theory and Practice", section 9.6). A report that the leader's process has exited shortens the timeout.
 //!
-//! An election takes two round trips and four fsyncs. Both durations are measured during the election, and a
-//! participant neither starts nor supports another one until the total has passed. On a LAN this is a few milliseconds.
+//! An election takes two round trips and four fsyncs. A participant measures the round-trip time and the fsync time
+//! during the election, and neither starts nor supports another election until that total has passed. On a LAN this is
+//! a few milliseconds.
 //!
-//! Invariants: an election needs pre-votes from a majority of each voter set. A node grants no pre-vote while it leads,
-//! has recently heard from a leader or is within the leader's lease, nor to a candidate whose log is behind its own.
+//! Invariants: an election needs pre-votes from a majority of each voter set. A node grants no pre-vote while it is the
+//! leader, has recently heard from a leader or is within the leader's lease. It also refuses a candidate whose log is
+//! behind its own.
+//!
 //! Time and randomness are arguments, and the driver does all I/O.
 
 use crate::ids::NodeId;
@@ -18,8 +21,8 @@ use std::time::{Duration, Instant};
 
 use super::voters::majority;
 
-/// Maximum jitter before a pre-vote once the leader is suspected and the lease has expired, so that one voter goes
-/// first.
+/// Maximum jitter before a pre-vote once the leader is suspected and the lease has expired, so that the voters do not
+/// all start at once.
 const SUSPECTED_WITHIN: Duration = Duration::from_millis(100);
 /// Delay before repeating that pre-vote, since the others may not suspect the leader yet.
 const SUSPECTED_AGAIN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(100);
@@ -151,7 +154,7 @@ impl Election {
                 Vec::new()
             }
             Input::Voted(fsync) => {
-                // Standing now would depose the candidate that is about to win.
+                // Starting an election now would depose the candidate that is about to win.
                 self.granted = None;
                 self.await_outcome(fsync, now, rng);
                 Vec::new()
@@ -177,8 +180,8 @@ impl Election {
         }
     }
 
-    /// Gives the running election time to finish, with one fsync to spare. The wait is capped because a stalled process
-    /// inflates the measurements.
+    /// Postpones the next election until the running one has had time to finish: two round trips and four fsyncs, plus
+    /// one fsync as a margin. The wait is capped because a stalled process inflates the measurements.
     fn await_outcome(&mut self, fsync: Duration, now: Instant, rng: &mut impl Rng) {
         let until = now + (2 * self.round_trip + 5 * fsync).min(2 * self.times.wait.end);
         self.electing_until = self.electing_until.max(Some(until));

@@ -106,12 +106,13 @@ fn electorate(local: &LocalMember) -> Electorate {
     }
 }
 
-/// The log position by which this node judges a candidate whose log ends at `last`.
+/// The log position to use for a candidate whose log ends at `last`, when deciding on a vote.
 ///
-/// A change of voters is a joint entry and a final one. A demoted node that has the final entry cannot stand, yet a
-/// candidate that lacks it still needs this node's vote. So such a candidate counts as up to date if its log is a
-/// prefix of this node's and has the joint entry. That is safe: it also needs a majority of the new voters, and no
-/// later entry was committed without one.
+/// A change of voters consists of a joint entry and a final entry. A demoted node that has the final entry cannot
+/// become a candidate, yet a candidate that lacks that entry still needs the demoted node's vote. A demoted node
+/// therefore treats a candidate as up to date if the candidate's log is a prefix of its own and contains the joint
+/// entry. This is safe because the candidate also needs a majority of the new voters, and no later entry was committed
+/// without such a majority.
 pub(in crate::log) async fn credited(local: &LocalMember, last: Option<LogId>) -> Option<LogId> {
     let (node, own) = (local.identity.node, local.last_log_id().flatten());
     let is_here = |last: LogId| {
@@ -151,7 +152,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
                     let _ = local.raft.trigger().elect().await;
                     let (raft, started) = (local.raft.clone(), runtime::now());
                     let saved = async move {
-                        // openraft handles this request once the vote is on disk.
+                        // openraft handles this no-op only after the vote is on disk, so the wait measures the fsync.
                         let _ = raft.with_raft_state(|_| ()).await;
                         Input::Stood(runtime::now() - started)
                     };
@@ -177,8 +178,8 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
 
 /// Jumps a random number of terms ahead, by voting for [`NOBODY`].
 ///
-/// A sole voter that was rolled back may have led in terms that it has forgotten. Reusing one would give different
-/// entries the same log id, and hide the divergence.
+/// A sole voter that was rolled back may have been the leader in terms that it has forgotten. Reusing such a term would
+/// give different entries the same log id, and hide the divergence.
 async fn skip_terms(local: &LocalMember) {
     let term = local.raft.metrics().borrow().current_term;
     let term = term + runtime::rng().random_range(1..TERMS_SKIPPED_MAX);

@@ -1,7 +1,8 @@
 //! Hands over this node's vote before a clean shutdown that would otherwise break the quorum.
 //!
-//! The stopping node asks the leader to release it, and keeps voting until then. A non-voter asks too, because it may
-//! be about to be promoted. Only ordinary membership changes are used, so safety does not depend on anything here.
+//! The stopping node asks the leader for permission to stop, and keeps voting until it is granted. A non-voter asks
+//! too, because it may be about to be promoted. Only ordinary membership changes are used, so Raft's safety does not
+//! depend on this module.
 
 use super::attendance;
 use super::changes::{self, ROLL_TIMEOUT, lasting_members};
@@ -42,7 +43,8 @@ async fn may_stop(local: &LocalMember) -> bool {
         return release(local).await;
     }
     let (handover, roll) = assess(local).await;
-    // A leader that has just woken up may not know of its successor.
+    // Ask the leader with the highest term: a leader that has just resumed from suspension may not know that it was
+    // replaced.
     match roll.iter().filter_map(|(node, reply)| Some((reply.led_term?, *node))).max() {
         None => handover == Handover::Skip,
         Some((_, leader)) if leader == local.identity.node => false,
@@ -67,7 +69,8 @@ pub(in crate::log) async fn release(local: &LocalMember) -> bool {
     }
 }
 
-/// Asks the voters and the leader whether they will keep running. Asks the other members only if those are not enough.
+/// Probes the voters and the leader to learn whether they will keep running. The other members are probed only if the
+/// quorum is at risk.
 async fn assess(local: &LocalMember) -> (Handover, Roll) {
     let mut first = local.voters.borrow().clone();
     first.extend(*local.leader.borrow());
@@ -81,7 +84,7 @@ async fn assess(local: &LocalMember) -> (Handover, Roll) {
     (handover, roll)
 }
 
-/// A roll call that gives little time to members that are known to be down.
+/// A roll call that uses a shorter timeout for members that are known to be down.
 async fn ask(local: &LocalMember, nodes: &BTreeSet<NodeId>) -> Roll {
     let down = nodes & &*local.attendance.down.borrow();
     let mut roll = roll_call(local, &down, local.timing.heartbeat()).await;
@@ -96,7 +99,8 @@ fn turnout(local: &LocalMember, roll: &Roll) -> Turnout {
         roll.iter().filter(|(_, reply)| holds(reply)).map(|(node, _)| *node).collect()
     };
     let mut ready = &those(|reply| reply.may_vote) & &Group::of(&metrics).caught_up;
-    // An awaited member may be readmitted under the same id with an empty log.
+    // Exclude members that have not authored an entry yet (`awaited`): they may rejoin under the same id with an empty
+    // log.
     ready.retain(|node| state.members.get(node).is_some_and(|member| !member.awaited));
     Turnout {
         electorates: metrics.membership_config.membership().get_joint_config().clone(),

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | [`voters`] | chooses the voters (pure) |
 //! | [`changes`], [`handover`] | membership changes by the leader, and before a shutdown |
-//! | [`absences`], [`attendance`] | each member's availability (pure), and its driver |
-//! | [`election`], [`elections`] | the pre-vote (pure), and its driver |
+//! | [`absences`], [`attendance`] | each member's offline time (pure), and the task that records it |
+//! | [`election`], [`elections`] | the pre-vote state machine (pure), and the task that drives it |
 
 pub mod absences;
 pub mod attendance;

@@ -1,8 +1,9 @@
 //! Chooses the voters and the leader's next membership change. Pure.
 //!
-//! Every member replicates the log, and an odd number vote: one of two members, three of three or four, and five of
-//! five or more. A voter is replaced only if it is lost and a live member can take over. If two of five are lost and
-//! cannot be replaced, the set shrinks to the other three, which tolerates one more failure.
+//! Every member replicates the log, and an odd number of them vote: one voter for up to two members, three voters for
+//! three or four members, and five voters for more. A voter is replaced only if it is *lost* (down for a long time) and
+//! a live member can take over. If two of five voters are lost and cannot be replaced, the set shrinks to the other
+//! three, which tolerates one more failure.
 //!
 //! Invariants: a member is promoted only if it has caught up and, except in a [`Handover`], has been up for a while. A
 //! change starts only if a majority of the new voters is up.
@@ -20,9 +21,9 @@ const LAG_MAX: u64 = 20;
 /// The members' liveness, as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
-    /// Members that answer now.
+    /// Members that currently respond.
     pub up: BTreeSet<NodeId>,
-    /// Of these, the members that have answered for a while. Only they may be given a vote.
+    /// The members in `up` that have been responding for a while. Only they may be promoted to voters.
     pub steady: BTreeSet<NodeId>,
     /// Members that have been down for so long that others may take over their votes.
     pub lost: BTreeSet<NodeId>,
@@ -68,13 +69,13 @@ pub(crate) enum Change {
 /// The leader's view of the Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
-    /// Everyone the log is replicated to.
+    /// All nodes that the log is replicated to.
     pub nodes: BTreeSet<NodeId>,
     /// The voters, from both halves of a joint configuration.
     pub voters: BTreeSet<NodeId>,
     /// Whether a joint configuration is in effect.
     pub joint: bool,
-    /// Learners that have (nearly) the whole log.
+    /// Nodes whose logs are within [`LAG_MAX`] entries of the leader's.
     pub caught_up: BTreeSet<NodeId>,
 }
 
@@ -130,11 +131,11 @@ impl Group {
 pub(crate) struct Turnout {
     /// The voters: two sets during a change.
     pub electorates: Vec<BTreeSet<NodeId>>,
-    /// Whether the entry that names them is committed.
+    /// Whether the membership entry that defines `electorates` is committed.
     pub is_committed: bool,
     /// The members that respond and have a working log.
     pub present: BTreeSet<NodeId>,
-    /// Those of them that are neither stopping nor leaving.
+    /// The members in `present` that are neither stopping nor leaving.
     pub staying: BTreeSet<NodeId>,
     /// The members that could be given a vote now.
     pub ready: BTreeSet<NodeId>,
@@ -143,11 +144,11 @@ pub(crate) struct Turnout {
 /// The step required before members shut down.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Handover {
-    /// No handover: the quorum is safe or already lost, or no member stays.
+    /// No handover is needed or possible: the quorum is safe or already lost, or every member is stopping.
     Skip,
-    /// A change has to commit, or a successor to catch up.
+    /// Wait until a membership change commits or a successor catches up.
     Wait,
-    /// These become the voters.
+    /// Make these members the voters.
     To(BTreeSet<NodeId>),
 }
 
@@ -156,7 +157,7 @@ impl Turnout {
         self.electorates.iter().all(|voters| voters.intersection(nodes).count() >= majority(voters.len()))
     }
 
-    /// Whether there is a quorum that may depend on the stopping members.
+    /// Whether a quorum exists now that may be lost when the stopping members exit.
     pub fn is_at_stake(&self) -> bool {
         self.is_quorum(&self.present) && !(self.is_committed && self.is_quorum(&self.staying))
     }

@@ -11,10 +11,11 @@ use crate::state::mesh::{MeshState, ModelRecord};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// Limit on all ladders within a 64 MiB snapshot: the hashes of about 700 GB of weights.
+/// Maximum total size of all ladders in a 64 MiB snapshot. It suffices for the hashes of about 700 GB of weights.
 const LADDERS_BYTES_MAX: usize = 24 << 20;
 
-/// Sets the rungs. If the files differ, the slots change meaning, so the model is reloaded.
+/// Sets a model's ladder. If the files differ from the previous ladder's, the precision slots change meaning, so the
+/// model is reloaded.
 pub(super) fn set(state: &mut MeshState, id: ModelId, ladder: &Ladder) -> Step<()> {
     ladder.check().map_err(UpdateRefusal::Ladder)?;
     let record = Arc::make_mut(state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?);
@@ -75,7 +76,8 @@ fn registered_bytes(state: &MeshState) -> usize {
     state.models.values().filter_map(|record| record.details.ladder.as_deref()).map(Ladder::encoded_bytes).sum()
 }
 
-/// Keeps the ladders of the most recently removed models, within the space that the registered models' ladders leave.
+/// Drops the ladders of removed models, oldest removal first, until the rest fit within [`LADDERS_BYTES_MAX`] together
+/// with the ladders of registered models.
 pub(super) fn trim_removed(state: &mut MeshState) {
     let mut bytes = registered_bytes(state);
     let mut removals: Vec<_> = state.removed.values_mut().collect();

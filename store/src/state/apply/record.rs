@@ -47,8 +47,8 @@ pub(super) fn step(
         }
         ModelChange::NotReady(node, experts) => experts.iter().for_each(|expert| mark(record, *expert, node, None)),
         ModelChange::Precisions(bounds, preference) => {
-            // Changed settings lift the freeze. Nodes normally refuse to propose them while frozen, but a node whose
-            // log is behind may not know of the freeze.
+            // Changing the settings lifts the freeze. Nodes normally refuse to propose a change while precisions are
+            // frozen, but a node whose log is behind may not know of the freeze.
             let old = &mut record.precision;
             let frozen = old.frozen.take().filter(|_| (old.bounds, old.preference) == (bounds, preference));
             *old = PrecisionSettings { bounds, preference, preferred: BTreeMap::new(), frozen };
@@ -165,8 +165,8 @@ fn add_moves(kept: &mut VecDeque<Move>, move_totals: &mut BTreeMap<Cause, u64>, 
     at_most("moves of one update", moves.len(), MEMBERS_MAX)?;
     let recipients = moves.iter().map(|moved| moved.handed.len()).max().unwrap_or(0);
     at_most("recipients of a move", recipients, MEMBERS_MAX)?;
-    // A repeated batch is recognized by its last move, which is the last to be dropped. If that move is gone too, the
-    // batch is recognized by being older than every move that is kept.
+    // Detect a retried batch by its last move, since moves are evicted oldest first. If that move has been evicted too,
+    // the batch is older than every move that is kept.
     let oldest = kept.front().filter(|_| kept.len() == MOVES_KEPT);
     let is_recorded = |last: &Move| kept.contains(last) || oldest.is_some_and(|oldest| last.epoch < oldest.epoch);
     if moves.last().is_some_and(is_recorded) {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// Maximum number of aliases across all models.
 pub(super) const ALIASES_MAX: usize = 256;
-/// Enough for the longest path plus a name.
+/// Maximum length of a model's source location, enough for the longest file system path plus a name.
 const PLACE_BYTES_MAX: usize = 8192;
 /// Maximum number of wire precisions with a measured KL divergence.
 const WIRE_PRECISIONS_MAX: usize = 16;
@@ -115,7 +115,7 @@ fn calibrate(record: &mut ModelRecord, id: ModelId, (model, details): &(Model, M
     let details = ModelDetails { wire_kl, gate_energy, ..ModelDetails::default() };
     check(&model, &details)?;
     register_again(record, id, &model, &details)?;
-    // The old counts were blended with a uniform popularity, and without gate weights.
+    // Drop the old routing counts. They were blended with a uniform popularity and computed without gate weights.
     (record.routing, record.routing_checkpoint) = (None, None);
     Ok(())
 }
@@ -133,7 +133,8 @@ fn register_again(record: &mut ModelRecord, id: ModelId, model: &Model, details:
         known.popularity.clone_from(&model.popularity);
         known.popularity_text.clone_from(&model.popularity_text);
         known.sensitivity.clone_from(&model.sensitivity);
-        // Counts of a model without popularity were stored without a check of their shape.
+        // If the model had no popularity, its routing counts were stored without a shape check. Drop them if they do
+        // not match.
         for counts in [&mut record.routing, &mut record.routing_checkpoint] {
             counts.take_if(|counts| !same_shape(counts, &model.popularity));
         }

@@ -1,4 +1,4 @@
-//! The step that lets a new version of a model take the place of the registered one.
+//! The step that replaces a registered model with a new version of it.
 
 use super::deployment::drop_reports;
 use super::registration::same_shape;
@@ -10,7 +10,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 /// Copies the user's settings from `old_id` to `new` and marks the old model for removal. The old model keeps its
-/// adapters until then, for its running requests.
+/// adapters until it is removed, because its running requests may use them.
 pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new: &mut ModelRecord) {
     let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
     Arc::make_mut(&mut old.registration).name = format!("replaced-{}", &old_id.to_string()[..12]);
@@ -28,7 +28,7 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
         if same_shape(&old.registration.popularity, &new.registration.popularity)
             && (old.details.attached.is_none() || new.details.attached.is_some())
         {
-            // Planning starts from the old layout, so nodes tend to get the blobs that they have.
+            // Start planning from the old layout, so that nodes tend to be assigned blobs that they already have.
             new.precision.clone_from(&old.precision);
             new.routing.clone_from(&old.routing);
             new.placement = old.placement.clone().map(|placement| Placement { model: id, ..placement });

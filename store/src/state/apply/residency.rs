@@ -163,8 +163,9 @@ pub(super) fn freed(state: &mut MeshState, model: ModelId, node: NodeId, number:
     }
 }
 
-/// Drops the removals that every member has carried out, and those of models that are registered again. After a
-/// recovery, completed removals are kept, because members of the former mesh may still return with the model on disk.
+/// Drops the removal records that every member has carried out, and those of models that are registered again. While
+/// members of a former mesh are still expected to rejoin, completed removals are kept, because those members may return
+/// with the model on disk.
 pub(super) fn close_removals(state: &mut MeshState) {
     let is_anyone_expected = state.former.iter().any(|former| !former.members.is_empty());
     state.removed.retain(|id, removed| {

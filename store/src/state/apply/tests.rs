@@ -391,7 +391,7 @@ fn oversized_parts_are_refused() {
     }
     assert_eq!(state.invites.len(), INVITES_MAX);
     let earliest = state.invites.values().map(|i| i.expires_at_ms).min();
-    // The fixture's invite, which expires at 1000, takes one more slot.
+    // The fixture's own invite, which expires at 1000 ms, occupies one of the slots.
     assert_eq!(earliest, Some(2_001 - INVITES_MAX as u64));
 }
 

@@ -83,7 +83,7 @@ pub struct Stage {
     pub layers: Range<u16>,
     /// The precision of their trunk.
     pub trunk: Precision,
-    /// The KV pool that the plan leaves room for; 0 if that is the node's own minimum.
+    /// The KV pool size, in tokens, that the plan reserves memory for; 0 means the node's own minimum.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub reserved_tokens: u32,
 }
@@ -185,7 +185,7 @@ pub struct Deployment {
     pub revisions: u64,
     /// The versions of each adapter by name, the current one last.
     pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
-    /// The bytes of memory that each member offered when the deployed plan was made.
+    /// The bytes of memory that each member offered to the planner when the deployed plan was made.
     pub considered: BTreeMap<NodeId, u64>,
     /// The context length, in tokens, that plans reserve memory for before they raise precision or add replicas; 0 if
     /// unset.
@@ -208,8 +208,9 @@ impl Deployment {
         stages_of(&self.stages, node)
     }
 
-    /// Drops the reports and offers of former members, and a pending layout that needs one. Their stages stay until the
-    /// leader replaces them, because a deployment without stages would have every node load the whole trunk.
+    /// Drops the reports and memory offers of former members, and a pending layout that uses a former member. Their
+    /// stages stay until the leader replaces them, because a deployment without stages would make every node load the
+    /// whole trunk.
     pub(crate) fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         self.running.retain(|slot, _| is_member(&slot.node));
         self.considered.retain(|node, _| is_member(node));

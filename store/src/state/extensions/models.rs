@@ -1,4 +1,4 @@
-//! The values that say which models are loaded, draining or removed.
+//! Types that record which models are loaded, draining or removed.
 
 use crate::ids::{BlobId, ModelId, NodeId};
 use crate::ladder::Ladder;
@@ -40,7 +40,7 @@ impl Resident {
 pub struct Drain {
     /// Distinguishes it from earlier drains, whose reports do not count.
     pub number: u64,
-    /// The members that admit no more requests for the model and have finished theirs.
+    /// The members that admit no more requests for the model and have finished their running ones.
     pub drained: BTreeSet<NodeId>,
 }
 
@@ -48,7 +48,7 @@ pub struct Drain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Wish {
-    /// It was just registered: load it if that costs the other models nothing.
+    /// The model was just registered: load it only if that takes no resources from other models.
     Added,
     /// Load it, evicting others if necessary.
     Load,
@@ -70,13 +70,13 @@ pub struct Removed {
     pub manifest_bytes: u64,
     /// The manifests of all versions of its adapters.
     pub adapters: BTreeSet<BlobId>,
-    /// The members that have deleted it. Listing these rather than the remaining ones also covers a node that returns
-    /// under a new id.
+    /// The members that have deleted the model. Listing these, rather than the members that have not, also covers a
+    /// node that returns under a new id.
     pub freed: BTreeSet<NodeId>,
     /// The manifest of its further precisions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<AttachedManifest>,
-    /// Its ladder, while the state has room for it.
+    /// The model's ladder, unless it was dropped to keep the state within its size limit.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ladder: Option<Arc<Ladder>>,
@@ -106,6 +106,6 @@ pub struct ResidencyChange {
     pub draining: BTreeSet<ModelId>,
     /// Models with [`Wish::Remove`] to unregister.
     pub remove: BTreeSet<ModelId>,
-    /// Models whose wish is dropped without being met. A wish to remove stays.
+    /// Models whose pending [`Wish`] is dropped without being carried out. [`Wish::Remove`] cannot be dismissed.
     pub dismiss: BTreeSet<ModelId>,
 }

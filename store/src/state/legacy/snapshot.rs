@@ -1,4 +1,5 @@
-//! The layout of snapshot formats 1 to 5, which spread a model's data over two values and many maps.
+//! The layout of snapshot formats 1 to 5, in which a model's data is spread over the state, the extensions and several
+//! maps within them.
 
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The placement and the precision settings are the default model's.
+/// The state in a snapshot. The placement and the precision settings belong to the default model.
 #[derive(Deserialize)]
 pub(crate) struct StoredState {
     pub mesh: MeshId,
@@ -29,7 +30,7 @@ pub(crate) struct StoredState {
     pub former: Vec<FormerMesh>,
 }
 
-/// From format 3 on. `frozen` and `moves` are the default model's.
+/// The extensions in a snapshot, present from format 3 on. `frozen` and `moves` belong to the default model.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct StoredExtensions {
@@ -59,7 +60,7 @@ pub(crate) struct StoredTable {
     pub original: ModelId,
     pub loaded: BTreeMap<ModelId, Resident>,
     pub unloaded_at: BTreeMap<ModelId, u64>,
-    /// The models other than the default, unless all their values are defaults.
+    /// The data of the models other than the default model. A model is omitted if all its values are the defaults.
     pub others: BTreeMap<ModelId, StoredModel>,
 }
 

@@ -141,7 +141,7 @@ fn commands_of_a_former_member_are_refused() {
         assert_eq!(outcome, Outcome::Refused(Refusal::NotAMember(NodeId(3))), "{}", command.name());
         assert_eq!(state, before);
     }
-    // A leader that has left stays in office briefly, but may no longer plan.
+    // A leader that has left the mesh remains the Raft leader briefly, but may no longer plan.
     let left_leader = Origin { author: NodeId(3), leader: NodeId(3) };
     let outcome = super::super::apply(&mut state, &place_of(1, "0.0: 1"), Some(left_leader));
     assert_eq!(outcome, Outcome::Refused(Refusal::NotAMember(NodeId(3))));

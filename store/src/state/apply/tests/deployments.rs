@@ -1,4 +1,4 @@
-//! The rules of the updates of a deployment.
+//! Tests of the updates that change a model's deployment.
 
 use crate::Precision::Q8;
 use crate::*;
@@ -22,7 +22,7 @@ impl Mesh {
         Self(State { members, models, ..State::default() }, Extensions::default())
     }
 
-    /// Also checks that a refusal or a repetition changes nothing.
+    /// Applies the update twice, and checks that neither a refusal nor the repetition changes anything.
     fn update(&mut self, author: NodeId, update: Update) -> Step {
         let (origin, before) = (Some(Origin { author, leader: A }), self.clone());
         let first = apply_update(&mut self.0, &mut self.1, &update, origin);

@@ -53,8 +53,8 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// A random author and leader, no origin (as in older releases), or `None` for an authorized origin, so that histories
-/// make progress.
+/// Generates `Some(Some(_))` for a random author and leader, `Some(None)` for no origin (as in older releases), or
+/// `None` to request an authorized origin, so that histories make progress.
 fn any_origin() -> impl Strategy<Value = Option<Option<Origin>>> {
     prop_oneof![
         5 => Just(None),

@@ -8,7 +8,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
-/// The first model has the highest id, so that the single-model rule would prefer a later one.
+/// The first model has the highest id, so that the single-model rule (the lowest id is the default) would prefer a
+/// model that is registered later.
 const A: ModelId = ModelId([9; 32]);
 const B: ModelId = ModelId([5; 32]);
 const C: ModelId = ModelId([1; 32]);
@@ -423,7 +424,7 @@ fn a_departure_and_a_recovery_reach_every_model() {
     assert!(recovered.extensions.removed.contains_key(&C), "the former member may rejoin with the model on its disk");
 }
 
-/// An update of one model, and that model.
+/// Returns a random model and a random update for it.
 fn random_update(mesh: &Mesh, rng: &mut StdRng) -> (ModelId, Update) {
     let model = [A, B, C][rng.random_range(0..3)];
     let (epoch, flip) = (mesh.view(model).state.epoch(), rng.random());
