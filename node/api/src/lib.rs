@@ -3,7 +3,7 @@
 //! [`http`] serves any implementation of [`service::Service`]. The crate knows nothing of the mesh: no log, members,
 //! gossip or placement. Its tests use a scripted service.
 
-// These macros panic if the write fails.
+// `println!` and `eprintln!` panic if the write fails.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod http;

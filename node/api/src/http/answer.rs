@@ -1,9 +1,9 @@
 //! Handles a parsed request: resolves the model, submits it to the service, and feeds the events to the dialect's
 //! reply.
 //!
-//! Invariant: an error before the first token has its own HTTP status, and names the field as the dialect does. The
-//! exception is a stream whose model is slow to load: it has already started in order to send keep-alives, so it ends
-//! with an error chunk.
+//! Invariant: an error before the first token gets its own HTTP status, and uses the dialect's name for the field at
+//! fault. The exception is a stream whose model is slow to load: its response has already started, in order to send
+//! keep-alives, so it ends with an error chunk.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -27,9 +27,11 @@ use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readines
 
 /// How often a pending submission checks whether it is waiting for its model to load.
 const STATE_CHECK: Duration = Duration::from_millis(100);
-/// The most tool calls, and the most tool results, in a chat's history. At 8 tokens each, they fill a 128K context.
+/// Maximum number of tool calls in a chat's history, and likewise of tool results. At 8 tokens each, that many fill a
+/// 128K context.
 pub(super) const CALLS_MAX: usize = 16_384;
-/// The most unknown field names that are logged, once each. Clients could otherwise invent names without limit.
+/// Maximum number of distinct unknown field names that are logged. The set is bounded because clients can invent any
+/// number of names.
 const IGNORED_LOGGED_MAX: usize = 256;
 
 /// The API format of a request and its reply.
@@ -59,12 +61,12 @@ pub(super) struct Target {
     pub name: String,
     /// The id of the base model.
     pub id: String,
-    /// With the adapter's version, if there is an adapter.
+    /// The model's id, with the adapter and its version if the request selects an adapter.
     pub pinned_id: String,
     is_default: bool,
     /// The request's field that holds the prompt.
     prompt_field: &'static str,
-    /// Keeps a local request in the foreground until its reply has ended.
+    /// A guard that gives a request from this machine foreground CPU priority until its reply has ended.
     _foreground: Option<Arc<dyn std::any::Any + Send + Sync>>,
 }
 
@@ -75,7 +77,7 @@ impl Target {
         let catalog = Catalog::for_name(app, asked).await;
         let found = catalog.find(asked).map_err(|unknown| {
             let error = app.service.import_progress(asked).map_or(unknown, ServiceError::NotReady);
-            // The node's readiness describes another model, so its progress is left out.
+            // The node's readiness describes another model. Setting `ready` keeps its progress out of the message.
             refusal(&error, prompt_field, || Readiness { ready: true, ..app.service.readiness() })
         })?;
         Ok(Self {
@@ -91,7 +93,8 @@ impl Target {
     /// Maps a service error for this model to an HTTP error.
     pub fn refusal(&self, app: &App, error: &ServiceError) -> ApiError {
         refusal(error, self.prompt_field, || {
-            // The node's progress is that of the default model, so it is left out for the others.
+            // The node's readiness describes the default model. For other models, set `ready` to keep its progress out
+            // of the message.
             let readiness = app.service.readiness();
             Readiness { ready: readiness.ready || !self.is_default, ..readiness }
         })
@@ -150,14 +153,15 @@ pub(super) async fn respond(
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
             let (events, accepted) = submitted.map_err(refused)?;
             reply.accept(accepted);
-            // The prompt is tokenized, so the body's memory is free.
+            // The prompt is tokenized, so release the memory reserved for the body.
             drop(turn);
             if !is_streamed {
                 return stream::whole(reply, events).await.map_err(refused);
             }
             break Source::Running(events);
         }
-        // Only a load starts the stream early. Tokenizing a long prompt is slow too, but its error needs a status.
+        // Start the stream early only while the model loads. Tokenizing a long prompt is slow too, but a resulting
+        // error should get its own HTTP status.
         if app.service.model_state(&target.id) != ModelState::Loaded {
             if let Some(turn) = &mut turn {
                 turn.park();
@@ -283,7 +287,7 @@ fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Refuses fields that this API does not know, or logs each of them once.
+/// Refuses unknown fields in strict mode. Otherwise logs each unknown field name once.
 fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
     let unknown = ignored.iter().filter(|name| !is_tolerated(name));
     if let (true, Some(name)) = (app.strict, unknown.clone().next()) {

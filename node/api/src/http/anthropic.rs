@@ -27,8 +27,8 @@ const LABELS: &[&str] = &[
     "workspace_id",
 ];
 
-/// Anthropic's predefined tools that the client runs. They come without a schema, and omitting one would disable the
-/// client.
+/// Type prefixes of Anthropic's predefined tools that the client runs. They are refused, because they come without a
+/// schema and the client cannot work if they are silently omitted.
 const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_editor_"];
 
 /// Reads the body of `POST /v1/messages`.

@@ -1,4 +1,5 @@
-//! API authentication: the key, the rule that a non-loopback address needs one, and the `Host` allowlist without one.
+//! API authentication: checks the API key, requires one on non-loopback addresses, and checks `Host` against an
+//! allowlist if no key is set.
 //!
 //! Invariants:
 //!
@@ -19,7 +20,7 @@ use axum::http::{HeaderMap, StatusCode};
 use super::error::ApiError;
 use crate::service::Audience;
 
-/// The credentials that requests need: a key, or without one an allowed name in `Host`.
+/// The access rule for requests: the API key if one is set, and otherwise an allowed name in `Host`.
 #[derive(Clone, Default)]
 pub struct Auth {
     key: Option<blake3::Hash>,
@@ -127,7 +128,7 @@ impl fmt::Debug for Auth {
 pub struct BindRefused {
     /// The requested address.
     pub address: SocketAddr,
-    /// The state of the key, in words; never the key itself.
+    /// Either "blank" or "not set"; never the key itself.
     pub key: &'static str,
 }
 

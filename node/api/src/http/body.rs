@@ -1,8 +1,8 @@
 //! Reads and decompresses request bodies within limits.
 //!
 //! Invariants: no body exceeds [`BODY_BYTES_MAX`], compressed or not, or stalls for [`BODY_TIMEOUT`]; large bodies
-//! share bounded `memory`; a slow upload is rejected while others wait for that memory; and small bodies never wait for
-//! large ones. The module does not interpret bodies.
+//! share a bounded amount of memory (see `memory`); a slow upload is rejected while others wait for that memory; and
+//! small bodies never wait for large ones. The module does not interpret bodies.
 
 pub(super) mod memory;
 
@@ -25,21 +25,23 @@ use coel_base::system::run_blocking;
 use memory::Arrival;
 pub(super) use memory::{Size, Turn, Turns};
 
-/// An agent sends all screenshots of its session with every request.
+/// Maximum size of a request body. It is large because agents resend all screenshots of their session with every
+/// request.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
 /// An oversized body is drained up to this length, so that a client that sends all of it can still read the error.
 const BODY_BYTES_DISCARDED: usize = BODY_BYTES_MAX + (8 << 20);
-/// The same for a body with a `Content-Length`, which is never buffered.
+/// The same limit for an oversized body that has a `Content-Length`. Such a body is drained without buffering.
 const ANNOUNCED_BYTES_DISCARDED: usize = 1 << 30;
 /// Bodies up to this length, which includes most chats, bypass the memory accounting.
 const SMALL_BYTES: usize = 64 << 10;
 /// The bytes that a large upload must deliver in each [`PACE`] while another one waits for memory.
 const PACE_BYTES: usize = 64 << 10;
 const PACE: Duration = Duration::from_secs(1);
-/// The longest pause within a body. On a slow link, the whole of it may take much longer.
+/// The longest allowed pause within a body. The whole upload may take much longer on a slow link.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads a JSON request's body and parses it with `parse`. No other large body is parsed until the turn is dropped.
+/// Reads a JSON request's body and parses it with `parse`. For a large body, the returned [`Turn`] holds the parsing
+/// lock: no other large body is parsed until it is dropped.
 ///
 /// # Errors
 /// 408, 413, 415, 400 for a truncated body, or the error of `parse`.
@@ -68,7 +70,8 @@ pub(super) async fn read<T: Send + 'static>(
         return Ok((parse(&json.transcode(body)?)?, None));
     }
     let mut turn = turns.parse().await;
-    // Parsing is slow and must not block other connections. It keeps the turn even if the client disconnects.
+    // Parsing is slow and must not block other connections. The blocking task holds the parsing lock until it finishes,
+    // even if the client disconnects.
     run_blocking(move || {
         let body = json.transcode(encoding.decompress(body)?)?;
         drop(arrival);
@@ -79,7 +82,8 @@ pub(super) async fn read<T: Send + 'static>(
     .await
 }
 
-/// Runs `work`, which expands a body from [`read`] by JSON of the size `added`. That counts towards the body's limits.
+/// Runs `work`, which adds JSON of size `added` to a body returned by [`read`]. The added JSON counts towards the
+/// body's limits.
 ///
 /// # Errors
 /// 413, or the error of `work`.
@@ -230,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn a_body_times_out_on_a_stall_and_not_on_its_duration() {
         let (turns, stall) = (Turns::default(), Duration::from_millis(40));
-        // A frame that is ready wins against an elapsed timeout, so a late wake-up changes nothing.
+        // A ready frame takes precedence over an elapsed timeout, so a late wake-up cannot make this test fail.
         let slow = || {
             stream::iter(0..20).then(move |_| async move {
                 tokio::time::sleep(stall / 8).await;

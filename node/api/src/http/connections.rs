@@ -1,8 +1,8 @@
 //! Accepts connections up to a limit, and closes those that idle, send headers too slowly or stop reading.
 //!
-//! Invariants: at most [`Limits::connections`] are open; a new connection evicts an idle one, so idle clients lock
-//! nobody out; and no client can keep a stalled connection, or its generations, forever. An error on one connection, or
-//! in accepting one, affects no other.
+//! Invariants: at most [`Limits::connections`] are open; at that limit, a new connection evicts an idle one, so idle
+//! clients cannot lock others out; and no client can keep a stalled connection, or its generations, forever. An error
+//! on one connection, or in accepting one, affects no other connection.
 //!
 //! The module knows HTTP framing, but not the routes.
 
@@ -60,7 +60,7 @@ pub(super) struct Limits {
 /// Listens on an address. For IPv4 or IPv6 loopback it listens on both, since `localhost` may resolve to either.
 ///
 /// # Errors
-/// Only those of the requested address. The other one may be in use.
+/// If `address` cannot be bound. A failure to bind the other loopback address is only logged.
 pub async fn bind(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
     let listener = TcpListener::bind(address).await?;
     let port = listener.local_addr()?.port();
@@ -88,7 +88,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
         tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(accept(&listener)).await {
                 let Some((slot, evicted)) = open.enter(limits.connections) else {
-                    // The response fits the send buffer of a new connection.
+                    // The 503 response fits in a new connection's send buffer, so one non-blocking write is enough.
                     let _ = connection.try_write(FULL.as_bytes());
                     continue;
                 };
@@ -209,8 +209,8 @@ fn normal(uri: &Uri) -> Uri {
     Uri::from_parts(parts).unwrap_or_else(|_| uri.clone())
 }
 
-/// Whether a connection has received a whole request and not yet sent its response. Every request has it as an
-/// extension.
+/// Whether a connection has received a whole request and has not yet sent its response. The flag is attached to every
+/// request as an extension.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Answering(Arc<AtomicBool>);
 

@@ -51,7 +51,7 @@ impl Cors {
                 AllowOrigin::predicate(move |origin, _| cors.allows(origin))
             }
         };
-        // Browsers need a further permission before a public page may reach a private address.
+        // Browsers require Private Network Access permission before a public page may reach a private address.
         let layer = CorsLayer::new().allow_origin(origin).allow_private_network(true).expose_headers([RETRY_AFTER]);
         Some(layer.allow_headers(AllowHeaders::mirror_request()).allow_methods(AllowMethods::mirror_request()))
     }

@@ -18,8 +18,9 @@ use serde_json::json;
 
 use crate::service::{Readiness, ServiceError};
 
-/// Values of `Retry-After`, in seconds. A slot is free as soon as a completion ends; weights take longer to arrive; an
-/// expert without a replica waits until the mesh detects a dead node and moves its experts.
+/// Values of `Retry-After`, in seconds. A busy node frees a slot as soon as a completion ends, and a node that is not
+/// ready takes longer to get its weights. Missing experts take longest, because the mesh must first detect the dead
+/// node and move its experts.
 pub(super) const RETRY_BUSY_S: u32 = 1;
 pub(super) const RETRY_NOT_READY_S: u32 = 2;
 const RETRY_MISSING_S: u32 = 5;
@@ -91,8 +92,8 @@ impl ApiError {
         Self { code: Some(code), ..self }
     }
 
-    /// Maps an error of the service to HTTP. `prompt` names the field that holds the prompt, and `readiness` gives the
-    /// progress of a node that does not serve yet.
+    /// Maps a service error to an HTTP error. `prompt` names the field that holds the prompt, and `readiness` gives the
+    /// progress of a node that is not ready yet.
     pub fn from_service(error: &ServiceError, prompt: &str, readiness: impl FnOnce() -> Readiness) -> Self {
         let message = error.to_string();
         let server = |status, code, message: String| Self::new(status, "server_error", message).code(code);
@@ -189,8 +190,9 @@ fn abridge(message: String) -> String {
     format!("{}…{}", &message[..head], &message[tail..])
 }
 
-/// Appends the node's progress: what it waits for, unless the message already says so; the model's coverage; and the
-/// node's own weights. A node that reports ready is shutting down, and has no progress to report.
+/// Appends the node's loading progress to `message`: what the node is waiting for (unless the message already says so),
+/// the model's coverage in the mesh, and the bytes of weights held locally. Appends nothing if `readiness.ready` is
+/// set, as it is during a shutdown.
 fn with_progress(message: String, readiness: &Readiness) -> String {
     if readiness.ready {
         return message;

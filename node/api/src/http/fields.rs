@@ -1,7 +1,7 @@
 //! Reads a JSON object field by field, so that every error names the field, its value and the accepted values.
 //!
 //! Invariant: an unread field is reported, by [`Fields::finish`] or else in the request's [`Ignored`] list when its
-//! object is dropped. `null` counts as absent, as OpenAI's clients intend, and an integer may be written as `256.0`.
+//! object is dropped. `null` counts as absent, as OpenAI's clients expect, and an integer may be written as `256.0`.
 
 use std::fmt::Display;
 
@@ -79,7 +79,7 @@ impl Fields {
         self.left.get(name).cloned().unwrap_or_default()
     }
 
-    /// Whether the field is there, if only as `null`.
+    /// Whether the field is present, even if its value is `null`.
     pub fn contains(&self, name: &str) -> bool {
         self.left.contains_key(name)
     }
@@ -146,19 +146,20 @@ impl Fields {
         }
     }
 
-    /// Drops all fields, of an object that is listed as a whole.
+    /// Drops all fields without reporting them. Use it for an object that is reported as ignored as a whole.
     pub fn discard(&mut self) {
         self.left.clear();
     }
 
-    /// Lists a field as having no effect, unless its value requests the default behaviour (`is_met`).
+    /// Takes a field and lists it in `coel.ignored` as having no effect, unless its value requests the default
+    /// behaviour (`is_met`).
     pub fn no_effect(&mut self, name: &str, is_met: impl Fn(&Value) -> bool) {
         if self.take(name).is_some_and(|value| !is_met(&value)) {
             self.ignored.no_effect(&self.path(name));
         }
     }
 
-    /// Lists those of these fields that are set, as having no effect.
+    /// Takes these fields, and lists each one that is set in `coel.ignored` as having no effect.
     pub fn labels(&mut self, names: &[&str]) {
         names.iter().for_each(|name| self.no_effect(name, is_unset));
     }
@@ -172,8 +173,8 @@ impl Fields {
         names
     }
 
-    /// The request's [`unknown`](Self::unknown) fields, then all that was listed while it was read. Its nested objects
-    /// must have been dropped.
+    /// Returns the request's [`unknown`](Self::unknown) fields, followed by the entries added to its [`Ignored`] list.
+    /// All nested `Fields` must have been dropped first, so that their unread fields are included.
     pub fn finish(self) -> Vec<String> {
         let ignored = self.ignored.clone();
         [self.unknown(), ignored.take()].concat()

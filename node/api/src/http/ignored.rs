@@ -1,7 +1,7 @@
 //! The entries of `coel.ignored` for the parts of a request that were accepted and not applied.
 //!
-//! An entry is a path, followed by its reason in parentheses. An unknown field at the top of a request has no reason,
-//! and `--strict-api` refuses it. It accepts the reasons that are defined here.
+//! An entry is a field's path, followed by a reason in parentheses. An unknown top-level field is listed without a
+//! reason. `--strict-api` refuses a request unless each of its entries has one of the reasons defined here.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -11,13 +11,13 @@ use serde_json::{Map, Value};
 
 use super::fields::shorten;
 
-/// Ends the entry of something that was understood, but that a reply may violate.
+/// The suffix for a constraint that was understood, but that the reply may violate.
 pub(super) const NOT_ENFORCED: &str = " (not enforced)";
-/// Ends the entry of a field that changes nothing here.
+/// The suffix for a field that has no effect on this server.
 pub(super) const NO_EFFECT: &str = " (no effect)";
-/// Ends the entry of an attachment that the model sees as a placeholder.
+/// The suffix for an attachment that the model sees as a placeholder.
 const OMITTED: &str = " omitted)";
-/// The most entries in a reply. One more then says that the list is incomplete.
+/// Maximum number of entries in a reply. If there are more, a final entry says that the list is incomplete.
 const ENTRIES_MAX: usize = 1024;
 
 /// Whether `--strict-api` accepts a request with this entry.
@@ -33,7 +33,7 @@ pub(super) fn abridge(entries: &mut Vec<String>) {
     }
 }
 
-/// Whether a value is `null`, `false` or empty, as typed clients send the fields that are not set.
+/// Whether a value is `null`, `false` or empty, which is how typed clients send fields that are not set.
 pub(super) fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -46,8 +46,8 @@ pub(super) fn is_unset(value: &Value) -> bool {
 
 /// Collects the entries of one request while it is read. Clones share the list.
 ///
-/// A history repeats its fields in every message, so of the entries that differ only in their indices, the first is
-/// kept.
+/// A chat history repeats the same fields in every message, so entries that differ only in their array indices are
+/// deduplicated, keeping the first.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ignored(Rc<RefCell<Entries>>);
 

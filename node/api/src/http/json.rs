@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::error::ApiError;
 use super::fields::shorten;
 
-/// Levels of arrays and objects, the body included. This is `serde_json`'s limit.
+/// Maximum nesting depth of arrays and objects, counting the body itself. This is `serde_json`'s limit.
 pub(super) const NESTING_MAX: usize = 127;
 
 const FROM_A_FILE: &str = "save the JSON in a file and send it with `curl --data-binary @FILE`";
@@ -167,7 +167,7 @@ fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
                 at += 6;
                 continue;
             }
-            // A backslash and what it escapes, which may be another backslash.
+            // Copy a backslash together with the character that it escapes, which may be another backslash.
             (b'\\', _) => 2,
             _ => 1,
         };

@@ -1,8 +1,8 @@
 //! The `Content-Type` of a request: whether it is JSON, and which character set it names.
 //!
-//! Only JSON types are accepted. A web page can post a form, plain text or an untyped body to any address without the
-//! browser asking first, so accepting those would let any site use a node that has no key. Ollama's routes take any
-//! type, but only from a client that is not such a page ([`assume_json`]).
+//! Only JSON types are accepted. A web page can post a form, plain text or an untyped body to any address without a
+//! CORS preflight, so accepting those types would let any site use a node that has no API key. Ollama's routes accept
+//! any type, but only from non-browser clients and allowed origins ([`assume_json`]).
 
 use axum::http::header::{CONTENT_TYPE, ORIGIN, REFERER};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
@@ -41,8 +41,8 @@ impl JsonType {
         )))
     }
 
-    /// Converts a body in a legacy character set to UTF-8. Clients also put such a label on UTF-8, so a valid body
-    /// stays as it is.
+    /// Converts a body in a legacy character set to UTF-8. Some clients mislabel UTF-8 as a legacy character set, so a
+    /// body that is valid UTF-8 is left unchanged.
     ///
     /// # Errors
     /// 415 for a character set that is not known here.
@@ -65,10 +65,11 @@ impl JsonType {
     }
 }
 
-/// Labels a body of any other type as JSON, unless a web page sent it whose origin is not allowed.
+/// Sets the content type to JSON if it is anything else, unless the request comes from a web page whose origin is not
+/// allowed.
 ///
-/// Browsers add `Origin` to every POST, and scripts cannot remove it. Old ones left it out of forms, so the other
-/// headers that mark a browser count too.
+/// Browsers add `Origin` to every POST, and scripts cannot remove it. Old browsers omitted it from form posts, so
+/// `Referer` and `Sec-Fetch-Site` are also treated as signs of a browser.
 pub(super) fn assume_json(headers: &mut HeaderMap, cors: &Cors) {
     let is_trusted = match headers.get(ORIGIN) {
         Some(origin) => cors.allows(origin),

@@ -69,15 +69,16 @@ pub struct Options {
     pub cors: Cors,
 }
 
-/// The server's timeouts. A service ends its own generations when its node stops; the shutdown timeouts cover a service
-/// that does not, and clients that do not read.
+/// The server's timeouts. A service normally ends its own generations when its node stops. The shutdown timeouts are a
+/// fallback for a service that does not, and for clients that stop reading.
 #[derive(Debug, Clone, Copy)]
 struct Timeouts {
-    /// The heartbeat interval of a stream without tokens. Clients and proxies close idle connections.
+    /// The heartbeat interval of a stream that has no tokens to send, which keeps clients and proxies from closing it
+    /// as idle.
     keepalive: Duration,
     /// From the start of a shutdown until running generations are ended with an error.
     drain: Duration,
-    /// From then until the server stops waiting for connections.
+    /// From the end of `drain` until the server stops waiting for connections to close.
     grace: Duration,
     limits: Limits,
 }

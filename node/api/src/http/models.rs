@@ -23,11 +23,11 @@ const HUB_PREFIXES: [&str; 2] = ["hf.co/", "huggingface.co/"];
 
 /// A snapshot of the models, aliases and adapters.
 pub(super) struct Catalog {
-    /// The default first.
+    /// The models, with the default model first.
     pub models: Vec<ModelInfo>,
-    /// The id of the default.
+    /// The id of the default model.
     default: Option<String>,
-    /// Each with the id of its model.
+    /// Maps each alias to the id of its model.
     pub aliases: BTreeMap<String, String>,
     other_ids: BTreeMap<String, String>,
     adapters: Vec<AdapterInfo>,
@@ -46,7 +46,8 @@ impl Catalog {
         }
     }
 
-    /// A snapshot for looking up `asked`, refreshed if that is unknown. A node that has just joined may be out of date.
+    /// A snapshot for looking up the model `asked`. If the name is unknown, the list is refreshed first, because a node
+    /// that has just joined may be out of date.
     pub async fn for_name(app: &App, asked: Option<&str>) -> Self {
         let catalog = Self::of(app);
         if catalog.find(asked).is_ok() {
@@ -65,7 +66,8 @@ impl Catalog {
         self.models.iter().find(|model| model.id == id)
     }
 
-    /// Finds a model by its id or name, else by an alias, else by a similar name or a name for the default.
+    /// Finds a model by trying, in order: its id or name, an alias, a similar name or alias, and a name that stands for
+    /// the default model.
     fn model(&self, asked: &str) -> Option<&ModelInfo> {
         let exact = self.models.iter().find(|model| model.id == asked || model.name == asked);
         let similar_alias = || self.aliases.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(asked));
@@ -76,7 +78,8 @@ impl Catalog {
             .or_else(|| self.default_model().filter(|_| ALIASES.contains(&asked)))
     }
 
-    /// A model, or `[MODEL:]ADAPTER[@VERSION]`. Without `MODEL`, the default model's adapter comes first.
+    /// Resolves a model name, or `[MODEL:]ADAPTER[@VERSION]`. Without `MODEL`, the default model's adapters are
+    /// searched first.
     fn select(&self, asked: &str) -> Option<Selected<'_>> {
         if let Some(model) = self.model(asked) {
             return Some(Selected { model, adapter: None });

@@ -1,6 +1,6 @@
-//! Tells requests that were made on this machine from those of other machines, including those that a proxy forwards.
+//! Distinguishes requests made on this machine from remote ones, including remote requests that a local proxy forwards.
 //!
-//! The answer only selects a CPU priority. It is a heuristic, and must never decide access.
+//! The result only selects a CPU priority. It is a heuristic, and must never be used for access control.
 
 use std::net::IpAddr;
 
@@ -28,7 +28,8 @@ pub(super) struct Endpoints {
 pub(super) fn is_made_locally(request: &Request) -> bool {
     let Some(Endpoints { client, server }) = request.extensions().get::<Endpoints>().copied() else { return false };
     let (headers, is_loopback) = (request.headers(), client.to_canonical().is_loopback());
-    // nginx adds no header by default, but speaks HTTP/1.0. A proxy may also pass on the name that its client used.
+    // Detect proxies that add no header: nginx uses HTTP/1.0 by default, and others may pass on the host name that
+    // their client used.
     let has_foreign_name = || {
         let name = auth::host_name(headers);
         let own = host_name();

@@ -1,7 +1,7 @@
 //! Serves the dashboard at `/`: its embedded files, and the mesh's state as server-sent events.
 //!
-//! Invariants: the page contacts only the node that served it and runs only its own scripts, whatever names peers have
-//! ([`POLICY`]); and an event stream ends as soon as the server stops. The rendering is in `page/`.
+//! Invariants: the page contacts only the node that served it and runs only its own scripts, even if a peer's name
+//! contains markup ([`POLICY`]); and an event stream ends as soon as the server stops. The rendering is in `page/`.
 
 mod markdown;
 
@@ -57,7 +57,7 @@ pub(super) fn routes() -> Router<App> {
     FILES.iter().fold(page, |page, (name, text)| page.route(&format!("/page/{name}"), get(async || file(name, text))))
 }
 
-/// Whether a path is public. Its content depends on the [`Audience`].
+/// Whether a path is served without the API key. The content then depends on the [`Audience`].
 pub(super) fn is_open(path: &str) -> bool {
     let is_file = |name: &str| FILES.iter().any(|(file, _)| *file == name);
     path == "/" || path == MESH || path.strip_prefix("/page/").is_some_and(is_file)

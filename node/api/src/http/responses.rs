@@ -119,7 +119,7 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
 
     let mut history = History::default();
     history.messages.extend(fields.string("instructions")?.map(|text| Message::new("system", text)));
-    // The client did not write the fields of a stored item.
+    // Do not report unread fields of stored items in `coel.ignored`, because the client did not send them.
     let unlisted = Ignored::default();
     for Input { path, value, stored } in input {
         history.add(value, &path, &names, if stored.is_some() { &unlisted } else { &fields.ignored })?;
@@ -151,7 +151,7 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     asked.repeated = repeated;
 
     fields.unsupported("background", |value| *value == false)?;
-    // It is echoed and stored.
+    // `metadata` is applied by being echoed and stored.
     fields.consume(&["metadata"]);
     fields.labels(LABELS);
     fields.no_effect("truncation", |mode| mode == "disabled");

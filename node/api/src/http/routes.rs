@@ -54,7 +54,7 @@ pub(super) struct App {
     pub stopping: CancellationToken,
     /// Cancelled when running generations must end.
     pub closing: CancellationToken,
-    /// Unix seconds. Stands for the creation date of models, which have none.
+    /// The server's start time in Unix seconds. It is reported as the creation date of models, which have none.
     pub started: u64,
 }
 
@@ -84,7 +84,7 @@ pub(super) fn router(
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
         .route("/v1/models", get(models::list))
-        // A name may hold slashes.
+        // A wildcard, because a model name may contain slashes.
         .route("/v1/models/{*id}", get(models::get))
         .route("/v1/chat/completions", post(chat))
         .route("/v1/completions", post(completion))
@@ -162,7 +162,7 @@ async fn wrong_method(request: Request) -> Response {
 async fn ready(State(app): State<App>, Extension(audience): Extension<Audience>) -> Response {
     let mut readiness = app.service.readiness();
     if audience == Audience::Anyone {
-        // These fields name nodes and files.
+        // Hide these fields from clients without the key, because they name nodes and files.
         (readiness.waiting_for, readiness.problem) = (None, None);
     }
     if readiness.ready {
@@ -177,7 +177,8 @@ async fn metrics(State(app): State<App>) -> Response {
 }
 
 async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
-    // On another machine, a loopback address would lead the client, and its key, to some other program.
+    // Hide loopback addresses from remote clients, which would send their requests and their key to some other program
+    // on their own machine.
     let is_local = is_addressed_locally(&headers);
     let nodes = app.service.other_nodes().into_iter().filter(|node| is_local || !node.address.ip().is_loopback());
     let nodes: Vec<_> =

@@ -27,8 +27,8 @@ use super::error::ApiError;
 use super::reply::{Accepted, Chunk, Reply};
 use crate::service::{Event, RouteUsage, ServiceError, TracedAnswer, Usage};
 
-/// How long a stream's headers wait for the first event, so that an early error gets its own status. After that they
-/// are sent anyway, so that clients do not time out during a long prefill.
+/// Longest time that a stream's headers are held back for the first event, so that an early error gets its own HTTP
+/// status. After that, the headers are sent anyway, so that clients do not time out during a long prefill.
 const FIRST_EVENT: Duration = Duration::from_secs(1);
 
 /// Disables nginx's response buffering.
@@ -59,7 +59,7 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// Starts without completions. `closing` ends them with an error.
+    /// Creates an empty set of completions. Cancelling `closing` ends them all with an error.
     pub fn new(closing: CancellationToken) -> Self {
         Self { answers: SelectAll::new(), read: VecDeque::new(), routes: Vec::new(), closing }
     }
@@ -83,8 +83,8 @@ impl Events {
         }
     }
 
-    /// Buffers events until `other` resolves. `other` may wait for a model to unload, which waits for these
-    /// completions.
+    /// Buffers events until `other` resolves. This avoids a deadlock: `other` may be waiting for a model to unload, and
+    /// the unload waits for these completions to finish.
     pub async fn read_during<T>(&mut self, other: impl Future<Output = T>) -> T {
         let mut other = std::pin::pin!(other);
         loop {
@@ -177,7 +177,7 @@ pub(super) async fn streamed(
 }
 
 struct State<F> {
-    /// Absent once the last event is ready.
+    /// `None` once the last chunk has been queued in `ready`.
     reply: Option<Box<dyn Reply>>,
     source: Source,
     keepalive: Duration,

@@ -1,7 +1,8 @@
 //! The content of a tool result as text, in any dialect.
 //!
-//! Models here read only text. A client cannot take back what a tool returned, so refusing an image would end its
-//! session. Such a part becomes a placeholder that names its kind, and is listed in `coel.ignored`.
+//! The models accept only text. A tool's result stays in the client's history, so refusing an image in it would fail
+//! every later request of the session. A non-text part therefore becomes a placeholder that names its kind, and is
+//! listed in `coel.ignored`.
 
 use coel_model::text::chat::Message;
 use serde_json::{Value, json};
@@ -10,20 +11,20 @@ use super::error::ApiError;
 use super::fields::{mistyped, shorten};
 use super::ignored::Ignored;
 
-/// The most messages between a tool result and the user message with its attachments.
+/// Maximum number of messages between a tool result and the user message that carries its attachments.
 const FOLLOWING_MAX: usize = 256;
 
 /// JSON pointers to the name of a tool reference, a file, a document or an MCP resource.
 const NAMES: [&str; 7] = ["/tool_name", "/filename", "/file/filename", "/title", "/name", "/resource/uri", "/uri"];
 
-/// Whether `kind` is the type of a message's text or attachment in any dialect. Omitting one would change what was
-/// asked.
+/// Whether `kind` is a type of message text or attachment in any dialect. Silently omitting such a part would change
+/// the prompt.
 pub(super) fn is_content(kind: &str) -> bool {
     let kind = kind.trim_start_matches("input_").trim_start_matches("output_").trim_end_matches("_url");
     matches!(kind, "text" | "image" | "audio" | "video" | "file" | "document" | "container_upload")
 }
 
-/// Whether `kind` is such a type, and not one of text.
+/// Whether `kind` is a [content](is_content) type other than text.
 pub(super) fn is_attachment(kind: &str) -> bool {
     is_content(kind) && !kind.ends_with("text")
 }
@@ -36,8 +37,8 @@ pub(super) fn precedes(messages: &[Message]) -> bool {
     turn.is_some_and(|message| message.role == "tool" || !message.calls.is_empty())
 }
 
-/// Reads a string or an array of parts. Text parts are joined without a separator, and any other part is set on lines
-/// of its own.
+/// Reads a string or an array of parts. Text parts are joined without a separator, and each placeholder for another
+/// part goes on its own line.
 pub(super) fn text(content: Value, path: &str, ignored: &Ignored) -> Result<String, ApiError> {
     let parts = match content {
         Value::String(text) => return Ok(text),
@@ -85,7 +86,7 @@ fn plain<'a>(part: &'a Value, path: &str) -> Result<Option<&'a str>, ApiError> {
 }
 
 /// The text that replaces a non-text part, such as `[image omitted]` or `[file omitted: a.pdf]`. If the part wraps
-/// plain text, that follows its label.
+/// plain text, that text follows the label.
 pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String {
     let kind = part["type"].as_str().filter(|kind| !kind.is_empty()).unwrap_or("unknown part");
     let kind = shorten(kind.trim_start_matches("input_").trim_end_matches("_url"));

@@ -16,7 +16,7 @@ pub struct AdapterInfo {
     pub model: String,
     /// Its name.
     pub name: String,
-    /// The current one last.
+    /// Its versions, with the current version last.
     pub versions: Vec<AdapterVersion>,
 }
 
@@ -67,12 +67,12 @@ pub struct Selected<'a> {
 }
 
 impl<'a> Selected<'a> {
-    /// A model as [`ModelInfo::find`] knows it, or else `[MODEL:]ADAPTER[@VERSION]`.
+    /// Resolves `asked` as a model with [`ModelInfo::find`], or else as `[MODEL:]ADAPTER[@VERSION]`.
     pub fn find(models: &'a [ModelInfo], adapters: &'a [AdapterInfo], asked: Option<&str>) -> Option<Self> {
         if let Some(model) = ModelInfo::find(models, asked) {
             return Some(Self { model, adapter: None });
         }
-        // A model's name may contain both separators, and an adapter's neither.
+        // A model's name may contain `:` and `@`, but an adapter's name contains neither, so split at the last `:`.
         let asked = asked?;
         let (base, reference) = match asked.rsplit_once(':') {
             Some((base, reference)) => match ModelInfo::find(models, Some(base)) {
@@ -99,7 +99,8 @@ impl<'a> Selected<'a> {
         bases.chain(adapters.iter().filter_map(|adapter| Self::of(models, adapter, None)))
     }
 
-    /// The id shown to clients. It has the model's name, unless that is empty or another of `models` has the same.
+    /// The id shown to clients. It is based on the model's name, or on the model's id if the name is empty or not
+    /// unique in `models`.
     pub fn public_id(&self, models: &[ModelInfo]) -> String {
         let ModelInfo { id, name } = self.model;
         let is_ambiguous = name.is_empty() || models.iter().filter(|other| other.name == *name).count() > 1;
@@ -107,7 +108,7 @@ impl<'a> Selected<'a> {
         self.adapter.map_or_else(|| base.clone(), |(adapter, _)| format!("{base}:{adapter}"))
     }
 
-    /// An id that selects the same weights after another version is published or rolled back to.
+    /// An id that keeps selecting the same adapter version after a later publish or rollback.
     pub fn pinned_id(&self) -> String {
         match self.adapter {
             Some((name, version)) => format!("{}:{name}@{}", self.model.id, version.manifest),

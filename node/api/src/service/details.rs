@@ -8,7 +8,7 @@ use coel_model::weights::internal::table_shards;
 use coel_model::weights::layout::trunk_tensors;
 use serde::Serialize;
 
-/// The tokens before the prefix, the suffix and the middle: those of Qwen, of StarCoder and Granite, and of DeepSeek.
+/// The fill-in-the-middle tokens (prefix, suffix, middle) of Qwen, of StarCoder and Granite, and of DeepSeek.
 const INFILL_MARKERS: [[&str; 3]; 3] = [
     ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"],
     ["<fim_prefix>", "<fim_suffix>", "<fim_middle>"],
@@ -20,11 +20,11 @@ const INFILL_MARKERS: [[&str; 3]; 3] = [
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ModelState {
-    /// A request loads it.
+    /// Not in memory. A request triggers a load.
     Unloaded,
     /// Requests wait until it is loaded.
     Loading,
-    /// Requests do not wait for a load.
+    /// In memory and serving requests.
     Loaded,
     /// Running requests finish, and new ones wait for the next load.
     Unloading,
@@ -77,7 +77,8 @@ impl ModelDetails {
             let mut chat = Conversation::from(vec![Message::user("Hi")]);
             chat.variables.extend(["enable_thinking", "thinking"].map(|switch| (switch.to_owned(), is_on.into())));
             chat.variables.insert("reasoning_effort".into(), if is_on { "high" } else { "low" }.into());
-            // A template may write the time.
+            // Remove digits, because a template may insert the current time, which would make the two renderings
+            // differ.
             text.render(&chat).ok().map(|prompt| prompt.replace(char::is_numeric, ""))
         };
         let is_token = |marker: &&str| text.tokenizer.encode(marker, false).is_ok_and(|tokens| tokens.len() == 1);

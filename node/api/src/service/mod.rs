@@ -37,8 +37,8 @@ pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
 
-/// How long a stream waits for its model before it begins with keep-alives. An error after that has no HTTP status of
-/// its own.
+/// How long a streamed request waits for its model to load before the response starts with keep-alives. An error after
+/// that point cannot get its own HTTP status.
 pub const LOAD_SILENCE: std::time::Duration = std::time::Duration::from_secs(4);
 
 /// The input of a generation.
@@ -97,12 +97,12 @@ pub struct Usage {
     pub rows_local: u64,
     /// (row, expert) pairs computed by peers.
     pub rows_remote: u64,
-    /// Precisions of all weights used: the trunk, and local and remote experts. A completion is exact if this is
-    /// `exact` alone, and `quality` is exact too.
+    /// Precisions of all weights used: the trunk, and local and remote experts. A completion is exact if this set
+    /// contains only `exact` and `quality` is exact too.
     pub precisions: BTreeSet<Precision>,
-    /// Kernel classes and precisions that took part besides this node's class at exact precision, e.g. `cpu-avx2/exact`
-    /// or `cpu-avx512/q4+q8`. Empty if one class computed everything, with all weights as in the checkpoint. A class
-    /// that is not batch-invariant is always listed, even if it is this node's.
+    /// The kernel classes and precisions that were used, other than this node's own class at exact precision, such as
+    /// `cpu-avx2/exact` or `cpu-avx512/q4+q8`. Empty if one class computed everything with the checkpoint's own
+    /// weights. A class that is not batch-invariant is always listed, even if it is this node's.
     pub other_classes: Vec<String>,
     /// The router preferred this node's experts, so its choices may differ from the checkpoint's.
     #[serde(default)]
@@ -113,7 +113,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Whether all kernels that took part give a row the same bits in any batch. Those of the burn executor do not.
+    /// Whether all kernels that were used give bit-identical results for a row in any batch. The burn executor's
+    /// kernels do not.
     pub fn is_batch_invariant(&self) -> bool {
         self.other_classes.iter().all(|class| is_batch_invariant(class))
     }
@@ -208,11 +209,11 @@ pub struct Readiness {
     pub coverage: f64,
     /// Bytes of the blobs assigned to this node.
     pub bytes_assigned: u64,
-    /// Bytes of them held here, verified.
+    /// Bytes of those blobs that this node has stored and verified.
     pub bytes_held: u64,
 }
 
-/// Names for the default model, for clients that need one.
+/// Names that select the default model, for clients that must send a model name.
 pub(crate) const ALIASES: [&str; 2] = ["default", "coel"];
 
 impl ModelInfo {
@@ -246,8 +247,8 @@ pub trait Service: Send + Sync + 'static {
     /// Models that can be named in a request.
     fn models(&self) -> Vec<ModelInfo>;
 
-    /// The id of the model that serves requests without a `model`. Without one, that is the only model, if there is
-    /// just one.
+    /// The id of the model that serves requests without a `model`. If this is `None`, such requests are served only if
+    /// exactly one model is registered.
     fn default_model(&self) -> Option<String> {
         None
     }
@@ -273,7 +274,8 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Gives the work on the model with this id a fair share of this machine, until the returned guard is dropped.
+    /// Gives the work on this model a fair share of the CPU, instead of the node's usual low priority, until the
+    /// returned guard is dropped.
     #[doc(hidden)]
     fn prioritize(&self, _model: &str) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
         None
@@ -309,12 +311,13 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// The type of a quantized source, such as `Q4_K_M` or `MXFP4`, once the model is known here.
+    /// The quantization type of the model's checkpoint, such as `Q4_K_M` or `MXFP4`, if it is quantized and known here.
     fn source_type(&self, _model: &str) -> Option<String> {
         None
     }
 
-    /// For a ladder of GGUF files, the type that each precision stands for. Empty for any other model.
+    /// The quantization type at each precision, for a model with a precision ladder (several GGUF files). Empty for any
+    /// other model.
     fn rungs(&self, _model: &str) -> BTreeMap<Precision, String> {
         BTreeMap::new()
     }
@@ -376,7 +379,7 @@ pub trait Service: Send + Sync + 'static {
     /// Counts a prompt's tokens for this model, even if they exceed its context.
     ///
     /// # Errors
-    /// As for a generation that is refused for its prompt.
+    /// The same errors that a generation would return for this prompt.
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>>;
 
     /// Like [`Self::count`], with the chat template of the adapter that a [pinned id](Selected::pinned_id) names, if it

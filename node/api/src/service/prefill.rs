@@ -12,7 +12,8 @@ pub const CONTINUE_FINAL_MESSAGE: &str = "continue_final_message";
 /// Removes and returns the message that `request` asks to continue.
 ///
 /// # Errors
-/// The last message is not one that can be continued, or its text is followed by a grammar, which would start over.
+/// If the last message cannot be continued, or if it has text and the request has a grammar. The grammar would start
+/// over after that text.
 pub fn take_prefill(request: &mut GenerateRequest) -> Result<Option<Message>, ServiceError> {
     let Prompt::Chat(conversation) = &mut request.prompt else { return Ok(None) };
     let prefill = take_final_message(conversation)?;

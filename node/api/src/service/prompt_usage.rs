@@ -21,7 +21,7 @@ impl PromptUsage {
         self.tokens
     }
 
-    /// Those of them that were found in the prefix cache.
+    /// Prompt tokens that were found in the prefix cache.
     pub fn cached_tokens(&self) -> usize {
         self.cached_tokens.load(Ordering::Relaxed)
     }

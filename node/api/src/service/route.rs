@@ -18,7 +18,7 @@ pub struct RouteStage {
     pub node: String,
     /// The device's position in that node's `--device` list.
     pub device: u8,
-    /// The first layer, and the one after the last.
+    /// The half-open range of layers, as `[start, end]` with `end` excluded.
     pub layers: [u16; 2],
 }
 
@@ -29,7 +29,7 @@ impl RouteStage {
     }
 }
 
-/// The part of a usage record that [`Usage`](super::Usage) does not have.
+/// Usage data that is not in [`Usage`](super::Usage): the route, failovers, speculation and adapter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RouteUsage {
@@ -40,10 +40,10 @@ pub struct RouteUsage {
     /// Draft tokens that speculative decoding sent for verification.
     #[serde(default)]
     pub drafted_tokens: u64,
-    /// Those of them that became part of the reply.
+    /// Draft tokens that were accepted into the reply.
     #[serde(default)]
     pub accepted_tokens: u64,
-    /// Prompt rows that took the expert outputs of a similar row. Set if fusion or pruning applied to the request.
+    /// Prompt rows that reused the expert outputs of a similar row. Set if fusion or pruning applied to the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows_fused: Option<u64>,
     /// Prompt rows that skipped their remote experts. Set along with `rows_fused`.
@@ -63,7 +63,7 @@ impl RouteUsage {
         Self { route, failovers, ..Self::default() }
     }
 
-    /// The same with the rows that fusion and pruning affected, if they applied.
+    /// Sets the number of rows that fusion and pruning affected, if either applied.
     #[must_use]
     pub fn with_reduced(self, rows: Option<coel_model::lossy::ReducedRows>) -> Self {
         Self { rows_fused: rows.map(|rows| rows.fused), rows_pruned: rows.map(|rows| rows.pruned), ..self }

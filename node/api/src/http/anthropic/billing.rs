@@ -1,7 +1,7 @@
-//! Claude Code's billing line: `x-anthropic-billing-header: cc_version=2.1; cch=4f1a;`.
+//! Strips Claude Code's billing line, such as `x-anthropic-billing-header: cc_version=2.1; cch=4f1a;`.
 //!
-//! It begins the system prompt and changes between requests, so nothing after it would be found in the prefix cache. It
-//! is meant for Anthropic's servers, not for the model.
+//! The line starts the system prompt and changes between requests, so it would defeat the prefix cache. It is meant for
+//! Anthropic's servers, not for the model.
 
 const PREFIX: &str = "x-anthropic-billing-header:";
 
@@ -12,7 +12,7 @@ pub(in crate::http) fn without_billing_line(text: &str) -> &str {
     else {
         return text;
     };
-    // Proxies join blocks without a line break, so what follows the last field is kept.
+    // Proxies join blocks without a line break, so strip only the `key=value;` fields and keep the rest of the line.
     let mut rest = line;
     loop {
         let field = rest.trim_start_matches(' ');

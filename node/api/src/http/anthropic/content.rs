@@ -1,8 +1,9 @@
 //! The system prompt and the messages of a request, read from their content blocks.
 //!
-//! A client sends its whole history with every request, so a block that is refused ends its session. A block of an
-//! unknown type, such as a server tool's call, is therefore omitted and named. Only an image or file that a user
-//! attaches is refused, and text in another API's form.
+//! A client sends its whole history with every request, so refusing one block would fail every later request of its
+//! session. A block of an unknown type, such as a server tool's call, is therefore omitted and listed in
+//! `coel.ignored`. Only two kinds of block are refused: an image or file that a user attaches, and text in another
+//! API's format.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +16,14 @@ use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
 use crate::http::ignored::Ignored;
 use crate::http::tool_result;
 
-/// At most this many types of omitted blocks are named.
+/// Maximum number of omitted block types that are listed in `coel.ignored`.
 const OMITTED_NAMED_MAX: usize = 32;
 
 /// The messages parsed so far.
 #[derive(Debug, Default)]
 pub(super) struct Chat {
     pub messages: Vec<Message>,
-    /// The first block of each type that was omitted.
+    /// The path and type of the first omitted block of each type.
     pub omitted: Vec<String>,
     omitted_types: BTreeSet<String>,
     ignored: Ignored,
@@ -63,8 +64,8 @@ impl Chat {
             other => return Err(mistyped(path, &other, "a string or an array of blocks")),
         };
         let has_results = blocks.iter().any(|block| block["type"] == "tool_result");
-        // Claude Code puts a file that a tool has read next to the tool's result, and other agents in the message after
-        // it.
+        // Allow attachments that come from a tool. Claude Code puts a file that a tool has read next to the tool's
+        // result, and other agents put it in the following user message.
         let may_attach = has_results || role == "user" && tool_result::precedes(&self.messages);
         let (mut turn, mut thoughts, mut has_omitted) = (Message::new(role, ""), String::new(), false);
         for (index, block) in blocks.into_iter().enumerate() {
@@ -123,7 +124,8 @@ impl Chat {
         }
     }
 
-    /// Final assistant messages are the pieces of one reply, as a client collects them after each `max_tokens`.
+    /// Merges consecutive assistant messages at the end of the chat. They are pieces of one reply, which a client has
+    /// continued each time it stopped at `max_tokens`.
     fn join_final_replies(&mut self) {
         let is_piece = |message: &&Message| message.role == "assistant" && message.calls.is_empty();
         let start = self.messages.len() - self.messages.iter().rev().take_while(is_piece).count();

@@ -1,14 +1,15 @@
-//! The memory of the request bodies in flight, which has one bound: [`MEMORY_BYTES_MAX`].
+//! Limits the total memory of in-flight request bodies to [`MEMORY_BYTES_MAX`].
 //!
-//! It is divided among the steps of a body, so that bodies which wait never hold what they wait for:
+//! Each processing step has its own part of that limit. A body therefore never holds memory from the pool that it is
+//! waiting for, which prevents deadlock:
 //!
-//! | Step | Share |
+//! | Step | Memory |
 //! |---|---|
-//! | Arriving | A pool that is reserved as the bytes come, and room for one whole body when that is exhausted |
-//! | Unpacking, parsing and expanding references, until the prompt is tokenized | One body at a time |
-//! | Waiting for a model to load, or held by a reply | A pool |
+//! | Receiving | A pool that is reserved as bytes arrive, plus a reserve for one whole body if the pool is exhausted |
+//! | Decompressing, parsing and expanding references, until the prompt is tokenized | One body at a time |
+//! | Waiting for a model to load, or held by a reply | A second pool |
 //!
-//! Small bodies take no part, and never wait for large ones. The limit on connections bounds them.
+//! Small bodies are not counted and never wait for large ones. The connection limit bounds their memory.
 
 use std::ops::Add;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(in crate::http) const MEMORY_BYTES_MAX: usize = 512 << 20;
 pub(super) const ARRIVING_BYTES: usize = 32 << 20;
 const HELD_BYTES: usize = 128 << 20;
 const PARSING_BYTES: usize = MEMORY_BYTES_MAX - ARRIVING_BYTES - BODY_BYTES_MAX - HELD_BYTES;
-/// An estimate of what a parsed key or value takes besides its text, with the spare capacity of its container.
+/// Estimated memory of a parsed key or value apart from its text, including its container's spare capacity.
 const VALUE_BYTES: usize = 128;
 
 const _: () = assert!(3 * BODY_BYTES_MAX < PARSING_BYTES, "the largest body can be parsed");
@@ -39,7 +40,7 @@ pub(in crate::http) struct Size {
     values: usize,
 }
 
-/// The position of [`Size::of`] in a JSON text.
+/// The state of the scanner in [`Size::of`].
 #[derive(Clone, Copy, PartialEq)]
 enum Scan {
     Structure,
@@ -51,8 +52,8 @@ enum Scan {
 }
 
 impl Size {
-    /// Measures `json` without parsing it. JSON inside a string counts too, because schemas and the arguments of calls
-    /// are sent that way and parsed later.
+    /// Measures `json` without parsing it. JSON inside a string counts too, because schemas and tool call arguments are
+    /// sent that way and parsed later.
     pub fn of(json: &[u8]) -> Self {
         // In UTF-16, half of any character may look like a quote, so strings are not skipped.
         let is_utf8 = !json.iter().take(4).any(|byte| *byte == 0);
@@ -61,7 +62,7 @@ impl Size {
             match (scan, *byte) {
                 _ if is_escaped => {
                     is_escaped = false;
-                    // An escaped ASCII character may be punctuation.
+                    // A `\u00XX` escape may encode JSON punctuation, so count it as a value.
                     if scan != Scan::Text && matches!(&json[at..], [b'u', b'0', b'0', b'0'..=b'7', ..]) {
                         (scan, values) = (Scan::Embedded, values + 1);
                     }
@@ -84,8 +85,8 @@ impl Size {
         self.bytes + self.values * VALUE_BYTES
     }
 
-    /// Refuses a body that is too long, or that has too many parts to be parsed beside its text and one copy of its
-    /// strings.
+    /// Refuses a body that is too long, or whose parsed keys and values would not fit in memory together with its text
+    /// and a copy of its strings.
     pub(super) fn check(self) -> Result<(), ApiError> {
         if self.bytes > BODY_BYTES_MAX {
             return Err(too_large());
@@ -113,14 +114,14 @@ impl Add for Size {
 /// The memory pools and the parsing lock that large bodies wait for.
 #[derive(Debug, Clone)]
 pub(in crate::http) struct Turns {
-    /// One permit for each of [`ARRIVING_BYTES`].
+    /// The pool for uploads, with one permit per byte of [`ARRIVING_BYTES`].
     arriving: Arc<Semaphore>,
     /// The reserve for one whole body. Its holder needs no further memory, so partial uploads cannot deadlock.
     whole: Arc<Semaphore>,
-    /// The number of bodies that wait for either.
+    /// The number of uploads that are waiting for `arriving` or `whole`.
     waiting: Arc<AtomicUsize>,
     parsing: Arc<Semaphore>,
-    /// One permit for each of [`HELD_BYTES`].
+    /// The pool for parsed data that is kept, with one permit per byte of [`HELD_BYTES`].
     held: Arc<Semaphore>,
 }
 
@@ -179,7 +180,7 @@ impl Turns {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Waits for the turn to parse.
+    /// Waits for the parsing lock.
     pub(super) async fn parse(&self) -> Parsed {
         Parsed {
             permit: Some(acquire(&self.parsing, 1).await),
@@ -191,7 +192,7 @@ impl Turns {
     /// Reserves memory for request data that is kept until the reply ends.
     ///
     /// # Errors
-    /// 429 while other replies hold too much, or 413 if it would never fit.
+    /// 429 while other replies hold too much memory, or 413 if `bytes` exceeds the whole pool.
     pub fn hold(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
@@ -221,21 +222,23 @@ impl Drop for Waits<'_> {
     }
 }
 
-/// A large body's turn to be parsed, released on drop. Small bodies need none.
+/// A large body's hold on the parsing lock, released on drop. `None` for a small body, which needs no lock.
 pub(in crate::http) type Turn = Option<Parsed>;
 
-/// The permit of a parsed body. Dropping it trims the heap, since the allocator would keep the memory for that thread.
+/// The memory permit of a parsed body. Dropping it trims the heap, because the allocator would otherwise keep the freed
+/// memory in the parsing thread's arena.
 #[derive(Debug)]
 pub(in crate::http) struct Parsed {
     permit: Option<OwnedSemaphorePermit>,
-    /// After decompression, and with references expanded.
+    /// The body's size after decompression and with references expanded.
     pub(super) size: Size,
-    /// The pool that it can move to. `None` once it is parked.
+    /// The pool that [`Self::park`] moves the reservation to. `None` once it has been moved.
     parking: Option<Arc<Semaphore>>,
 }
 
 impl Parsed {
-    /// Lets the next large body be parsed while this one waits for its model, unless too many bytes wait already.
+    /// Releases the parsing lock while this body waits for its model to load, and reserves its memory in the pool for
+    /// kept data instead. Does nothing if that pool is too full.
     pub fn park(&mut self) {
         let Some(held) = &self.parking else { return };
         if let Ok(permit) = held.clone().try_acquire_many_owned(self.size.parsed_bytes() as u32) {

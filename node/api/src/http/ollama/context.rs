@@ -1,7 +1,7 @@
 //! The `context` of `/api/generate`: a conversation as an array of integers, which clients send back unchanged.
 //!
-//! It holds the messages as JSON, three bytes to an integer. Unlike token ids, they can go through the chat template
-//! again, be truncated by turns, and be continued by another model.
+//! The array holds the messages as JSON, three bytes per integer, rather than token ids. Messages can be rendered with
+//! the chat template again, truncated by turns, and continued by another model.
 
 use coel_model::text::chat::Message;
 use serde_json::Value;

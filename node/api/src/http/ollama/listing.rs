@@ -95,14 +95,15 @@ fn details_of(app: &App, one: Selected<'_>) -> ModelDetails {
     details
 }
 
-/// The fields that both lists have.
+/// The fields that `/api/tags` and `/api/ps` have in common.
 fn entry(catalog: &Catalog, name: &str, one: Selected<'_>, details: &ModelDetails) -> Value {
     let name = tagged(catalog, name, one);
     let digest = one.adapter.map_or_else(|| one.model.id.clone(), |(_, version)| version.manifest.to_string());
     json!({ "name": name, "model": name, "digest": digest, "details": summary(catalog, one, details) })
 }
 
-/// Ollama's names always have a tag. `:latest` is added unless that would name something else.
+/// Appends `:latest` to a name without a tag, because Ollama's names always have one. The name is left unchanged if the
+/// tagged name would resolve to a different model.
 fn tagged(catalog: &Catalog, name: &str, one: Selected<'_>) -> String {
     let tagged = format!("{name}{LATEST}");
     if !name.contains(':') && catalog.find(Some(&tagged)) == Ok(one) { tagged } else { name.to_owned() }

@@ -31,7 +31,7 @@ fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> 
         other => return Err(outside(&fields.path("role"), format_args!("\"{other}\""), ROLES)),
     };
     let path = fields.path("content");
-    // As in the other APIs, an agent's session can go on past a tool's images.
+    // As in the other APIs, images from a tool become placeholders, so that an agent's session can continue.
     let is_from_tool = role == "tool" || role == "user" && follows_tool;
     let read = if is_from_tool { tool_result::text } else { text };
     // The Python client leaves out empty content.
@@ -64,8 +64,9 @@ pub(super) fn refuse_images(fields: &mut Fields) -> Result<(), ApiError> {
     Err(ApiError::unsupported(path, message))
 }
 
-/// Gives calls and results the ids that some chat templates need, and that Ollama's clients mostly leave out. A result
-/// belongs to the first open call of its tool, or without a name to the first open call.
+/// Assigns ids to tool calls and their results. Some chat templates need them, but most Ollama clients omit them. A
+/// result without an id is matched to the first unanswered call of the same tool, or to the first unanswered call if it
+/// names no tool.
 fn pair_results(messages: &mut [Message]) {
     /// Bounds the search for each result.
     const OPEN_MAX: usize = 256;

@@ -182,7 +182,8 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     }
 }
 
-/// Rewrites a prompt of `/api/generate` where it depends on the model: for a suffix, and without a chat template.
+/// Applies the model-dependent rewrites to a prompt of `/api/generate`: adds fill-in-the-middle tokens for a `suffix`,
+/// and turns a chat into plain text if the model has no chat template.
 fn adapt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>) -> Result<(), ApiError> {
     let details = || app.service.model_details(&target.pinned_id).or_else(|| app.service.model_details(&target.id));
     match (&*prompt, suffix) {

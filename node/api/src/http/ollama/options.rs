@@ -1,7 +1,7 @@
 //! Reads the `options` of a request. Pure.
 //!
-//! Ollama checks only their types (`Options.FromMap` in its `api/types.go`), so a number is clamped here, never
-//! refused.
+//! Ollama checks only the options' types (`Options.FromMap` in its `api/types.go`), so an out-of-range number is
+//! clamped rather than refused.
 
 use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::GenerateParams;
@@ -14,7 +14,8 @@ use crate::service::SubmitOptions;
 /// Ollama's default.
 const REPEAT_LAST_N: i64 = 64;
 
-/// Options that configure Ollama's runner, or tune a sampler that is off. A node has its own settings.
+/// Options that are accepted but have no effect. They configure Ollama's runner, for which a node has its own settings,
+/// or tune a sampler that is not enabled.
 const RUNNER_OPTIONS: &[&str] = &[
     "draft_num_predict",
     "embedding_only",
@@ -62,16 +63,17 @@ pub(super) fn read(
     let frequency = clamped(options, "frequency_penalty", -MAX, MAX)?.unwrap_or_default();
     let presence = clamped(options, "presence_penalty", -MAX, MAX)?.unwrap_or_default();
 
-    // `seed`, `stop`, and the names that the other APIs use.
+    // Reads `seed`, `stop`, and any options given under the names that the other APIs use.
     let (mut params, other) = sampling::read(options, seed)?;
     let mut preferences = other.or(preferences);
     if let Some(limit) = integer(options, "num_predict")?.filter(|limit| *limit > 0) {
         params.max_tokens = Some(limit as usize);
     }
-    // A negative window is the whole context.
+    // A negative window means the whole context.
     let window = usize::try_from(integer(options, "repeat_last_n")?.unwrap_or(REPEAT_LAST_N)).unwrap_or(usize::MAX);
     if window == 0 {
-        // Without penalties, the engine returns only the top logits.
+        // A window of 0 disables all penalties. The neutral value overrides the model's default, which lets the engine
+        // return only the top logits.
         preferences.repetition_penalty = Some(1.0);
     } else {
         (params.sampling.frequency_penalty, params.sampling.presence_penalty) = (frequency, presence);

@@ -25,7 +25,7 @@ use crate::service::{ModelInfo, Pull, PullProgress, PullRefusal, ServiceError};
 
 /// The shortest time between two lines of progress.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
-/// Ollama's first status.
+/// The first status that Ollama reports for a pull.
 const STARTING: &str = "pulling manifest";
 
 pub(super) async fn pull(app: &App, request: Request) -> Result<Response, ApiError> {
@@ -126,7 +126,8 @@ impl Download {
     fn report(&mut self, progress: PullProgress) -> Value {
         let mut line = json!({ "status": if progress.step.is_empty() { STARTING } else { &progress.step } });
         if progress.total_bytes > 0 {
-            // Clients draw one bar for each digest. The model's id is not known before the end, so the name stands in.
+            // Clients draw one progress bar per digest. The model's id is unknown until the pull ends, so hash its name
+            // instead.
             line["digest"] = format!("blake3:{}", blake3::hash(self.name.as_bytes())).into();
             line["total"] = progress.total_bytes.into();
             line["completed"] = progress.done_bytes.into();

@@ -62,7 +62,7 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
         return Err(ApiError::field("raw", "`raw` sends the prompt as it is: leave out `system` and `context`"));
     }
     let template = template.filter(|text| !template::is_outline(text));
-    // Editors send this template in place of `raw`.
+    // Editor plugins send the template `{{ .Prompt }}` instead of setting `raw`, so accept that one.
     if template.as_ref().is_some_and(|template| template.replace(' ', "") != "{{.Prompt}}") {
         let message = "`template` is not supported: leave it out to use the model's chat template, or render the prompt \
                        yourself and set `raw`";
@@ -75,7 +75,7 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
     }
     let prompt = prompt.unwrap_or_default();
     read.asked.prompts.push(if is_raw || template.is_some() || suffix.is_some() {
-        // These need the chat template.
+        // These fields have no effect on a prompt that bypasses the chat template.
         let given = [
             ("system", system.is_some()),
             ("context", !messages.is_empty()),
@@ -103,7 +103,8 @@ pub(super) fn model_name(fields: &mut Fields) -> Result<Option<String>, ApiError
     Ok([fields.string("model")?, fields.string("name")?].into_iter().flatten().find(|name| !name.is_empty()))
 }
 
-/// The `coel` field of a reply of `/api/show` or `/api/pull`, if its request has fields that were not read.
+/// The `coel` field of a reply to `/api/show` or `/api/pull`, which lists the request's unread fields. `None` if there
+/// are none.
 pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
     if fields.peek("insecure") == false {
         fields.consume(&["insecure"]);

@@ -5,14 +5,15 @@ use coel_model::text::chat::{Conversation, Message};
 use crate::http::answer::Target;
 use crate::service::{ModelState, Prompt, Service, ServiceError};
 
-/// The reply gets a quarter of the context, but no more than this.
+/// Maximum number of tokens reserved for the reply, which otherwise gets a quarter of the context.
 const REPLY_TOKENS_MAX: usize = 2048;
 
-/// Drops as few messages as leave room for the reply, and returns their number. System messages, the last user message
-/// and the last step after it always stay. A chat that cannot be counted is left for the service to refuse.
+/// Drops the fewest messages needed to leave space for the reply, and returns how many were dropped. System messages,
+/// the last user message and the last step after it (an assistant message with its tool results) are always kept. If
+/// the chat's tokens cannot be counted, it is left unchanged for the service to refuse.
 ///
 /// # Errors
-/// The model had to be loaded to know its context, and could not be.
+/// If the model has to be loaded to learn its context length, and loading fails.
 pub(super) async fn truncate(
     service: &dyn Service,
     target: &Target,
@@ -28,7 +29,7 @@ pub(super) async fn truncate(
     Ok(kept.map_or(0, |kept| std::mem::replace(&mut chat.messages, kept).len() - chat.messages.len()))
 }
 
-/// The messages that fit, or `None` if none must be dropped or they cannot be counted.
+/// The messages to keep, or `None` if the whole chat fits or its tokens cannot be counted.
 async fn fitting(
     service: &dyn Service,
     target: &Target,
@@ -71,8 +72,8 @@ fn starts(messages: &[Message]) -> Vec<usize> {
     [0].into_iter().chain((first + 1..messages.len()).filter(is_start)).collect()
 }
 
-/// The messages from `start` on, with the system messages and the user message of that turn. Ollama drops the latter
-/// too, but it states the task, and many templates require it.
+/// The messages from `start` on, plus all system messages and the user message that began the turn containing `start`.
+/// Ollama drops that user message too, but it states the task, and many templates require it.
 fn kept(messages: &[Message], start: usize) -> Vec<Message> {
     let task = messages[..=start].iter().rposition(|message| message.role == "user");
     let stays = |&(at, message): &(usize, &Message)| at >= start || Some(at) == task || message.role == "system";

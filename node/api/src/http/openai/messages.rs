@@ -45,13 +45,14 @@ pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result
     const ROLES: &str = "one of system, developer, user, assistant, tool";
     let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?;
     let role = match role.as_str() {
-        // Templates know neither the newer name for `system` nor the older name for `tool`.
+        // Chat templates know neither `developer`, the newer name for `system`, nor `function`, the older name for
+        // `tool`.
         "developer" => "system",
         "function" => "tool",
         "system" | "user" | "assistant" | "tool" => role.as_str(),
         other => return Err(outside(&fields.path("role"), format_args!("\"{other}\""), ROLES)),
     };
-    // Typed SDKs fill in empty objects.
+    // Accept a blank `audio` object, which typed SDKs send for an unset field.
     fields.unsupported("audio", is_blank)?;
     let path = fields.path("content");
     let content = fields.take("content").filter(|content| content.as_array().is_none_or(|parts| !parts.is_empty()));
@@ -89,8 +90,8 @@ fn is_blank(value: &Value) -> bool {
     }
 }
 
-/// Extracts the reasoning from an assistant's parts, where multi-API clients put it. Each such part becomes empty text,
-/// so that the others keep their indices.
+/// Extracts the reasoning from an assistant message's content parts, where clients that support several APIs put it.
+/// Each reasoning part is replaced with empty text, so that the other parts keep their indices.
 fn take_reasoning(parts: &mut [Value], path: &str, ignored: &Ignored) -> String {
     let mut reasoning = String::new();
     const NAMES: [&str; 4] = ["thinking", "reasoning", "text", "type"];

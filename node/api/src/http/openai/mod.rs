@@ -28,8 +28,8 @@ use tools::Tools;
 /// OpenAI's own limits.
 pub(super) const CHAT_TOP_LOGPROBS_MAX: i64 = 20;
 pub(super) const TEXT_LOGPROBS_MAX: i64 = 5;
-/// The limit of `/v1/completions` if `max_tokens` is absent, the same as OpenAI's. A chat runs to the end of the
-/// context.
+/// The token limit of `/v1/completions` if `max_tokens` is absent, the same as OpenAI's. A chat has no default limit
+/// and may run to the end of the context.
 const TEXT_MAX_TOKENS: usize = 16;
 /// The most completions of one request: prompts times `n`. More would exceed the service's queue anyway.
 pub(super) const ANSWERS_MAX: usize = 64;
@@ -125,7 +125,7 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     let mut variables = template_variables(&mut fields)?;
     if fields.boolean(CONTINUE_FINAL_MESSAGE)? == Some(true) {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
-        // vLLM's clients send both.
+        // vLLM's clients also send `add_generation_prompt: false`.
         fields.unsupported("add_generation_prompt", |value| *value == false)?;
     }
     let mut tools = Tools::take(&mut fields, tools::function)?;
@@ -133,13 +133,14 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     tools.several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let mut asked = common(&mut fields, seed)?;
     asked.ignored.append(&mut tools.ignored);
-    // A required call overrides the answer format. Otherwise the service allows calls beside a schema.
+    // A required tool call overrides the response format. Otherwise the service allows either tool calls or a reply
+    // that matches the schema.
     asked.form = tools.form()?.or(asked.form);
     asked.one_call = !tools.several;
     let tools = tools.callable();
     asked.prompts = vec![Prompt::Chat(Conversation { messages, tools, variables })];
     let limits = [sampling::token_limit(&mut fields, "max_completion_tokens")?, asked.params.max_tokens];
-    // Both names are in use, and both limits hold.
+    // Clients use both `max_tokens` and `max_completion_tokens`. If both are given, the smaller one applies.
     asked.params.max_tokens = limits.into_iter().flatten().min();
 
     let logprobs = fields.boolean("logprobs")?.unwrap_or(false);

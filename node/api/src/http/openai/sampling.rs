@@ -9,16 +9,18 @@ use serde_json::Value;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, whole};
 
-/// Only prevents overflow: the service ends a completion at the end of the context.
+/// Upper limit of `max_tokens`. It only prevents overflow, since the service ends a completion at the end of the
+/// context.
 pub(in crate::http) const MAX_TOKENS_MAX: i64 = u32::MAX as i64;
 /// The most entries in `logit_bias`.
 pub(in crate::http) const BIASES_MAX: usize = 4096;
 
-/// The names of a reasoning budget: three of llama.cpp, and vLLM's.
+/// Field names for a reasoning budget: three from llama.cpp, then one from vLLM.
 pub(in crate::http) const BUDGETS: [&str; 4] =
     ["thinking_budget_tokens", "reasoning_budget_tokens", "reasoning_budget", "thinking_token_budget"];
 
-/// Reads all fields but those of log-probabilities, whose names mean different things at different endpoints.
+/// Reads the sampling and stop fields. Log-probability fields are left to the caller, because their meaning differs
+/// between endpoints.
 pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateParams, SamplingPreferences), ApiError> {
     let unit = |value| (0.0..=1.0).contains(&value);
     let penalty = |value| value > f64::from(f32::MIN_POSITIVE) && value <= 10.0;

@@ -16,8 +16,8 @@ pub(in crate::http) const TOOLS_MAX: usize = 4096;
 
 /// Schemas up to this length usually compile in milliseconds, so they do not wait behind longer ones.
 const SHORT_SCHEMA_BYTES: usize = 8 << 10;
-/// Listing unenforced keywords compiles the schema, before the service admits the request. These bound that work in the
-/// process.
+/// Limit concurrent schema compilations in this process. Listing a schema's unenforced keywords compiles it before the
+/// service admits the request, so the service's own limits do not apply.
 static SHORT_SCHEMAS: Semaphore = Semaphore::const_new(2);
 static LONG_SCHEMAS: Semaphore = Semaphore::const_new(1);
 
@@ -170,8 +170,8 @@ pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<
     }
 }
 
-/// The entry in `coel.ignored` for a `strict` tool at `path`, if the request's raw `tool_choice` leaves its arguments
-/// free.
+/// The `coel.ignored` entry for a `strict` tool at `path`, if the request's raw `tool_choice` does not force a call.
+/// The arguments are unconstrained in that case.
 pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<String> {
     let is_free = choice.is_null()
         || choice == "auto"
@@ -183,8 +183,8 @@ pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Valu
     (is_free && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
 }
 
-/// Adds the schema keywords that are not enforced to `ignored`. Beside a JSON schema, calls of `tools` are constrained
-/// too, so the entries for `strict` tools are replaced by those for their keywords.
+/// Adds the schema keywords that are not enforced to `ignored`. If the reply has a JSON schema, tool calls are
+/// constrained too, so the entries for `strict` tools are replaced by entries for their unenforced keywords.
 pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value], ignored: &mut Vec<String>) {
     let Some(form) = form else { return };
     if matches!(form, Form::Json(_) | Form::Calls { .. }) {
@@ -201,7 +201,7 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
     }
 }
 
-/// `None` for a form that cannot be compiled.
+/// The `coel.ignored` entries for a constraint's unenforced keywords; `None` if it cannot be compiled.
 async fn unenforced(form: Form) -> Option<Vec<String>> {
     let permits = if form.length() <= SHORT_SCHEMA_BYTES { &SHORT_SCHEMAS } else { &LONG_SCHEMAS };
     let paths = run_with_permit(permits, move || try_unenforced(&form)).await?.ok()?;
@@ -270,8 +270,8 @@ fn within_limits(form: Form, path: &str) -> Result<Form, ApiError> {
     Ok(form)
 }
 
-/// llama.cpp's clients put a schema beside `json_object`. The reply is an object unless that schema asks for something
-/// else.
+/// The schema for a `json_object` format, to which llama.cpp's clients add a `schema` field. The type defaults to
+/// object unless that schema determines another one.
 fn object_schema(given: &Value) -> Value {
     const TYPING: [&str; 8] = ["type", "$ref", "allOf", "anyOf", "oneOf", "enum", "const", "items"];
     let mut schema = given.as_object().cloned().unwrap_or_default();
@@ -312,7 +312,7 @@ pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiErro
     if let Some(value) = fields.take("response_format") {
         forms.extend(format(&value, "response_format", &fields.ignored)?);
     }
-    // vLLM's older names and its newer ones, and llama.cpp's.
+    // The top-level names of older vLLM versions and of llama.cpp, followed by vLLM's newer `structured_outputs`.
     let mut places = Vec::new();
     for (name, of) in [
         ("guided_json", "json"),

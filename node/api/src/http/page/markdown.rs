@@ -6,7 +6,7 @@
 use pulldown_cmark::{Alignment, Event, Options, Parser, Tag};
 use serde::Serialize;
 
-/// Elements that are nested more deeply are left out, and their text stays.
+/// Maximum nesting depth. Deeper elements are flattened to their text.
 const DEPTH_MAX: usize = 32;
 const SCHEMES: [&str; 3] = ["http:", "https:", "mailto:"];
 

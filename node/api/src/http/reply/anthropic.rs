@@ -158,7 +158,7 @@ impl Reply for Message {
     }
 
     fn whole_text(&mut self) -> String {
-        // A call's input is written as the model wrote it, so that its numbers keep their digits.
+        // Insert each call's input exactly as the model wrote it, because parsing it could round its numbers.
         let written = |one: &Block| match (one, block(one)) {
             (Block::Call(call), mut value)
                 if serde_json::from_str::<Value>(&call.arguments).is_ok_and(|input| input.is_object()) =>

@@ -94,7 +94,8 @@ impl Ranked {
         let mut ranked: Vec<(String, f32)> = Vec::with_capacity(logprobs.top.len() + 1);
         let top = logprobs.top.iter().map(|&(token, logprob)| (show(&spell(token), "bytes:"), finite(logprob)));
         for (name, logprob) in top.chain([(chosen.to_owned(), finite(logprobs.chosen))]) {
-            // Two tokens may be spelled alike. An object has each name once, and the more likely token comes first.
+            // Two tokens may have the same text, but object keys must be unique. Keep the first, which is the more
+            // likely token.
             if ranked.iter().all(|(known, _)| *known != name) {
                 ranked.push((name, logprob));
             }
@@ -109,7 +110,7 @@ pub(super) fn characters(bytes: &[u8]) -> usize {
 }
 
 fn finite(logprob: f32) -> f32 {
-    // `max` also turns NaN into the bound.
+    // `max` also maps NaN to `LOGPROB_MIN`.
     logprob.max(LOGPROB_MIN)
 }
 

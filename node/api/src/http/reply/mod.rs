@@ -45,7 +45,7 @@ pub(super) struct Chunk {
 
 impl Chunk {
     fn new(event: Option<&'static str>, data: &impl Serialize) -> Self {
-        // Parts are structs of strings and finite numbers, so serialising them does not fail.
+        // Chunks are structs of strings and finite numbers, so serialising them cannot fail.
         Self { event, data: serde_json::to_string(data).expect("a reply is valid JSON") }
     }
 }
@@ -57,9 +57,9 @@ pub(super) struct Accepted {
     pub prompt: Arc<PromptUsage>,
     /// The echoed prompt of each completion, if `echo` is set.
     pub prefixes: Vec<String>,
-    /// The type of the model's source, if that is quantized.
+    /// The quantization type of the model's checkpoint, if it is quantized.
     pub source_type: Option<String>,
-    /// The type that each precision stands for, if the model is a ladder.
+    /// The quantization type at each precision, if the model has a precision ladder (several GGUF files).
     pub rungs: BTreeMap<Precision, String>,
 }
 
@@ -83,7 +83,7 @@ pub(super) trait Reply: Send {
     /// The whole reply, once all completions have ended.
     fn whole(&mut self) -> Value;
 
-    /// The same as JSON text, which can hold numbers that a `Value` would round.
+    /// The whole reply as JSON text, which can hold numbers that a `Value` would round.
     fn whole_text(&mut self) -> String {
         self.whole().to_string()
     }
@@ -245,7 +245,8 @@ impl Answer {
         }
     }
 
-    /// A call with an id of nine letters and digits, the only format that every family's template accepts in a history.
+    /// Creates a call whose id has nine letters and digits, the only format that every model family's template accepts
+    /// in a chat history.
     fn call(&self, name: String, arguments: String) -> Call {
         let count = self.calls().count() as u64;
         let stem = self.entropy.wrapping_add((count / 100) << 8) & 0x0fff_ffff;

@@ -1,5 +1,5 @@
-//! Ollama's replies to `/api/chat` and `/api/generate`. Chunks and whole replies have the same shape, and the last has
-//! the counts.
+//! Builds Ollama's replies to `/api/chat` and `/api/generate`. Chunks and whole replies have the same shape, and the
+//! last chunk carries the token counts and durations.
 //!
 //! Tool calls are sent whole, because their arguments are an object.
 
@@ -25,7 +25,7 @@ pub type Clock = Box<dyn Fn() -> Duration + Send>;
 #[derive(Debug)]
 pub enum OllamaShape {
     Chat,
-    /// With the conversation so far, if the reply returns a `context`.
+    /// `/api/generate`, with the conversation so far if the reply returns a `context`.
     Generate(Option<Vec<Message>>),
 }
 
@@ -83,13 +83,13 @@ struct ToolCall {
 struct Function {
     index: usize,
     name: String,
-    /// As the model wrote them, so that numbers keep their digits.
+    /// The arguments exactly as the model wrote them, so that numbers are not rounded.
     arguments: Box<RawValue>,
 }
 
 impl ToolCall {
     fn new(index: usize, call: &Call) -> Self {
-        // In JSON, a line break can only be white space. It would end the chunk.
+        // A line break would end the chunk. In valid JSON it can only be white space, so replace it with a space.
         let written = RawValue::from_string(call.arguments.replace(['\n', '\r'], " ")).ok();
         let object = written.filter(|written| written.get().starts_with('{'));
         let arguments = object.unwrap_or_else(|| RawValue::from_string("{}".into()).expect("it is JSON"));
@@ -154,7 +154,7 @@ impl Ollama {
     fn end(&mut self) -> Map<String, Value> {
         let now = (self.clock)();
         let first_token = self.first_token.unwrap_or(now);
-        // At least 1, because clients divide by them.
+        // Durations are at least 1 ns, because clients divide by them.
         let nanoseconds = |from: Duration, to: Duration| (to.saturating_sub(from).as_nanos() as u64).max(1);
         let mut end = Map::from_iter([("done_reason".into(), self.answer.finish.map(FinishReason::as_str).into())]);
         if let OllamaShape::Generate(Some(history)) = &mut self.shape {

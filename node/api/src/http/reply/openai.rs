@@ -157,7 +157,8 @@ fn message(answer: &Answer) -> Message {
 
 impl Reply for Completion {
     fn accept(&mut self, accepted: Accepted) {
-        // Each completion copies the tools or the prompt, so that waits until they are known to fit the context.
+        // Each completion gets a copy of the tools or the prompt. Copying is deferred until here, when they are known
+        // to fit the context.
         for (index, (answer, _)) in self.answers.iter_mut().enumerate() {
             match self.head.shape {
                 Shape::Chat => *answer = Answer::new(Some(self.reply_options.callable.clone()), answer.entropy),
@@ -213,7 +214,7 @@ impl Reply for Completion {
         let choices = self.answers.iter_mut().enumerate().map(choice).collect();
         let usage = self.usage();
         let envelope = Envelope { coel: self.remarks(), ..self.head.envelope(object, choices, usage) };
-        // It has only strings and finite numbers.
+        // The envelope has only strings and finite numbers.
         serde_json::to_value(envelope).expect("a reply is valid JSON")
     }
 

@@ -84,7 +84,8 @@ impl Response {
         let usage = self.usage.as_ref().map(|usage| {
             json!({
                 "input_tokens": usage.prompt_tokens,
-                // Cache writes are a billing category. The prefix cache keeps what fits, and promises nothing.
+                // `cache_write_tokens` is a billing category. It is always 0, because the prefix cache is best-effort
+                // and does not guarantee to keep a prompt.
                 "input_tokens_details": { "cached_tokens": usage.cached_tokens, "cache_write_tokens": 0 },
                 "output_tokens": usage.completion_tokens,
                 "output_tokens_details": { "reasoning_tokens": self.answer.reasoning_tokens() },
@@ -312,7 +313,7 @@ impl Reply for Response {
     fn fault(&self, error: &ApiError) -> Chunk {
         let mut response = self.response(self.output(true));
         response["status"] = "failed".into();
-        // The SDK accepts only its own codes here. Codex also knows the one for an overflow.
+        // OpenAI's SDK accepts only its own error codes here. Codex also recognizes `context_length_exceeded`.
         let code = match error.code {
             Some(code @ ("rate_limit_exceeded" | "context_length_exceeded")) => code,
             _ if error.status.is_client_error() => "invalid_prompt",

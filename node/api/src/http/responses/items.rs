@@ -1,8 +1,8 @@
-//! The items of `input`, as the messages of a chat.
+//! Converts the items of `input` to the messages of a chat.
 //!
-//! The invariant: every item that a reply can hold is accepted, and the items of one reply become one assistant
-//! message, so that the results of its calls follow it directly. Items of tools that are not offered here are left out
-//! and named.
+//! Invariant: every item that a reply can contain is accepted, and the items of one reply become one assistant message,
+//! so that the results of its tool calls follow it directly. Items of unsupported tools are omitted and listed in
+//! `coel.ignored`.
 
 use std::collections::HashSet;
 
@@ -27,7 +27,7 @@ pub(super) struct History {
     omitted_calls: HashSet<String>,
 }
 
-/// Takes the tools out of an item that adds some to the request's.
+/// Takes the `tools` out of an input item that adds tools to the request.
 pub(super) fn take_tools(item: &mut Value) -> Option<Value> {
     let adds_tools = matches!(item["type"].as_str(), Some("additional_tools" | "tool_search_output"));
     item.get_mut("tools").filter(|tools| adds_tools && !tools.is_null()).map(Value::take)
@@ -51,7 +51,7 @@ impl History {
             // A message between two of Codex's agents.
             "agent_message" => self.push(Message::user(text(&mut fields, "content")?)),
             "reasoning" => {
-                // A summary is read only in place of the reasoning itself.
+                // Use the summary only if the item has no reasoning content.
                 let mut texts = ["content", "summary"].into_iter().map(|name| joined(&mut fields, name));
                 if let Some(text) = texts.find(|text| !text.is_empty()) {
                     self.push(Message { reasoning: Some(text), ..Message::new("assistant", "") });
@@ -101,7 +101,8 @@ impl History {
     }
 }
 
-/// Whether `next` continues the assistant's turn. Only a call can follow its text, and anything can follow a call.
+/// Whether `next` belongs to the same assistant message as `last`. Once `last` has text, only a tool call continues it.
+/// Once it has a call, any assistant item does.
 fn is_same_turn(last: &Message, next: &Message) -> bool {
     let is_call = next.content.is_empty() && !next.calls.is_empty();
     last.role == "assistant"

@@ -1,14 +1,14 @@
 //! The names under which a model knows a request's tools.
 //!
 //! Chat templates take one flat list of functions. The Responses API also has namespaces and custom tools, so one name
-//! can occur several times. Here each tool gets a name of its own, and a call is mapped back to its tool. The names
-//! depend only on the list of tools, so the request and its reply derive the same ones.
+//! can occur several times. This module gives each tool a unique name, and maps each call back to its tool. The names
+//! depend only on the list of tools, so the request parser and the reply builder derive the same ones.
 
 use std::collections::HashMap;
 
 use serde_json::Value;
 
-/// The namespace of tools that are in no other. Codex names it, but its prompts use these tools' plain names.
+/// The default namespace. Codex sends it explicitly, but its prompts refer to these tools by their unqualified names.
 const DEFAULT_NAMESPACE: &str = "functions";
 
 /// A tool as the client identifies it.
@@ -36,11 +36,11 @@ impl Target {
     }
 }
 
-/// Both directions between tools and their names.
+/// A two-way mapping between tools and the names that the model sees.
 #[derive(Debug, Default)]
 pub(in crate::http) struct Names {
     names: HashMap<Target, String>,
-    /// Has the aliases too.
+    /// Keyed by both names and aliases.
     targets: HashMap<String, Target>,
     aliases: HashMap<String, Vec<String>>,
 }
@@ -75,8 +75,8 @@ impl Names {
         names
     }
 
-    /// An agent's prompt calls a namespace's tool `find` or `notes.find`, and models follow the prompt. Such a name is
-    /// accepted if only one tool can be meant.
+    /// Adds `find` and `notes.find` as aliases of the tool `find` in the namespace `notes`. Agents' prompts use these
+    /// forms, and models follow the prompt. An alias is added only if it is unambiguous.
     fn add_aliases(&mut self) {
         let mut candidates = HashMap::<String, Vec<&Target>>::new();
         for target in self.names.keys() {

@@ -1,6 +1,6 @@
 //! Resolves `previous_response_id` and each `item_reference` against the stored responses.
 //!
-//! They are looked up first and expanded later, so that their size is known before it is allocated.
+//! References are looked up first and expanded later, so that the expanded size is known before memory is allocated.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const PREVIOUS: &str = "previous_response_id";
 pub(super) struct References {
     /// The input and the output of the previous response.
     earlier: Arc<[Item]>,
-    /// By their index in `input`.
+    /// The referenced items, by the index of their reference in `input`.
     items: HashMap<usize, Item>,
 }
 

@@ -1,8 +1,9 @@
-//! Stored responses: in this node's memory, bounded, and expiring.
+//! An in-memory store of responses, with a size limit and expiry.
 //!
-//! An id has 128 random bits and is the only way to its response, since nothing lists them. A response and each item of
-//! its output are separate entries, and the least recently used one is evicted. So an agent that refers to its old
-//! items in every request keeps them, while its old responses, which repeat the whole conversation, give way.
+//! A response can be reached only by its id, which has 128 random bits; no route lists responses. A response and each
+//! of its output items are separate entries, and the least recently used entry is evicted first. An agent that refers
+//! to its old items in every request therefore keeps them, while its old responses, which repeat the whole
+//! conversation, are evicted.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,9 +18,10 @@ use crate::http::body::Size;
 use crate::http::error::ApiError;
 use crate::http::fields::shorten;
 
-/// The memory of all entries. A conversation counts in full for each of its responses, although they share it.
+/// Maximum memory of all entries. A conversation is counted in full for each of its responses, although they share it.
 pub(in crate::http) const STORE_BYTES_MAX: usize = 64 << 20;
-/// The response to a longer conversation is not stored, because it would evict most others.
+/// Maximum size of a stored conversation. A response to a longer one is not stored, because it would evict most other
+/// entries.
 pub(in crate::http) const CONVERSATION_BYTES_MAX: usize = STORE_BYTES_MAX / 4;
 /// The time from an entry's last use until it expires.
 pub(in crate::http) const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -90,7 +92,7 @@ impl Entries {
         self.evict(now);
     }
 
-    /// Counts as a use.
+    /// Looks up an entry and marks it as recently used.
     fn get(&mut self, key: &str, now: Instant) -> Option<&Entry> {
         self.evict(now);
         let entry = self.by_key.get_mut(key)?;
@@ -205,7 +207,7 @@ pub(super) fn not_found(what: &str, id: &str, param: Option<&str>) -> ApiError {
 pub(in crate::http) struct Keeper {
     /// With the response's input, until it is stored.
     pending: RefCell<Option<(Store, Vec<Item>)>>,
-    /// Reserves the memory that the reply holds of its request.
+    /// Reserves memory for the request data that the reply keeps.
     _memory: Option<OwnedSemaphorePermit>,
 }
 
@@ -219,7 +221,7 @@ impl Keeper {
         self.pending.borrow().is_some()
     }
 
-    /// Only the first call has an effect.
+    /// Stores the response. Only the first call has an effect.
     pub fn keep(&self, response: &Value) {
         if let Some((store, conversation)) = self.pending.take() {
             store.insert(response, conversation);

@@ -1,7 +1,7 @@
 //! A request's tools, as the flat list of functions that a chat template takes.
 //!
 //! A namespace contributes its members, and a custom tool becomes a function with one string parameter. Tools of any
-//! other kind are left out and named.
+//! other kind are omitted and listed in `coel.ignored`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -110,7 +110,7 @@ impl Offer {
         let members = fields.take("tools").ok_or_else(|| missing(&path, "list the namespace's tools"))?;
         let first = self.functions.len();
         let listed = self.read(members, &path, Some(&name))?;
-        // The description can be long, so only the first member has it.
+        // The namespace's description can be long, so append it to the first member only.
         let about = fields.string("description")?.filter(|text| !text.is_empty());
         if let (Some(about), Some(Function { definition, .. })) = (about, self.functions.get_mut(first)) {
             let own = definition["description"].as_str().unwrap_or_default();
@@ -156,7 +156,7 @@ fn name(fields: &mut Fields, what: &str) -> Result<String, ApiError> {
     name.ok_or_else(|| missing(&fields.path("name"), what))
 }
 
-/// A custom tool as a function. The model reads its grammar in the parameter's description.
+/// Converts a custom tool to a function. Its grammar, if any, is shown to the model in the parameter's description.
 fn custom(mut fields: Fields) -> Result<(Value, Option<Grammar>), ApiError> {
     const ABOUT: &str = "The tool's whole freeform input, as one string.";
     let mut definition = json!({ "name": name(&mut fields, "name the tool")? });
@@ -218,7 +218,7 @@ fn choice<'a>(fields: &mut Fields, names: &'a Names) -> Result<(Choice, Option<H
         match tool["type"].as_str() {
             None | Some("function" | "custom") => allowed.extend([chosen(tool, &format!("{path}[{index}]"), names)?]),
             Some("namespace") => allowed.extend(names.members(tool["name"].as_str().unwrap_or_default())),
-            // A tool of such a kind is already left out and named.
+            // Tools of other kinds have already been omitted and listed in `coel.ignored`.
             Some(_) => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The exact shapes of replies, whole and streamed, and their agreement.
+//! Checks the exact shapes of whole and streamed replies, and that the two agree.
 
 use coel_model::text::sequence::FinishReason;
 use reqwest::header::CONTENT_TYPE;
@@ -149,7 +149,7 @@ async fn logprobs_of_a_chat() {
     let whole = json_of(server.post(CHAT, &chat_body(fields.clone())).await).await;
     let listed = &whole["choices"][0]["logprobs"];
     assert_eq!(listed["refusal"], Value::Null);
-    // One entry for each token but the end of the text.
+    // One entry for each token except the end-of-text token.
     assert_eq!(listed["content"].as_array().unwrap().len(), 5);
     let exclamation = json!({"token": "!", "logprob": -1.5, "bytes": [33]});
     assert_eq!(

@@ -1,12 +1,13 @@
 //! Every field in the request types of the official clients is applied, refused, or listed in `coel.ignored`.
 //!
-//! `client_fields.jsonl` has samples of each field, and is written by `tests/python/client_fields.py`.
-//! `client_fields.txt` holds what becomes of them. A field is listed if any of its samples is, and refused only if none
-//! is applied.
+//! `client_fields.jsonl` has sample values of each field, and is written by `tests/python/client_fields.py`.
+//! `client_fields.txt` holds the expected verdict on each field. A field counts as listed if any of its samples is
+//! listed, and as refused only if none is applied.
 
 use super::*;
 
-/// Fields whose samples show no effect, because they need state or ask for what always happens. Other tests cover them.
+/// Fields whose samples show no effect, because they need server state or request the default behaviour. Other tests
+/// cover them.
 const APPLIED: [&str; 6] = ["previous_response_id", "context", "strict", "stream", "service_tier", "top_logprobs"];
 
 /// The observable result of a request.
@@ -36,7 +37,7 @@ async fn outcome(direct: &Direct, route: &str, body: &Value) -> Outcome {
     let list = reply.split_once(r#""coel":{"ignored":"#).map_or("[]", |(_, rest)| rest);
     let entries: Vec<String> = serde_json::Deserializer::from_str(list).into_iter().next().unwrap().unwrap();
     let mut requests = std::mem::take(&mut *direct.script.asked.lock().unwrap());
-    // A seed that no sample has is a random one.
+    // Samples use seeds below 9. Clamp random seeds to 9, so that outcomes can be compared.
     requests.iter_mut().for_each(|request| request.params.sampling.seed = request.params.sampling.seed.min(9));
     Outcome {
         is_accepted: status == 200,
@@ -46,10 +47,11 @@ async fn outcome(direct: &Direct, route: &str, body: &Value) -> Outcome {
     }
 }
 
-/// `path` is that of the field, and `samples` has the outcome of each of its values.
+/// Classifies the field at `path`, by comparing the outcome of each of its sample values with the outcome `without` the
+/// field.
 fn verdict(path: &str, without: &Outcome, samples: &[Outcome]) -> &'static str {
     let accepted = || samples.iter().filter(|sample| sample.is_accepted);
-    // A response repeats nested fields whether or not they were applied.
+    // A response echoes nested fields whether or not they were applied, so a changed reply proves nothing for them.
     let shapes_reply = !path.contains('.') || path.starts_with("stream_options");
     let is_applied = |sample: &Outcome| {
         sample.submitted != without.submitted

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::http::Cors;
 
-/// The texts of the choices, by index, as a stream adds them up.
+/// The text of each choice, by index, concatenated from a stream's chunks.
 fn joined(all: &[Value], text: impl Fn(&Value) -> &Value) -> Vec<String> {
     let mut texts = Vec::<String>::new();
     for choice in all.iter().flat_map(|chunk| chunk["choices"].as_array().unwrap()) {

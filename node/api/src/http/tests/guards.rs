@@ -1,4 +1,5 @@
-//! The key, the address rule, and the paths that need no model.
+//! Tests of the API key, of the rule that only loopback addresses may be served without one, and of the routes that
+//! need no model.
 
 use std::net::SocketAddr;
 

@@ -1,7 +1,7 @@
 //! Any reply can be sent back as history, however it ended.
 //!
-//! Scripted output is cut at every position, read as a client of each API reads it, and sent back through each API. The
-//! requests go straight to the router, since there are thousands.
+//! Scripted output is truncated at every position, parsed as a client of each API would parse it, and sent back through
+//! each API. There are thousands of requests, so they go straight to the router without a socket.
 
 mod clients;
 mod odd_input;

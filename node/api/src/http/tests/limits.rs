@@ -64,7 +64,7 @@ async fn idle_connections_are_evicted_for_new_requests() {
 
 #[tokio::test]
 async fn a_client_that_stops_reading_loses_its_answer() {
-    // More than both sides' socket buffers hold.
+    // The reply is larger than the socket buffers of both sides together.
     let long = "long ".repeat(50_000);
     let events = (0..100).map(|_| step(0, &long, None)).collect();
     let script = Script { events, holds: true, ..Script::default() };
@@ -112,7 +112,7 @@ async fn a_body_without_an_end_ends_with_a_refusal() {
     timeout(HANG, reading.read_exact(&mut seen)).await.expect("an answer").unwrap();
     assert_eq!(String::from_utf8_lossy(&seen), "HTTP/1.1 413");
     drop(reading);
-    // The bytes beyond the limit are in the socket buffers.
+    // The client can send somewhat more than the limit, because the socket buffers absorb the excess.
     let sent = timeout(HANG, sending).await.expect("the connection is closed").unwrap();
     assert!(sent < 88 << 20, "{sent}");
 }

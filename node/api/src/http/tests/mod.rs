@@ -1,8 +1,8 @@
 //! The API over real sockets, in front of a scripted service: requests reach the service, and replies have OpenAI's
 //! shape.
 //!
-//! [`Script`] plays a fixed list of events and records the requests; it has no model. The tests measure no time: every
-//! wait ends with an event, and [`HANG`] only turns a hang into a failure.
+//! [`Script`] is a mock service without a model: it plays a fixed list of events and records the requests. No test
+//! asserts on timing: every wait ends with an event, and [`HANG`] only turns a hang into a failure.
 
 mod agents;
 mod answers;
@@ -87,7 +87,7 @@ struct Script {
     adapters: Vec<AdapterInfo>,
     details: Option<ModelDetails>,
     max_model_len: Option<usize>,
-    /// The ids of the models that are not loaded. Requests for them wait, each with a receiver.
+    /// The ids of the models that are not loaded. Each request for one of them waits on a receiver of this channel.
     unloaded: watch::Sender<Vec<String>>,
 }
 
@@ -269,7 +269,8 @@ fn model(id: &str, name: &str) -> ModelInfo {
     ModelInfo { id: id.into(), name: name.into() }
 }
 
-/// A step that shows `text`; with `top`, also with log-probabilities of `token` and of that many top tokens.
+/// A token event that emits `text`. If `top` is set, it includes the log-probabilities of `token` and of that many top
+/// tokens.
 fn step(token: u32, text: &str, top: Option<usize>) -> Event {
     let logprobs = top.filter(|_| token != END).map(|count| {
         let others = [(token, -0.25), (4, -1.5), (1, f32::NEG_INFINITY)];

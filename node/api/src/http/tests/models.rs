@@ -9,7 +9,8 @@ use tokio::time::timeout;
 use super::lifetime::read_until;
 use super::*;
 
-/// Each streaming dialect: its path, its prompt, and a piece of its keep-alive and of its last chunk.
+/// For each streaming dialect: its path, a request body, a substring of its keep-alive chunk, and a substring of its
+/// last chunk.
 fn dialects() -> [(&'static str, Value, &'static str, &'static str); 6] {
     [
         (CHAT, chat_body(json!({})), r#""delta":{"content":""}"#, "[DONE]"),
@@ -75,7 +76,7 @@ async fn a_name_an_id_or_an_alias_selects_the_model_in_every_dialect() {
         ("default", Some(("0b0e", None))),
         ("coel:latest", Some(("0b0e", None))),
         ("BIG", Some(("0b0e", None))),
-        // An alias comes before the end of a name.
+        // An alias takes precedence over the last path segment of a name (`owner/large`).
         ("large", Some(("5eed", None))),
         ("tiny:latest", Some(("5eed", None))),
         ("llama3:8b", Some(("5eed", None))),

@@ -184,7 +184,8 @@ async fn the_template_has_a_marker_for_each_capability_and_can_be_sent_back() {
 
 #[tokio::test]
 async fn a_tool_loop_loses_its_oldest_steps_and_keeps_its_task() {
-    // Six messages fit. Each letter is a message: system, user, assistant, a call, two calls, or a numbered result.
+    // Six messages fit. Each character stands for a message: `s` system, `u` or `U` user, `a` assistant, `c` one tool
+    // call, `C` two tool calls, and a digit a tool result.
     let server = Server::start(Script { max_model_len: Some(8), ..Script::default() }).await;
     let message = |letter: char| {
         let (role, calls) = match letter {
@@ -315,7 +316,7 @@ async fn the_oldest_turns_are_dropped_to_leave_room_for_the_reply() {
         assert_eq!(server.asked_chat().messages.into_iter().map(|message| message.content).collect::<String>(), kept);
         assert_eq!(reply.get("coel").is_some(), !kept.starts_with("S0"), "{reply}");
     }
-    // The limit is the context of the loaded model.
+    // Truncation uses the context of the loaded model, not the smaller one that is reported while it is unloaded.
     server.whole(GENERATE, json!({"model": "tiny", "keep_alive": 0})).await;
     server.whole(OLLAMA_CHAT, chat(5, json!({}))).await;
     assert_eq!(server.asked_chat().messages.len(), 6);

@@ -8,7 +8,7 @@ use crate::service::PullProgress;
 
 const PULL: &str = "/api/pull";
 
-/// Allows one pull, which is at 1 of 4 bytes until it is sent its outcome.
+/// Allows one pull, which reports 1 of 4 bytes until its outcome is sent through the returned sender.
 fn allow_pull(server: &Server) -> oneshot::Sender<Result<ModelInfo, ServiceError>> {
     let (end, outcome) = oneshot::channel();
     let (_, progress) = watch::channel(PullProgress { step: "pulling weights".into(), done_bytes: 1, total_bytes: 4 });

@@ -300,7 +300,7 @@ fn tools_reach_the_template_unless_none_may_be_called() {
     refused(json!({"tool_choice": "required"}), "tool_choice", &["`tools` has none"]);
     refused(json!({"tools": [weather()], "tool_choice": {"function": {"name": "now"}}}), "tool_choice", &["`now`"]);
     refused(json!({"tools": [weather()], "tool_choice": "perhaps"}), "tool_choice", &["perhaps", "required"]);
-    // A hosted tool is offered beside it.
+    // A hosted tool next to the function is omitted and listed.
     let asked = chat(json!({"tools": [{"type": "file_search"}, weather()]}));
     let Prompt::Chat(conversation) = &asked.prompts[0] else { panic!("a chat") };
     assert_eq!(conversation.tools.len(), 1);

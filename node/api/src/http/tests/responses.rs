@@ -34,7 +34,7 @@ fn custom(name: &str, syntax: &str, definition: &str) -> Value {
     json!({"type": "custom", "name": name, "format": {"type": "grammar", "syntax": syntax, "definition": definition}})
 }
 
-/// Three tools would all be `notes__find`, and three are called `find`.
+/// Tools with colliding names: three would be flattened to `notes__find`, and three have the plain name `find`.
 fn tools() -> Value {
     json!([
         namespace("notes", &[function("find"), custom("edit", "regex", "^[a-z]+$")]),

@@ -114,16 +114,16 @@ pub struct CoelUsage {
     pub rows_local: u64,
     pub rows_remote: u64,
     pub precisions: BTreeSet<Precision>,
-    /// The type of each of these, if the model is a ladder.
+    /// The quantization type at each of these precisions, if the model has a precision ladder (several GGUF files).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rungs: BTreeMap<Precision, String>,
-    /// The type of a quantized source.
+    /// The quantization type of the model's checkpoint, if it is quantized.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_type: Option<String>,
     pub other_classes: Vec<String>,
-    /// The same request gives the same bits whatever else the nodes compute.
+    /// Whether the result is bit-identical regardless of which other requests share its batches.
     pub batch_invariant: bool,
-    /// The router preferred experts of this node.
+    /// Whether the router was biased towards this node's own experts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gate_biased: bool,
     /// The rounding of the activations that were exchanged with peers.

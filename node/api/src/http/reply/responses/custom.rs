@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use crate::http::responses::tools::CUSTOM_INPUT;
 
-/// The input in a call's arguments, which may be cut off. If the model named the parameter differently, or gave the
-/// text alone, that text is taken. Other arguments are passed on as they are, for the tool to report.
+/// Extracts the input from a call's arguments, which may be cut off. If the model used another parameter name or wrote
+/// a bare string, that string is used. Any other arguments are passed on unchanged, so that the tool can report the
+/// error.
 pub(super) fn input(arguments: &str) -> String {
     if let Some(string) = string(arguments) {
         return unescape(string).0;
@@ -26,14 +27,14 @@ pub(super) fn input(arguments: &str) -> String {
 /// The streamed part of a call's input.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Bytes of the JSON string.
+    /// Bytes of the JSON string that have been decoded.
     read: usize,
-    /// Bytes of the input.
+    /// Bytes of the decoded input that have been sent.
     sent: usize,
 }
 
 impl Progress {
-    /// The part of the input that is certain and not sent yet. `arguments` only grows from call to call.
+    /// The newly decoded part of the input. Each call's `arguments` must extend those of the previous call.
     pub fn next(&mut self, arguments: &str) -> String {
         let (text, read) = string(arguments).map(|string| unescape(&string[self.read..])).unwrap_or_default();
         self.read += read;
@@ -66,7 +67,7 @@ fn unescape(string: &str) -> (String, usize) {
             [b'\\', ..] => 2,
             _ => break,
         };
-        // Only a quote shows that an escape which is too short will not be completed.
+        // An incomplete escape may be completed by later text, so wait for it unless a quote already follows.
         if rest.len() < length && !rest.contains('"') {
             break;
         }

@@ -11,7 +11,7 @@ pub(super) enum Api {
     Messages,
 }
 
-/// An assistant's turn in no particular format.
+/// An assistant's turn, independent of any API's format.
 #[derive(Debug, Default)]
 pub(super) struct Said {
     pub reasoning: String,
@@ -88,7 +88,7 @@ impl Api {
         }
     }
 
-    /// The same for the events of a stream, which may be incomplete.
+    /// The history entries for the events of a stream, which may be incomplete.
     pub fn accumulate(self, events: &[Sent]) -> Vec<Value> {
         let events = events.iter().filter(|event| event.data != "[DONE]");
         let events = events.map(|event| serde_json::from_str::<Value>(&event.data).unwrap());
