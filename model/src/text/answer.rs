@@ -8,11 +8,12 @@
 //! | GLM | Keys and values in tags |
 //! | Some others | Bare JSON |
 //!
-//! The formats are unambiguous, so one parser reads all. `markup` has already rewritten those that use control tokens.
+//! The formats are unambiguous, so one parser handles them all. Formats that use control tokens have already been
+//! rewritten by the `markup` module.
 //!
 //! Invariants: a call names an offered tool, and is emitted once it is complete, unless calls are
-//! [streamed](AnswerParser::tell_early); anything that only resembles a call stays text, unchanged; and the parts add
-//! up to the reply, apart from markers and the white space around them.
+//! [streamed](AnswerParser::tell_early); anything that only resembles a call stays text, unchanged; and the parts
+//! concatenate to the reply, apart from markers and the white space around them.
 //!
 //! The module knows neither tokens nor API formats.
 
@@ -52,10 +53,11 @@ pub enum Part {
 }
 
 pub(super) const THOUGHT: (&str, &str) = ("<think>", "</think>");
-/// Precedes reasoning that is not at the start of a reply, which only a markup can distinguish from text. A Unicode
-/// noncharacter.
+/// A Unicode noncharacter that the `markup` module inserts before reasoning that is not at the start of a reply. Such
+/// reasoning can be told from text only by the model's control tokens.
 pub(super) const RESTART: char = '\u{fdd2}';
-/// The key that a markup uses instead of `arguments` for raw text values, whose types come from the tool's schema.
+/// The key that the `markup` module uses instead of `arguments` for raw text values, whose types come from the tool's
+/// schema.
 pub(super) const UNTYPED: &str = "untyped_arguments";
 /// The tags around the arguments of a GLM call.
 pub(super) const ARGUMENT_TAGS: [&str; 4] = [ARGUMENT_KEY.0, ARGUMENT_KEY.1, ARGUMENT_VALUE.0, ARGUMENT_VALUE.1];
@@ -86,7 +88,7 @@ pub(super) fn opens_call(text: &[u8]) -> bool {
     CALLS.iter().any(|(open, _)| open.as_bytes() == text)
 }
 
-/// The format in which calls are written for a model: in its history, and where a call is required.
+/// A model's tool call format. It is used to render calls in the chat history, and to constrain required calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) enum CallFormat {
     /// Each call is a JSON object between `<tool_call>` and `</tool_call>`.
@@ -116,7 +118,7 @@ pub(crate) enum CallFormat {
 /// The reason that a text does not begin with a call.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum NoCall {
-    /// More text may complete one.
+    /// The text is a prefix of a possible call.
     Yet,
     Never,
 }
@@ -133,9 +135,9 @@ pub struct AnswerParser {
     called: bool,
     /// Whether calls are streamed while they are generated.
     early: bool,
-    /// Whether arguments are given as text where a `Value` would change them.
+    /// Whether arguments are emitted as text if parsing them into a `Value` would change them.
     exact: bool,
-    /// Whether the text is structured output, which may well be an object with a `name`.
+    /// Whether the reply may be structured output, in which case a JSON object with a `name` is not necessarily a call.
     has_form: bool,
 }
 
@@ -269,7 +271,7 @@ impl AnswerParser {
                 if self.called {
                     let rest = self.held.trim_start();
                     if let Some(rest) = rest.strip_prefix(CALLS[0].1) {
-                        // A closing marker without an opening one.
+                        // Skip a closing marker that has no opening marker.
                         self.held = rest.to_owned();
                     } else if CALLS[0].1.starts_with(rest) {
                         return false;
@@ -355,7 +357,7 @@ impl AnswerParser {
             State::Called => {
                 let (open, close) = CALLS[HERMES];
                 if let Some(rest) = after_call(&self.held).filter(|rest| rest.starts_with('{')) {
-                    // A further call before the same closing marker.
+                    // Another call follows before the closing marker.
                     (self.held, self.state) = (format!("{open}{rest}"), State::Call(HERMES));
                     return true;
                 }
@@ -391,7 +393,8 @@ impl AnswerParser {
         }
     }
 
-    /// The parts of a call whose arguments were written as text. The last value of a name counts.
+    /// The parts of a call whose argument values were written as raw text. If a name is repeated, its last value is
+    /// used.
     fn typed_call(&self, tool: &str, written: Vec<(&str, &str)>) -> Option<Vec<Part>> {
         let schema = Document::new(&self.tool(tool)?["parameters"]);
         let mut arguments = Vec::<(&str, &str)>::new();
@@ -493,8 +496,8 @@ pub(super) fn after_tag<'a>(text: &'a str, tag: &str) -> Result<&'a str, NoCall>
     text.strip_prefix(tag).ok_or(if tag.starts_with(text) { NoCall::Yet } else { NoCall::Never })
 }
 
-/// The value of an argument, and what follows its end. Code may hold the same tags, so the end is where one of `next`
-/// follows.
+/// Splits `text` into an argument's value and the text after its closing tag. A value that holds code may itself
+/// contain that tag, so the value ends only at a closing tag that is followed by one of `next`.
 pub(super) fn closed_value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> Result<(&'a str, &'a str), NoCall> {
     for (end, tag) in text.match_indices(close) {
         let rest = &text[end + tag.len()..];

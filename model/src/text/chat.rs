@@ -88,7 +88,7 @@ impl From<ConfigError> for ChatError {
 
 /// A checkpoint's compiled chat templates. A base model without any still loads, and only rendering fails.
 pub struct ChatTemplate {
-    /// By name, each compiled or with its compile error.
+    /// The templates by name, each either compiled or with its compile error.
     templates: BTreeMap<String, Result<Template, String>>,
     /// `bos_token`, `eos_token` and so on, if the checkpoint names them.
     special_tokens: Vec<(String, String)>,
@@ -136,7 +136,8 @@ impl ChatTemplate {
         }
     }
 
-    /// A template that does not compile fails when it is used, so that the model loads and can be given another.
+    /// Loads and compiles the templates. A compile error is deferred until that template is used, so that the model
+    /// still loads and the user can replace the template.
     pub(crate) fn load(files: &Files, config: &TokenizerConfig) -> Result<Self, ChatError> {
         let sources = sources::find(files, config)?;
         let templates = sources.iter().map(|(name, source)| (name.clone(), Template::compile(&source.text))).collect();
@@ -144,7 +145,8 @@ impl ChatTemplate {
         Ok(Self { templates, special_tokens, markup: None, sources })
     }
 
-    /// Call it before the first rendering.
+    /// Sets the model's markup, and installs the built-in template for it if the checkpoint has none. Call this before
+    /// the first rendering.
     pub(crate) fn with_markup(mut self, markup: Option<Markup>) -> Self {
         if let Some(source) = sources::built_in(markup).filter(|_| !self.is_present()) {
             self.templates.insert(DEFAULT.into(), Template::compile(&source.text));
@@ -180,16 +182,17 @@ impl ChatTemplate {
         if failures.len() == trials.len() { Err(failures.swap_remove(0)) } else { Ok(()) }
     }
 
-    /// The prompt for a conversation. `add_generation_prompt` ends it where the assistant's answer begins. Tools, calls
-    /// and results that the template would drop are written into the messages. Messages are merged or moved only if the
-    /// template would refuse or drop them. `reasoning_effort: "none"` and `enable_thinking: false` turn reasoning off.
+    /// Renders the prompt for a conversation. `add_generation_prompt` ends it where the assistant's answer begins.
+    /// Tools, calls and results that the template would drop are written into the messages. Messages are merged or
+    /// moved only if the template would refuse or drop them. `reasoning_effort: "none"` and `enable_thinking: false`
+    /// turn reasoning off.
     ///
-    /// Encode the result without the tokenizer's own special tokens: the template has written them.
+    /// Encode the result without adding special tokens such as BOS, because the template has already written them.
     pub fn render(&self, conversation: &Conversation, add_generation_prompt: bool) -> Result<String, ChatError> {
         self.render_at(conversation, &self.repairs(conversation)?, add_generation_prompt, Local::now().naive_local())
     }
 
-    /// The repairs that the template needs for this order of messages. They do not depend on the text.
+    /// The repairs that the template needs for this sequence of messages. They do not depend on the messages' text.
     pub(crate) fn repairs(&self, conversation: &Conversation) -> Result<Repairs, ChatError> {
         let template = self.select(conversation)?;
         if conversation.messages.is_empty() {
@@ -244,7 +247,8 @@ impl ChatTemplate {
         self.select(&tools::probe()).map_or(CallFormat::Hermes, |template| self.tool_support(template).format)
     }
 
-    /// Whether rendering may depend on this exact word: as a key that is looked up, or a value that is compared.
+    /// Whether any template uses this exact word, as a key to look up or a value to compare, so that rendering may
+    /// depend on it.
     pub(crate) fn mentions(&self, word: &str) -> bool {
         self.templates.contains_key(word) || self.templates.values().flatten().any(|one| one.program.mentions(word))
     }

@@ -34,16 +34,17 @@ pub use constraint::{Allowed, Constraint};
 
 /// The maximum [`Form::length`].
 pub const FORM_BYTES_MAX: usize = 256 << 10;
-/// The most properties in the schemas of one form. The time to compile them is quadratic in their number.
+/// Maximum number of properties in the schemas of one form. Compile time is quadratic in their number.
 pub const PROPERTIES_MAX: usize = 10_000;
-/// The most optional properties of one object. The time for a mask is quadratic in their number.
+/// Maximum number of optional properties of one object. The time to compute a token mask is quadratic in their number.
 pub const OPTIONAL_PROPERTIES_MAX: usize = 1000;
-/// llguidance's usual limits on parser items allow only 500 optional properties in an object. This factor allows them
-/// all.
+/// Multiplier for llguidance's default limits on parser items, which allow only 500 optional properties in an object.
+/// It raises them enough for [`OPTIONAL_PROPERTIES_MAX`].
 const SCHEMA_WORK_FACTOR: usize = 4;
 /// GBNF is parsed character by character, so one mask may take this many times llguidance's usual work.
 const GBNF_WORK_FACTOR: usize = 100;
-/// The compiler recurses once for each rule that refers to another. Only the pages that it uses are touched.
+/// Stack size of the compiler's thread. The compiler recurses once for each rule that refers to another. Only the stack
+/// pages that are actually used take memory.
 const COMPILER_STACK_BYTES: usize = 1 << 30;
 /// Longer tokens do not fit the vocabulary's trie, and are never used in constrained output.
 const TOKEN_BYTES_MAX: usize = 512;
@@ -94,7 +95,7 @@ impl Form {
     }
 
     /// # Errors
-    /// The form is past [`FORM_BYTES_MAX`] or [`PROPERTIES_MAX`].
+    /// If the form exceeds [`FORM_BYTES_MAX`] or [`PROPERTIES_MAX`].
     pub fn check_size(&self) -> Result<(), GrammarError> {
         let properties = match self {
             Self::Json(schema) => count_properties(schema),
@@ -117,7 +118,7 @@ impl Form {
         Ok(())
     }
 
-    /// One of these texts.
+    /// A form that allows exactly one of these texts.
     pub fn choice<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
         Self::Lark(format!("start: {}", texts.into_iter().map(lark_string).collect::<Vec<_>>().join(" | ")))
     }
@@ -147,8 +148,9 @@ impl Form {
         }
     }
 
-    /// The schema keywords that an answer of this form may violate, by path: `schema.properties.tags.uniqueItems`, or
-    /// `tools.NAME.properties.path.format`. A form that is refused has none. It takes as long as compiling the form.
+    /// The schema keywords that output of this form may violate, by path: `schema.properties.tags.uniqueItems`, or
+    /// `tools.NAME.properties.path.format`. Empty for a form that is refused. This call takes as long as compiling the
+    /// form.
     pub fn unenforced(&self) -> Vec<String> {
         self.try_unenforced().unwrap_or_default()
     }
@@ -171,7 +173,8 @@ impl Form {
         on_large_stack(paths)
     }
 
-    /// Whether it is a grammar that has `<think>` or a channel in it, perhaps as a token id.
+    /// Whether this is a regex or grammar that may describe the reasoning too: it mentions `<think>`, a channel marker
+    /// or a token id.
     fn describes_reasoning(&self) -> bool {
         matches!(self, Self::Regex(text) | Self::Lark(text) if ["think>", "<[", "<|channel"].iter().any(|part| text.contains(part)))
     }
@@ -199,9 +202,9 @@ pub struct Grammars {
 /// The vocabulary.
 struct Tokens {
     environment: TokEnv,
-    /// The tokens with a `>`. No other can complete a reasoning tag.
+    /// The tokens that contain `>`. Only these can complete a reasoning tag.
     closing: Vec<u32>,
-    /// The tokens that consist of line breaks, each with their number.
+    /// The tokens that consist only of line breaks, each with its number of line breaks.
     line_breaks: Vec<(u32, usize)>,
     markers: Option<Markers>,
 }
@@ -256,8 +259,8 @@ impl Grammars {
         let word = |token| {
             let bytes = tokenizer.token_bytes(token);
             let is_marker = markers.as_ref().is_some_and(|markers| markers.name(token).is_some());
-            // As text, an end token could cut a string short. Single bytes stay, since the parser spells literals with
-            // them.
+            // Treat end tokens as special, because one that matched as text could end the output in the middle of a
+            // string. Single-byte tokens are exempt, since the parser needs them to spell literals.
             let is_end = tokenizer.is_eos(token) && bytes.len() > 1;
             match (tokenizer.is_special(token) || is_marker || is_end, bytes.len()) {
                 (_, TOKEN_BYTES_MAX..) => Vec::new(),
@@ -334,8 +337,8 @@ impl Grammars {
             CallFormat::Tagged | CallFormat::Keyed { .. } | CallFormat::Gemma | CallFormat::MiniMax | CallFormat::Dsml
         );
         let matcher = match compile(form, style) {
-            // A part of a schema may fail alone and compile within the whole, such as an optional property without any
-            // value.
+            // Fall back to JSON arguments. The native syntax compiles parts of a schema separately, and a part can fail
+            // alone yet compile within the whole, such as an optional property that allows no value.
             Err(_) if has_own_syntax && matches!(form, Form::Calls { .. }) => {
                 compile(form, Style { is_json_only: true, ..style })
             }
@@ -384,7 +387,7 @@ fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, GrammarError> + Send
     result
 }
 
-/// A string in Lark's syntax, which is JSON's without a bare DEL.
+/// A string literal in Lark's syntax, which is JSON's except that DEL must be escaped.
 fn lark_string(text: &str) -> String {
     Value::from(text).to_string().replace('\x7f', r"\u007f")
 }

@@ -1,12 +1,13 @@
-//! The types of tool arguments where text alone does not keep them: in tags, and in integers that a [`Value`] would
-//! round.
+//! Recovers the JSON types of tool arguments that are written as text between tags, and preserves integers that a
+//! [`Value`] would round.
 
 use serde_json::Value;
 
 use super::growing::whole_json;
 use crate::text::json_schema::Values;
 
-/// A value that was written between tags, as JSON. Only the schema tells a string from what it may look like.
+/// Converts a value written between tags to JSON. Only the schema can tell whether text such as `42` is a string or a
+/// number.
 pub(super) fn tagged_value(text: &str, allowed: &Values) -> String {
     let string = Value::from(text);
     if allowed.lists(&string) {
@@ -19,13 +20,14 @@ pub(super) fn tagged_value(text: &str, allowed: &Values) -> String {
     json.unwrap_or_else(|| string.to_string())
 }
 
-/// For a text that may be a string: another allowed value, if the text is how a chat template would write that.
+/// For text that is valid as a string: returns it as another allowed JSON value, if a chat template would have written
+/// that value exactly this way.
 fn unambiguous(text: &str, allowed: &Values) -> Option<String> {
     let json = whole_json(text)?;
     let value: Value = serde_json::from_str(&json).ok()?;
     let is_meant = match &value {
         Value::String(_) => false,
-        // `3.10` is a version.
+        // A number must round-trip, so that a version such as `3.10` stays a string.
         Value::Number(number) => number.to_string() == text,
         Value::Null | Value::Bool(_) => text.trim() == text,
         Value::Array(_) | Value::Object(_) => true,
@@ -33,16 +35,16 @@ fn unambiguous(text: &str, allowed: &Values) -> Option<String> {
     (is_meant && allowed.contains(&value)).then_some(json)
 }
 
-/// For a text that is not an allowed string: whatever else it can be read as.
+/// For text that is not valid as a string: parses it as another JSON value, leniently.
 fn lenient(text: &str, allowed: &Values) -> Option<String> {
     let word = text.trim().to_ascii_lowercase();
     let json = match word.as_str() {
         "true" | "false" | "null" => Some(word.clone()),
         "" if allowed.contains(&Value::Null) => Some("null".into()),
-        // JSON has neither `007` nor `+7`.
+        // Also accept integers such as `007` and `+7`, which are not valid JSON.
         _ => whole_json(text).or_else(|| Some(word.parse::<i128>().ok()?.to_string())),
     }?;
-    // A string that the schema does not list is still a string.
+    // If the schema allows strings, text that matches none of its values stays a string.
     let value: Value = serde_json::from_str(&json).ok()?;
     (allowed.contains(&value) || !allowed.has_type("string")).then_some(json)
 }

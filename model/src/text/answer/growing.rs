@@ -1,7 +1,7 @@
 //! Incremental parsing of JSON tool calls.
 //!
-//! Invariant: the pieces of an object add up to its compact JSON. Numbers keep their digits. Python's literals and
-//! quotes, and control characters in strings, are converted to JSON.
+//! Invariant: the emitted pieces of an object concatenate to its compact JSON. Numbers keep their digits. Python's
+//! literals and quotes, and control characters in strings, are converted to JSON.
 
 /// The name and the arguments so far of the call at the start of `text`. `None` if the arguments have not begun, or the
 /// keys are in another order.
@@ -26,7 +26,7 @@ pub(super) fn after_call(text: &str) -> Option<&str> {
 
 /// `text` as JSON, if all of it is one value.
 pub(crate) fn whole_json(text: &str) -> Option<String> {
-    // The brackets end a number or a literal.
+    // Wrap the text in an array, so that the closing bracket terminates a number or a literal.
     let listed = format!("[{text}]");
     let (json, rest) = Object::default().read(&listed);
     let json = json.strip_prefix('[')?.strip_suffix(']').filter(|_| rest == Some(""))?;
@@ -41,8 +41,7 @@ pub(crate) struct Object {
     quote: Option<char>,
     /// Whether a backslash is held back.
     escaped: bool,
-    /// The first character and the length of the number or literal that came last, if nothing but white space followed
-    /// it.
+    /// The first character and the length of the last number or literal, if only white space has followed it.
     word: Option<(char, usize)>,
     after_space: bool,
 }
@@ -63,7 +62,7 @@ impl Object {
             let (word, after_space) = (self.word.take(), std::mem::take(&mut self.after_space));
             let mut written = character;
             match character {
-                // After a word it is an apostrophe.
+                // Directly after a word, `'` is an apostrophe and does not open a string.
                 '\'' if word.is_some() => {}
                 '"' | '\'' => (self.quote, written) = (Some(character), '"'),
                 '{' | '[' => self.depth += 1,
@@ -107,7 +106,8 @@ impl Object {
     }
 }
 
-/// The character at `index` of a word that began with `first`. Python's literals are as long as JSON's.
+/// Converts the character at `index` of a word that began with `first` from a Python literal to the JSON one. This
+/// works letter by letter, because `True`, `False` and `None` are as long as `true`, `false` and `null`.
 fn json_letter(first: char, index: usize, character: char) -> char {
     let (python, json) = match first {
         'T' => ("True", "true"),

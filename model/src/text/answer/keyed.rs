@@ -1,5 +1,5 @@
-//! GLM's calls: `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, where GLM-4.5 has line
-//! breaks between the tags.
+//! Parses GLM's tool calls: `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`. GLM-4.5
+//! puts line breaks between the tags.
 
 use super::{CALLS, HERMES, NoCall, after_tag, closed_value};
 

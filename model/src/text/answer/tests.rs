@@ -1,4 +1,4 @@
-//! Replies in every family's format, however they are split into pieces.
+//! Parses replies in every family's format, split into pieces at every position.
 
 use serde_json::json;
 
@@ -29,7 +29,7 @@ fn told(parser: &mut AnswerParser, pieces: &[&str]) -> Vec<Part> {
     all
 }
 
-/// Checks the parts of an answer, whole and cut at every place and into single characters.
+/// Checks the parts of a reply when it arrives whole, as single characters, and split in two at every position.
 #[track_caller]
 fn check(answer: &str, expected: &[Part]) {
     let tools = ["weather", "now"];
@@ -124,7 +124,7 @@ fn calls_are_read_in_every_familys_form() {
         "<function=weather>\n<parameter=city>\n75001\n</parameter>\n<parameter=days>\n2\n</parameter>\n</function>";
     let tagged = Part::Call { name: "weather".into(), arguments: json!({"city": "75001", "days": 2}) };
     check(&format!("<tool_call>\n{tags}\n</tool_call>"), std::slice::from_ref(&tagged));
-    // The coders often leave the first marker out.
+    // Qwen's coder models often omit the opening marker.
     check(&format!("I look.\n{tags}\n</tool_call>"), &[text("I look."), tagged.clone()]);
     check(&format!("{tags}\n{tags}\nSo."), &[tagged.clone(), tagged, text("\nSo.")]);
     let code = "<function=weather><parameter=city>a</parameter> b</function></tool_call></parameter></function>";
@@ -200,7 +200,7 @@ fn calls_can_be_streamed() {
     let both = [&[text("See.")][..], &weather, &now, &[text("\nSo.")]].concat();
     check_early(&format!("See.\n<tool_call>\n{one}\n{two}\n</tool_call>\nSo."), &both);
     check_early(&format!("<tool_call>{one}</tool_call>\n<tool_call>{two}"), &[&weather[..], &now].concat());
-    // A missing brace costs the call, and nothing that follows it.
+    // A missing brace leaves that call's arguments incomplete, but the text after it is still parsed.
     let broken = [begun("now"), arguments(r#"{"a":1"#), text(" So.")];
     check_early(r#"<tool_call>{"name": "now", "arguments": {"a": 1</tool_call> So."#, &broken);
     // Other formats are emitted whole.

@@ -1,13 +1,14 @@
-//! The reasoning of an answer, and the calls that it may end in.
+//! Parses a reply's reasoning, and any tool calls at its end.
 //!
-//! Models sometimes go from reasoning to a call without `</think>`. They also draft calls while they reason. So a call
-//! in the reasoning is held back, and counts only if nothing but other calls, white space and `</think>` follows it.
+//! Models sometimes go from reasoning to a call without writing `</think>`, but they also draft calls while they
+//! reason. A call in the reasoning is therefore held back, and counts only if nothing but other calls, white space and
+//! `</think>` follows it.
 
 use super::{AnswerParser, CALLS, NoCall, Part, State, THOUGHT, certain, keyed, marker_length};
 use crate::text::tokenizer::BREAK;
 
 impl AnswerParser {
-    /// Releases the reasoning that is certain. Returns whether it has ended.
+    /// Emits the buffered text that is certain to be reasoning. Returns whether the reasoning has ended.
     pub(super) fn step_in_reasoning(&mut self, parts: &mut Vec<Part>) -> bool {
         let held = &self.held;
         let (reasoning, answer) = match held.split_once(THOUGHT.1) {
@@ -40,7 +41,8 @@ impl AnswerParser {
         }
     }
 
-    /// The calls that `reasoning` ends in, and where they start. Unless it `is_complete`, they may be unfinished.
+    /// The start offset and the parts of the calls at the end of `reasoning`. If `is_complete` is false, more text may
+    /// follow, so an unfinished call counts too.
     fn trailing_calls(&self, reasoning: &str, is_complete: bool) -> Option<(usize, Vec<Part>)> {
         if self.tools.is_empty() {
             return None;

@@ -23,7 +23,7 @@ pub struct Message {
 pub struct ToolCall {
     pub id: String,
     pub name: String,
-    /// An object, or the text that was given for one.
+    /// A JSON object, or the raw text if the arguments could not be parsed as one.
     pub arguments: Value,
 }
 

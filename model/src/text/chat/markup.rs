@@ -21,7 +21,7 @@ pub(super) fn variables(
     let mut variables = Cow::Borrowed(given);
     let effort = given.get(EFFORT).filter(|effort| !effort.is_null());
     match markup {
-        // gpt-oss knows three efforts, and its template prints any.
+        // gpt-oss was trained on three effort levels, but its template prints any value, so map the others to these.
         Some(Markup::Harmony) => match effort.and_then(Value::as_str).map(str::to_ascii_lowercase).as_deref() {
             _ if is_off => _ = variables.to_mut().insert(EFFORT.into(), "low".into()),
             Some("none" | "minimal" | "low") => variables.to_mut()[EFFORT] = "low".into(),
@@ -29,7 +29,7 @@ pub(super) fn variables(
             _ if given.contains_key(EFFORT) => variables.to_mut()[EFFORT] = "medium".into(),
             _ => {}
         },
-        // These reason only on request, and each reads one of the switches.
+        // These models reason only on request, and each reads one of the switches, so set both.
         Some(Markup::Gemma | Markup::DeepSeek | Markup::Dsml) => {
             if markup == Some(Markup::Dsml) && effort.is_some_and(|effort| effort == "xhigh") {
                 variables.to_mut()[EFFORT] = "max".into();
@@ -54,21 +54,24 @@ pub(super) fn variables(
 /// Makes a prompt end where the reply begins.
 pub(super) fn finish_prompt(markup: Option<Markup>, is_off: bool, has_reasoning: bool, prompt: &mut String) {
     match markup {
-        // gpt-oss has no switch, but answers directly after an empty analysis.
+        // gpt-oss has no switch to turn reasoning off, but answers directly after an empty analysis channel.
         Some(Markup::Harmony) if is_off && prompt.ends_with(&format!("{START}assistant")) => {
             prompt.extend(NO_ANALYSIS);
         }
-        // Kimi K2 Thinking has no switch either. Its template writes earlier turns in this way.
+        // Kimi K2 Thinking has no switch either. Append an empty reasoning block, as its template does for earlier
+        // turns.
         Some(Markup::Kimi) if is_off && has_reasoning && prompt.ends_with("<|im_middle|>") => {
             prompt.extend([THOUGHT.0, THOUGHT.1])
         }
-        // After results of calls that had text beside them, the template closes the turn and opens no other.
+        // If the last tool calls had text beside them, the template closes the turn after their results and does not
+        // open a new one.
         Some(Markup::Gemma) if prompt.ends_with(&format!("{CLOSE_TURN}\n")) => prompt.push_str("<|turn>model\n"),
         _ => {}
     }
 }
 
-/// gpt-oss's template fails on a tool without a description, and on a choice whose default is not a string.
+/// Patches the tools that gpt-oss's template would fail on: those without a description, and those with an `enum` or
+/// `oneOf` property whose default is not a string.
 pub(super) fn complete_harmony_tools(conversation: &mut Conversation) {
     for function in conversation.tools.iter_mut().filter_map(|tool| tool.get_mut("function")?.as_object_mut()) {
         if function.get("description").is_none_or(Value::is_null) {

@@ -4,7 +4,8 @@ use serde_json::json;
 
 use super::*;
 
-/// `turns` is the prompt from the first user message on.
+/// Renders a sample chat with the template `name`. The prompt must contain the tool `declaration` and end with `turns`,
+/// and the detected call format must be `format`.
 #[track_caller]
 fn check(name: &str, markup: Option<Markup>, format: CallFormat, declaration: &str, turns: &str) {
     let source = std::fs::read(format!("{}/weights/src/gguf/ollama/{name}.jinja", env!("CARGO_MANIFEST_DIR"))).unwrap();

@@ -1,4 +1,4 @@
-//! Renderings against those of transformers, which `model/scripts/chat_templates.py` records.
+//! Compares rendered prompts with those of transformers, which `model/scripts/chat_templates.py` records.
 
 use serde::Deserialize;
 use serde_json::{Map, json};
@@ -28,7 +28,7 @@ struct Chat {
 struct Case {
     name: String,
     source: String,
-    /// By chat, for those that transformers renders.
+    /// The expected prompt by chat name. Chats that transformers cannot render are absent.
     expected: BTreeMap<String, String>,
 }
 
@@ -53,11 +53,12 @@ impl Chat {
     }
 }
 
-/// Every template must give transformers' text. So must a request, unless it is adapted to the template.
+/// Checks that every template renders the same text as in transformers. A chat goes through the full request path
+/// unless that path would adapt it to the template; it is then rendered by the template alone.
 fn check(reference: &str) {
     let Reference { chats, templates } = serde_json::from_str(reference).unwrap();
     let now = NOW.parse().unwrap();
-    // Their fragments (`name`, `text`, `type`, `city`) are all over the chats.
+    // Fragments of these special tokens (`name`, `text`, `type`, `city`) occur throughout the chats.
     let names = ["<filename>", "<|end_of_text|>", "<|type_string_function|>", "<|city_description_low_1|>"];
     let mut model = with_special_tokens(&names);
     let config = json!({"bos_token": "<s>", "eos_token": "</s>"}).to_string();

@@ -1,7 +1,8 @@
-//! Rewrites a chat whose order of messages a template refuses, or from which it would drop text.
+//! Rewrites a chat if a template would refuse its order of messages or drop some of its text.
 //!
-//! No template is known by name. An outline of the chat, with a short marker for each text, is rendered first. If every
-//! marker comes out, the chat is left alone. Otherwise it gets the repairs without which the outline renders worse.
+//! Templates are probed rather than recognized by name. An outline of the chat, with a short marker in place of each
+//! text, is rendered first. If every marker appears in the output, the chat is left unchanged. Otherwise it gets only
+//! the repairs that are needed to lose the fewest markers.
 //!
 //! A repair keeps every text and moves none past an assistant's turn, so the prompt of a growing chat keeps its prefix.
 
@@ -18,7 +19,8 @@ use super::{Conversation, Message, ToolCall};
 const FILLER: &str = "(no content)";
 /// Precedes the number of each text in an outline.
 const MARKER: &str = "probe_text_";
-/// Finding the fewest repairs takes a rendering for each. A longer chat that needs any gets all.
+/// Maximum chat length for which a minimal set of repairs is searched, which takes one rendering per repair. A longer
+/// chat that needs any repair gets all of them.
 const SEARCHED_MESSAGES_MAX: usize = 8192;
 /// Mistral's templates accept only call ids of this many letters and digits.
 const ID_LENGTH: usize = 9;
@@ -40,7 +42,7 @@ enum Repair {
     FillEmptyTurns,
 }
 
-/// The order in which repairs are dropped. Of two with the same effect, the later one is kept.
+/// The order in which the search tries to drop repairs. Of two repairs with the same effect, the later one is kept.
 const LEAST_WANTED_FIRST: [Repair; 13] = [
     Repair::FoldLeadingSystem,
     Repair::BeginWithUser,
@@ -157,7 +159,7 @@ impl Repair {
     }
 }
 
-/// The chat with a marker in place of each text and with one tool at most, and the number of markers.
+/// Returns the chat with a marker in place of each text and with at most one tool, and the number of markers.
 fn outline(conversation: &Conversation) -> (Conversation, usize) {
     let mut count = 0;
     let mut marker = || {
@@ -168,7 +170,8 @@ fn outline(conversation: &Conversation) -> (Conversation, usize) {
     for Message { role, content, name, reasoning, calls, call_id } in &conversation.messages {
         let content = match content {
             _ if is_blank(content) => content.chars().take(1).collect(),
-            // Several families were trained without the text beside a call, and without earlier reasoning.
+            // Text beside a call gets no marker, and neither does earlier reasoning. Several families were trained
+            // without them, so their templates may drop them.
             _ if !calls.is_empty() => "text".into(),
             _ => marker(),
         };
@@ -244,8 +247,9 @@ fn merge(messages: &mut Vec<Message>, role: &str) {
     });
 }
 
-/// Moves each system message from `start` on into the user's message before or after it, or else into the tool result
-/// before it. A new user turn there would make templates drop the reasoning of the tool round, and change the prefix.
+/// Moves each system message from `start` on into the user message before or after it, or else into the tool result
+/// before it. Adding a user turn after a tool result instead would make templates drop the reasoning of that tool
+/// round, and so change the prompt's prefix.
 fn fold_systems(messages: &mut Vec<Message>, start: usize) {
     fn settle(messages: &mut Vec<Message>, text: String) {
         match messages.last_mut() {
@@ -271,7 +275,7 @@ fn fold_systems(messages: &mut Vec<Message>, start: usize) {
     settle(messages, pending);
 }
 
-/// Separates two turns of one role that have only calls and results between them.
+/// Inserts a filler turn between two turns of the same role that have only tool calls and results between them.
 fn alternate_around_tools(messages: &mut Vec<Message>) {
     let (mut last_role, mut after_tools) = (String::new(), false);
     for message in take(messages) {

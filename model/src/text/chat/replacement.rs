@@ -45,7 +45,8 @@ pub fn template_source(chat: &ChatTemplate) -> Option<(&str, bool)> {
 }
 
 impl ChatTemplate {
-    /// The templates of `format`. Its special tokens replace the model's, if the model has them.
+    /// Compiles the templates of `format` to replace these. Each special token that `format` names overrides the
+    /// model's, provided that the model's tokenizer has that token.
     pub(crate) fn replaced(&self, format: &ChatFormat, tokenizer: &Tokenizer) -> Result<Self, String> {
         let known =
             format.special_tokens.clone().into_iter().filter(|(_, token)| tokenizer.token_named(token).is_some());
@@ -66,7 +67,8 @@ impl ChatTemplate {
         }
     }
 
-    /// Any text is valid Jinja, so the wrong file would otherwise give every chat the same prompt.
+    /// Checks that the template prints the user's message. Any text is valid Jinja, so the wrong file would otherwise
+    /// give every chat the same prompt.
     fn check_shows_messages(&self) -> Result<(), String> {
         const PROBE: &str = "8675309";
         let check = |messages: Vec<Message>| match self.render(&messages.into(), true) {

@@ -18,8 +18,8 @@ pub(super) fn sort(messages: &mut [Message]) {
     }
 }
 
-/// Gives calls and results the ids `functions.NAME:N`, counted over the chat. Only there does Kimi see the name of a
-/// tool.
+/// Gives calls and results the ids `functions.NAME:N`, with `N` counted over the whole chat. The id is the only place
+/// where Kimi sees the name of the called tool.
 pub(super) fn number_for_kimi(messages: &mut [Message]) {
     let mut numbers = 0_usize..;
     for round in rounds(messages) {
@@ -33,7 +33,7 @@ pub(super) fn number_for_kimi(messages: &mut [Message]) {
     }
 }
 
-/// Each message with calls, and the messages up to the next one.
+/// Splits the chat into rounds: a message with calls, and the messages up to the next one with calls.
 fn rounds(messages: &mut [Message]) -> impl Iterator<Item = &mut [Message]> {
     messages.chunk_by_mut(|_, next| next.calls.is_empty())
 }

@@ -23,7 +23,7 @@ pub(super) struct Source {
     pub text: String,
 }
 
-/// For a model whose publisher has no Jinja template.
+/// coel's own template, for a model whose publisher provides no Jinja template.
 pub(super) fn built_in(markup: Option<Markup>) -> Option<Source> {
     (markup == Some(Markup::Dsml)).then(|| Source { file: "coel", text: include_str!("deepseek_v4.jinja").into() })
 }
@@ -41,7 +41,7 @@ struct Named {
     template: String,
 }
 
-/// The templates by name. Unless there are none, one is called `default`.
+/// The checkpoint's templates by name. If there are any, one is called `default`.
 pub(super) fn find(files: &Files, config: &TokenizerConfig) -> Result<BTreeMap<String, Source>, ChatError> {
     let text = |file, bytes: &[u8]| match input::text::decode(bytes) {
         Ok(text) => Ok(Source { file, text: text.into_owned() }),

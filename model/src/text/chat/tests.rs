@@ -1,4 +1,4 @@
-//! The fixture's template against its expected text, and the idioms and errors of other templates.
+//! Tests the bundled model's template against its expected output, and the idioms and errors of other templates.
 
 use serde_json::json;
 
@@ -82,7 +82,7 @@ fn blocks_are_trimmed_as_transformers_trims_them() {
 
 #[test]
 fn python_idioms_of_real_templates_work() {
-    // The forms Mixtral's, Qwen's and OLMoE's templates are made of.
+    // The constructs that the templates of Mixtral, Qwen and OLMoE use.
     let jinja = "{%- if messages[0]['role'] == 'system' %}{% set system = messages[0].content.strip() %}\
         {% set rest = messages[1:] %}{% else %}{% set rest = messages %}{% endif -%}\
         {%- set ns = namespace(count=0) -%}\

@@ -1,5 +1,5 @@
-//! Turns a model's reasoning off, whichever of the usual variables the request uses and whichever the template reads.
-//! Also replaces an effort that the template would refuse.
+//! Turns a model's reasoning off, translating between the variables that requests use for this and those that templates
+//! read. Also replaces a reasoning effort that the template would refuse.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -8,13 +8,14 @@ use serde_json::{Map, Value};
 
 use crate::text::answer::MARKERS;
 
-/// The switches of Qwen and GLM, and of DeepSeek and Granite.
+/// The variables that switch reasoning on or off: the first for Qwen and GLM, the second for DeepSeek and Granite.
 pub(super) const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
 pub(super) const EFFORT: &str = "reasoning_effort";
 /// The efforts that clients send, in ascending order.
 const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 
-/// Which of [`EFFORTS`] a template accepts. That of Qwen3.8 refuses all but `low`, `medium` and `xhigh`.
+/// The levels in [`EFFORTS`] that a template accepts. For example, Qwen3.8's template refuses all but `low`, `medium`
+/// and `xhigh`.
 #[derive(Clone, Copy)]
 pub(super) struct Efforts([bool; EFFORTS.len()]);
 
@@ -27,8 +28,8 @@ impl Efforts {
         }))
     }
 
-    /// Replaces a refused effort with the nearest accepted one, or the higher of two. It never turns reasoning on or
-    /// off.
+    /// Replaces a refused effort with the nearest accepted one, choosing the higher one on a tie. It never turns
+    /// reasoning on or off.
     pub fn adapt(self, variables: &mut Cow<'_, Map<String, Value>>) {
         let asked = EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort));
         let Some(asked) = asked.filter(|asked| !self.0[*asked] && !is_off(variables)) else { return };

@@ -1,4 +1,4 @@
-//! Finds out what a chat template does with tools, and writes the rest into the messages as text.
+//! Detects which parts of tool use a chat template renders, and writes the other parts into the messages as text.
 //!
 //! Support is detected by rendering probe chats and looking for their parts in the output. Whatever the template
 //! renders is left to it. A template that lists no tools gets the Hermes format, which most families were trained on:
@@ -59,14 +59,16 @@ pub(super) fn result_as_text(result: &Message) -> Message {
     Message::user(format!("<tool_response>\n{}\n</tool_response>", result.content))
 }
 
-/// The format of a family that has its own, from the rendering of an offer and of a history with a call.
+/// Detects a family-specific call format from two rendered probes: `offer`, which declares a tool, and `history`, which
+/// contains a call.
 fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Option<CallFormat> {
     let shows = |parts: &[&str]| history.is_some_and(|history| history.contains(&parts.concat()));
     Some(match markup {
         Some(Markup::DeepSeek) if shows(&[PROBE_TOOL, deepseek::SEPARATOR]) => {
             CallFormat::DeepSeek { is_fenced: false }
         }
-        // The first V3 template shows calls only in a message whose content is null.
+        // The first V3 template renders calls only in a message whose content is null, so it has no `history` and is
+        // recognized by its user marker.
         Some(Markup::DeepSeek)
             if shows(&[deepseek::SEPARATOR, PROBE_TOOL]) || history.is_none() && offer.contains("<｜User｜>") =>
         {
@@ -106,7 +108,7 @@ fn describe(tools: &[Value], format: CallFormat) -> String {
     )
 }
 
-/// Calls with these names and arguments.
+/// Writes calls with these names and arguments in DeepSeek's format.
 fn deepseek_calls(calls: impl Iterator<Item = (String, String)>, is_fenced: bool) -> String {
     use deepseek::{CLOSE_CALL, CLOSE_CALLS, OPEN_CALL, OPEN_CALLS, SEPARATOR};
     let written = calls.map(|(name, arguments)| match is_fenced {
@@ -150,7 +152,7 @@ impl ToolSupport {
         let rendered = history.as_ref().map(|(_, history)| history.as_str());
         let format = own_format(markup, &offer, rendered).or(marker.map(CallFormat::List)).unwrap_or_default();
         let calls = history.map_or(Calls::Dropped, |(calls, _)| calls);
-        // A template that knows neither tools nor calls may print any role, but its model has not seen `tool`.
+        // A template without tool support may print any role, but its model was not trained on the `tool` role.
         let renders_results = (lists_tools || calls != Calls::Dropped || format != CallFormat::Hermes)
             && render(&Self { calls, format, ..native }.adapt(&chat)).is_some_and(|text| text.contains(PROBE_RESULT));
         Self { lists_tools, calls, renders_results, format }
@@ -165,7 +167,7 @@ impl ToolSupport {
         if self.format == CallFormat::Kimi {
             let Conversation { messages, tools, .. } = conversation.to_mut();
             results::number_for_kimi(messages);
-            // As the Python code of its tokenizer does.
+            // Sort the keys, as the Python code of Kimi's tokenizer does.
             tools.iter_mut().for_each(Value::sort_all_objects);
         }
         conversation
@@ -174,7 +176,8 @@ impl ToolSupport {
     /// The conversation, with everything that the template would drop written as text.
     fn complete(self, conversation: &Conversation) -> Cow<'_, Conversation> {
         let describes_tools = !self.lists_tools && !conversation.tools.is_empty();
-        // The history has to agree with the instructions.
+        // If the tools are described in the Hermes format, write earlier calls and results in that format too, even if
+        // the template could render them.
         let is_deepseek = matches!(self.format, CallFormat::DeepSeek { .. });
         let support = if describes_tools && !is_deepseek { Self::default() } else { self };
         if !describes_tools && support.calls == Calls::Rendered && support.renders_results {

@@ -1,7 +1,8 @@
 //! Declares tools in TypeScript, as Kimi K2.5 was trained to read them.
 //!
-//! Its tokenizer's Python code passes this text to the template. Without it, the template lists the tools as JSON,
-//! which is also what a schema gets that this notation cannot express. The keys of the tools must be sorted.
+//! The Python code of Kimi's tokenizer passes this text to the template. Without it, the template lists the tools as
+//! JSON, which is also the fallback for a schema that this notation cannot express. The keys of the tools must be
+//! sorted.
 
 use std::collections::HashSet;
 
@@ -21,7 +22,7 @@ pub(super) fn declare(tools: &[Value]) -> Option<String> {
         for (name, schema) in types.definitions.as_object().into_iter().flatten() {
             text.extend([&description(schema, ""), "interface ", name, " ", &types.of(schema, "")?, "\n"]);
         }
-        // The declaration would show none of their parameters.
+        // The declaration would show no parameters for such a schema, so fall back to JSON.
         if ["$ref", "anyOf", "oneOf", "allOf"].iter().any(|keyword| parameters.get(keyword).is_some()) {
             return None;
         }
@@ -106,7 +107,7 @@ fn description(schema: &Value, indent: &str) -> String {
     lines.map(|line| if line.is_empty() { "\n".into() } else { format!("{indent}// {line}\n") }).collect()
 }
 
-/// The description and the bounds.
+/// A schema's description and bounds, as TypeScript comments.
 fn comments(schema: &Value, indent: &str) -> String {
     let keywords: &[&str] = match schema["type"].as_str() {
         _ if ["$ref", "anyOf", "enum"].iter().any(|keyword| schema.get(keyword).is_some()) => &[],
@@ -126,7 +127,7 @@ fn comments(schema: &Value, indent: &str) -> String {
     text
 }
 
-/// JSON, except for Python's names of the constants.
+/// A value as JSON, but with Python's `None`, `True` and `False` at the top level.
 fn python(value: &Value) -> String {
     match value {
         Value::Null => "None".into(),

@@ -1,4 +1,5 @@
-//! One grammar of a [`Constraint`](super::Constraint): its preamble, the reasoning before it, and the form itself.
+//! One alternative of a [`Constraint`](super::Constraint): tracks a reply through an optional preamble, the reasoning,
+//! and the form's grammar.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ pub(super) struct Branch {
     matcher: Matcher,
     tokens: Arc<Tokens>,
     reasoning: Reasoning,
-    /// Whether the prompt has opened the reasoning, so that the grammar begins after it.
+    /// Whether the reply is in unconstrained reasoning, so that the form's grammar begins only after it.
     is_waiting: bool,
     /// Whether the reply may open a reasoning of its own, which is then part of the grammar.
     may_reason: bool,
@@ -70,7 +71,8 @@ impl Branch {
         self.is_waiting
     }
 
-    /// The branch in which `token` begins the calls that this one expects after the reasoning.
+    /// A new branch in which `token` starts the tool calls inside the reasoning. `None` unless this branch expects
+    /// calls after the reasoning and they can start with `token`.
     pub fn call_in_reasoning(&self, token: u32) -> Option<Self> {
         let waiting = (self.kind == Kind::Calls && self.is_waiting).then(|| self.clone())?;
         let mut begun =
@@ -117,11 +119,12 @@ impl Branch {
         }
         let mut narrowed = allowed.clone();
         barred.into_iter().for_each(|token| narrowed.set(token as usize, false));
-        // If the grammar allows only barred tokens, it requires them.
+        // If the grammar allows only barred tokens, allow them anyway, since the reply could not continue otherwise.
         Ok(if narrowed.count() == 0 { allowed } else { narrowed })
     }
 
-    /// The tokens that would let the reasoning take the place of the form.
+    /// The tokens that are barred so that reasoning cannot be used to bypass the form, for example by ending the reply
+    /// inside it.
     fn barred(&self) -> Vec<u32> {
         let closing = |bars: &dyn Fn(&[u8]) -> bool| {
             self.tokens.closing.iter().copied().filter(|token| bars(self.tokens.text(*token))).collect::<Vec<_>>()
@@ -129,8 +132,8 @@ impl Branch {
         let ends = self.tokens.trie().eos_tokens();
         match self.reasoning {
             Reasoning::Possible(_) if !self.may_reason => closing(&|text| self.reasoning.is_opened_by(text)),
-            // The grammar takes whole tokens, so it has to begin with one. White space after the reasoning is not
-            // content.
+            // The grammar consumes whole tokens, so the token that closes the reasoning must not contain anything but
+            // white space after the closing tag.
             Reasoning::Open(_) if self.is_waiting => {
                 let overruns =
                     |text: &[u8]| self.reasoning.past_end(text).is_some_and(|rest| !rest.trim_ascii().is_empty());

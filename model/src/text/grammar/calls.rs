@@ -1,8 +1,8 @@
 //! Builds the Lark grammar of constrained tool calls, in each family's format.
 //!
-//! Several families do not write their arguments as JSON. Their own syntax is used where it can enforce the whole
-//! schema. Elsewhere the grammar asks for JSON, which the parsers of these formats read too, so no format enforces
-//! less.
+//! Several families do not write their arguments as JSON. A family's native syntax is used where it can enforce the
+//! whole schema. Otherwise the grammar requires JSON, which the parsers of these formats also accept, so every format
+//! enforces the same constraints.
 
 mod dsml;
 mod shape;
@@ -17,15 +17,17 @@ use crate::text::markup::dsml::CALLS;
 use crate::text::markup::{deepseek, gemma, harmony, kimi, minimax};
 use shape::{Member, Schema, Shape};
 
-/// Gemma's values are written in its syntax down to this depth, which also ends recursive schemas.
+/// Maximum depth to which values use Gemma's native syntax; deeper values are JSON. This also bounds the expansion of
+/// recursive schemas.
 const DEPTH_MAX: usize = 6;
-/// Past this size of the grammar, the remaining tools get JSON. Each value that is JSON repeats the definitions that it
-/// uses.
+/// Once the grammar reaches this size, the remaining tools use JSON arguments. Native syntax makes the grammar grow,
+/// because each JSON value within it repeats the definitions that it uses.
 const NATIVE_BYTES_MAX: usize = 2 << 20;
-/// Larger bounds on the length of a string in tags make the lexer run out of states.
+/// The largest string length bound that is enforced in tag syntax. Larger bounds make the lexer run out of states.
 const TAG_LENGTH_MAX: u64 = 256;
 
-/// Any bytes. The lexer sees at once that nothing is left of its complement, which it does not for any UTF-8 text.
+/// A terminal that matches any bytes. Unlike with a terminal for any UTF-8 text, the lexer can tell immediately that
+/// its complement is empty.
 const ANY: &str = "ANY: ~/[^\\s\\S]/\n";
 
 /// Options for the syntax of calls.
@@ -36,12 +38,13 @@ pub(super) struct Style {
     pub is_json_only: bool,
     /// Whether a preamble has written the channel of a Harmony call.
     pub has_channel: bool,
-    /// Whether the reply chooses between calls and an answer. A call must then be able to begin as the model would
-    /// begin it.
+    /// Whether the reply may be either calls or an answer. The grammar must then accept every way in which the model
+    /// naturally begins a call.
     pub is_optional: bool,
 }
 
-/// Each tool's arguments are a schema of their own, whose references stay valid.
+/// Builds the grammar for calls of `tools`. Each tool's arguments are compiled as a separate schema, so that its
+/// `$ref`s stay valid.
 pub(super) fn grammar(
     tools: &[(String, Value)],
     several: bool,
@@ -54,7 +57,7 @@ pub(super) fn grammar(
         let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
         let mut arguments = rewritten.schema;
         if arguments["allOf"][0] == true {
-            // Arguments are an object even if the schema says nothing.
+            // The arguments must be an object even if the schema allows any value.
             arguments["type"] = "object".into();
         } else if let Some(root) = arguments["allOf"][0].as_object_mut().filter(|root| root.contains_key("properties"))
         {
@@ -78,7 +81,7 @@ pub(super) fn grammar(
             let other = if style.is_optional { " | \"<tool_call>\"" } else { "" };
             (format!("({}{other}) \" \"? \"[\"", literal(marker)), Some(literal(", ")), literal("]"))
         }
-        // Line breaks follow the reasoning.
+        // These models write line breaks between the reasoning and a call.
         CallFormat::Tagged | CallFormat::Keyed { has_newlines: true } => {
             (r"/\n{1,2}/?".into(), Some(literal("\n")), String::new())
         }
@@ -233,8 +236,8 @@ impl Rules<'_> {
         self.may_be_native().then(|| parts.join(" "))
     }
 
-    /// A value that may be a string, and the tag that closes it. Strings have no quotes, so they can be told only from
-    /// listed values.
+    /// The grammar for a value that may be a string, followed by the tag that closes it. Strings have no quotes in this
+    /// syntax, so the only other values that can be combined with them are enumerated ones.
     fn text_in_tags<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, close: &str, depth: usize) -> Option<String> {
         let mut text = |counts: &str| {
             let without_tag = format!("~(ANY {} ANY)", literal(close.trim()));
@@ -257,7 +260,7 @@ impl Rules<'_> {
         Some(alternatives?.join(" | "))
     }
 
-    /// A value in Gemma's syntax, unless it has to be JSON.
+    /// The grammar for a value in Gemma's syntax; `None` if it has to be JSON.
     fn gemma_value<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, depth: usize) -> Option<String> {
         if depth > DEPTH_MAX || !self.may_be_native() {
             return None;
@@ -306,7 +309,8 @@ impl Rules<'_> {
                 }
                 // The template sorts the properties.
                 members.sort_by_key(|member| member.name.to_lowercase());
-                // The members from here on, as the first of the object and after a comma.
+                // Build the rules from the last member backwards. `first` matches the remaining members at the start of
+                // the object, and `later` matches them after an earlier member, each with a leading comma.
                 let (mut first, mut later) = ("\"\"".to_owned(), String::new());
                 for Member { name, schema: value, is_required } in members.into_iter().rev() {
                     let member = format!("{} {}", literal(&format!("{name}:")), inner(self, value));

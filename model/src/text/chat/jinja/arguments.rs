@@ -52,7 +52,7 @@ impl Argument {
         self.value().map(integer).transpose()
     }
 
-    /// An integer, with negative ones as 0.
+    /// The integer value, with a negative one clamped to 0, or `default` if it is absent.
     pub fn size_or(&self, default: usize) -> Result<usize, Error> {
         Ok(self.integer()?.map_or(default, |size| usize::try_from(size).unwrap_or(0)))
     }

@@ -13,10 +13,10 @@ use super::{invalid, reserve};
 
 type Filter = fn(&mut State, &Value, &[Value]) -> Result<Value, Error>;
 
-/// The filters that `source` turns the operators `%` and `+` into.
+/// The filters that the `source` module substitutes for the operators `%` and `+`.
 pub(super) const PERCENT: &str = "_percent";
 pub(super) const PLUS: &str = "_plus";
-/// The filter that `source` applies to the iterable of a loop.
+/// The filter that the `source` module applies to the iterable of a loop.
 pub(super) const SIZED: &str = "_sized";
 
 pub(super) fn add_to(environment: &mut Environment<'static>) {
@@ -88,13 +88,14 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
     environment.add_filter("filesizeformat", minijinja_contrib::filters::filesizeformat);
 }
 
-/// The arguments as keywords, for a stock filter that takes only those.
+/// Converts the arguments to keyword arguments, for a built-in `minijinja` filter that accepts only those.
 fn by_name<const N: usize>(args: &[Value], names: [&'static str; N]) -> Result<Kwargs, Error> {
     let bound = names.into_iter().zip(bind(args, names)?);
     Ok(bound.filter_map(|(name, argument)| Some((name, argument.value()?.clone()))).collect())
 }
 
-/// A stock filter's result as a generator. Jinja2 treats any false input as empty.
+/// Applies a built-in `minijinja` filter and returns its result as a generator. As in Jinja2, any falsy input is
+/// treated as empty.
 fn lazy(state: &mut State, filter: Value, value: &Value, args: &[Value]) -> Result<Value, Error> {
     if !value.is_true() {
         return Generator::over(&Value::UNDEFINED);
@@ -150,7 +151,7 @@ fn tojson(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Err
     Ok(print(state, value, &style)?.into())
 }
 
-/// A string, or a number of spaces.
+/// The indentation for `width`, which is either the string itself or a number of spaces.
 fn indentation(state: &State, width: &Value) -> Result<String, Error> {
     if let Some(indent) = width.as_str() {
         return Ok(indent.to_owned());
@@ -170,7 +171,7 @@ fn default(_: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error>
     Ok(if is_missing { default.0.unwrap_or_else(|| "".into()) } else { value.clone() })
 }
 
-/// Python reads a number between white space.
+/// Trims a string before it is parsed as a number, because Python ignores surrounding white space.
 fn numeric(value: &Value) -> Value {
     value.as_str().map_or_else(|| value.clone(), |number| number.trim_matches(is_space).into())
 }
@@ -211,7 +212,7 @@ fn join(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error
 fn indent(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error> {
     let [width, first, blank] = bind(args, ["width", "first", "blank"])?;
     let indent = indentation(state, &width.0.unwrap_or_else(|| 4.into()))?;
-    // The extra line end keeps a trailing one.
+    // Append a line break, so that `lines` preserves a trailing one.
     let input = format!("{}\n", str(state, value)?);
     let lines = lines(&input, false);
     reserve(state, lines.len().saturating_mul(indent.len()))?;
@@ -274,7 +275,8 @@ fn urlencode(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Err
     Ok(pairs.try_iter()?.map(field).collect::<Result<Vec<_>, Error>>()?.join("&").into())
 }
 
-/// The arguments of a format string, with lists as Python prints them. Maps stay, because a field may name their keys.
+/// Converts the lists among a format string's arguments to text, as Python prints them. Maps are left unchanged,
+/// because a format field may refer to their keys.
 pub(super) fn printable(state: &State, args: &[Value]) -> Result<Vec<Value>, Error> {
     let printable = |argument: &Value| match argument.kind() {
         ValueKind::Seq | ValueKind::Iterable => Ok(str(state, argument)?.into()),
@@ -288,7 +290,7 @@ fn format(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Err
     Value::from_function(stock::format).call(state, &args)
 }
 
-/// `left + right`. If one string is markup, the other is escaped and the result is markup.
+/// `left + right`. If either string is HTML-safe (Jinja2's `Markup`), the other is escaped and the result is safe too.
 fn plus(state: &mut State, left: &Value, args: &[Value]) -> Result<Value, Error> {
     let [right] = bind(args, ["right"])?;
     let right = right.required()?;

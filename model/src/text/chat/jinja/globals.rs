@@ -52,7 +52,7 @@ impl Object for DictType {
     }
 }
 
-/// From a map or from pairs, and from keywords.
+/// Python's `dict(..)`: builds a map from another map or from pairs, plus keyword arguments.
 fn dict(args: &[Value]) -> Result<Value, Error> {
     let (initial, named): (Option<Value>, Kwargs) = from_args(args)?;
     let initial = match initial {

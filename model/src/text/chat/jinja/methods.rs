@@ -10,7 +10,7 @@ use super::arguments::{Argument, bind, text};
 use super::values::Method;
 use super::{filters, invalid, reserve};
 
-/// The method that `source` turns a subscript into if its key is the name of a dict method.
+/// The method that the `source` module substitutes for a subscript whose key is the name of a dict method.
 pub(super) const SUBSCRIPT: &str = "_subscript";
 
 pub(super) fn call(state: &mut State, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
@@ -207,7 +207,7 @@ pub(super) fn pad(string: &str, method: &str, width: usize, fill: char) -> Strin
     filling(before).chain(string.chars()).chain(filling(missing - before)).collect()
 }
 
-/// Unlike the `title` filter, the method begins a word after any character without case.
+/// Python's `str.title`. Unlike the `title` filter, it begins a new word after any uncased character.
 fn title(string: &str) -> String {
     let (mut titled, mut in_word) = (String::new(), false);
     for character in string.chars() {

@@ -1,8 +1,8 @@
 //! The Jinja environment of Hugging Face transformers, on top of `minijinja`.
 //!
 //! transformers renders with Jinja2 in an immutable sandbox, so templates depend on Python's behaviour. Where
-//! `minijinja` differs, the submodules replace it. A template is untrusted: it sees only its variables, and runs on a
-//! fuel budget.
+//! `minijinja` differs, the submodules override its behaviour. A template is untrusted: it sees only its variables, and
+//! runs on a fuel budget.
 //!
 //! A template fails with an error if it uses the filters `random`, `urlize`, `wordwrap` or `xmlattr`, `lipsum`, `{%
 //! print %}`, `varargs` or `kwargs` in a macro, `%r` or `!r` in a format, or a rare `str` method such as `encode`. Some
@@ -31,11 +31,11 @@ use globals::Refusal;
 pub(super) use printing::json_text;
 pub(super) use values::from_json;
 
-/// Steps a rendering may take; output and intermediate values count one step per 64 bytes. Long conversations
-/// need some ten thousand, and the limit is reached in about a second.
+/// The minimum fuel (steps) for one rendering. Output and intermediate values cost one step per 64 bytes. Long
+/// conversations need about ten thousand steps, and this budget runs out in about a second.
 const FUEL: u64 = 2_000_000;
-/// Some templates copy their whole output for each message, and some walk every tool's schema, so each of either adds
-/// this.
+/// Fuel per message and per tool, used if the total exceeds [`FUEL`]. Some templates copy their whole output for each
+/// message, and some walk every tool's schema.
 const FUEL_PER_ITEM: u64 = 50_000;
 const FUEL_MAX: u64 = 16 * FUEL;
 

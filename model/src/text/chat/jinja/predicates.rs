@@ -7,7 +7,8 @@ use super::values::{Dict, Generator};
 
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     environment.add_test("iterable", is_iterable);
-    // Anything with a length and subscripts is a sequence. Slices and sums of lists are lazy in `minijinja`.
+    // In Jinja2, anything with a length and subscripts is a sequence. `minijinja` makes list slices and concatenations
+    // lazy iterables, so accept every iterable except a generator.
     environment
         .add_test("sequence", |value: &Value| is_iterable(value) && value.downcast_object_ref::<Generator>().is_none());
     environment.add_test("number", |value: &Value| matches!(value.kind(), Number | Bool));

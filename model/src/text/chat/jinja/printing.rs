@@ -11,7 +11,7 @@ use minijinja::{Error, State, Value};
 use super::{from_json, invalid};
 use crate::text::tokenizer::BREAK;
 
-/// Each level of nesting takes stack. A request's JSON has at most 128.
+/// Maximum nesting depth, which bounds stack use. A request's JSON has at most 128 levels.
 const DEPTH_MAX: usize = 160;
 
 /// The formatting of containers and scalars.
@@ -55,7 +55,8 @@ pub(in crate::text::chat) fn json_text(value: &serde_json::Value) -> String {
 }
 
 struct Printer<'a, 'b, 'c> {
-    /// Charged fuel for the output, since a few lists that each contain the next twice print at exponential length.
+    /// The state to charge fuel to. Output must cost fuel, because a chain of lists that each contain the next one
+    /// twice prints at exponential length.
     state: Option<&'a State<'b, 'c>>,
     style: &'a Style<'a>,
     text: String,

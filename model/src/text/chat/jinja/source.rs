@@ -5,7 +5,7 @@
 //! | `{% generation %}` | `{% with %}` | transformers' tag only marks text for training, in a scope of its own |
 //! | `a ~ b` | `a\|string ~ b\|string` | Python prints floats and containers differently |
 //! | `a % b` | `a\|_percent(b)` | `%` also formats strings |
-//! | `a + b` | `a\|_plus(b)`, if the template has markup | a string that is added to markup gets HTML-escaped |
+//! | `a + b` | `a\|_plus(b)`, if the template uses `safe` or `escape` | a string that is added to a safe one gets HTML-escaped |
 //! | `a['items']` | `a._subscript('items')` | a missing key falls back to the dict's method |
 //! | `for a in b, c:` | `for a in (b, c)\|_sized` | bare tuples and colons are allowed, and `loop.last` works on strings |
 //! | `set a = ns.b.append(c)`, `.pop(0)` | an assignment to `ns.b` | llama.cpp's templates for Kimi keep a queue in a namespace |
@@ -22,7 +22,7 @@ use super::values::DICT_METHODS;
 const KEYWORDS: [&str; 8] = ["and", "or", "not", "in", "is", "if", "elif", "else"];
 /// The operators that bind tighter than `~` and looser than a filter.
 const PRODUCTS: [&str; 5] = ["*", "/", "//", "%", "**"];
-/// The filters that return markup.
+/// The filters that return an HTML-safe string (Jinja2's `Markup`).
 const MARKUP: [&str; 4] = ["safe", "e", "escape", "forceescape"];
 
 pub(super) struct Adapted {
@@ -71,14 +71,14 @@ struct Token<'a> {
     /// The white space before it.
     space: &'a str,
     text: &'a str,
-    /// The index of the matching bracket, or its own.
+    /// For an opening bracket, the index of the matching closing one. For any other token, its own index.
     closed_at: usize,
 }
 
 /// The tokens between the delimiters of one tag.
 struct Tag<'a> {
     tokens: Vec<Token<'a>>,
-    /// The bytes that they cover.
+    /// The number of source bytes that the tokens cover.
     length: usize,
 }
 
@@ -103,7 +103,7 @@ impl<'a> Tag<'a> {
         }
     }
 
-    /// Empty beyond either end.
+    /// The text of the token at `index`, or the empty string if the index is out of range.
     fn text(&self, index: usize) -> &'a str {
         self.tokens.get(index).map_or("", |token| token.text)
     }
@@ -193,13 +193,14 @@ impl<'a> Tag<'a> {
     /// Rewrites the operators around the operand at `start`.
     fn adapt_operand(&self, start: usize, has_markup: bool, texts: &mut [String]) {
         let before = self.text(start.wrapping_sub(1));
-        // A filter would take only the last factor of a product. A signed operand begins at its sign.
+        // Skip the right operand of a product, because a filter would apply to that factor alone. Also skip an operand
+        // after a unary minus, which was handled starting at the sign.
         if PRODUCTS.contains(&before) || before == "-" && self.is_sign(start - 1) {
             return;
         }
         let Some(end) = self.operand_end(start) else { return };
         let (after, is_literal) = (self.text(end), is_string(self.text(start)) && end == start + 1);
-        // Only if no operator that binds tighter takes the right operand.
+        // Rewrite the operator as a filter only if no tighter-binding operator claims its right operand.
         let mut as_filter = |filter: &str, tighter: &[&str]| {
             if let Some(last) = self.operand_end(end + 1).filter(|last| !tighter.contains(&self.text(*last))) {
                 texts[end] = format!("|{filter}(");
@@ -254,7 +255,7 @@ fn token_length(source: &str) -> usize {
     }
 }
 
-/// The token with the escapes that only Python knows resolved.
+/// Rewrites the escape sequences in a token that only Python understands, so that `minijinja` reads the same string.
 fn python_literal(token: &str) -> String {
     let (mut literal, mut rest) = (String::new(), token);
     while let Some((before, escape)) = rest.split_once('\\') {

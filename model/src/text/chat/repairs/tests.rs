@@ -1,11 +1,11 @@
-//! Chats as agents send them, in templates with the demands of each family.
+//! Renders agent-style chats with mock templates that have each model family's restrictions.
 
 use proptest::prelude::*;
 
 use super::super::ChatTemplate;
 use super::*;
 
-/// Prints `role:content(id arguments)|` for each message, so it supports tool calls.
+/// A template that prints `role:content(id arguments)|` for each message, and so counts as supporting tool calls.
 const PRINT: &str = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}{% for c in m.tool_calls %}\
     ({{ c.id }} {{ c.function.arguments | tojson }}){% endfor %}|{% endfor %}";
 
@@ -22,7 +22,7 @@ fn refusing(conditions: &[&str]) -> String {
     format!("{{% for m in messages %}}{}{{% endfor %}}", conditions.iter().map(refuse).collect::<String>())
 }
 
-/// Mistral's demands: one system message, alternating turns apart from tool use, short ids and no empty turn.
+/// Mistral's restrictions: one system message, alternating turns apart from tool use, short ids and no empty turn.
 fn alternating() -> String {
     let ids = "m.role == 'tool' and m.tool_call_id | length != 9 or m.tool_calls and m.tool_calls[0].id | length != 9";
     refusing(&[LATE_SYSTEM, EMPTY, ids])
@@ -34,8 +34,8 @@ fn call(id: &str, arguments: Value) -> ToolCall {
     ToolCall { id: id.into(), name: "f".into(), arguments }
 }
 
-/// One message for each letter: system, user, assistant, empty assistant, call, parallel calls, or tool result. Its
-/// text is the letter and its position.
+/// A chat with one message per letter: `S` system, `U` user, `A` assistant, `E` empty assistant, `C` one call, `P`
+/// parallel calls, `T` tool result. Each message's text is its letter and position.
 fn chat(letters: &str) -> Conversation {
     let calling = |calls| Message { calls, ..Message::new("assistant", "") };
     let message = |(index, letter)| {
@@ -87,7 +87,7 @@ fn system_messages_that_a_template_drops_are_folded() {
     assert_eq!(render(&first_only, &chat("SSUASU")), "s:S0+S1|u:U2|a:A3|u:S4+U5|");
     let none = PRINT.replace("in messages", "in messages if m.role != 'system'");
     assert_eq!(render(&none, &chat("SUU")), "u:S0+U1|u:U2|");
-    // Mistral Nemo prints it only before a final user message.
+    // Mistral Nemo prints the system message only if the last message is from the user.
     let last = PRINT.replace("in messages", "in messages if m.role != 'system' or messages[-1].role == 'user'");
     assert_eq!(render(&last, &chat("SU")), "s:S0|u:U1|");
     assert!(render(&last, &chat("SUCT")).starts_with("u:S0+U1|a:"));
@@ -158,7 +158,8 @@ proptest! {
             let text = format!("{letter}{index}");
             prop_assert!(rendered.contains(&text), "{text} is not in {rendered}");
         }
-        // A repair that only later turns need may apply to earlier ones too, but not in the chats of agents.
+        // A repair needed only by later turns may also change earlier ones. That must not happen in agent chats, whose
+        // earlier assistant turns are all tool calls.
         if !earlier.contains(['A', 'E']) {
             let before = render(&source, &chat(&earlier));
             prop_assert!(rendered.starts_with(&before), "{before} is no prefix of {rendered}");
