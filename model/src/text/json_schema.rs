@@ -1,6 +1,6 @@
 //! Queries on a JSON schema: where a reference leads, and which values a schema allows.
 //!
-//! Answers are upper bounds. A schema that is malformed or too large to follow allows everything.
+//! Results over-approximate the allowed values. A schema that is malformed or too large to follow allows everything.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 /// One query visits at most this many subschemas, which also ends reference cycles.
 const VISITS_MAX: usize = 4096;
-/// The same for all queries on one document.
+/// All queries on one document together visit at most this many subschemas.
 const DOCUMENT_VISITS_MAX: usize = 1 << 19;
 /// This many values of an `enum` count as one visit, since references can repeat it many times.
 const LISTED_PER_VISIT: usize = 16;
@@ -81,7 +81,7 @@ impl<'a> Values<'a> {
         self.types & type_of(value) != 0 || self.listed.iter().any(same)
     }
 
-    /// Whether `value` is included by name, and not only by its type.
+    /// Whether `value` is listed in an `enum` or `const`, rather than only allowed by its type.
     pub fn lists(&self, value: &Value) -> bool {
         self.listed.contains(&value)
     }
@@ -127,7 +127,8 @@ pub(super) struct Document<'a> {
     visits: Cell<usize>,
 }
 
-/// Subschemas by `$id`, and by `#` and their anchor. A name that different subschemas have leads nowhere.
+/// Subschemas, keyed by `$id` or by `#` plus their anchor. A key that several different subschemas share maps to
+/// `None`.
 type Index<'a> = HashMap<String, Option<&'a Value>>;
 
 /// The subject of a query.
@@ -160,7 +161,7 @@ impl<'a> Document<'a> {
             None if fragment.is_empty() => Some(base),
             None => named(&format!("#{fragment}")),
             Some("") => Some(base),
-            // Some generators escape nothing.
+            // Try the pointer without unescaping it first, since some generators do not escape names.
             Some(pointer) => pointer
                 .split('/')
                 .try_fold(base, |schema, name| schema.get(name))
@@ -282,7 +283,8 @@ fn property_schema<'a>(schema: &'a Map<String, Value>, name: &str) -> Option<&'a
     schema.get("additionalProperties")
 }
 
-/// `has_names` is whether the keys of `value` are names that the schema's author chose, and not keywords.
+/// Adds the `$id`s and anchors in `value` to `index`. `has_names` says that the keys of `value` are names chosen by the
+/// schema's author, not keywords.
 fn index_names<'a>(value: &'a Value, has_names: bool, index: &mut Index<'a>) {
     items(value).iter().for_each(|item| index_names(item, false, index));
     let add = |name: String, index: &mut Index<'a>| {

@@ -1,10 +1,10 @@
 //! Reply formats that are made of control tokens: Harmony (gpt-oss), Gemma 4's channels and calls, and the calls of
 //! DeepSeek, Kimi and MiniMax.
 //!
-//! A tokenizer has one of them if it has all of its markers as added tokens. [`Reader`] rewrites such a reply as the
-//! text that [`answer`](super::answer) parses for every model: reasoning between `<think>` tags, and calls as JSON
-//! between `<tool_call>` tags. It goes by token ids, so a model that spells a marker in its text has not written the
-//! marker.
+//! A tokenizer has one of these formats if all of the format's markers are among its added tokens. [`Reader`] rewrites
+//! such a reply as the text that [`answer`](super::answer) parses for every model: reasoning between `<think>` tags,
+//! and calls as JSON between `<tool_call>` tags. Markers are recognized by token id, so a marker's name spelled out in
+//! ordinary tokens stays text.
 
 mod draft;
 mod gemma_arguments;
@@ -38,7 +38,7 @@ pub(crate) mod gemma {
     pub const OPEN_RESULT: &str = "<|tool_response>";
     pub const CLOSE_RESULT: &str = "<tool_response|>";
     pub const CLOSE_TURN: &str = "<turn|>";
-    /// Ordinary text.
+    /// Plain text, not a control token.
     pub const LABEL: &str = "thought\n";
 }
 
@@ -59,7 +59,7 @@ pub(crate) mod kimi {
     pub const OPEN_CALL: &str = "<|tool_call_begin|>";
     pub const CLOSE_CALL: &str = "<|tool_call_end|>";
     pub const SEPARATOR: &str = "<|tool_call_argument_begin|>";
-    /// Ordinary text.
+    /// Plain text, not a control token.
     pub const NAMESPACE: &str = "functions.";
 }
 
@@ -112,7 +112,8 @@ impl Markup {
         }
     }
 
-    /// The markers that end a reply. Some checkpoints list only the one that follows text.
+    /// The markers that end a reply. Some checkpoints declare only the one that ends a text reply as an end-of-text
+    /// token.
     fn ends(self) -> &'static [&'static str] {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],

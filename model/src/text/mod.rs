@@ -1,7 +1,7 @@
 //! Text in and out of a model: tokenizer, chat template, sampling, and the text of one sequence.
 //!
-//! Nothing here knows tensors or runs an engine; logits come in as plain values. Only [`query`] names an engine's
-//! types: which logits are wanted, and the result that holds them.
+//! This module uses no tensors and runs no engine; logits come in as plain values. Only [`query`] uses engine types, to
+//! say which logits it wants and to receive them.
 
 pub mod answer;
 pub mod chat;

@@ -61,7 +61,7 @@ pub struct TextModel {
     grammars: Arc<Mutex<GrammarsByEnd>>,
 }
 
-/// By the end token that an adapter adds, if any.
+/// Grammar compilers, keyed by the end token that an adapter adds, if any.
 type GrammarsByEnd = BTreeMap<Option<u32>, Result<Arc<Grammars>, GrammarError>>;
 
 impl TextModel {
@@ -83,7 +83,7 @@ impl TextModel {
         Self::from_files(config, &files)
     }
 
-    /// From the contents of the files [`Checkpoint::files`] lists, by name.
+    /// Loads from the contents of the files that [`Checkpoint::files`] lists, keyed by name.
     pub fn from_files(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let text = Self::load(config, files)?;
         text.chat.check_default()?;
@@ -134,8 +134,8 @@ impl TextModel {
         self.grammars()?.constrain_with(form, self.chat.call_format(), None)
     }
 
-    /// Like [`constrain`](Self::constrain), for the [reply](crate::text::sequence::Sequence::chat_reply) to a chat with
-    /// these tokens. The form follows the reasoning and the headers that the model writes first.
+    /// Like [`constrain`](Self::constrain), for the [reply](crate::text::sequence::Sequence::chat_reply) to the chat
+    /// `prompt`. The form applies after the reasoning and the headers that the model writes first.
     pub fn constrain_reply(&self, form: &Form, prompt: &[u32]) -> Result<Constraint, GrammarError> {
         self.grammars()?.constrain_with(form, self.chat.call_format(), Some((prompt, &self.tokenizer)))
     }

@@ -1,9 +1,9 @@
 //! Sampling and prompt scoring on the last stage of a pipeline, so that logits never cross a link.
 //!
 //! A [`Query`] has no state: the sampler's position in its random stream is the number of tokens after the prompt. It
-//! yields the token that a local [`Sequence`](super::sequence::Sequence) would choose, so a request can change sides at
-//! any token. For the same reason, sampling each row of a window of drafts yields the tokens that decoding them one by
-//! one would.
+//! yields the token that a local [`Sequence`](super::sequence::Sequence) would choose, so a request can switch between
+//! local and remote sampling at any token. For the same reason, sampling each row of a window of draft tokens yields
+//! the tokens that decoding them one by one would.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ pub struct SampleQuery {
     params: SamplingParams,
     penalty_window: Option<usize>,
     prompt_tokens: usize,
-    /// One for each sampled row, and at least one.
+    /// One mask for each sampled row. Never empty.
     masks: Vec<Option<Allowed>>,
     logprobs: Option<usize>,
     proposals: usize,
@@ -89,10 +89,10 @@ pub enum Answer {
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Verdict {
-    /// One for each row, up to the first that differs from the next row's token.
+    /// One choice for each row, up to and including the first choice that differs from the draft token in the next row.
     pub choices: Vec<Choice>,
-    /// Drafts of the model's MTP layer that follow the last choice, with their probabilities. The session's owner adds
-    /// them.
+    /// Draft tokens from the model's MTP layer that follow the last choice, with their probabilities. The code that
+    /// runs the session fills them in.
     pub proposed: Vec<(u32, f32)>,
     /// The time spent on those drafts.
     pub proposing: Duration,
@@ -119,7 +119,7 @@ impl SampleQuery {
         self.masks.len() > 1 || self.proposals > 0
     }
 
-    /// `rows` has the logits after each of the last `tokens`.
+    /// Samples from `rows`, which holds the logits after each of the last `rows.len()` tokens.
     fn answer(&self, tokens: &[u32], rows: &[Advanced]) -> Result<Answer, QueryError> {
         let (count, wanted) = (rows.len(), self.masks.len());
         let Some(first) = (tokens.len() + 1).checked_sub(count).filter(|_| count == wanted) else {
@@ -131,7 +131,8 @@ impl SampleQuery {
         let mut verdict = Verdict::default();
         for ((end, row), mask) in (first..).zip(rows).zip(&self.masks) {
             let choice = match self.choose(&tokens[..end], row, mask.as_ref()) {
-                // The reply may end before this row. If it does not, the row is sampled again and fails then.
+                // The reply may end before this row, so do not fail yet. Otherwise the next query samples the row again
+                // and fails.
                 Err(QueryError::Sampling(_)) if end > first => break,
                 choice => choice?,
             };
@@ -200,7 +201,7 @@ impl Query {
         Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, masks, logprobs, proposals })
     }
 
-    /// The number of final rows of a run whose logits it needs.
+    /// The number of rows at the end of a run whose logits the query needs.
     pub fn rows(&self) -> usize {
         match self {
             Self::Nothing => 0,
@@ -209,18 +210,20 @@ impl Query {
         }
     }
 
-    /// The most drafts that it wants in [`Verdict::proposed`].
+    /// The maximum number of drafts that the query asks for in [`Verdict::proposed`].
     pub fn proposals(&self) -> usize {
         if let Self::Sample(sample) = self { sample.proposals } else { 0 }
     }
 
-    /// The position and the token that proposed drafts follow, if any are wanted. The window ended at `sequence_len`.
+    /// The position and the token from which to propose drafts, if the query asks for any. `sequence_len` is the length
+    /// of the sequence including the window.
     pub fn proposal_point(&self, sequence_len: usize, verdict: &Verdict) -> Option<(usize, u32)> {
         let last = verdict.choices.last().filter(|_| self.proposals() > 0)?;
         Some((sequence_len.checked_sub(self.rows())? + verdict.choices.len(), last.token))
     }
 
-    /// The session's work for [`answer_rows`](Self::answer_rows), if the first `verified` tokens are final.
+    /// The verification that a session must run to get the logits for [`answer_rows`](Self::answer_rows). The first
+    /// `verified` tokens are final.
     pub fn verify(&self, verified: usize) -> Verify {
         Verify::new(verified, self.rows(), if let Self::Sample(sample) = self { sample.top() } else { None })
     }

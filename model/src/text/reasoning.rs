@@ -1,6 +1,6 @@
-//! Follows the reasoning of a reply between its `<think>` tags, and finds the tokens that would open or close it.
+//! Tracks whether a reply is inside its `<think>` tags, and finds the tokens that would open or close the reasoning.
 //!
-//! It reads the bytes of tokens, since a marker may span several and the last one may go on after it.
+//! It works on the bytes of tokens, since a tag may span several tokens and the last of them may extend past the tag.
 
 use crate::text::answer::THOUGHT;
 
@@ -9,7 +9,7 @@ use crate::text::answer::THOUGHT;
 pub(super) enum Reasoning {
     /// The reply could still begin with `<think>`. Holds its bytes after the leading white space.
     Possible(Vec<u8>),
-    /// Inside the reasoning. Holds its last bytes, fewer than `</think>` has.
+    /// Inside the reasoning. Holds the trailing bytes that could still be the start of `</think>`.
     Open(Vec<u8>),
     /// The reasoning has ended, or there is none.
     Over,
@@ -37,7 +37,7 @@ impl Reasoning {
         }
     }
 
-    /// The bytes of `token` after the `</think>` that it completes.
+    /// If `token` completes `</think>`, returns the token's bytes after the tag.
     pub fn past_end<'a>(&self, token: &'a [u8]) -> Option<&'a [u8]> {
         let Self::Open(last) = self else { return None };
         let close = THOUGHT.1.as_bytes();

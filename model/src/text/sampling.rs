@@ -248,9 +248,9 @@ impl Sampler {
 
     /// Chooses the token that follows.
     ///
-    /// `logits` is `[vocab]`, `prompt` and `answer` the tokens so far (read only under a penalty), `allowed`
-    /// the tokens that may be chosen, and `logprobs` asks for the chosen token's log-probability and for that
-    /// many of the likeliest. One draw of the random stream is used per call, none when greedy.
+    /// `logits` is `[vocab]`. `prompt` and `answer` are the tokens so far, which only the penalties use. `allowed`
+    /// restricts the choice. `logprobs` asks for the log-probabilities of the chosen token and of that many of the
+    /// likeliest. Each call takes one draw from the random stream, unless sampling is greedy.
     pub fn pick(
         &mut self,
         logits: &[f32],
@@ -292,8 +292,8 @@ impl Sampler {
         self.random.set_word_pos(2 * choices as u128);
     }
 
-    /// The choice that [`pick`](Self::pick) would make, from the `logits` of a `shortlist`: ascending tokens that
-    /// include the [`top`](Self::top) ones.
+    /// Makes the same choice as [`pick`](Self::pick), from the `logits` of only the tokens in `shortlist`. These must
+    /// be ascending and include the [`top`](Self::top) ones.
     pub fn pick_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Choice, SamplingError> {
         let id = |place: u32| shortlist[place as usize];
         match self.pick(logits, &[], &[], None, None) {
@@ -310,7 +310,7 @@ impl Sampler {
         let repeated = self.penalty_window.unwrap_or(usize::MAX);
         let counted = self.penalty_window.unwrap_or(answer.len());
         let mut scores = blocks(logits);
-        // The tokens of a prompt may come from elsewhere: an id outside the vocabulary has no logit.
+        // A client may supply the prompt as token ids, so skip ids outside the vocabulary.
         let mut change = |token: u32, change: &dyn Fn(f32) -> f32| {
             if (token as usize) < logits.len() {
                 let score = &mut scores[token as usize / BLOCK].to_mut()[token as usize % BLOCK];
@@ -363,7 +363,7 @@ fn draw(scores: &Scores<'_>, params: &SamplingParams, uniform: f64) -> u32 {
 
 /// Applies temperature, top-k, top-p and min-p. At least the likeliest token remains, with weight 1.
 fn weigh(scores: &Scores<'_>, params: &SamplingParams) -> Vec<Candidate> {
-    // Only a cut by rank needs the order; the whole vocabulary unfiltered is summed in the order of ids.
+    // Only top-k and top-p need the tokens sorted. Without them, the weights are summed in id order.
     let mut kept = if params.top_k > 0 { scores.likeliest(params.top_k) } else { scores.all().collect() };
     for candidate in &mut kept {
         candidate.weight = scores.weight(candidate.score, params.temperature);
@@ -378,7 +378,7 @@ fn weigh(scores: &Scores<'_>, params: &SamplingParams) -> Vec<Candidate> {
         });
         kept.truncate(last.map_or(usize::MAX, |last| last + 1));
     }
-    // Relative to the likeliest, whose weight is 1, so that it needs no normalising.
+    // Min-p is relative to the likeliest token, whose weight is 1, so the weights need no normalizing.
     kept.retain(|candidate| candidate.weight >= f64::from(params.min_p));
     kept
 }
@@ -392,7 +392,7 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
     if logits.is_empty() {
         return Err(SamplingError::Empty);
     }
-    // Only a finite number times zero is a zero. Without an early exit, this is vectorized.
+    // `x * 0.0` is zero only for a finite `x`. The fold has no early exit, so it is vectorized.
     if logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits()) << 1 == 0 {
         return Ok(());
     }

@@ -28,7 +28,7 @@ use budget::Budget;
 use phase::Phase;
 use stop::StopFilter;
 
-/// The end of a prompt that is searched for a tag of the reasoning.
+/// The number of tokens at the end of a prompt that are searched for `<think>` or `</think>`.
 const TAIL_TOKENS: usize = 8;
 
 /// The reason that a generation cannot start or continue.
@@ -50,7 +50,7 @@ pub enum SequenceError {
     Finished,
 }
 
-/// Why a generation ended, in OpenAI's words.
+/// Why a generation ended, with OpenAI's names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FinishReason {
     /// An end-of-text token or a stop string.
@@ -74,8 +74,7 @@ impl FinishReason {
 pub struct Emitted {
     /// The token chosen, end-of-text included.
     pub token: u32,
-    /// Text that may be shown now. Often empty: inside a character, or while it may be the beginning of a
-    /// stop string.
+    /// Text that may be shown now. It is empty if the token ends inside a character or may begin a stop string.
     pub text: String,
     /// Present if requested. For an end-of-text token, only with [`Sequence::with_eos_logprobs`] or `ignore_eos`.
     pub logprobs: Option<Logprobs>,
@@ -119,7 +118,7 @@ pub struct Sequence {
     phase: Phase,
     budget: Option<Budget>,
     stop: StopFilter,
-    /// Whether stop strings are passed through for now.
+    /// Whether stop strings are currently ignored.
     stops_suspended: bool,
     finish: Option<FinishReason>,
 }
@@ -140,7 +139,7 @@ impl Sequence {
         Self::lenient(prompt_tokens, params, context_len, tokenizer)
     }
 
-    /// The same, with any temperature and penalties that the sampler can compute.
+    /// Like [`new`](Self::new), but accepts any temperature and penalties that the sampler supports.
     pub(crate) fn lenient(
         prompt_tokens: Vec<u32>,
         params: GenerateParams,
@@ -215,7 +214,7 @@ impl Sequence {
         self.phase.is_reasoning() || self.reader.as_ref().is_some_and(|reader| reader.position() == Position::Reasoning)
     }
 
-    /// The mask of the next token if the reasoning budget restricts it further than `allowed`.
+    /// The mask of the next token if the reasoning budget forces the end of the reasoning. It is a subset of `allowed`.
     fn closing_mask(&self, allowed: Option<&Allowed>) -> Option<Allowed> {
         self.budget.as_ref()?.mask(allowed, self.tokenizer.vocab_size())
     }
@@ -262,8 +261,8 @@ impl Sequence {
         self.seen = 0;
     }
 
-    /// The model already has the first `count` tokens, for example because it scored them. The last token is always
-    /// given again.
+    /// Records that the model already has the first `count` tokens, for example because it scored them. The last token
+    /// is always part of the next input.
     pub fn set_cached(&mut self, count: usize) {
         self.seen = count.min(self.tokens.len() - 1);
     }
@@ -273,7 +272,8 @@ impl Sequence {
         self.tokens_max
     }
 
-    /// The length up to which tokens may be sampled in windows, whose masks know nothing of the reasoning budget.
+    /// The sequence length up to which tokens may be sampled in speculative windows, whose masks ignore the reasoning
+    /// budget.
     pub(crate) fn window_tokens_max(&self) -> usize {
         let free = self.budget.as_ref().map_or(usize::MAX, Budget::free_tokens);
         self.tokens_max.min(self.tokens.len().saturating_add(free))
@@ -312,15 +312,16 @@ impl Sequence {
         self.sampler.top().filter(|_| self.logprobs.is_none() && !self.budget.as_ref().is_some_and(Budget::is_closing))
     }
 
-    /// Like [`accept`](Self::accept), from the `logits` of a `shortlist`: ascending tokens that include the
-    /// [`top`](Self::top) ones.
+    /// Like [`accept`](Self::accept), from the `logits` of only the tokens in `shortlist`. These must be ascending and
+    /// include the [`top`](Self::top) ones.
     pub fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
         self.check_open()?;
         let choice = self.sampler.pick_among(logits, shortlist)?;
         Ok(self.emit(choice))
     }
 
-    /// The query that chooses the next token elsewhere, as [`accept_allowed`](Self::accept_allowed) would here.
+    /// The query with which another node chooses the next token, as [`accept_allowed`](Self::accept_allowed) would
+    /// here.
     pub fn query(&self, allowed: Option<Allowed>) -> Query {
         self.window_query(vec![self.closing_mask(allowed.as_ref()).or(allowed)], 0)
     }
@@ -347,7 +348,7 @@ impl Sequence {
         self.phase.push(piece, self.stops_suspended, &mut self.stop)
     }
 
-    /// Like `filter`, through the markup reader if there is one. A marker may follow the text.
+    /// Like `filter`, but passes `piece` and then `marker` through the markup reader first, if there is one.
     fn read(&mut self, piece: &str, marker: Option<&str>) -> String {
         let Some(reader) = &mut self.reader else { return self.filter(piece) };
         let outputs = [Some(reader.push(piece, None)), marker.map(|marker| reader.push("", Some(marker)))];
@@ -358,8 +359,8 @@ impl Sequence {
         self.phase.push(&output.structure, true, &mut self.stop) + &self.filter(&output.text)
     }
 
-    /// The name of a token that is not shown, if a stop string contains it. An end-of-text token that is itself a stop
-    /// string ends the reply in the usual way.
+    /// The name of the hidden `token`, if a stop string contains it. A stop string that equals an end-of-text token
+    /// does not count, since that token ends the reply anyway.
     fn name_in_stop(&self, token: u32) -> Option<String> {
         let name = self.tokenizer.token_text(token);
         let ends = self.tokenizer.is_eos(token) && !self.ignore_eos;

@@ -90,7 +90,7 @@ pub struct Tokenizer {
     eos: BTreeSet<u32>,
     /// Tokens that end a generation because of their names.
     conventional_ends: BTreeSet<u32>,
-    /// The `eos_token` of an adapter, if it is none of the other ends.
+    /// The `eos_token` of an adapter, unless it already is an end-of-text token.
     pub(super) adapter_end: Option<u32>,
     /// The number of leading spaces that the encoder adds to a text, which decoding drops.
     leading_spaces: usize,
@@ -106,7 +106,7 @@ impl Tokenizer {
         Self::load(tokenizer_json, &config, usize::MAX)
     }
 
-    /// The tokens of `config` are added as long as their ids are below `vocab_size`.
+    /// Loads `tokenizer.json`, and adds those tokens of `config` whose ids are below `vocab_size`.
     pub(crate) fn load(
         tokenizer_json: &[u8],
         config: &TokenizerConfig,
@@ -118,8 +118,8 @@ impl Tokenizer {
         let decoder = TokenDecoder::from_tokenizer_json(tokenizer_json)?;
         let mut encoder = tokenizers::Tokenizer::from_bytes(tokenizer_json)
             .map_err(|error| TokenizerError::Unsupported(config::without_type_names(&error.to_string())))?;
-        // Left in the file by training: here a prompt too long is refused, never silently cut, and none is
-        // padded.
+        // Ignore padding and truncation settings left over from training. A prompt that is too long must be refused,
+        // not silently truncated.
         encoder.with_padding(None);
         encoder.with_truncation(None).map_err(|error| TokenizerError::Malformed(error.to_string()))?;
         add_declared_tokens(&mut encoder, config, vocab_size)?;
@@ -193,7 +193,7 @@ impl Tokenizer {
     /// Escapes `text` for a chat, so that [`encode_prompt`](Self::encode_prompt) finds no special token in it.
     pub fn plain(&self, text: &str) -> String {
         let mut plain = self.break_names(text);
-        // A template may write the rest of a name around it.
+        // If the text is a fragment of a name, a template may write the rest of the name around it.
         if self.names.may_continue_a_name(text) {
             plain.insert(0, BREAK);
         }
@@ -203,11 +203,12 @@ impl Tokenizer {
         plain
     }
 
-    /// The part of [`plain`](Self::plain) that covers the names that are whole in `text`. Other texts stay unchanged.
+    /// Inserts a break into each complete control token name in `text`. Unlike [`plain`](Self::plain), it leaves
+    /// fragments of names unchanged.
     pub(crate) fn break_names(&self, text: &str) -> String {
         let mut plain = String::with_capacity(text.len());
         let mut copied = 0;
-        // Overlapping, since what is left of one name may be another.
+        // Find overlapping matches, since the remainder of one name may be another name.
         let mut starts: Vec<_> = self.special_names.find_overlapping_iter(text).map(|found| found.start()).collect();
         starts.sort_unstable();
         starts.dedup();
@@ -250,8 +251,8 @@ impl Tokenizer {
         self.known(encode().map_err(|error| TokenizerError::Encode(error.to_string()))?.get_ids())
     }
 
-    /// The text of `tokens`, without special tokens. Bytes that are not UTF-8 become U+FFFD, and ids outside
-    /// the vocabulary (a model may emit them where its vocabulary is padded) nothing.
+    /// The text of `tokens`, without special tokens. Invalid UTF-8 becomes U+FFFD. Ids outside the vocabulary, which a
+    /// model with a padded vocabulary may emit, are skipped.
     pub fn decode(&self, tokens: &[u32]) -> String {
         let mut stream = detokenizer::ByteStream::start_of_text(self);
         let mut text: String = tokens.iter().map(|token| stream.push(self, *token)).collect();
@@ -264,8 +265,8 @@ impl Tokenizer {
         self.ends.len()
     }
 
-    /// The tokens that end a text: those that the tokenizer or the model declares, ascending. In a
-    /// [`TextModel`](super::model::TextModel), conventional ones such as `<|file_sep|>` follow.
+    /// The tokens that end a text: an adapter's first, then those that the tokenizer or the model declares, ascending.
+    /// In a [`TextModel`](super::model::TextModel), conventional ones such as `<|file_sep|>` follow.
     pub fn eos_tokens(&self) -> impl Iterator<Item = u32> + '_ {
         self.adapter_end.iter().chain(&self.eos).chain(self.conventional_ends.difference(&self.eos)).copied()
     }

@@ -7,8 +7,8 @@ use llguidance::toktrie::SimpleVob;
 use super::branch::{Branch, Kind};
 use super::{GrammarError, Tokens};
 
-/// Models put line breaks between their reasoning and either a call or an answer, so these must not decide between the
-/// two.
+/// The maximum number of line breaks skipped after the reasoning. Models write them before both calls and answers, so a
+/// line break must not select either branch.
 const LINE_BREAKS_MAX: usize = 3;
 
 /// The tokens that may come next.
@@ -90,7 +90,7 @@ fn grammar_violated() -> GrammarError {
 }
 
 impl PartialEq for Allowed {
-    /// Equal masks may differ in their padding.
+    /// Compares only the bits within the vocabulary, since equal masks may differ in their padding.
     fn eq(&self, other: &Self) -> bool {
         self.vocab() == other.vocab() && (0..self.vocab()).all(|token| self.contains(token) == other.contains(token))
     }

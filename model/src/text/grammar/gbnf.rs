@@ -1,8 +1,8 @@
 //! Translates GBNF into llguidance's Lark, with exactly the same language.
 //!
-//! GBNF has no lexer, while llguidance's takes the longest match and never backtracks: with a terminal for each side of
-//! `[a-z]+ "s"`, nothing would match. Two shapes avoid that. A regular grammar becomes a single terminal, which is also
-//! fast. In any other grammar, every terminal is one character.
+//! GBNF has no lexer, while llguidance's takes the longest match and never backtracks: if `[a-z]+ "s"` became two
+//! terminals, nothing would match. The translation avoids that in one of two ways. A regular grammar becomes a single
+//! terminal, which is also fast. In any other grammar, every terminal is one character.
 
 mod parse;
 
@@ -21,7 +21,7 @@ pub(super) fn is_gbnf(grammar: &str) -> bool {
     grammar.lines().any(defines)
 }
 
-/// Needs a large stack.
+/// Translates a GBNF grammar into Lark. It recurses deeply, so call it on a thread with a large stack.
 pub(super) fn to_lark(grammar: &str, vocabulary: &dyn Vocabulary) -> Result<String, GrammarError> {
     let rules = parse::parse(grammar.trim_start_matches('\u{feff}'), vocabulary)?;
     let rules: Rules = rules.into_iter().map(|(name, body)| (name, without_tail_recursion(name, body))).collect();
@@ -50,7 +50,7 @@ fn without_tail_recursion<'a>(name: &str, body: Expr<'a>) -> Expr<'a> {
     }
 }
 
-/// `(step, exit)` such that `expr` is `step name | exit`. `None` matches nothing.
+/// Returns `(step, exit)` such that `expr` is `step name | exit`. A part that is `None` matches nothing.
 fn split_tail<'a>(name: &str, expr: &Expr<'a>) -> (Option<Expr<'a>>, Option<Expr<'a>>) {
     let empty = || Expr::Sequence(Vec::new());
     let choice = |alternatives: Vec<Option<Expr<'a>>>| {
@@ -103,7 +103,7 @@ struct Writer<'r, 'a> {
 }
 
 impl<'a> Writer<'_, 'a> {
-    /// Lark's terminals have upper-case names.
+    /// Returns an unused symbol name. In a regular grammar it is upper-case, which makes it a terminal in Lark.
     fn new_name(&mut self) -> String {
         self.symbols += 1;
         format!("{}{}", if self.is_regular { 'T' } else { 'r' }, self.symbols)

@@ -2,7 +2,7 @@
 
 use llguidance::api::ParserLimits;
 
-/// The time for a row of the parser is quadratic in its items.
+/// The most items that a large form may add to the limit for one Earley row. A row takes time quadratic in its items.
 const MORE_ROW_ITEMS_MAX: usize = 6000;
 
 const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same point of the reply; use fewer alternatives or \
@@ -26,8 +26,8 @@ const CAUSES: [(&str, &str); 11] = [
     ("panic: ", "its compiler has failed"),
 ];
 
-/// The limits for a form of `bytes`. A list of alternatives needs work in proportion to its length, so they grow with
-/// that.
+/// The parser limits for a form of `bytes` bytes. They grow with its size, since a list of alternatives needs work in
+/// proportion to its length.
 pub(super) fn for_form(bytes: usize, work_factor: usize) -> ParserLimits {
     let usual = ParserLimits::default();
     ParserLimits {

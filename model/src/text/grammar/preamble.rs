@@ -8,7 +8,7 @@ use crate::text::tokenizer::Tokenizer;
 
 /// Any text. Control tokens are not text.
 const TEXT: &str = "/(?s:.+)/?";
-/// The end of a prompt that tells whether reasoning is open or turned off.
+/// The number of tokens at the end of a prompt that are examined to tell whether reasoning is open or turned off.
 const TAIL_TOKENS: usize = 32;
 
 /// The relation of a preamble to the constrained part.
@@ -17,7 +17,7 @@ pub(super) enum Role {
     Required,
     /// The reply may also begin with the form.
     Optional,
-    /// It is optional, and only opens a reasoning that `</think>` ends.
+    /// The preamble is optional, and only opens the reasoning, which `</think>` then closes.
     OpensReasoning,
 }
 
@@ -70,7 +70,7 @@ pub(super) fn grammar(
             }
             let open = match expects_tags {
                 true => format!("\"\\n\"? {}", lark_string(THOUGHT.0)),
-                // As a token, so that a `<` can still begin a call.
+                // Match `<think>` as a single token, so that the text `<` can still begin a call.
                 false => format!("<[{}]>", tokenizer.token_named(THOUGHT.0)?),
             };
             (open, Role::OpensReasoning)

@@ -53,7 +53,7 @@ const ANNOTATIONS: [&str; 25] = [
 const COMBINATORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// Expanded references and translated patterns add at most this much to a schema.
 const ADDED_BYTES_MAX: usize = 2 << 20;
-/// Keywords that are listed by path. The rest are counted.
+/// The maximum number of unenforced keywords that are reported by path. The rest are only counted.
 const LISTED_MAX: usize = 256;
 /// A property's name is cut to this length in a path.
 const NAME_CHARS_MAX: usize = 60;
@@ -65,7 +65,8 @@ pub(super) struct Rewritten {
     pub unenforced: Vec<String>,
 }
 
-/// Keywords that compile one by one may fail in combination. Each attempt is made only if the one before it has failed.
+/// Fallback levels of the rewrite, since keywords that compile individually may fail in combination. Each level is
+/// tried only if the previous one fails.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Attempt {
     Whole,
@@ -77,7 +78,7 @@ enum Attempt {
     Minimal,
 }
 
-/// Needs a large stack.
+/// Rewrites `schema` into one that llguidance compiles. It recurses deeply, so call it on a thread with a large stack.
 pub(super) fn rewrite(schema: &Value) -> Result<Rewritten, GrammarError> {
     let document = Document::new(schema);
     let mut first_error = None;
@@ -133,8 +134,9 @@ struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Serializers write `null` for a keyword that is absent. A keyword of another type, such as a string's `minimum`,
-    /// stays unread.
+    /// Returns the value of `keyword` and marks it as read. Except for `const`, `null` counts as absent, since
+    /// serializers write it for unset keywords. A keyword for another type, such as `minimum` on a string, stays
+    /// unread.
     fn take(&mut self, keyword: &str) -> Option<&'a Value> {
         if let (Some(declared), Some(needed)) = (self.source["type"].as_str(), type_of_keyword(keyword))
             && declared.replace("integer", "number") != needed
@@ -198,7 +200,8 @@ impl<'a> Rewriter<'a> {
         if self.unlisted > 0 {
             self.unenforced.push(format!("… and {} more", self.unlisted));
         }
-        // Python's white space. A model that may emit unlimited white space between fields may never finish.
+        // Use the fixed white space of Python's `json.dumps`. A model that may emit unlimited white space between
+        // fields may never finish.
         let options = json!({ "whitespace_flexible": false, "item_separator": ", ", "key_separator": ": ",
             "coerce_one_of": true });
         let schema = json!({ "allOf": [root], "$defs": self.definitions, "x-guidance": options });
@@ -237,7 +240,7 @@ impl<'a> Rewriter<'a> {
         Ok(())
     }
 
-    /// Runs `work` with a longer path.
+    /// Runs `work` with `steps` appended to the current path.
     fn at<T>(&mut self, steps: &[&str], work: impl FnOnce(&mut Self) -> T) -> T {
         self.path.extend(steps.iter().map(|step| (*step).to_owned()));
         let done = work(self);
@@ -272,7 +275,7 @@ impl<'a> Rewriter<'a> {
 
     /// Rewrites the schema of an item or a property.
     fn child(&mut self, steps: &[&str], source: &'a Value) -> Result<Value, GrammarError> {
-        // Where references are expanded, recursion ends at these definitions.
+        // When references are expanded inline, a child that contains one becomes a definition, so that expansion ends.
         let is_shared = self.expands_references() && source.is_object();
         self.at(
             steps,
@@ -348,7 +351,7 @@ impl<'a> Rewriter<'a> {
         rewritten
     }
 
-    /// A count such as `maxLength`. An upper limit that no reply can reach is left out.
+    /// Reads a count such as `maxLength`. An upper limit too large for any reply to reach is dropped.
     fn count(&self, node: &mut Node<'a>, keyword: &str) -> Result<Option<u64>, GrammarError> {
         let Some(value) = node.take(keyword) else { return Ok(None) };
         let count = value.as_f64().filter(|count| *count >= 0.0 && count.fract() == 0.0);

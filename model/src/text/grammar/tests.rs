@@ -103,7 +103,7 @@ fn a_huge_grammar_fails_without_crashing_the_process() {
         let each = (0..count).map(|rule| format!("r{rule}: r{}\n", rule + 1)).collect::<String>();
         Form::Lark(format!("start: r0\n{each}r{count}: \"a\"\n"))
     };
-    // One after the other, deeper than an ordinary stack.
+    // Each rule refers to the next, in a chain too deep for a stack of the default size.
     let _ = grammars().constrain(&rules(15_000));
     let error = grammars().constrain(&rules(50_000)).err().unwrap().to_string();
     assert!(error.contains("bytes"), "{error}");

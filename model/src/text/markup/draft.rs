@@ -1,4 +1,5 @@
-//! A block of calls in MiniMax's reasoning. It is a draft, and stays reasoning, unless the reply ends with it.
+//! A block of calls inside MiniMax's reasoning. It counts as calls only if the reply ends with it; otherwise it is a
+//! draft and stays part of the reasoning.
 
 use super::Markup;
 use super::invokes::Invokes;
@@ -6,7 +7,7 @@ use crate::text::answer::THOUGHT;
 
 #[derive(Debug)]
 pub(super) struct Draft {
-    /// As the model wrote it.
+    /// The raw text of the block, as the model wrote it.
     pub text: String,
     invokes: Invokes,
     calls: Vec<String>,
@@ -15,15 +16,15 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Begins with the marker that opens a block.
+    /// Starts a draft at `marker`, the marker that opens the block.
     pub fn new(markup: Markup, marker: &str) -> Option<Self> {
         let mut draft =
             Self { text: String::new(), invokes: Invokes::new(markup)?, calls: Vec::new(), rest: String::new() };
         draft.push("", Some(marker)).then_some(draft)
     }
 
-    /// Adds a marker, or else text. Returns false, and leaves `text` as it was, if the reply can no longer end in these
-    /// calls.
+    /// Appends `marker` if there is one, or else `text`. Returns false, and leaves `self.text` unchanged, if the reply
+    /// can no longer end in these calls.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> bool {
         let (calls, rest) = self.invokes.push(text, marker);
         self.calls.extend(calls);

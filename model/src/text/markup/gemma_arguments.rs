@@ -18,7 +18,7 @@ pub(super) struct GemmaArguments {
     /// The brackets that will close the open objects and arrays.
     closers: Vec<char>,
     expects_key: bool,
-    /// A comma waits for what follows it, since JSON has no trailing ones.
+    /// Whether a comma is pending. It is written only once another item follows, since JSON forbids trailing commas.
     has_comma: bool,
     /// The bare key or value so far.
     word: String,
@@ -101,7 +101,7 @@ impl GemmaArguments {
         let written = match word.trim_end() {
             "" => return,
             key if self.expects_key => Value::from(key).to_string(),
-            // The template prints a null of an earlier call as Python does.
+            // The template prints null as Python's `None` in earlier calls, and the model may copy that.
             "None" => "null".to_owned(),
             literal if serde_json::from_str::<Value>(literal).is_ok() => literal.to_owned(),
             text => Value::from(text).to_string(),

@@ -1,7 +1,7 @@
 //! Finds the calls of MiniMax-M2 and DeepSeek-V4: a block of `invoke` tags, each with a `parameter` tag per argument.
 //!
-//! The tags mix control tokens and text. A control token is held as its name after a [`BREAK`], so text cannot open a
-//! block. A call is held until it is complete, and what turns out to be none is released as it was written.
+//! The tags mix control tokens and text. A control token is buffered as [`BREAK`] plus its name, so plain text cannot
+//! open a block. A call is buffered until it is complete. Input that turns out not to be a call is released unchanged.
 
 use std::collections::HashMap;
 
@@ -28,7 +28,7 @@ pub(super) struct Invokes {
     block: Tags,
     invoke: Tags,
     parameter: Tags,
-    /// Whether a parameter says if it is a string. Otherwise only the tool's schema does.
+    /// Whether each parameter has a `string` attribute that gives its type. Otherwise the tool's schema gives the type.
     is_typed: bool,
     state: State,
     held: String,
@@ -116,14 +116,14 @@ impl Invokes {
         Ok((format!("{{\"name\": {}, \"{key}\": {arguments}}}", string(name)), after_tag(rest, &self.invoke.1)?))
     }
 
-    /// The parameters up to the end of their call, as a JSON object. The last value of a name counts.
+    /// Parses the parameters up to the end of their call into a JSON object. A repeated name keeps its last value.
     fn parameters<'a>(&self, mut rest: &'a str) -> Result<(String, &'a str), NoCall> {
         let ((open, close), end) = (&self.parameter, &self.invoke.1);
         let mut written = Vec::<(&str, &str, &str)>::new();
         while after_tag(rest, end) == Err(NoCall::Never) {
             let (name, attributes, begun) = opening(rest, open)?;
             let (value, after) = closed_value(begun, close, [open, end])?;
-            // Text cannot spell DeepSeek's tags, so this value has run into a later parameter or call.
+            // DeepSeek's tags contain a control token, so a tag inside a value means that the value was never closed.
             if self.is_typed && (value.contains(open) || value.contains(close)) {
                 return Err(NoCall::Never);
             }

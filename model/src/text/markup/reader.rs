@@ -12,14 +12,15 @@ use crate::text::answer::{JsonObject, RESTART, THOUGHT};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
 
-/// A longer header or name is text: the model does not follow its format.
+/// The maximum length of a header or a function name. A longer one is shown as text, since the model is not following
+/// its format.
 const HEADER_BYTES_MAX: usize = 512;
 const CLOSE_CALL: &str = "}</tool_call>";
 
 /// The output for one token: first the tags and calls, then the text.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// The model did not write this, so stop strings do not apply.
+    /// Tags and calls that the reader generated. Stop strings do not apply to them.
     pub structure: String,
     pub text: String,
 }
@@ -57,7 +58,7 @@ enum State {
 pub(crate) struct Reader {
     markup: Markup,
     state: State,
-    /// Not returned yet.
+    /// The output that has not been returned yet.
     output: Output,
     /// Whether anything but white space has been returned.
     has_output: bool,
@@ -69,7 +70,7 @@ pub(crate) struct Reader {
     thinking: Reasoning,
     /// Whether a call has ended that reasoning, and its `</think>` may still come.
     is_interrupted: bool,
-    /// Held back until it is known whether the reply ends with it.
+    /// A block of calls in the reasoning, held back until it is known whether the reply ends with it.
     draft: Option<Draft>,
 }
 
@@ -226,7 +227,7 @@ impl Reader {
         }
     }
 
-    /// Leaves a state that holds text back, once that text says what comes next.
+    /// Moves on from a buffering state once the buffered text determines the next state.
     fn read_held(&mut self) {
         match take(&mut self.state) {
             State::Label(held) if !gemma::LABEL.starts_with(&held) || held == gemma::LABEL => {
@@ -271,7 +272,7 @@ impl Reader {
         };
     }
 
-    /// Shows a header that no message follows, if the model wrote its text there.
+    /// Handles a header that no message follows. It is shown as text, unless it looks like a truncated header.
     fn abandon_header(&mut self, header: &str) {
         let text = header.strip_prefix("assistant").unwrap_or(header);
         let is_cut_off = text.contains(harmony::CHANNEL) || text.trim_start().starts_with("to=");
@@ -332,7 +333,8 @@ fn call_name(head: &str, markup: Markup) -> &str {
     name.strip_prefix("call:").unwrap_or(name)
 }
 
-/// Copies reasoning, with a break in every `</think>` that it mentions. The parser drops the break.
+/// Copies reasoning to `output`, and inserts a [`BREAK`] into each `</think>` that it mentions, so that the mention
+/// does not end the reasoning. The parser removes the break.
 fn escape_reasoning(text: &str, tail: &mut String, output: &mut String) {
     for character in text.chars() {
         if character == '<' {

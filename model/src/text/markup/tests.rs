@@ -1,5 +1,5 @@
-//! Each family's format from the prompt to the parts of a reply, with short templates that write what the published
-//! ones do.
+//! Tests each family's format from the prompt to the parts of a reply, with short templates that mimic the published
+//! ones.
 
 mod agents;
 mod blocks;
@@ -18,7 +18,8 @@ use crate::text::model::tests::load;
 use crate::text::sampling::{Choice, SamplingParams};
 use crate::text::sequence::{GenerateParams, Sequence};
 
-/// `call` writes the call `f`, and `end` the generation prompt.
+/// A model whose template is built from three snippets: `tools` writes the tool `t`, `call` writes the call `f`, and
+/// `end` is the generation prompt.
 fn model(special: &[&str], ordinary: &[&str], [tools, call, end]: [&str; 3]) -> TextModel {
     let template = format!(
         "{{% for t in tools or [] %}}{tools}{{% endfor %}}{{% for m in messages %}}{{{{ m.role }}}}: {{{{ m.content }}}}\
@@ -187,7 +188,7 @@ struct Family {
     reasoning: &'static str,
     before_text: &'static str,
     weather: String,
-    /// Turns `weather` into the same call followed by one of `now`.
+    /// A `(from, to)` replacement in `weather` that appends a call of `now`.
     and_now: Option<(&'static str, &'static str)>,
 }
 

@@ -1,9 +1,9 @@
-//! Keeps text from a request out of a prompt's control tokens.
+//! Prevents text in a request from becoming control tokens in the prompt.
 //!
-//! A control token's name is disabled by a break inside it, which the tokenizer later drops. A template can complete a
-//! name around a fragment of it, so fragments need breaks too. But fragments are common (`name` is part of
-//! `<filename>`), and a break changes how a template trims, sorts, looks up and compares them. So a fragment gets its
-//! breaks only if the prompt would otherwise have a control token that it helps to spell.
+//! A control token's name is disabled by inserting a break, a Unicode noncharacter that the tokenizer later drops. A
+//! template can complete a name around a fragment of it, so fragments need breaks too. But fragments are common (`name`
+//! is part of `<filename>`), and a break changes how a template trims, sorts, looks up and compares a string. So a
+//! fragment gets breaks only if it would otherwise become part of a control token in the prompt.
 
 use std::collections::BTreeSet;
 
@@ -15,13 +15,14 @@ use crate::text::chat::{ChatError, Conversation};
 
 /// Surrounds a word in a trial rendering, to show where the template prints it. A Unicode noncharacter.
 const MARK: char = '\u{fdd1}';
-/// Most trial renderings for one request. A request that would need more gets breaks everywhere.
+/// The maximum number of trial renderings for one request. If it needs more, all of its fragments get breaks.
 const TRIALS_MAX: usize = 32;
 
-/// A string in the tools or the variables. The items of an array share their sites.
+/// The location of a string in the tools or the variables. Array indices are not part of it, so one site covers all
+/// items of an array.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Site<'a> {
-    /// The keys that lead to it.
+    /// The object keys that lead to the string.
     path: Vec<&'a str>,
     is_key: bool,
     word: &'a str,
@@ -47,7 +48,8 @@ impl TextModel {
         Ok(prompt)
     }
 
-    /// Breaks all fragments, except for the keys and options that the template must still find.
+    /// Adds breaks to all fragments, except for words that the template's source mentions, since it may look them up or
+    /// compare them.
     fn guard_all_but_mentioned(&self, conversation: &Conversation) -> Conversation {
         let tokenizer = &self.tokenizer;
         let guard =
@@ -56,7 +58,7 @@ impl TextModel {
         let options = Conversation { messages: Vec::new(), tools: tools.clone(), variables: variables.clone() };
         let messages = messages.iter().map(|message| message.map(&|text| tokenizer.plain(text))).collect();
         let mut guarded = Conversation { messages, ..options.map(guard) };
-        // The fields of a document are content, whatever they say.
+        // A document's fields are content, so they get breaks even if the template mentions them.
         let documents = guarded.variables.get_mut("documents").and_then(Value::as_array_mut).into_iter().flatten();
         for field in documents.filter_map(Value::as_object_mut).flat_map(|document| document.values_mut()) {
             if let Value::String(text) = field {
@@ -66,8 +68,8 @@ impl TextModel {
         guarded
     }
 
-    /// Whether a word that `guarded` left without breaks is part of a control token in `prompt`. Each suspect is marked
-    /// in a rendering of its own, since a mark may also change what else the template prints.
+    /// Whether a word that `guarded` left without breaks is part of a control token in `prompt`. Each suspect word is
+    /// marked in a separate trial rendering, since a mark may also change what else the template prints.
     fn has_token_from_mentioned_word(
         &self,
         guarded: &Conversation,
@@ -88,7 +90,7 @@ impl TextModel {
             let mut trial = guarded.clone();
             let tools = trial.tools.iter_mut().filter(|_| site.path[0] == "tools");
             tools.chain(trial.variables.get_mut(site.path[0])).for_each(|value| mark(value, &site.path[1..], site));
-            // A template that refuses the marked word accepts only its own options there.
+            // If the template rejects the marked word, it accepts only fixed values at this site, which is safe.
             render(&trial).is_ok_and(|marked| {
                 let count = |text: &str| self.tokenizer.control_names(text).count();
                 count(&marked.replace(MARK, "")) > count(&marked)
@@ -132,7 +134,8 @@ fn find_sites<'a>(
     }
 }
 
-/// Marks the word of `site` at `path` below `value`. A key also stays unmarked, for the template to look up.
+/// Marks the word of `site` at `path` below `value`. A marked key is added beside the original, which the template may
+/// look up.
 fn mark(value: &mut Value, path: &[&str], site: &Site<'_>) {
     let marked = || format!("{MARK}{}{MARK}", site.word);
     match (value, path) {

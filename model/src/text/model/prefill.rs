@@ -20,7 +20,7 @@ impl TextModel {
     }
 
     /// Appends the reasoning and the content of `prefill` to a prompt from [`render`](Self::render). Returns whether
-    /// the prompt now ends inside `<think>`, which the reply's text then lacks.
+    /// the prompt now ends inside `<think>`, in which case the reply's text has no opening tag.
     pub fn open_reply(&self, prompt: &mut String, prefill: Option<&Message>) -> bool {
         let markup = self.tokenizer.markers().map(|markers| markers.markup);
         let is_harmony = markup == Some(Markup::Harmony) && prompt.ends_with(&format!("{START}assistant"));

@@ -58,7 +58,7 @@ fn only_valid_sampling_defaults_are_loaded() {
     assert_eq!(named, expected);
 }
 
-/// The bundled model's text side, with these files replaced or added and `padding` more embeddings.
+/// The bundled model's [`TextModel`], with the `changed` files replaced or added and `padding` extra token ids.
 pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel, TextError> {
     let read = |name: &str| fs::read(format!("{}/fixture/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let mut config = ModelConfig::parse(std::str::from_utf8(&read("config.json")).unwrap()).unwrap();
@@ -68,7 +68,7 @@ pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel
     TextModel::from_files(&config, &files)
 }
 
-/// The text side of each checkpoint in the folder `COEL_TEXT_MODELS`.
+/// The [`TextModel`] of each checkpoint in the folder `COEL_TEXT_MODELS`.
 pub(crate) fn published() -> impl Iterator<Item = (PathBuf, TextModel)> {
     let mut config = ModelConfig::parse(include_str!("../../../fixture/config.json")).unwrap();
     (config.vocab_size, config.eos_token_id) = (1 << 20, Vec::new());

@@ -1,4 +1,4 @@
-//! Queries against local sampling, and their encoding against arbitrary bytes.
+//! Compares queries with local sampling, and tests their decoding on corrupt bytes.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -32,7 +32,7 @@ fn each_option() -> Vec<SamplingParams> {
     ]
 }
 
-/// Asks as the entry node does: both ways through bytes.
+/// Runs a query as the entry node does, encoding and decoding both the query and its answer.
 fn ask(query: &Query, tokens: &[u32], advanced: &Advanced, rows: usize) -> Answer {
     let received = Query::decode(&query.encode()).unwrap();
     assert_eq!(&received, query);
@@ -48,7 +48,7 @@ fn a_query_chooses_what_a_local_sampler_chooses_at_every_step() {
     for (params, window) in each_option().into_iter().flat_map(|params| [(params.clone(), None), (params, Some(9))]) {
         let mut local = Sampler::new(params.clone()).with_penalty_window(window);
         let mut tokens: Vec<u32> = (0..150).collect();
-        // More draws than one buffer of the random stream has.
+        // Enough draws to exhaust one buffer of the random stream.
         for step in 0..40 {
             let allowed = [None, Some(0.02), Some(0.5), Some(0.98)][step % 4].map(|share| mask(&mut random, share));
             let (advanced, logprobs) = (logits(&mut random, 1), [None, Some(0), Some(20)][step % 3]);

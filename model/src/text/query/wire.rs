@@ -9,8 +9,9 @@
 //! | 3 | penalty window, then as for tag 1 | unused: the answer has tag 1 |
 //! | 4 | drafts wanted, list of masks for the rows after the first, then a query with tag 1 or 3 | list of tokens as for tag 1, list of drafts with probabilities, microseconds of drafting |
 //!
-//! A mask is 0 if absent. Otherwise it is a form, its length in tokens, and a bitset or the gaps between the allowed or
-//! the forbidden tokens, whichever is likely shortest. Decoding checks every length before it allocates.
+//! A mask is 0 if absent. Otherwise it is a format tag, its length in tokens, and then a bitset, the gaps between the
+//! allowed tokens, or the gaps between the forbidden tokens, whichever is likely shortest. Decoding checks every length
+//! before it allocates.
 
 use std::time::Duration;
 
@@ -197,7 +198,7 @@ impl Writer {
         let Some(mask) = mask else { return self.size(NO_MASK) };
         let (length, allowed) = (mask.vocab(), mask.count());
         let (lists_allowed, listed) = (2 * allowed <= length, allowed.min(length - allowed));
-        // A gap takes one byte where that many tokens are listed.
+        // A list takes about one byte per token, so from this density on a bitset is shorter.
         if listed >= length / 8 {
             self.size(BITSET);
             self.size(length);
@@ -280,7 +281,7 @@ impl<'a> Reader<'a> {
         Ok((self.token()?, self.float()?))
     }
 
-    /// The result grows with the bytes that are read, whatever length is claimed.
+    /// Reads a list of at most `most` items. It allocates as items are read, not for the length that the peer claims.
     fn list<T>(
         &mut self,
         name: &str,

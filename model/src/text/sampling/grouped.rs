@@ -1,22 +1,22 @@
 //! Finds the token that a draw from a large vocabulary lands on, without sorting or an exact `exp` for each token.
 //!
-//! One pass sums approximate weights in groups of tokens that are neighbours in the order of the draw: by id, or by
-//! score under top-p. Only the groups in which the cut and the draw fall are then listed. The error of these sums is
-//! bounded, so the result is certain unless a target lies within that bound of the edge between two tokens. Then there
-//! is none, and the caller computes every weight: for fewer than one draw in a thousand from 250,000 equally likely
-//! tokens.
+//! One pass sums approximate weights over groups of tokens that are adjacent in the order of the draw: by id, or by
+//! score under top-p. Only the groups that contain the top-p cutoff and the draw are then examined token by token. The
+//! error of the sums is bounded, so the result is exact unless a target lies within that bound of the boundary between
+//! two tokens. In that case there is no result, and the caller computes every weight. With 250,000 equally likely
+//! tokens, that happens in fewer than one draw in a thousand.
 
 use std::f64::consts::{LN_2, LOG2_E};
 
 use super::scores::{BLOCK, Candidate, LANES, Scores};
 
-/// Groups by score. Their sums fit the first-level cache.
+/// The number of groups when tokens are grouped by score. Their sums fit the L1 cache.
 const BANDS: usize = 2048;
 /// The relative error of [`exp2`].
 const WEIGHT_ERROR: f64 = 3e-10;
 /// The argument at which [`exp2`] is exactly zero.
 const ZERO_EXPONENT: f64 = -1023.0;
-/// A weight below this is less than the rounding of a sum that includes the best token's.
+/// A weight below this is smaller than the rounding error of any sum that includes the best token's weight.
 const NEGLIGIBLE: f64 = 1e-17;
 
 /// The token at the quantile `uniform` of the filtered distribution, if the approximation decides it.
@@ -42,7 +42,7 @@ pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32
     groups.locate(uniform * total).map(|(drawn, _)| drawn.token)
 }
 
-/// The lowest finite score from which on `holds` is true, or infinity.
+/// The lowest finite score for which the monotonic predicate `holds` is true, or infinity if there is none.
 fn lowest_score(holds: impl Fn(f32) -> bool) -> f32 {
     let score = |rank: i32| f32::from_bits(rank.unsigned_abs()).copysign(rank as f32);
     let mut high = f32::INFINITY.to_bits().cast_signed();
@@ -54,7 +54,7 @@ fn lowest_score(holds: impl Fn(f32) -> bool) -> f32 {
     score(high)
 }
 
-/// Equal ranges of scores, the highest first. The outer two are open.
+/// Divides scores into equally wide ranges, highest first. The first and the last range are unbounded.
 #[derive(Clone, Copy)]
 struct Bands {
     top: f32,
@@ -62,8 +62,8 @@ struct Bands {
 }
 
 impl Bands {
-    /// Spans a sample of the scores, so that outliers do not crowd the others into one band. Any span gives the same
-    /// token.
+    /// Fits the bands to a sample of the scores, so that outliers do not crowd the other scores into one band. The fit
+    /// affects only speed, not the token drawn.
     fn of(scores: &Scores<'_>) -> Self {
         let mut sample: Vec<_> = scores.blocks.iter().map(|block| block[0]).filter(|score| score.is_finite()).collect();
         let (top, outliers) = (sample.iter().copied().reduce(f32::max).unwrap_or(scores.best), sample.len() / 128);
@@ -74,13 +74,13 @@ impl Bands {
 
     #[inline(always)]
     fn index(self, score: f32) -> usize {
-        // The sum has the rounded index in its lowest bits. A cast would not be vectorized.
+        // Adding 2^23 leaves the rounded index in the lowest bits. A cast would not be vectorized.
         let band = ((self.top - score) * self.per_unit).clamp(0.0, (BANDS - 1) as f32);
         (band + (1 << 23) as f32).to_bits() as usize % BANDS
     }
 }
 
-/// The tokens from `floor` up, in `bands` or else in their blocks.
+/// The tokens with a score of at least `floor`, grouped by `bands`, or by block if that is `None`.
 struct Groups<'a> {
     scores: &'a Scores<'a>,
     temperature: f32,
@@ -95,7 +95,7 @@ impl<'a> Groups<'a> {
         let mut groups = Self { scores, temperature, floor, bands, sums: Vec::new(), total: 0.0 };
         #[cfg(target_arch = "x86_64")]
         if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
-            // SAFETY: this machine has both.
+            // SAFETY: AVX2 and FMA were detected above.
             unsafe { groups.sum_avx2() };
             return groups;
         }
@@ -159,16 +159,17 @@ impl<'a> Groups<'a> {
         self.scores.within(above(group + 1).max(self.floor)..above(group))
     }
 
-    /// The token with which the running sum of weights passes `target`, and that sum.
+    /// The token at which the running sum of weights exceeds `target`, and that sum. `None` if the approximation's
+    /// error could change the token.
     fn locate(&self, target: f64) -> Option<(Candidate, f64)> {
-        // The target and the sum each have the weights' error, and half an epsilon per addition both here and in the
-        // exact computation. That rounding is doubled to cover the negligible weights.
+        // The target and the sum each carry the weights' error, plus half an epsilon per addition both here and in the
+        // exact computation. The rounding term is doubled to cover the negligible weights that were left out.
         let slack = self.total * (2.0 * WEIGHT_ERROR + 4.0 * (self.scores.count + BANDS) as f64 * f64::EPSILON);
         let (mut before, mut group) = (0.0, 0);
         while before + self.sums.get(group)? <= target {
             (before, group) = (before + self.sums[group], group + 1);
         }
-        // By score, not even a negligible token comes before the first.
+        // In score order, the first token has no lower boundary: not even a negligible token precedes it.
         let is_first = |before| before == 0.0 && self.bands.is_some();
         for member in self.members(group) {
             let after = before + self.scores.weight(member.score, self.temperature);

@@ -1,4 +1,4 @@
-//! The sampler against a plain statement of its definition, which fixes every seed's tokens.
+//! Compares the sampler with a simple reference implementation, which defines the tokens of every seed.
 
 use super::*;
 
@@ -57,7 +57,7 @@ fn bell(random: &mut ChaCha8Rng, vocab: usize, spread: f64) -> Vec<f32> {
     (0..vocab).map(|_| ((0..3).map(|_| 2.0 * uniform(random) - 1.0).sum::<f64>() * spread) as f32).collect()
 }
 
-/// Logits from equal to peaked, some with many ties, and any mix of settings.
+/// A random test case: logits that range from uniform to peaked, some with many ties, and any mix of settings.
 fn case(seed: u64) -> (Vec<f32>, SamplingParams, ChaCha8Rng) {
     let mut stream = ChaCha8Rng::seed_from_u64(!seed);
     let random = &mut stream;

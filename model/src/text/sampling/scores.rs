@@ -1,12 +1,12 @@
-//! The scores of a vocabulary in blocks. A search skips most blocks by their maxima, and a penalty copies only those
-//! that it changes.
+//! Stores the scores of a vocabulary in blocks. A search skips most blocks based on their maxima, and a penalty copies
+//! only the blocks that it changes.
 //!
 //! Hot loops use indices: without LTO, parts of `zip`, `filter` and `chain` are not inlined.
 
 use std::{borrow::Cow, cmp::Ordering, ops::Range};
 
 pub(super) const BLOCK: usize = 128;
-/// Independent accumulators of a loop, so that it is vectorized.
+/// The number of independent accumulators in a loop, which lets the compiler vectorize it.
 pub(super) const LANES: usize = 16;
 
 /// A token that passed the filters so far, with its unnormalized probability.
@@ -20,11 +20,11 @@ pub(super) struct Candidate {
 /// Likeliest first, equal ones by id.
 #[inline]
 pub(super) fn by_score(a: &Candidate, b: &Candidate) -> Ordering {
-    // Adding zero makes the two zeros equal.
+    // Adding zero turns -0.0 into 0.0, so that the two compare equal.
     (b.score + 0.0).total_cmp(&(a.score + 0.0)).then(a.token.cmp(&b.token))
 }
 
-/// At least one score, and no NaN.
+/// The scores of all tokens. There is at least one, and none is NaN.
 pub(super) struct Scores<'a> {
     pub blocks: Vec<Cow<'a, [f32]>>,
     pub maxima: Vec<f32>,
@@ -45,7 +45,7 @@ fn maximum(scores: &[f32]) -> f32 {
             lanes[lane] = larger(lanes[lane], chunk[lane]);
         }
     }
-    // Otherwise the compiler lays out the loop to suit what follows, with half-empty registers.
+    // Without `black_box`, the compiler shapes the loop for the reduction below and leaves registers half empty.
     let lanes = std::hint::black_box(lanes);
     let quarter = |at: usize| larger(larger(lanes[at], lanes[at + 4]), larger(lanes[at + 8], lanes[at + 12]));
     let most = larger(larger(quarter(0), quarter(2)), larger(quarter(1), quarter(3)));
@@ -98,9 +98,9 @@ impl<'a> Scores<'a> {
         }
     }
 
-    /// The first `count` tokens [`by_score`], at least one.
+    /// The first `count` tokens in [`by_score`] order. `count` must be at least 1.
     pub fn likeliest(&self, count: usize) -> Vec<Candidate> {
-        // Each of the best blocks has a token that reaches this.
+        // Start from the `count`-th highest block maximum: at least `count` tokens reach that score.
         let mut maxima = self.maxima.clone();
         let mut floor = match maxima.len().checked_sub(count) {
             Some(others) => *maxima.select_nth_unstable_by(others, f32::total_cmp).1,
@@ -121,7 +121,7 @@ impl<'a> Scores<'a> {
         kept
     }
 
-    /// The tokens whose scores are in `range`, [`by_score`].
+    /// The tokens whose scores are in `range`, in [`by_score`] order.
     pub fn within(&self, range: Range<f32>) -> Vec<Candidate> {
         let (Range { start, end }, mut found) = (range, Vec::new());
         for (index, &maximum) in self.maxima.iter().enumerate() {

@@ -1,23 +1,23 @@
 //! The reasoning budget of a chat reply: once it is spent, the tokens that close the reasoning are the only ones
 //! allowed.
 //!
-//! They are sampled under a mask like any others, so a remote stage, a grammar and log-probabilities need no special
-//! case.
+//! The closing tokens are sampled under a mask like any other token, so remote stages, grammars and log-probabilities
+//! need no special case.
 
 use crate::text::answer::THOUGHT;
 use crate::text::grammar::Allowed;
 use crate::text::markup::{Markup, gemma, harmony};
 use crate::text::tokenizer::Tokenizer;
 
-/// The least budget of a further reasoning in the same reply. It is more than all windows of drafts in flight have, so
-/// that a spent budget does not limit speculation in the answer.
+/// The minimum budget if a reply starts reasoning again. It exceeds the total of all draft windows in flight, so a
+/// spent budget does not limit speculation in the answer.
 const REOPENED_TOKENS_MIN: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// Tokens that the reasoning may still have.
+    /// The number of reasoning tokens that remain.
     left: usize,
-    /// The allowed tokens of each step that closes it.
+    /// The allowed tokens at each step of closing the reasoning.
     closing: Vec<Vec<u32>>,
     /// The next of these steps, while the reasoning is being closed.
     step: Option<usize>,
@@ -37,7 +37,7 @@ impl Budget {
         let mut closing: Vec<_> = encode(&end)?.into_iter().map(|token| vec![token]).collect();
         let mut left = tokens;
         match markup {
-            // The next message is an answer or a call, and no further analysis.
+            // Force the next message to be an answer or a call, not more analysis.
             Some(Markup::Harmony) => closing.push(vec![encode("final")?[0], encode("commentary")?[0]]),
             Some(Markup::Gemma) if !is_reasoning => left = left.saturating_add(encode(gemma::LABEL)?.len()),
             _ => {}
@@ -50,13 +50,13 @@ impl Budget {
         self.step.is_some()
     }
 
-    /// The number of next tokens that it certainly does not restrict.
+    /// The number of upcoming tokens that the budget cannot restrict.
     pub fn free_tokens(&self) -> usize {
         if self.is_closing() { 0 } else { self.left }
     }
 
-    /// The mask of the next token if that closes the reasoning. A grammar that allows no such token yet takes
-    /// precedence.
+    /// The mask of the next token while the reasoning is being closed. `None` if `grammar` does not allow a closing
+    /// token yet, since the grammar takes precedence.
     pub fn mask(&self, grammar: Option<&Allowed>, vocab: usize) -> Option<Allowed> {
         let tokens = self.closing[self.step?].iter().map(|token| *token as usize);
         let mut mask = Allowed::uniform(vocab, false);
@@ -66,8 +66,8 @@ impl Budget {
         (mask.count() > 0).then_some(mask)
     }
 
-    /// Counts `token`. The flags say whether the reply was in its reasoning before it, is so after it, or has reached
-    /// its answer.
+    /// Counts `token`. The flags say whether the reply was reasoning before the token, is reasoning after it, and has
+    /// reached its answer.
     pub fn accept(&mut self, token: u32, [was_reasoning, is_reasoning, is_answering]: [bool; 3]) {
         let Some(step) = self.step else {
             self.left = self.left.saturating_sub(was_reasoning.into());

@@ -5,10 +5,10 @@ use crate::text::sampling::{ParamError, Ranges, SamplingParams};
 /// The most stop strings. OpenAI allows four, and Ollama any number. Each is checked at every character.
 pub const STOP_STRINGS_MAX: usize = 1024;
 
-/// The longest stop string in bytes: that much text may be held back from the reader.
+/// The maximum length of a stop string in bytes. Up to that much text may be held back from the client.
 pub const STOP_BYTES_MAX: usize = 1024;
 
-/// The most alternatives listed per token, as OpenAI's.
+/// The maximum number of alternatives listed per token. OpenAI has the same limit.
 pub const LOGPROBS_MAX: usize = 20;
 
 /// Generation parameters, named as in OpenAI's requests.

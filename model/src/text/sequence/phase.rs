@@ -16,13 +16,13 @@ pub(super) struct Phase {
     held: String,
     /// Whether only white space has followed the reasoning.
     follows_reasoning: bool,
-    /// Whether `<think>` is expected after white space too. Otherwise a stop string in leading white space applies at
-    /// once.
+    /// Whether leading white space is held back because `<think>` may follow it. Otherwise a stop string in leading
+    /// white space applies at once.
     holds_space: bool,
 }
 
 impl Phase {
-    /// [`Reasoning::Over`] makes all text the answer.
+    /// If `reasoning` is [`Reasoning::Over`], all text is part of the answer.
     pub fn new(reasoning: Reasoning, holds_space: bool) -> Self {
         Self { reasoning, held: String::new(), follows_reasoning: false, holds_space }
     }
@@ -35,8 +35,8 @@ impl Phase {
         self.reasoning == Reasoning::Over
     }
 
-    /// Passes the answer in `piece` through `stop`, unless the whole piece `is_exempt`. Returns the text that can be
-    /// shown.
+    /// Applies `stop` to the part of `piece` that belongs to the answer, or to none of it if `is_exempt`. Returns the
+    /// text that can be shown.
     pub fn push(&mut self, piece: &str, is_exempt: bool, stop: &mut StopFilter) -> String {
         let (mut shown, mut answer) = (String::new(), String::new());
         for character in piece.chars() {

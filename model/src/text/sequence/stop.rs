@@ -56,7 +56,7 @@ impl StopFilter {
         self.append(name, [name.len()])
     }
 
-    /// `ends` are the offsets in `piece` at which a match may end.
+    /// Appends `piece` and returns the text that can be shown. A match may end only at the offsets `ends` in `piece`.
     fn append(&mut self, piece: &str, ends: impl IntoIterator<Item = usize>) -> String {
         if self.found() {
             return String::new();
@@ -73,7 +73,7 @@ impl StopFilter {
         self.release(self.held.len() - self.beginning_length())
     }
 
-    /// The text held back, when no more follows.
+    /// Releases the text that was held back. Call it when no more text follows.
     pub(super) fn finish(&mut self) -> String {
         self.release(self.held.len())
     }
@@ -106,7 +106,7 @@ impl StopFilter {
         let begins = |stop: &String| {
             let stop = stop.as_bytes();
             let longest = (stop.len() - 1).min(text.len());
-            // A character that begins in a stop string begins in the text as well, so no character is cut.
+            // A stop string starts at a character boundary, so a matching suffix of the text does too.
             (1..=longest).rev().find(|length| self.has_before(text.len(), &stop[..*length])).unwrap_or(0)
         };
         self.stops.iter().map(begins).max().unwrap_or(0)

@@ -1,4 +1,4 @@
-//! Generations whose model is a list of tokens: the logits of each step name the next one.
+//! Tests generations with a scripted model, whose logits at each step select the next token of a list.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use crate::text::tokenizer::tests::fixture;
 const CONTEXT: usize = 2048;
 const EOS: u32 = 2;
 
-/// Logits that a greedy sampler answers with `token`.
+/// Logits from which a greedy sampler picks `token`.
 fn logits_of(token: u32) -> Vec<f32> {
     let mut logits = vec![0.0; 4096];
     logits[token as usize] = 9.0;
@@ -44,7 +44,7 @@ fn text_of(steps: &[Emitted]) -> String {
     steps.iter().map(|step| step.text.as_str()).collect()
 }
 
-/// One token per character where there is one, so that strings are spread over as many tokens as possible.
+/// Encodes each character separately, so that `text` is spread over as many tokens as possible.
 fn spelled(text: &str) -> Vec<u32> {
     let tokenizer = fixture();
     let mut buffer = [0; 4];
@@ -52,7 +52,8 @@ fn spelled(text: &str) -> Vec<u32> {
     text.chars().flat_map(spell).collect()
 }
 
-/// `text` cut before the first stop string that is complete; of several complete there, the longest.
+/// Cuts `text` before the stop string that ends first, or the longest if several end there. Also returns whether one
+/// was found.
 fn cut(text: &str, stops: &[String]) -> (String, bool) {
     for (index, character) in text.char_indices() {
         let before = &text[..index + character.len_utf8()];
@@ -151,7 +152,7 @@ fn a_stop_string_cuts_and_is_not_shown() {
     check(stopping_at(&["END"]), &spelled("some textENDmore"), "some text", stop);
     check(stopping_at(&["\n\n", "é!"]), &spelled("un\nété!"), "un\nét", stop);
     check(stopping_at(&["日本"]), &spelled("日日日本語"), "日日", stop);
-    // Held back as a beginning, then shown after all.
+    // Text is held back as the prefix of a stop string, and shown when the match fails.
     check(stopping_at(&["aab"]), &[spelled("aaac"), vec![EOS]].concat(), "aaac", stop);
     // The whole stop string within one token, and text on both sides of it.
     let tokens = fixture().encode(" the", false).unwrap();
@@ -180,7 +181,7 @@ fn a_character_cut_off_by_the_end_is_marked() {
     let crab = spelled("🦀");
     let tokens = [spelled("a"), crab[..1].to_vec(), vec![EOS]].concat();
     check(greedy(), &tokens, "a\u{fffd}", Some(FinishReason::Stop));
-    // The mark is text like any other: a stop string may name it.
+    // U+FFFD is text like any other, so a stop string can match it.
     check(stopping_at(&["a\u{fffd}"]), &tokens, "", Some(FinishReason::Stop));
 }
 

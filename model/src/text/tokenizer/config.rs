@@ -33,7 +33,7 @@ pub(crate) struct ConfigError {
 pub(crate) struct TokenizerConfig {
     /// Tokens with a declared id.
     pub(super) added: BTreeMap<u64, AddedToken>,
-    /// Whether they override the tokens of `tokenizer.json`.
+    /// Whether the `added` tokens override those of `tokenizer.json`.
     overrides: bool,
     /// `bos_token` and the like.
     named: Vec<(String, AddedToken)>,
@@ -110,7 +110,7 @@ impl TokenizerConfig {
     }
 }
 
-/// The special tokens that the tokenizer classes of the supported families assume where the configuration is silent.
+/// The default special tokens of the supported families' tokenizer classes, for keys that the configuration omits.
 fn class_defaults(class: &str) -> &'static [(&'static str, &'static str)] {
     const END: &str = "<|endoftext|>";
     match class.trim_end_matches("Fast") {
@@ -131,7 +131,7 @@ pub(super) fn without_type_names(error: &str) -> String {
     format!("its {key} has an unknown type or a wrong value{position}")
 }
 
-/// Empty if the file is absent.
+/// Parses `file` as a JSON object. An absent file gives an empty object.
 fn object(files: &Files, file: &'static str) -> Result<Map<String, Value>, ConfigError> {
     let parsed = files.get(file).map_or(Ok(Map::new()), |bytes| json::parse(bytes));
     parsed.map_err(|error| ConfigError { file, reason: error.to_string() })

@@ -89,7 +89,7 @@ impl TokenDecoder {
                     self.leading_spaces += 1;
                 }
             }
-            // Joins the strings, which is how bytes are put together anyway.
+            // `Fuse` concatenates the tokens, which decoding does anyway.
             Described::Fuse => {}
             Described::Strip { content: ' ', start, stop: 0 } => self.leading_spaces += start,
             Described::Strip { content, start, stop } => {

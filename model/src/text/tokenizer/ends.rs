@@ -16,21 +16,21 @@ const PADDING: &[&str] = &["<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[P
 const REPOSITORY: &[&str] = &["<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"];
 const ALL: [&[&str]; 7] = [OF_TEXT, OF_TURN, OF_MESSAGE, OF_CALL, OF_INFILL, PADDING, REPOSITORY];
 
-/// Whether an added token of this name is an end even if it is not declared special, as Qwen's separators are not. In
-/// Gemma, `</s>` is an HTML tag.
+/// Whether an added token with this name ends a generation even if it is not declared special, as is the case for
+/// Qwen's separators. `</s>` does not, since in Gemma it is an HTML tag.
 pub(super) fn is_unambiguous(name: &str) -> bool {
     name != "</s>" && ALL.iter().any(|names| names.contains(&name))
 }
 
 impl Tokenizer {
-    /// Adds these tokens to the declared ends. Call it after [`within`](Self::within).
+    /// Adds the conventional end tokens to the declared ones. Call it after [`within`](Self::within).
     pub(crate) fn with_conventional_ends(mut self) -> Self {
         let added = self.encoder.get_added_tokens_decoder();
         let find = |name: &str| {
             let id = self.encoder.token_to_id(name).filter(|id| (*id as usize) < self.vocab_size())?;
             (added.get(&id)?.special || is_unambiguous(name)).then_some(id)
         };
-        // In these formats, `<|end|>` ends one message of a reply.
+        // In formats with these tokens, `<|end|>` ends only one message, not the whole reply.
         let has_messages = find(harmony::RETURN).or(find("<|flush|>")).is_some();
         let mut names = ALL.concat();
         names.retain(|name| !has_messages || *name != harmony::END);
@@ -46,7 +46,7 @@ mod tests {
 
     use super::*;
 
-    /// The ends of the bundled tokenizer with further tokens, each with whether it is special.
+    /// The concatenated end tokens of the bundled tokenizer after adding `added`, a list of `(name, is_special)`.
     fn ends(added: &[(&str, bool)]) -> String {
         let mut file: Value = serde_json::from_str(include_str!("../../../fixture/tokenizer.json")).unwrap();
         for (index, (content, special)) in added.iter().enumerate() {

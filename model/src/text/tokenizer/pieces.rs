@@ -4,8 +4,8 @@ use super::splice::{Cuts, SpliceError, Splicer};
 use super::{Tokenizer, TokenizerError};
 
 impl Tokenizer {
-    /// All tokens of [`encode_prompt`](Self::encode_prompt), in a few megabytes of memory besides the result. Only
-    /// inside a word of several kilobytes may they differ from it, by a token or two for each 64 KiB.
+    /// Like [`encode_prompt`](Self::encode_prompt) without a token limit, but uses only a few megabytes of memory
+    /// besides the result. The tokens can differ only inside a word of several kilobytes, by a token or two per 64 KiB.
     pub fn encode_in_pieces(&self, text: &str, add_special: bool) -> Result<Vec<u32>, TokenizerError> {
         let mut tokens = self.join_pieces(text, Cuts::PROMPT)?;
         if add_special {

@@ -1,9 +1,9 @@
-//! Tokenizes a text of any length in bounded memory, with the tokens that the whole text would get. Pure.
+//! Tokenizes a text of any length in bounded memory, and yields the same tokens as tokenizing it at once. Does no I/O.
 //!
-//! No kind of position is safe to cut at for every tokenizer, and a text may have no spaces or line breaks at all. So
-//! pieces overlap: the end of a piece is also tokenized by itself, and the text is cut where both results agree from
-//! there on. Tokens before that point in the overlap, such as the space that SentencePiece prepends, are artifacts and
-//! are skipped. This is exact as long as no token depends on text that is more than about half an overlap ahead of it.
+//! No position is a safe cut for every tokenizer, and a text may have no spaces or line breaks at all. So pieces
+//! overlap: the end of a piece is also tokenized on its own, and the text is cut at the point from which both results
+//! agree. The overlap's tokens before that point, such as the space that SentencePiece prepends, are artifacts and are
+//! skipped. This is exact as long as no token depends on text that is more than about half an overlap ahead of it.
 
 /// Several times the longest token of any vocabulary in use.
 const OVERLAP_BYTES: usize = 2 << 10;
@@ -15,10 +15,11 @@ pub(crate) struct Cuts {
     pub piece_bytes: usize,
     /// At most half a piece.
     pub overlap_bytes: usize,
-    /// Starts of the overlap that are tried. In a run of one character, only those at a boundary of its tokens fit.
+    /// The maximum number of start offsets tried for the overlap. In a run of one repeated character, only an offset at
+    /// a token boundary gives matching tokens.
     pub starts_max: usize,
-    /// Whether it is an error if none fits. Otherwise the text is cut at the end of the piece, which may change a token
-    /// or two.
+    /// Whether it is an error if no offset gives matching tokens. Otherwise the text is cut at the end of the piece,
+    /// which may change a token or two.
     pub is_exact: bool,
 }
 
@@ -31,15 +32,15 @@ impl Cuts {
         Self { piece_bytes: 64 << 10, overlap_bytes: OVERLAP_BYTES, starts_max: 17, is_exact: false };
 }
 
-/// Why a text has no tokens.
+/// Why a text could not be tokenized.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SpliceError<E> {
     Encode(E),
-    /// No overlap agrees with its piece.
+    /// No overlap gave the same tokens as the end of its piece.
     NoCut,
 }
 
-/// The text that has not become tokens yet.
+/// Buffers the text that has not been tokenized yet.
 #[derive(Debug)]
 pub(crate) struct Splicer {
     cuts: Cuts,
@@ -66,8 +67,8 @@ impl Splicer {
         self.text.is_empty()
     }
 
-    /// The tokens of the next piece, or of all that is left if it [needs text](Self::needs_text). `token_len` estimates
-    /// a token's bytes, so that the first overlap that is tried usually fits.
+    /// The tokens of the next piece, or of all remaining text if [`needs_text`](Self::needs_text) is true. `token_len`
+    /// estimates a token's length in bytes, so that the first overlap tried usually starts at a token boundary.
     pub fn next_tokens<E>(
         &mut self,
         encode: impl Fn(&str) -> Result<Vec<u32>, E>,
@@ -117,7 +118,7 @@ mod tests {
     const PIECE_BYTES: usize = Cuts::FILE.piece_bytes;
     const BYTES: usize = 3 * PIECE_BYTES;
 
-    /// The bundled vocabulary behind the front ends of the families that are served.
+    /// The bundled vocabulary with the normalizers and pre-tokenizers of the supported families.
     fn tokenizers() -> [tokenizers::Tokenizer; 3] {
         let file = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture/tokenizer.json")).unwrap();
         let bytes = json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": false});

@@ -1,5 +1,5 @@
-//! The fixture's byte-level tokenizer against its own files and the library's decoder, and a SentencePiece
-//! one made here.
+//! Tests the fixture's byte-level tokenizer against its reference files and the library's decoder, and a small
+//! SentencePiece tokenizer built here.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ fn fixture_json() -> Value {
     serde_json::from_slice(&fixture_file("tokenizer.json")).unwrap()
 }
 
-/// Mixtral's kind of tokenizer, with eleven tokens besides the 256 bytes.
+/// A tokenizer like Mixtral's, with seven tokens besides the 256 bytes.
 pub(crate) fn sentencepiece(decoder: Value) -> Result<Tokenizer, TokenizerError> {
     let mut vocab: serde_json::Map<_, _> =
         ["<s>", "▁", "h", "i", "▁h", "▁hi", "t"].iter().enumerate().map(|(i, t)| (t.to_string(), json!(i))).collect();
@@ -242,8 +242,8 @@ fn truncation_in_the_file_does_not_cut_prompts() {
     assert_eq!(tokenizer.encode(text, false).unwrap(), fixture().encode(text, false).unwrap());
 }
 
-/// The ids in the reference are transformers'. Four rows are stretches of the held-out texts; that of `code`
-/// is not in code.txt, so there only its own text is encoded again.
+/// The reference ids come from transformers. Four rows are excerpts of the held-out texts. The `code` row is not in
+/// code.txt, so it is only decoded and encoded again.
 #[test]
 fn held_out_texts_get_the_references_tokens() {
     let file = fixture_file("golden/reference.safetensors");

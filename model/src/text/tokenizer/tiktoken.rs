@@ -13,9 +13,9 @@ use tokenizers::AddedToken;
 use super::config::{CONFIG, TokenizerConfig};
 use super::decoder::byte_alphabet;
 
-/// The class of Kimi's tokenizer. Another one may split text by another pattern.
+/// The `tokenizer_class` of Kimi. Other classes are not accepted, since they may split text by a different pattern.
 pub(crate) const CLASS: &str = "TikTokenTokenizer";
-/// The ids after the ranks that are control tokens, with or without a name.
+/// The number of ids after the ranks that are reserved for control tokens, named or not.
 const RESERVED: usize = 256;
 /// Finding a token's merges takes quadratic time. Kimi's longest token has 256 bytes.
 const TOKEN_BYTES_MAX: usize = 1024;
@@ -31,7 +31,8 @@ pub(crate) fn tokenizer_json(file: &[u8], config: &TokenizerConfig, vocab_size: 
     if let Some(byte) = byte_alphabet().iter().position(|letter| !known.contains(letter.to_string().as_str())) {
         return Err(format!("it has no token for the byte {byte:#04x}"));
     }
-    // tiktoken joins the neighbours that make the token of the lowest rank, so every cut into two tokens is a merge.
+    // tiktoken merges the adjacent pair that forms the lowest-ranked token, so every split of a token into two tokens
+    // is a merge.
     let cuts = tokens.iter().flat_map(|token| token.char_indices().skip(1).map(|(at, _)| token.split_at(at)));
     let merges_max = MERGES_PER_TOKEN_MAX * tokens.len();
     let merges: Vec<_> =
@@ -76,10 +77,10 @@ fn read(file: &[u8], vocab_size: usize) -> Result<Vec<String>, String> {
     Ok(tokens)
 }
 
-/// The `added_tokens`. The reader numbers them by position, so none may be skipped or repeated.
+/// Builds `added_tokens`. The `tokenizers` crate numbers them by position, so none may be skipped or repeated.
 fn control_tokens(ranked: &HashSet<&str>, config: &TokenizerConfig, vocab_size: usize) -> Result<Value, String> {
     let ids = ranked.len() as u64..(ranked.len() + RESERVED) as u64;
-    // This finds a file that was cut off after a line.
+    // This detects a file that was truncated at the end of a line.
     if let Some(id) = config.added.keys().find(|id| !ids.contains(id)) {
         return Err(format!("it has {} tokens, which does not fit the control token {id} of {CONFIG}", ranked.len()));
     }

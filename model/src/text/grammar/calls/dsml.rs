@@ -7,7 +7,7 @@ use super::{Rules, TAG_LENGTH_MAX, literal};
 use crate::text::markup::dsml::PREFIX;
 
 impl Rules<'_> {
-    /// `text`, with the control token at each `@`.
+    /// The Lark expression for `text`, with the DSML control token in place of each `@`.
     pub(super) fn dsml(&self, text: &str) -> String {
         let parts = text.split('@').map(|part| if part.is_empty() { String::new() } else { literal(part) });
         parts.collect::<Vec<_>>().join(&format!(" {} ", self.tokens.marker(PREFIX)))
@@ -36,7 +36,7 @@ impl Rules<'_> {
         self.may_be_native().then(|| format!("{} \"\\n\"?", parts.join(" ")))
     }
 
-    /// From the value of the `string` attribute to the `</` of the closing tag.
+    /// The grammar of a parameter, from the value of its `string` attribute up to the `</` of its closing tag.
     fn dsml_value<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, depth: usize) -> String {
         let [as_text, as_json] = ["true\">", "false\">"].map(literal);
         let text = |this: &mut Self, counts: &str| {

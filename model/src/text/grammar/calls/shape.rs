@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use crate::text::json_schema::{Document, items};
 
-/// References are followed this often in a row, which ends a cycle.
+/// The maximum number of consecutive references that are followed, so that a cycle terminates.
 const REFERENCES_MAX: usize = 16;
 /// Larger counts of items or characters are left to the JSON compiler.
 const COUNT_MAX: u64 = 1 << 20;
@@ -53,7 +53,7 @@ impl Counts {
         most.is_none_or(|most| least <= most).then_some(Self { least, most })
     }
 
-    /// As a regular expression or Lark writes it.
+    /// Formats the counts as `{min,max}`, the repetition syntax of regular expressions and Lark.
     pub fn repetition(self) -> String {
         format!("{{{},{}}}", self.least, self.most.map(|most| most.to_string()).unwrap_or_default())
     }
@@ -149,7 +149,8 @@ impl<'a> Schema<'a> {
     }
 }
 
-/// Only declared properties are written, so an object that asks for others has no shape.
+/// The shape of an object. `None` if it requires or explicitly allows undeclared properties, since the model's own
+/// syntax is generated only for declared ones.
 fn object(schema: &Value) -> Option<Shape<'_>> {
     let required: Vec<_> = items(&schema["required"]).iter().filter_map(Value::as_str).collect();
     let declared = schema["properties"].as_object().into_iter().flatten().filter(|(_, schema)| **schema != false);

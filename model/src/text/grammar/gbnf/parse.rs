@@ -82,12 +82,12 @@ struct Parser<'a, 'v> {
     source: &'a str,
     rest: &'a str,
     vocabulary: &'v dyn Vocabulary,
-    /// The rules that are referred to, each with the source from there on.
+    /// The name of each referenced rule, with the rest of the source from that reference on, to locate errors.
     used: Vec<(&'a str, &'a str)>,
 }
 
 impl<'a> Parser<'a, '_> {
-    /// `place` is the source from the error on.
+    /// Builds an error with its line and column. `place` is the rest of the source, starting at the error.
     fn error_at(&self, place: &str, problem: &str) -> GrammarError {
         let before = &self.source[..self.source.len() - place.len()];
         let line = before.matches('\n').count() + 1;
@@ -308,7 +308,7 @@ impl<'a> Parser<'a, '_> {
             ranges.push(token..=token);
         }
         if is_negated {
-            // They would end the reply in the middle of the grammar.
+            // Exclude the end tokens too, since they would end the reply in the middle of the grammar.
             ranges.extend(self.vocabulary.ends().iter().map(|end| *end..=*end));
         }
         Ok(Expr::Token { ranges, is_negated })

@@ -3,7 +3,7 @@
 use crate::text::grammar::Form;
 use crate::text::grammar::tests::{admits, grammars};
 
-/// Checks the grammar as it is, and with a recursive rule added, which is translated character by character.
+/// Checks the grammar twice: as it is, and with a recursive rule added to force the character-by-character translation.
 #[track_caller]
 fn check(grammar: &str, inside: &[&str], outside: &[&str]) {
     let recursive = format!("root ::= inner | \"«\" root \"»\"\n{}", grammar.replace("root", "inner"));

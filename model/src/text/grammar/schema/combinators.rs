@@ -8,9 +8,9 @@ use crate::text::json_schema::Values;
 
 /// Each conditional may double the grammar, so only this many are enforced in one schema.
 const CONDITIONALS_MAX: usize = 6;
-/// Alternatives that overlap are made exclusive up to this number.
+/// The maximum number of overlapping `oneOf` alternatives that are made mutually exclusive.
 const OVERLAPPING_MAX: usize = 4;
-/// Pairs of object alternatives that are compared property by property.
+/// The maximum number of pairs of object alternatives that are compared property by property.
 const OBJECT_PAIRS_MAX: usize = 2048;
 
 impl<'a> Rewriter<'a> {
@@ -50,7 +50,7 @@ impl<'a> Rewriter<'a> {
             }
             node.also.push(json!({ "required": [tag] }));
         }
-        // A tag that is any string would have to match the name of its alternative.
+        // If the tag may be any string, OpenAPI requires it to be the name of its alternative. That is not enforced.
         let is_listed = |one| !self.document.property(one, tag).contains(&"\0".into());
         if alternatives.iter().all(is_listed) {
             node.take("discriminator");

@@ -7,9 +7,9 @@ use super::{ANNOTATIONS, Attempt, Failure, GrammarError, Node, Rewriter, any_of,
 use crate::text::grammar::OPTIONAL_PROPERTIES_MAX;
 use crate::text::json_schema::items;
 
-/// `contains` is enforced for this many items.
+/// The largest `minContains` that is enforced.
 const CONTAINED_MAX: u64 = 16;
-/// "At least one property" is written as alternatives for this many properties.
+/// The maximum number of properties for which `minProperties: 1` is written as one alternative per property.
 const OPTIONAL_MAX: usize = 16;
 
 impl<'a> Rewriter<'a> {
@@ -28,7 +28,7 @@ impl<'a> Rewriter<'a> {
         if let Some(rest) = self.remaining(node, rest, "unevaluatedItems")? {
             node.set("items", rest);
         }
-        // It has no effect without a list in `items`.
+        // `additionalItems` has no effect unless `items` is a list.
         node.take("additionalItems");
         let is_short = node.own.get("maxItems").and_then(Value::as_u64).is_some_and(|most| most <= 1);
         if node.source["uniqueItems"] == false || is_short {
@@ -53,7 +53,7 @@ impl<'a> Rewriter<'a> {
         source.map(|(keyword, source)| self.child(&[keyword], source)).transpose()
     }
 
-    /// The items that must be contained are generated first.
+    /// Enforces `contains` by generating the matching items at the start of the array.
     fn contains(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         let least = self.count(node, "minContains")?.unwrap_or(1);
         let Some(contained) = node.take("contains") else {
@@ -102,7 +102,7 @@ impl<'a> Rewriter<'a> {
         each.collect::<Result<_, _>>().map(Some)
     }
 
-    /// llguidance needs patterns that no name matches twice.
+    /// Rewrites `patternProperties`. llguidance requires that no property name matches two of the patterns.
     fn pattern_properties(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         const KEYWORD: &str = "patternProperties";
         let Some(given) = self.named_schemas(node, KEYWORD)? else { return Ok(()) };
@@ -117,7 +117,7 @@ impl<'a> Rewriter<'a> {
             node.set(KEYWORD, patterns);
             return Ok(());
         }
-        // Which schema a name selects is lost, but its value still has one of them.
+        // The pattern that selects each schema is not enforced, but every value must still match one of the schemas.
         self.lose(KEYWORD);
         if let Some(rest) = node.own.get_mut("additionalProperties") {
             *rest = any_of(patterns.into_values().chain([rest.take()]).collect());
@@ -143,7 +143,7 @@ impl<'a> Rewriter<'a> {
             self.lose("propertyNames");
             return Ok(());
         }
-        // Names can have a list or one pattern.
+        // Property names can be constrained to a list of names or to one pattern.
         let closed =
             |keyword: &str, names: Map<String, Value>| json!({ keyword: names, "additionalProperties": false });
         let matching = |pattern: String| closed("patternProperties", Map::from_iter([(pattern, true.into())]));
@@ -172,7 +172,8 @@ impl<'a> Rewriter<'a> {
         Ok(())
     }
 
-    /// llguidance counts properties only in some objects with optional ones.
+    /// Rewrites `minProperties` and `maxProperties`. If an object has optional properties, llguidance supports them
+    /// only in some cases.
     fn property_counts(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         let declared = node.own.get("properties").and_then(Value::as_object).into_iter().flat_map(Map::keys);
         let declared: Map<_, _> = declared.map(|name| (name.clone(), true.into())).collect();

@@ -6,7 +6,7 @@ use super::numbers::EXACT_MAX;
 use super::{ANNOTATIONS, all_of, any_of, pattern};
 use crate::text::json_schema::{Document, items};
 
-/// Subschemas of one negation, which also ends reference cycles.
+/// The maximum number of subschemas in one negation. The limit also makes reference cycles terminate.
 const SUBSCHEMAS_MAX: usize = 64;
 const TYPES: [&str; 6] = ["null", "boolean", "number", "string", "array", "object"];
 
@@ -36,7 +36,7 @@ fn negate_within<'a>(document: &Document<'a>, schema: &'a Value, budget: &mut us
             "type" => {
                 let has = |name: &str| value == name || items(value).iter().any(|listed| listed == name);
                 let others = TYPES.iter().filter(|name| !(has(name) || **name == "number" && has("integer")));
-                // Fractions are the rest of the numbers, and no keyword describes them.
+                // The negation would include the non-integer numbers, which no keyword describes.
                 if has("integer") && !has("number") && schema.as_object()?.len() == 1 {
                     return None;
                 }

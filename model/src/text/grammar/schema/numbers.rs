@@ -39,7 +39,8 @@ impl<'a> Rewriter<'a> {
         Ok(())
     }
 
-    /// llguidance would round a large integer, and then generate a value that is not listed.
+    /// Rewrites `const` and `enum`. llguidance would round a large integer, and then generate a value that is not
+    /// listed.
     fn constants(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         for keyword in ["const", "enum"] {
             let listed = match (keyword, node.take(keyword)) {
@@ -78,8 +79,8 @@ impl<'a> Rewriter<'a> {
             } else if bound.abs() < EXACT_MAX {
                 node.set(rewritten, bound);
             } else {
-                // It may have been rounded outward. A tool's schema passes through text, where only an integer stays
-                // exact.
+                // Converting a bound this large to f64 may have rounded it outward, so move it inward. Store it as an
+                // integer: a tool's schema is serialized as text, where only an integer stays exact.
                 node.set(closed, if outward > 0.0 { bound.next_down() } else { bound.next_up() } as i64);
             }
         }
@@ -91,8 +92,8 @@ fn is_exact(integer: &Value) -> bool {
     integer.as_i64().is_some_and(|integer| integer.unsigned_abs() <= EXACT_MAX as u64)
 }
 
-/// llguidance allows a whole exclusive bound itself if the other bound is less than 1 away, so it is moved slightly
-/// inward.
+/// Moves an exclusive integer bound slightly inward. llguidance wrongly allows the bound itself if the opposite bound
+/// is less than 1 away.
 fn exclude_whole_bound(node: &mut Node, keyword: &str, opposites: [&str; 2]) {
     let number = |keyword: &str| node.own.get(keyword).and_then(Value::as_f64);
     let (Some(bound), Some(other)) = (number(keyword), opposites.into_iter().find_map(number)) else { return };

@@ -8,11 +8,11 @@ use llguidance::derivre::RegexBuilder;
 use crate::text::json_schema::automaton;
 
 const ANY_TEXT: &str = r"[\s\S]*";
-/// Leading lookaheads that are enforced in one pattern.
+/// The maximum number of leading lookaheads that are enforced in one pattern.
 const LOOKAHEADS_MAX: usize = 8;
 /// A complement is built from an automaton with at most this many states.
 const STATES_MAX: usize = 32;
-/// The length of a complement, and of each of its parts.
+/// The maximum length of a complement pattern, and of each of its parts.
 const COMPLEMENT_BYTES_MAX: usize = 16 << 10;
 
 /// The enforceable part of a pattern.
@@ -20,7 +20,7 @@ const COMPLEMENT_BYTES_MAX: usize = 16 << 10;
 pub(super) struct Patterns {
     /// A string must match all of them: the pattern itself if it can be enforced, then its leading lookaheads.
     pub all: Vec<String>,
-    /// Whether a string that does so always matches the original.
+    /// Whether matching all of them implies matching the original pattern.
     pub is_exact: bool,
 }
 
@@ -92,7 +92,7 @@ impl Translator<'_> {
                 Some('{') if self.rest.starts_with(',') => out += "{0",
                 Some('{') if !self.rest.starts_with(|next: char| next.is_ascii_digit()) => out += r"\{",
                 Some('|') if is_whole && !self.lookaheads.is_empty() => {
-                    // They belong to the first alternative only.
+                    // The leading lookaheads apply to the first alternative only, so they cannot be enforced.
                     self.lookaheads.clear();
                     self.is_exact = false;
                     out.push('|');
@@ -121,7 +121,8 @@ impl Translator<'_> {
         Ok(())
     }
 
-    /// A character class. Nested classes and set operations are plain characters outside Rust.
+    /// Translates a character class. Rust's syntax for nested classes and set operations is escaped, since JavaScript
+    /// and Python read it as literal characters.
     fn class(&mut self) -> Result<String, String> {
         if self.eat("^]") {
             return Ok(r"[\s\S]".into());
@@ -188,7 +189,7 @@ impl Translator<'_> {
 }
 
 fn literal(character: char) -> String {
-    // `\<` and `\>` are word boundaries.
+    // Do not escape `<` and `>`: in Rust's syntax, `\<` and `\>` are word boundaries.
     match character.is_ascii_punctuation() && !matches!(character, '<' | '>') {
         true => format!("\\{character}"),
         false => character.into(),
@@ -216,8 +217,8 @@ pub(super) fn other_words(words: &[&str]) -> Option<String> {
     Some(format!("^(?:{})$", continuations.into_iter().map(leaving).collect::<Vec<_>>().join("|")))
 }
 
-/// A pattern for the strings that do not match `pattern`, by state elimination on its automaton. `None` if that is too
-/// large, or if the pattern tells apart more of the characters beyond ASCII than spaces and the rest.
+/// A pattern for the strings that do not match `pattern`, by state elimination on its automaton. `None` if the result
+/// is too large, or if `pattern` distinguishes non-ASCII characters in any way other than by being white space.
 pub(super) fn complement(pattern: &str) -> Option<String> {
     if !pattern.is_ascii() || [r"\p", r"\P", r"\u", r"\U", r"\x", "(?i"].iter().any(|part| pattern.contains(part)) {
         return None;

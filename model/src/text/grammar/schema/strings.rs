@@ -51,8 +51,8 @@ impl<'a> Rewriter<'a> {
             lengths[keyword] = node.own[keyword].clone();
         }
 
-        // The intersection may be too complex. A generator's pattern may also contradict its format, which then gives
-        // way.
+        // Fall back to fewer constraints if their intersection is too complex. A generated schema's pattern may also
+        // contradict its format, and then the format is dropped.
         let choices = [(true, all.len()), (false, all.len()), (true, 1), (false, 1), (true, 0)];
         let chosen = |(with_format, count): (bool, usize)| {
             all.iter().take(count).chain(known_format.iter().filter(move |_| with_format)).cloned()

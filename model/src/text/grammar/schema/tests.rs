@@ -1,4 +1,4 @@
-//! Schemas as generators write them: what is enforced, and what is listed.
+//! Tests with schemas as generators write them: which keywords are enforced, and which are reported as unenforced.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Agent features in every family: calls beside a schema or in open reasoning, stop strings, and the reasoning budget.
+//! Tests agent features in every family: calls as an alternative to a JSON answer, calls inside unclosed reasoning,
+//! stop strings, and the reasoning budget.
 
 use super::*;
 
@@ -13,12 +14,12 @@ impl Prompt {
     }
 }
 
-/// A model without a markup, which writes `call` and opens its reasoning by itself.
+/// A prompt for a model without a markup. Its template writes calls as `call` and does not open the reasoning.
 fn plain_model(call: &str) -> Prompt {
     Prompt::new(Box::leak(model(&[], &TAGS[..4], [LIST, call, ""]).into()), None)
 }
 
-/// A family's `reasoning` up to its text.
+/// The part of a family's `reasoning` that comes before the reasoning text.
 fn opening(reasoning: &str) -> &str {
     reasoning.split_once("Hm").unwrap().0
 }
@@ -100,7 +101,7 @@ fn a_reply_that_ends_in_a_call_returns_it_without_the_end_of_its_reasoning() {
         if let Some((end, more)) = and_now {
             prompt.check(&reply.replace(end, more), &json!([["thought", "Hm"], ["weather", arguments()], ["now", {}]]));
         }
-        // The other families cannot begin a constrained call before they have closed the reasoning.
+        // These four families cannot begin a constrained call until they have closed the reasoning.
         if !matches!(format, CallFormat::Harmony | CallFormat::Gemma | CallFormat::Kimi | CallFormat::Dsml) {
             for constraint in
                 [prompt.either(schemas(), false), prompt.constrain(&Form::Calls { tools: schemas(), several: false })]
@@ -139,7 +140,7 @@ fn at_its_budget_the_reasoning_is_closed_and_the_model_answers() {
         for (budget, is_constrained) in [(0, false), (5, false), (0, true), (5, true)] {
             let mut sequence = prompt.sequence(&[], Some(budget));
             let mut constraint = is_constrained.then(|| prompt.either(schemas(), false));
-            // The model goes in circles until it is interrupted, and then answers.
+            // The mock model repeats one token until the budget interrupts it, and then answers.
             let mut opening = encode(opening(reasoning)).into_iter();
             let answer = prompt.encode(&format!("{}[1]", before_text.trim_start_matches(harmony::CHANNEL)));
             let (mut answered, mut is_interrupted) = (0, false);

@@ -10,7 +10,7 @@ static MINIMAX: LazyLock<TextModel> = LazyLock::new(|| {
     let call = "<minimax:tool_call>\n<invoke name=\"{{ f.name }}\">{{ f.arguments }}";
     model(&[], &[Markup::MiniMax.markers(), &TAGS[..2]].concat(), [LIST, call, "{{ '<think>\n' }}"])
 });
-// It has no template of its own.
+// DeepSeek-V4 is published without a chat template.
 static DEEPSEEK_4: LazyLock<TextModel> = LazyLock::new(|| {
     let roles = ["<｜User｜>", "<｜Assistant｜>", "<｜end▁of▁sentence｜>"];
     with_template(&[], &[Markup::DeepSeek.markers(), Markup::Dsml.markers(), &TAGS[..2], &roles].concat(), None)
@@ -44,7 +44,7 @@ fn in_kimi(id: &str, json: &str) -> String {
     [OPEN_CALLS, OPEN_CALL, id, SEPARATOR, json, CLOSE_CALL, CLOSE_CALLS].concat()
 }
 
-/// The arguments are given in both forms.
+/// `json` and `texts` are the same arguments, as a JSON object and as name-value pairs.
 pub(super) fn families(json: &str, texts: [(&str, &str); 4]) -> [Family; 4] {
     let family = |model, format, reasoning, weather, end, more| Family {
         model,
@@ -104,7 +104,7 @@ fn a_block_that_is_no_call_is_text_as_it_was_written() {
         let end = block.find("invoke>").unwrap() + "invoke>".len();
         for cut in block.match_indices(['\n', '"', '>']).map(|(at, _)| at).filter(|at| *at >= open.len()) {
             let part = if cut < end { json!(["text", &block[..cut]]) } else { call.clone() };
-            // Half of MiniMax's closing token is text.
+            // Skip a cut inside MiniMax's closing token: the partial name would be encoded as plain text.
             if !block[..cut].ends_with("</minimax:tool_call") {
                 prompt.check(&format!("</think>{}", &block[..cut]), &json!([part]));
             }

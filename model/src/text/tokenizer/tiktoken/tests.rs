@@ -1,4 +1,5 @@
-//! A small vocabulary in Kimi's files. `model/scripts/text_references.py` compares the published one with tiktoken.
+//! Tests a small vocabulary in Kimi's file format. `model/scripts/text_references.py` compares the published vocabulary
+//! with tiktoken.
 
 use std::fs;
 
