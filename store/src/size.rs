@@ -38,7 +38,7 @@ mod tests {
     use super::Rounded::*;
 
     #[test]
-    fn a_need_and_a_limit_one_byte_apart_look_different() {
+    fn sizes_one_byte_apart_are_displayed_differently() {
         for (limit, expected) in [
             (309, "309 B < 310 B"),
             ((2 << 20) - 1, "1.9 MiB < 2.0 MiB"),

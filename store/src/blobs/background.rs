@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn added_and_deleted_blobs_are_announced() {
+    fn adding_or_deleting_a_blob_notifies_watchers() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(dir.path()).unwrap();
         let mut changes = blob_changes(&blobs);

@@ -337,7 +337,7 @@ fn a_checkpoint_is_referenced_in_place() {
 }
 
 #[test]
-fn a_blob_is_read_into_the_memory_it_is_given() {
+fn a_blob_is_read_into_the_callers_buffer() {
     let (_dir, blobs) = fresh();
     for whole in [content(2 * CHUNK_BYTES + 9), content(5), content(CHUNK_BYTES), Vec::new()] {
         let entry = blobs.put(&whole).unwrap();

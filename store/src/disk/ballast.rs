@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ballast_is_kept_while_there_is_room() {
+    fn ballast_is_kept_unless_the_disk_is_full() {
         let folder = tempfile::tempdir().unwrap();
         take_ballast(folder.path());
         let path = folder.path().join(NAME);

@@ -187,7 +187,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
-    fn a_write_fits_where_it_leaves_the_reserve() {
+    fn a_write_fits_only_if_the_reserve_stays_free() {
         for (free, needed, reserve, expected) in [
             (0, 0, 0, true),
             (0, 1, 0, false),

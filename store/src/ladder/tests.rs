@@ -27,7 +27,7 @@ fn registered() -> Manifest {
 }
 
 #[test]
-fn each_rung_is_complete_by_itself_and_the_first_hash_stays() {
+fn rungs_are_self_contained_and_recorded_hashes_are_not_overwritten() {
     let mut ladder = ladder(&[8, 2, 4]);
     ladder.record(&ranges(8, 2, 7)).unwrap();
     ladder.record(&ranges(8, 2, 9)).unwrap();

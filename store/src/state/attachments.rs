@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_mtp_layer_is_bounded_and_outlasts_a_registration_without_one() {
+    fn an_mtp_layer_is_size_limited_and_survives_reregistration() {
         let (mut state, blob) = (registered(), BlobEntry::of(b"layer"));
         assert!(attach(&mut state, Attachment::Mtp(BlobEntry { bytes: u64::MAX, ..blob.clone() }.into())).is_err());
         attach(&mut state, Attachment::Mtp(blob.clone().into())).unwrap();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_calibration_of_the_right_shape_stays() {
+    fn only_the_first_valid_attached_calibration_is_kept() {
         let measured = |counts: &[u32]| {
             let details = ModelDetails { gate_energy: vec![vec![1.0; counts.len()]], ..ModelDetails::default() };
             Attachment::Calibration(Box::new((Model { popularity: vec![counts.into()], ..Model::default() }, details)))

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_mesh_keeps_what_the_survivor_has() {
+    fn recovery_keeps_the_models_and_the_survivors_replicas() {
         let member = |name: &str| Member {
             peer: Peer(name.as_bytes().to_vec()),
             name: name.into(),

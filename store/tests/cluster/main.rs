@@ -22,7 +22,7 @@ fn rename(node: NodeId, name: &str) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mesh_grows_and_all_agree() {
+async fn joining_members_reach_the_same_state() {
     let mut mesh = Mesh::new("a").await;
     assert_eq!(mesh.join("a", "b").await, NodeId(2));
     assert_eq!(mesh.voters(), 1, "two members have one voter");
@@ -40,7 +40,7 @@ async fn a_mesh_grows_and_all_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_author_of_an_entry_is_whoever_sent_it() {
+async fn an_entrys_author_is_the_authenticated_sender() {
     let mesh = Mesh::of(&["a", "b", "c"]).await;
     let mut plans_refused = 0;
     for name in ["a", "b", "c"] {
@@ -68,7 +68,7 @@ async fn the_author_of_an_entry_is_whoever_sent_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_of_three_go_on_without_the_leader_and_it_catches_up() {
+async fn a_stopped_leader_is_replaced_and_catches_up_after_restart() {
     let mut mesh = Mesh::of(&["a", "b", "c"]).await;
     let leader = mesh.leader().await;
     let before = mesh.log(&leader).term();
@@ -115,7 +115,7 @@ async fn a_minority_refuses_writes_and_keeps_committed_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mesh_of_one_restarts_with_everything() {
+async fn a_single_node_mesh_keeps_its_state_across_a_restart() {
     let mut mesh = Mesh::new("a").await;
     let id = mesh.log("a").mesh_id();
     mesh.propose("a", rename(NodeId(1), "kept")).await;
@@ -224,7 +224,7 @@ async fn foreign_and_malformed_rpcs_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_leave_and_voters_follow() {
+async fn a_lost_voter_is_replaced_and_can_then_leave() {
     let mut mesh = Mesh::of(&["a", "b", "c", "d"]).await;
     assert_eq!(mesh.voters(), 3);
     // A voter stays down, and the fourth member takes its place.
@@ -266,7 +266,7 @@ async fn the_only_voter_hands_over_and_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_accepts_a_leader_it_never_met() {
+async fn a_restarted_node_admits_a_member_that_joined_while_it_was_down() {
     let mut mesh = Mesh::of(&["a", "b", "c"]).await;
     // c is down while d joins, so it can learn of d only from the other members.
     mesh.until_equal().await;
@@ -311,7 +311,7 @@ async fn a_snapshot_replaces_a_long_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn newcomers_that_died_are_not_promoted() {
+async fn an_unresponsive_learner_is_not_promoted() {
     let mut mesh = Mesh::of(&["a", "b"]).await;
     // c joins, has the whole log, and dies; nobody has noticed yet.
     let admitted = mesh.admit("a", "c").await;
@@ -334,7 +334,7 @@ async fn newcomers_that_died_are_not_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mesh_that_lost_its_only_voter_goes_on_from_the_survivor() {
+async fn a_mesh_that_lost_its_only_voter_is_recovered_from_a_learner() {
     let mut mesh = Mesh::of(&["a", "b"]).await;
     let former = mesh.log("a").mesh_id();
     assert_eq!(mesh.propose("a", rename(NodeId(1), "lost")).await, Outcome::Done);
@@ -375,7 +375,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_from_the_survivor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_is_named_and_set_aside() {
+async fn a_corrupt_log_is_reported_with_its_path_and_can_be_archived() {
     let mut mesh = Mesh::of(&["a"]).await;
     for step in 0..50 {
         assert_eq!(mesh.propose("a", rename(NodeId(1), &format!("step {step}"))).await, Outcome::Done);

@@ -114,7 +114,7 @@ fn tojson_matches_python() {
 }
 
 #[test]
-fn a_base_model_loads_and_says_what_to_do() {
+fn a_model_without_a_template_loads_and_fails_to_render_with_a_remedy() {
     let template = configured(json!({"eos_token": "</s>"})).unwrap();
     assert!(!template.is_present());
     assert!(matches!(template.render(&said(&[Message::user("Hi")]), true), Err(ChatError::NoTemplate)));
@@ -122,7 +122,7 @@ fn a_base_model_loads_and_says_what_to_do() {
 }
 
 #[test]
-fn no_messages_is_the_callers_fault() {
+fn an_empty_chat_is_a_client_error() {
     let error = template("x").render(&said(&[]), true).unwrap_err();
     assert!(matches!(error, ChatError::NoMessages) && error.is_callers_fault());
 }
@@ -158,7 +158,7 @@ fn generation_tags_do_not_change_the_output() {
 }
 
 #[test]
-fn a_template_that_fails_says_where() {
+fn a_render_error_names_the_template_line() {
     let error = template("\n\n{{ unheard_of() }}").render(&said(&[Message::user("Hi")]), true).unwrap_err();
     assert!(error.to_string().contains("chat_template:3"), "{error}");
     assert!(!error.is_callers_fault());
@@ -223,7 +223,7 @@ fn a_template_without_tool_support_gets_them_in_the_system_message() {
 }
 
 #[test]
-fn a_template_that_lists_tools_gets_only_its_calls_as_text() {
+fn a_template_that_lists_tools_but_drops_calls_gets_them_as_text() {
     let jinja = |instruction: &str| {
         format!(
             "{instruction}{{{{ tools[0].function.name }}}}\n\
@@ -257,7 +257,7 @@ fn a_template_that_needs_arguments_as_text_gets_them() {
 }
 
 #[test]
-fn the_trial_fails_only_if_no_chat_renders() {
+fn the_trial_render_fails_only_if_no_chat_renders() {
     let error = template("{{ messages | unheard_of }}").trial_render().unwrap_err();
     assert!(error.to_string().contains("unheard_of"), "{error}");
     for usable in ["{{ raise_exception('audio only') }}", "{{ tools[0].function.name }}", "x"] {
@@ -291,7 +291,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn variables_reach_the_template_but_replace_nothing() {
+fn request_variables_reach_the_template_but_cannot_override_built_in_ones() {
     let jinja = "{{ enable_thinking }}{{ messages | length }}{{ add_generation_prompt }}";
     let variables = json!({"enable_thinking": false, "messages": [], "add_generation_prompt": false});
     let variables = variables.as_object().unwrap().clone();

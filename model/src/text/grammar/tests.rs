@@ -159,7 +159,7 @@ fn no_token_carries_content_past_the_end_of_the_reasoning() {
 }
 
 #[test]
-fn a_reply_opens_a_reasoning_only_if_its_grammar_has_one() {
+fn a_reply_may_open_think_only_if_its_grammar_allows_reasoning() {
     let any = Form::Regex("(?s).*".into());
     assert!(can_be(&any, "<thin> and <think>") && !can_be(&any, "<think>Hm") && !can_be(&any, "\n<think>a</think>b"));
     let own = Form::Regex("(?s)(<think>)?.*".into());
@@ -194,7 +194,7 @@ fn arguments_may_have_the_bounds_of_int64() {
 }
 
 #[test]
-fn thousands_of_alternatives_are_served_in_every_form() {
+fn every_form_supports_thousands_of_alternatives() {
     let labels = |count: usize| (0..count).map(|index| format!("c{index}")).collect::<Vec<_>>();
     let choice = |count| Form::choice(labels(count).iter().map(String::as_str));
     let quoted = labels(2100).iter().map(|label| lark_string(label)).collect::<Vec<_>>().join(" | ");

@@ -351,7 +351,7 @@ fn whatever_a_required_call_allows_is_parsed_as_a_valid_call() {
 }
 
 #[test]
-fn a_long_string_in_tags_can_end() {
+fn a_length_bounded_string_in_a_tagged_call_can_be_closed() {
     let schema = json!({"properties": {"a": {"type": "string", "minLength": 30, "maxLength": 256}}});
     let prompt = Prompt::new(&QWEN, None);
     let constraint = prompt.constrain(&Form::Calls { tools: vec![("now".into(), schema)], several: false });
@@ -362,7 +362,7 @@ fn a_long_string_in_tags_can_end() {
 }
 
 #[test]
-fn harmony_without_reasoning_goes_straight_to_the_form() {
+fn harmony_with_reasoning_off_allows_no_analysis_before_the_answer() {
     let tokens = HARMONY.chat_prompt(&chat(&json!({"reasoning_effort": "none"}))).unwrap();
     let prompt = Prompt { model: &HARMONY, tokens, is_in_think: false };
     let constraint = prompt.constrain(&Form::Regex("5".into()));

@@ -286,7 +286,7 @@ fn a_non_special_end_token_never_matches_as_text() {
 }
 
 #[test]
-fn the_eos_token_of_an_adapter_is_an_end_for_it_alone() {
+fn an_adapters_eos_token_does_not_end_replies_of_the_base_model() {
     let (base, end) = (with_special_tokens(&["<done>"]), fixture().vocab_size() as u32);
     let mut format = coel_adapters::ChatFormat::new("{{ messages[0].content }}".into());
     format.special_tokens.insert("eos_token".into(), "<done>".into());

@@ -112,7 +112,7 @@ fn bad_windows_and_verdicts_are_refused_by_name() {
 }
 
 #[test]
-fn a_shortlist_serves_only_the_queries_that_want_one() {
+fn shortlisted_logits_are_refused_if_the_query_needs_all_logits() {
     let shortlisted = Advanced { logits: vec![0.0, 1.0], shortlist: Some(vec![4, 9]), ..Advanced::default() };
     let query = |logprobs| Query::sample(SamplingParams::greedy(), 1, None, logprobs);
     assert_eq!([query(None).want(), query(Some(0)).want()], [Want::Top(1), Want::Last]);

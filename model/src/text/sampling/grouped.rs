@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn approximate_weights_keep_their_bound() {
+    fn approximate_weights_stay_within_their_error_bound() {
         for x in (0..60 * 1024).map(|step| f64::from(step) / -1024.0) {
             for found in [exp2::<false>(x), exp2::<true>(x)] {
                 assert!((found / x.exp2() - 1.0).abs() < 0.95 * WEIGHT_ERROR, "{x}");

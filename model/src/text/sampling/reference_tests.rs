@@ -84,7 +84,7 @@ fn case(seed: u64) -> (Vec<f32>, SamplingParams, ChaCha8Rng) {
 }
 
 #[test]
-fn seeded_tokens_are_those_of_the_definition() {
+fn seeded_tokens_match_the_reference_sampler() {
     for seed in 0..600 {
         let (logits, params, mut random) = case(seed);
         let prompt: Vec<_> = (0..20).map(|_| random.next_u32() % 1100).collect();
@@ -104,7 +104,7 @@ fn seeded_tokens_are_those_of_the_definition() {
 }
 
 #[test]
-fn draws_at_the_edge_between_two_tokens_fall_as_in_the_definition() {
+fn draws_at_the_boundary_between_two_tokens_match_the_reference() {
     for seed in 0..400 {
         let (logits, params, mut random) = case(seed);
         let (scores, kept) = (Scores::new(blocks(&logits)), weights(&logits, &params));

@@ -32,7 +32,7 @@ fn assert_shares(params: SamplingParams, history: &[u32], expected: &[f64]) {
 }
 
 #[test]
-fn greedy_takes_the_largest_and_the_lowest_of_equals() {
+fn greedy_takes_the_largest_logit_and_breaks_ties_by_lowest_id() {
     let mut sampler = Sampler::new(SamplingParams::greedy());
     assert_eq!(sampler.pick(&[1.0, 3.0, 2.0, 3.0], &[], &[], None, None).unwrap().token, 1);
     assert_eq!(sampler.pick(&[-0.0, 0.0], &[], &[], None, None).unwrap().token, 0);
@@ -92,7 +92,7 @@ fn a_request_overrides_the_model_which_overrides_the_defaults() {
 }
 
 #[test]
-fn top_k_keeps_the_likeliest_and_the_lower_id_of_equals() {
+fn top_k_keeps_the_likeliest_and_breaks_ties_by_lowest_id() {
     let params = |top_k| SamplingParams { top_k, ..SamplingParams::default() };
     assert_eq!(kept(&[1.0, 5.0, 2.0, 5.0], params(1)), [1]);
     assert_eq!(kept(&[1.0, 5.0, 2.0, 5.0], params(3)), [1, 2, 3]);
@@ -137,7 +137,7 @@ fn top_p_applies_to_what_top_k_left() {
 }
 
 #[test]
-fn top_p_sees_the_temperature() {
+fn top_p_applies_after_the_temperature() {
     // At temperature 0.5 the probabilities are squared: 0.25, 0.0625, ... so the first holds 0.72.
     let scores = logits(&[0.5, 0.25, 0.15, 0.1]);
     let params = |temperature| SamplingParams { temperature, top_p: 0.7, ..SamplingParams::default() };
@@ -171,7 +171,7 @@ fn draws_follow_the_probabilities() {
 }
 
 #[test]
-fn a_seed_replays_and_another_differs() {
+fn the_same_seed_gives_the_same_tokens_and_another_seed_differs() {
     let scores = logits(&[0.2; 5]);
     let run = |seed| {
         let mut sampler = Sampler::new(SamplingParams { seed, ..SamplingParams::default() });
@@ -186,7 +186,7 @@ fn a_seed_replays_and_another_differs() {
 const PINNED: [u32; 8] = [3, 4, 2, 3, 1, 0, 1, 4];
 
 #[test]
-fn logprobs_are_the_models_own() {
+fn logprobs_ignore_penalties_and_filters() {
     let params = SamplingParams { top_k: 1, repetition_penalty: 5.0, ..SamplingParams::default() };
     let scores = logits(&[0.1, 0.5, 0.25, 0.15]);
     let choice = Sampler::new(params).pick(&scores, &[1], &[], None, Some(2)).unwrap();
@@ -203,7 +203,7 @@ fn logprobs_are_the_models_own() {
 }
 
 #[test]
-fn extreme_but_valid_values_still_choose() {
+fn extreme_but_valid_values_still_yield_a_token() {
     let mut cold = Sampler::new(SamplingParams { temperature: f32::MIN_POSITIVE, ..SamplingParams::default() });
     assert_eq!(cold.pick(&[-1e30, 3.0, f32::MIN], &[], &[], None, None).unwrap().token, 1);
     let penalty = SamplingParams { repetition_penalty: 10.0, ..SamplingParams::default() };

@@ -161,7 +161,7 @@ fn a_stop_string_cuts_and_is_not_shown() {
 }
 
 #[test]
-fn text_that_may_become_a_stop_string_waits() {
+fn a_prefix_of_a_stop_string_is_held_back() {
     let mut sequence = sequence(stopping_at(&["</s>"]));
     let shown: Vec<_> = run(&mut sequence, &spelled("a</s</s>")).into_iter().map(|step| step.text).collect();
     assert_eq!(shown, ["a", "", "", "", "</s", "", "", ""]);
@@ -177,7 +177,7 @@ fn held_text_is_flushed_at_the_end() {
 }
 
 #[test]
-fn a_character_cut_off_by_the_end_is_marked() {
+fn an_incomplete_final_character_becomes_the_replacement_character() {
     let crab = spelled("🦀");
     let tokens = [spelled("a"), crab[..1].to_vec(), vec![EOS]].concat();
     check(greedy(), &tokens, "a\u{fffd}", Some(FinishReason::Stop));
@@ -224,7 +224,7 @@ fn stop_strings() -> impl Strategy<Value = Vec<String>> {
 
 proptest! {
     #[test]
-    fn a_stop_filter_cuts_the_same_however_the_text_is_cut(
+    fn stop_filter_output_does_not_depend_on_chunk_boundaries(
         pieces in prop::collection::vec(dense_text(0..6), 0..12),
         stops in stop_strings(),
     ) {
@@ -255,7 +255,7 @@ proptest! {
     }
 
     #[test]
-    fn any_tokens_show_what_they_decode_to(
+    fn emitted_text_matches_decoding_for_any_tokens(
         tokens in prop::collection::vec(3u32..4096, 1..60),
         stops in stop_strings(),
     ) {

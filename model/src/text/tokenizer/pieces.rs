@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn long_runs_and_special_tokens_around_a_text_come_out_as_in_one_piece() {
+    fn piecewise_encoding_handles_long_runs_and_added_special_tokens() {
         for tokenizer in [fixture(), sentencepiece(mixtral_decoder()).unwrap().into()] {
             for unit in [" ", "hi", "7", "é", "\n", "<|im_end|>", "<s>"] {
                 let text = unit.repeat(700);

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_cannot_be_cut_is_an_error_unless_any_cut_will_do() {
+    fn a_text_without_a_safe_cut_is_an_error_only_in_exact_mode() {
         for (is_exact, expected) in [(true, Err(SpliceError::NoCut)), (false, Ok(vec![PIECE_BYTES as u32]))] {
             let mut splicer = Splicer::new(Cuts { is_exact, ..Cuts::FILE });
             splicer.push(&"a".repeat(BYTES));

@@ -102,7 +102,7 @@ fn chat_markers_become_single_tokens_and_are_not_shown() {
 }
 
 #[test]
-fn the_fixture_ends_with_im_end() {
+fn the_fixtures_eos_token_is_im_end() {
     let tokenizer = fixture();
     assert_eq!(tokenizer.eos_tokens().collect::<Vec<_>>(), [2]);
     let json = fixture_file("tokenizer.json");
@@ -112,7 +112,7 @@ fn the_fixture_ends_with_im_end() {
 }
 
 #[test]
-fn every_tokens_bytes_are_the_librarys() {
+fn every_token_decodes_as_in_the_tokenizers_crate() {
     let tokenizer = fixture();
     for id in 0..4096 {
         let expected = tokenizer.encoder.decode(&[id], false).unwrap();
@@ -132,7 +132,7 @@ fn an_id_outside_the_vocabulary_decodes_to_nothing() {
 }
 
 #[test]
-fn characters_appear_whole() {
+fn a_character_split_over_tokens_is_emitted_once_complete() {
     let tokenizer = fixture();
     let tokens = tokenizer.encode("🦀", false).unwrap();
     assert!(tokens.len() > 1, "the character must be spread over tokens for this test");
@@ -195,7 +195,7 @@ fn unreadable_files_are_refused_by_name() {
 }
 
 #[test]
-fn an_absurd_id_is_refused_before_memory_is_taken() {
+fn a_huge_token_id_is_refused_before_allocating() {
     let mut json = fixture_json();
     json["model"]["vocab"]["!"] = json!(u32::MAX);
     let refused = Tokenizer::from_bytes(json.to_string().as_bytes(), None);
@@ -281,7 +281,7 @@ proptest! {
     }
 
     #[test]
-    fn sentencepiece_pieces_add_up(tokens in prop::collection::vec(0u32..263, 0..60)) {
+    fn sentencepiece_streaming_matches_decoding_at_once(tokens in prop::collection::vec(0u32..263, 0..60)) {
         let tokenizer = Arc::new(sentencepiece(mixtral_decoder()).unwrap());
         prop_assert_eq!(streamed(&tokenizer, &tokens), tokenizer.decode(&tokens));
     }

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn news_has_only_the_changes_that_an_audience_may_see() {
+    fn an_update_has_only_the_changes_that_an_audience_may_see() {
         use Audience::{Anyone, KeyHolders};
         let before = overview(&[("a", Anyone, 1), ("b", Anyone, 2), ("c", KeyHolders, 3), ("d", KeyHolders, 4)]);
         let now = overview(&[("a", Anyone, 1), ("b", Anyone, 5), ("c", KeyHolders, 6)]);

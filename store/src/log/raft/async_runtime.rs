@@ -162,7 +162,7 @@ mod tests {
     use crate::runtime::simulation::Simulation;
 
     #[test]
-    fn only_an_exempt_call_outlives_its_timeout() {
+    fn only_calls_wrapped_in_without_timeout_outlive_the_timeout() {
         Simulation::new(1).run(async {
             let (limit, call) = (Duration::from_millis(250), || LogRuntime::sleep(Duration::from_secs(1)));
             assert_eq!(LogRuntime::timeout(limit, without_timeout(call())).await, Ok(()));

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_small_append_is_lost_when_a_later_heartbeat_is_answered() {
+    fn a_later_heartbeat_ack_marks_only_a_small_append_as_lost() {
         for (kind, bytes, round_trip_ms, expected) in [
             (Kind::Append, 100, 1, Some(Abandoned::Lost)),
             (Kind::Append, 100, 600, None),

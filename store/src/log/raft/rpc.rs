@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_refused_by_number() {
+    fn another_protocol_version_is_refused() {
         let mut bytes = envelope(RpcRequest::Knows(Peer(vec![1]))).encode().unwrap();
         assert!(Envelope::decode(&bytes).is_ok());
         bytes[0] = VERSION + 1;

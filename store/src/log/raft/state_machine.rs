@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn members_agree_wherever_their_format_1_snapshots_end() {
+    fn digests_match_regardless_of_the_format_1_snapshot_index() {
         let switch_over = || [Entry::new(log_id(10), Payload::Blank, None)];
         let replayed = after(MeshState::default(), (0..10).map(format_1_blank));
         let expected = after(replayed.clone(), switch_over());

@@ -101,7 +101,7 @@ pub(super) mod tests {
     pub const KEPT: usize = 200;
 
     #[test]
-    fn histories_are_compared_where_both_are_known() {
+    fn digests_are_compared_only_at_indexes_in_the_history() {
         let mut history = History::default();
         assert_eq!(history.compare(applied(3, 9)), Comparison::Unknown);
         (3..6).for_each(|index| history.push(applied(index, 1), KEPT));

@@ -114,7 +114,7 @@ mod tests {
     use crate::state::apply::MEMBERS_MAX;
 
     #[test]
-    fn a_sole_voter_that_has_diverged_is_no_majority() {
+    fn a_diverged_sole_voter_does_not_invalidate_this_log() {
         let (mut others, history) = (PeerRecords::default(), History::default());
         others.mark_diverged(NodeId(1), 7);
         assert_eq!(others.standing(&[set(&[1])]), None, "a diverged sole voter was rolled back itself");

@@ -57,7 +57,7 @@ async fn a_voter_counts_until_its_removal_commits_across_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_voters_are_settled_only_once_the_mesh_can_lose_the_old_one() {
+async fn new_voters_are_settled_only_when_the_final_configuration_commits() {
     let (old, new) = (&[2][..], &[1, 2, 3][..]);
     let change: [&[_]; 3] = [&[old], &[old, new], &[new]];
     for (last, agreed, settled) in [(1, 0, old), (1, 1, old), (2, 1, old), (2, 2, new)] {

@@ -186,7 +186,7 @@ fn for_each_entry(mut check: impl FnMut(&MeshState, &Entry, &MeshState)) {
 }
 
 #[test]
-fn a_snapshot_of_either_layout_holds_the_replayed_state() {
+fn snapshots_of_formats_5_and_6_hold_the_replayed_state() {
     for_each_entry(|_, entry, mesh| {
         let (view, history) = (Replicated::of(mesh), History::default());
         for bytes in [cbor::to_vec(&(5, view.state, &history, view.extensions)), snapshot_bytes(mesh, &history)] {
@@ -209,7 +209,7 @@ fn an_entry_for_one_model_copies_no_other_record_and_no_registration() {
 }
 
 #[test]
-fn published_views_match_the_whole_and_wake_only_for_their_own_changes() {
+fn model_views_match_the_full_state_and_notify_only_on_their_own_changes() {
     let published = log::raft::published::Published::new(MeshState::default());
     let subscription = published.subscribe();
     let whole = subscription.replicated(None);

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn only_voters_stand_and_leaders_grant_nothing() {
+    fn only_voters_start_elections_and_leaders_grant_no_pre_votes() {
         let mut learner = World::new(&[&[2, 3, 4]]);
         assert_eq!(learner.at(5000, Input::Tick), []);
         let mut leader = World::new(&[&[1, 2, 3]]);

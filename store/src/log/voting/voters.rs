@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_stay_while_nobody_can_replace_them() {
+    fn a_lost_voter_is_kept_unless_a_member_can_replace_it() {
         check(&[1, 2, 3], &[1, 2, 3], &[3], &[1, 2, 3]);
         check(&[1, 2, 3, 4], &[1, 2, 4], &[], &[1, 2, 4]);
         check(&[1, 2, 3, 4], &[1, 2, 3], &[3], &[1, 2, 4]);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_done_change_is_finished() {
+    fn a_joint_configuration_is_completed() {
         let joint = Group { joint: true, ..group(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]) };
         let everyone = without(&[1, 2, 3], &[]);
         assert_eq!(joint.next(&set(&[1, 2, 3]), &everyone), Some(Change::SetVoters(set(&[1, 2, 3]))));
@@ -322,7 +322,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_choice_is_odd_and_stable(members in any_set(), current in any_set(), presence in any_presence()) {
+        fn chosen_voters_are_odd_and_stable(members in any_set(), current in any_set(), presence in any_presence()) {
             let lost = &presence.lost;
             let chosen = voters(&members, &current, &presence);
             prop_assert!(chosen.is_subset(&members));
@@ -337,7 +337,7 @@ mod tests {
         }
 
         #[test]
-        fn no_change_costs_the_quorum(
+        fn no_voter_change_loses_the_quorum(
             members in any_set(),
             voting in any_set(),
             caught_up in any_set(),

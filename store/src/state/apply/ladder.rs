@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_follow_their_file_to_its_new_slot_and_hashes_reload_nothing() {
+    fn replicas_are_remapped_to_new_slots_and_recording_hashes_does_not_reload() {
         let (mut state, expert, node) = (MeshState::default(), ExpertId::new(0, 0), NodeId(1));
         register(&mut state, None);
         let replicas = [(expert, [(node, Replica { precision: Exact, ready: Some(Exact) })].into())].into();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_outlast_registrations_snapshots_and_recovery() {
+    fn recorded_hashes_survive_reregistration_snapshots_and_recovery() {
         let mut state = MeshState::default();
         register(&mut state, Some(ladder(&[4, 8])));
         attach(&mut state, Attachment::Ranges(ranges(8, 1, 7))).unwrap();

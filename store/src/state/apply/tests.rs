@@ -187,7 +187,7 @@ fn a_member_that_has_lost_its_log_comes_back_under_a_new_id() {
 }
 
 #[test]
-fn an_awaited_member_rejoins_under_the_same_id() {
+fn a_member_that_never_authored_an_entry_rejoins_under_the_same_id() {
     let mut state = three();
     assert!(state.members[&NodeId(3)].awaited && !state.members[&NodeId(1)].awaited);
     assert_eq!(apply(&mut state, &anew(3, 7)), Outcome::Joined { node: NodeId(3) }, "though the invite is used up");
@@ -233,7 +233,7 @@ fn node_ids_are_not_reused() {
 }
 
 #[test]
-fn the_last_member_stays() {
+fn the_last_member_cannot_leave() {
     let mut state = three();
     apply(&mut state, &Command::Leave { node: NodeId(1) });
     apply(&mut state, &Command::Leave { node: NodeId(3) });
@@ -241,7 +241,7 @@ fn the_last_member_stays() {
 }
 
 #[test]
-fn a_model_keeps_its_name() {
+fn a_model_name_is_unique_and_cannot_be_changed() {
     let mut state = three();
     assert_eq!(apply(&mut state, &register_of(1, "tiny")), Outcome::Done);
     let id = ModelId([1; 32]);
@@ -330,7 +330,7 @@ fn precision_settings_are_stored() {
 }
 
 #[test]
-fn preferred_experts_are_cleared_by_new_precisions_or_another_model() {
+fn preferred_experts_survive_replanning_and_are_cleared_by_new_precisions() {
     let mut state = three();
     let prefer = |expert: &str| Command::Prefer { experts: vec![expert.parse().unwrap()], precision: Precision::Q8 };
     refused(&mut state, prefer("0.0"), Refusal::UnknownExpert(ExpertId::new(0, 0)));
@@ -348,7 +348,7 @@ fn preferred_experts_are_cleared_by_new_precisions_or_another_model() {
 }
 
 #[test]
-fn stale_and_foreign_reports_are_harmless() {
+fn stale_reports_and_reports_of_unassigned_experts_change_nothing() {
     let mut state = three();
     let nothing = Refusal::StaleEpoch { expected: Epoch(1), actual: Epoch(0) };
     refused(&mut state, ready_of(2, 1, &["0.0"], true), nothing);

@@ -94,7 +94,7 @@ fn system_messages_that_a_template_drops_are_folded() {
 }
 
 #[test]
-fn without_a_system_role_the_first_user_message_carries_it() {
+fn without_a_system_role_the_system_text_moves_into_the_first_user_message() {
     let demands = refusing(&[ANY_SYSTEM, SAME_ROLE]);
     check(&demands, "SSUUAAU", "u:S0+S1+U2+U3|a:A4+A5|u:U6|");
     check(&demands, "SAU", "u:S0|a:A1|u:U2|");
@@ -104,7 +104,7 @@ fn without_a_system_role_the_first_user_message_carries_it() {
 }
 
 #[test]
-fn turns_alternate_where_they_must() {
+fn turns_are_made_to_alternate_if_the_template_requires_it() {
     check(&alternating(), "SUU", "s:S0|u:U1+U2|");
     check(&alternating(), "SAU", "s:S0|u:_|a:A1|u:U2|");
     check(&alternating(), "UEU", "u:U0|a:_|u:U2|");

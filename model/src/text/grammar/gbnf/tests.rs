@@ -63,7 +63,7 @@ fn tokens_by_name_and_id() {
 }
 
 #[test]
-fn errors_name_the_place() {
+fn errors_give_the_line_and_column() {
     for (grammar, expected) in [
         ("root ::= a\na ::= b", "GBNF line 2, column 7: the rule `b` is not defined"),
         ("\nroot ::= \"a", "GBNF line 2, column 10: this string is not closed"),

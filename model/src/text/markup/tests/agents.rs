@@ -50,7 +50,7 @@ fn a_reply_is_either_calls_or_an_answer_in_the_schema() {
 }
 
 #[test]
-fn a_call_beside_a_schema_may_begin_as_the_model_would_begin_it() {
+fn a_schema_with_tools_accepts_each_native_opening_of_a_call() {
     let json = r#"{"name": "now", "arguments": {}}"#;
     let hermes = format!("<tool_call>\n{json}\n</tool_call>");
     for (call, replies) in [
@@ -93,7 +93,7 @@ fn a_tool_whose_schema_cannot_be_compiled_stays_callable() {
 }
 
 #[test]
-fn a_reply_that_ends_in_a_call_returns_it_without_the_end_of_its_reasoning() {
+fn a_final_call_inside_unclosed_reasoning_is_returned_as_a_call() {
     for Family { model, format, reasoning, weather, and_now, .. } in families() {
         let (prompt, open) = (Prompt::new(model, None), opening(reasoning));
         let reply = format!("{open}Hm{weather}");

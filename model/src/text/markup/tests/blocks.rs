@@ -93,7 +93,7 @@ fn tags_in_prose_stay_text_in_every_family() {
 }
 
 #[test]
-fn a_block_that_is_no_call_is_text_as_it_was_written() {
+fn a_malformed_or_truncated_call_block_is_returned_as_text() {
     let cases = [
         (&MINIMAX, in_minimax("now", "<parameter name=\"a\">b</parameter>")),
         (&DEEPSEEK_4, in_dsml("now", &dsml_parameter("a", true, "b"))),

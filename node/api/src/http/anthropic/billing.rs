@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_line_is_removed() {
+    fn only_the_billing_line_is_removed() {
         for line in [
             " cc_version=2.1.7.a3; cc_entrypoint=cli; cch=1f;",
             " cch=1f;\r\n",

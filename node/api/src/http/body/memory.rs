@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_small_values_count_and_punctuation_in_strings_does_not() {
+    fn size_counts_values_but_not_punctuation_in_strings() {
         let json = r#"{"a": [1, "x,\":[{"], "b\\": {}}"#;
         assert_eq!(Size::of(json.as_bytes()), Size { bytes: json.len(), values: 8 });
         let wide: Vec<_> = "[\"\u{122}\",1,2]".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn arriving_bodies_stay_within_their_share_and_one_can_always_finish() {
+    async fn uploads_stay_within_the_pool_and_one_can_always_finish() {
         let turns = Turns::default();
         let [mut first, mut second, mut third] = <[Arrival; 3]>::default();
         let grows = |arrival: &mut Arrival, length| turns.grow(arrival, length).now_or_never().is_some();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_hold_a_bounded_amount() {
+    fn memory_held_by_replies_is_bounded() {
         let turns = Turns::default();
         let all = turns.hold(HELD_BYTES).unwrap();
         let status = |bytes| turns.hold(bytes).map(drop).map_err(|error| error.status.as_u16());

@@ -86,7 +86,7 @@ async fn bare_json_beside_a_schema_is_a_call_only_with_arguments() {
 }
 
 #[tokio::test]
-async fn a_choice_describes_the_whole_reply_including_its_calls() {
+async fn guided_choice_constrains_the_whole_reply_including_its_calls() {
     let (text, [(_, chat), ..]) = (r#"{"name": "f"}"#, with_tool(None));
     let reply = Direct::strict(saying(text)).reply(CHAT, &merge(chat, json!({"guided_choice": [text]}))).await;
     assert!(has_call(&reply), "{reply}");
@@ -139,7 +139,7 @@ async fn a_reasoning_budget_reaches_the_service_under_each_of_its_names() {
 }
 
 #[tokio::test]
-async fn a_session_goes_on_past_screenshots_in_and_after_a_tool_result() {
+async fn images_in_and_after_a_tool_result_become_placeholders() {
     let (direct, data) = (Direct::strict(Script::default()), "A".repeat(3 << 20));
     let [user, reply] = ["user", "assistant"].map(|role| json!({"role": role, "content": "Hi"}));
     let call = json!({"role": "assistant", "tool_calls": [{"id": "c", "function": {"name": "f"}}]});

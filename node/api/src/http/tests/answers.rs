@@ -29,7 +29,7 @@ fn chat_counts() -> Value {
 }
 
 #[tokio::test]
-async fn a_chat_whole() {
+async fn a_whole_chat_reply_has_openais_shape() {
     let server = Server::start(Script::default()).await;
     let response = server.post(CHAT, &chat_body(json!({}))).await;
     assert_eq!(response.status(), 200);
@@ -50,7 +50,7 @@ async fn a_chat_whole() {
 }
 
 #[tokio::test]
-async fn a_completion_whole() {
+async fn a_whole_completion_reply_has_openais_shape() {
     let server = Server::start(Script::default()).await;
     let response = server.post(TEXT, &text_body(json!({}))).await;
     assert_eq!(response.status(), 200);
@@ -64,7 +64,7 @@ async fn a_completion_whole() {
 }
 
 #[tokio::test]
-async fn an_answer_cut_short_says_length() {
+async fn a_truncated_reply_has_the_finish_reason_length() {
     let length = Event::Finished { reason: FinishReason::Length, usage: usage() };
     let server = Server::start(Script::saying(vec![step(0, "Par", None), length])).await;
     for (path, body) in [(CHAT, chat_body(json!({}))), (TEXT, text_body(json!({})))] {
@@ -84,7 +84,7 @@ async fn a_reply_names_the_model_as_it_was_requested() {
 }
 
 #[tokio::test]
-async fn a_chat_streamed() {
+async fn a_streamed_chat_reply_has_openais_shape() {
     let server = Server::start(Script::default()).await;
     let response = server.post(CHAT, &chat_body(json!({"stream": true}))).await;
     assert_eq!(response.status(), 200);
@@ -110,7 +110,7 @@ async fn a_chat_streamed() {
 }
 
 #[tokio::test]
-async fn a_completion_streamed() {
+async fn a_streamed_completion_reply_has_openais_shape() {
     let server = Server::start(Script::default()).await;
     let all = chunks(&server.post(TEXT, &text_body(json!({"stream": true}))).await.text().await.unwrap());
     let pieces = [("Paris", Value::Null), ("é", Value::Null), ("!", Value::Null), ("", json!("stop"))];
@@ -123,7 +123,7 @@ async fn a_completion_streamed() {
 }
 
 #[tokio::test]
-async fn usage_ends_a_stream_where_asked_for() {
+async fn include_usage_adds_a_final_usage_chunk() {
     let server = Server::start(Script::default()).await;
     let options = json!({"stream": true, "stream_options": {"include_usage": true}});
     for (path, body) in [(CHAT, chat_body(options.clone())), (TEXT, text_body(options))] {
@@ -172,7 +172,7 @@ async fn logprobs_of_a_chat() {
 }
 
 #[tokio::test]
-async fn a_repeated_prompt_is_listed_with_its_logprobs() {
+async fn an_echoed_prompt_is_listed_with_its_logprobs() {
     let scored = |token| (token, Some(Logprobs { chosen: -0.5, top: vec![(4, -0.25)] }));
     let mut events = vec![Event::Prompt(vec![(0, None), scored(1)]), Event::Prompt(vec![scored(4)])];
     events.extend(paris(Some(1)));

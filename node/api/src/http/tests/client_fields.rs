@@ -159,7 +159,7 @@ async fn a_strict_node_accepts_labels_and_nested_fields_and_lists_each_once() {
 }
 
 #[tokio::test]
-async fn the_list_is_bounded() {
+async fn the_list_of_ignored_fields_is_bounded() {
     let mut body: Value = (0..5000).map(|index| (format!("field{index}"), 1)).collect();
     body["prompt"] = "Hi".into();
     let reply = Direct::new(Script::default()).reply(TEXT, &body).await;

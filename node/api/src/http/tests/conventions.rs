@@ -45,7 +45,7 @@ async fn several_choices_are_one_reply() {
 }
 
 #[tokio::test]
-async fn several_prompts_are_answered_in_their_order_and_repeated_where_asked_for() {
+async fn several_prompts_are_answered_in_order_and_echoed_on_request() {
     let server = Server::start(Script::default()).await;
     let body = text_body(json!({"prompt": ["One: ", [0, 1]], "n": 2, "echo": true}));
     let whole = json_of(server.post(TEXT, &body).await).await;
@@ -79,7 +79,7 @@ async fn a_field_that_is_not_known_is_named_in_the_reply() {
 }
 
 #[tokio::test]
-async fn the_one_model_needs_no_name() {
+async fn the_model_name_is_optional_if_only_one_model_is_registered() {
     let server = Server::start(Script { models: vec![model("5eed", "owner/Tiny")], ..Script::default() }).await;
     for (asked, answered) in [
         (Value::Null, "owner/Tiny"),

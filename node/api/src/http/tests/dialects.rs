@@ -311,7 +311,7 @@ async fn a_response_whole_and_streamed() {
 }
 
 #[tokio::test]
-async fn anthropics_clients_get_their_own_errors_and_have_their_own_header() {
+async fn the_messages_api_accepts_x_api_key_and_uses_anthropics_error_shape() {
     let server = Server::guarded(Script::default(), Some("key")).await;
     let body = json!({"model": "tiny", "max_tokens": 5, "messages": [{"role": "user", "content": "Hi"}]});
     let send = async |key: &str, body: &Value| {
@@ -337,7 +337,7 @@ async fn anthropics_clients_get_their_own_errors_and_have_their_own_header() {
 }
 
 #[tokio::test]
-async fn a_fault_in_the_middle_ends_each_stream_in_its_own_way() {
+async fn a_mid_stream_failure_uses_each_dialects_error_event() {
     let server =
         Server::start(Script::saying(vec![step(0, "Par", None), Event::Failed(ServiceError::Internal("gone".into()))]))
             .await;

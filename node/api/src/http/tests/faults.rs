@@ -85,7 +85,7 @@ async fn a_wrong_method_is_refused() {
 }
 
 #[tokio::test]
-async fn a_body_too_large_is_refused_and_one_at_the_limit_is_not() {
+async fn the_body_size_limit_is_inclusive() {
     let server = Server::start(Script::default()).await;
     let limit = 64 << 20;
     let padded = |length: usize| {

@@ -82,7 +82,7 @@ fn a_key_is_never_shown() {
 }
 
 #[test]
-fn only_loopback_may_do_without_a_key() {
+fn only_loopback_addresses_may_be_served_without_a_key() {
     let check = |address: &str, key| check_bind(address.parse::<SocketAddr>().unwrap(), key);
     for address in ["127.0.0.1:8080", "127.8.8.8:1", "[::1]:8080", "[::ffff:127.0.0.1]:8080"] {
         assert_eq!(check(address, None), Ok(()));
@@ -130,7 +130,7 @@ async fn models_are_listed_and_found() {
 }
 
 #[tokio::test]
-async fn health_is_plain() {
+async fn the_health_check_returns_plain_ok() {
     let server = Server::start(Script::default()).await;
     let response = server.get("/healthz").await;
     assert_eq!(response.status(), 200);

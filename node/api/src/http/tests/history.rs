@@ -41,7 +41,7 @@ fn tokens(text: &str, rng: &mut StdRng) -> Vec<Event> {
 }
 
 #[tokio::test]
-async fn a_reply_cut_anywhere_comes_back_through_every_api() {
+async fn a_reply_truncated_anywhere_is_accepted_as_history_by_every_api() {
     let (mut rng, next) = (rng(), Direct::new(Script::default()));
     let (mut calls, mut broken_calls, mut only_reasoning) = (0, 0, 0);
     let cuts = |output: &'static str| (0..=output.len()).filter_map(move |end| output.get(..end));
@@ -97,7 +97,7 @@ async fn a_reply_cut_anywhere_comes_back_through_every_api() {
 }
 
 #[tokio::test]
-async fn a_chat_takes_what_other_clients_add_to_a_turn() {
+async fn a_chat_accepts_the_extra_message_fields_of_other_clients() {
     let direct = Direct::new(Script::default());
     let turn = json!({"role": "assistant", "audio": {"id": ""}, "function_call": {"name": "", "arguments": null},
         "reasoning_content": "", "content": [{"type": "thinking", "thinking": "Hm."}, {"type": "text", "text": "Ok."}]});

@@ -92,7 +92,7 @@ async fn an_idle_server_stops_and_frees_its_port() {
 }
 
 #[tokio::test]
-async fn a_stream_that_does_not_end_is_ended_with_an_error() {
+async fn shutdown_ends_a_stalled_stream_with_an_error() {
     let server = Server::start(stuck()).await;
     let mut streamed = connect(&server, json!({"stream": true})).await;
     read_until(&mut streamed, "Par").await;
@@ -105,7 +105,7 @@ async fn a_stream_that_does_not_end_is_ended_with_an_error() {
 }
 
 #[tokio::test]
-async fn a_client_that_never_finishes_its_request_does_not_keep_the_server() {
+async fn an_unfinished_request_does_not_block_shutdown() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let mut half = TcpStream::connect(address).await.unwrap();

@@ -63,7 +63,7 @@ async fn idle_connections_are_evicted_for_new_requests() {
 }
 
 #[tokio::test]
-async fn a_client_that_stops_reading_loses_its_answer() {
+async fn a_client_that_stops_reading_has_its_generation_cancelled() {
     // The reply is larger than the socket buffers of both sides together.
     let long = "long ".repeat(50_000);
     let events = (0..100).map(|_| step(0, &long, None)).collect();
@@ -79,7 +79,7 @@ async fn a_client_that_stops_reading_loses_its_answer() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_with_another_request_under_way_loses_both() {
+async fn a_disconnect_after_a_pipelined_request_cancels_the_generation() {
     let script = Script { events: vec![step(0, "Par", None)], holds: true, ..Script::default() };
     let server = Server::start(script).await;
     let mut connection = connect(&server).await;
@@ -95,7 +95,7 @@ async fn a_client_that_leaves_with_another_request_under_way_loses_both() {
 }
 
 #[tokio::test]
-async fn a_body_without_an_end_ends_with_a_refusal() {
+async fn an_endless_body_is_refused_with_413() {
     let server = Server::start(Script::default()).await;
     let (mut reading, mut writing) = connect(&server).await.into_split();
     let head = "POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";

@@ -155,7 +155,7 @@ async fn a_failed_load_ends_a_stream_with_its_cause() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_cancels_its_wait() {
+async fn a_disconnect_cancels_a_request_that_waits_for_its_model() {
     let server = Server::start(unloaded(Script::default())).await;
     let stream = server.post(CHAT, &chat_body(json!({"stream": true}))).await;
     let whole = tokio::spawn(server.request(Method::POST, CHAT).json(&chat_body(json!({}))).send());
@@ -167,7 +167,7 @@ async fn a_client_that_leaves_cancels_its_wait() {
 }
 
 #[tokio::test]
-async fn a_wait_outlasts_the_limit_for_an_idle_connection() {
+async fn waiting_for_a_model_does_not_trigger_the_idle_timeout() {
     let limits = Limits { headers: Duration::from_millis(30), ..timeouts().limits };
     let server = Server::with(unloaded(Script::default()), Options::default(), Timeouts { limits, ..timeouts() }).await;
     // Sent without yielding to the server, so that the headers cannot be late.
@@ -186,7 +186,7 @@ async fn a_wait_outlasts_the_limit_for_an_idle_connection() {
 }
 
 #[tokio::test]
-async fn a_large_body_that_waits_holds_up_no_other() {
+async fn a_large_body_waiting_for_its_model_does_not_block_other_requests() {
     let server = Server::start(unloaded(Script::default())).await;
     let large = |more| merge(text_body(json!({"prompt": "a".repeat(100 << 10)})), more);
     let whole = tokio::spawn(server.request(Method::POST, TEXT).json(&large(json!({}))).send());
@@ -197,7 +197,7 @@ async fn a_large_body_that_waits_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn a_shutdown_ends_a_wait_with_an_error() {
+async fn shutdown_fails_a_request_that_waits_for_its_model() {
     let server = Server::start(unloaded(Script::default())).await;
     let whole = tokio::spawn(server.request(Method::POST, CHAT).json(&chat_body(json!({}))).send());
     until_waiting(&server, 1).await;

@@ -213,7 +213,7 @@ async fn a_tool_loop_loses_its_oldest_steps_and_keeps_its_task() {
 }
 
 #[tokio::test]
-async fn calls_come_whole_and_reasoning_apart() {
+async fn tool_calls_are_sent_whole_and_reasoning_is_separate() {
     let pieces = [
         "<think>Hm",
         "</think>Wait.<tool_call>{\"name\": \"add\", \"arguments\": {\"a\":\n",

@@ -88,7 +88,7 @@ async fn markdown_is_parsed_for_key_holders_within_a_limit() {
 }
 
 #[tokio::test]
-async fn without_a_key_the_page_is_for_this_machine() {
+async fn without_a_key_the_dashboard_refuses_a_foreign_host() {
     let server = Server::start(Script::default()).await;
     server.script.overview.send_replace(overview(7));
     assert_eq!(next(&mut server.get(MESH).await).await, Some(json!({"node/1": 7, "words": "desk"})));

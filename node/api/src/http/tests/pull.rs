@@ -46,7 +46,7 @@ async fn progress_is_streamed_and_repeated_until_the_model_is_registered() {
 }
 
 #[tokio::test]
-async fn a_failure_is_the_status_or_the_last_line() {
+async fn a_failed_pull_is_reported_in_the_status_or_the_last_line() {
     let server = Server::start(Script::default()).await;
     let failed = Err(ServiceError::Internal("the disk is full".into()));
     for (outcome, status, words) in [(failed, 500, "the disk is full"), (Ok(model("5eed", "tiny")), 409, "use 'tiny'")]
@@ -62,7 +62,7 @@ async fn a_failure_is_the_status_or_the_last_line() {
 }
 
 #[tokio::test]
-async fn a_pull_ends_with_its_client_or_with_the_server() {
+async fn a_pull_is_cancelled_by_a_disconnect_or_a_shutdown() {
     let (server, body) = (Server::start(Script::default()).await, json!({"model": "owner/new"}));
     let mut end = allow_pull(&server);
     drop(server.post(PULL, &body).await);

@@ -70,7 +70,7 @@ fn ordinary_variations_of_a_request_are_understood() {
 }
 
 #[test]
-fn a_bare_chat_leaves_sampling_to_the_model() {
+fn a_minimal_chat_uses_the_models_sampling_defaults() {
     let asked = chat(json!({}));
     assert_eq!((asked.model.as_deref(), asked.answers), (Some("tiny"), 1));
     let sampling = SamplingParams { seed: SEED, ..SamplingParams::default() };
@@ -80,14 +80,14 @@ fn a_bare_chat_leaves_sampling_to_the_model() {
 }
 
 #[test]
-fn a_bare_completion_is_short() {
+fn a_completion_defaults_to_16_tokens() {
     let asked = text(json!({}));
     assert_eq!(asked.params.max_tokens, Some(16));
     assert!(matches!(&asked.prompts[..], [Prompt::Text(text)] if text == "The capital of France is"));
 }
 
 #[test]
-fn every_sampling_field_arrives() {
+fn every_sampling_field_is_parsed() {
     let fields = json!({
         "temperature": 0.5, "top_p": 0.9, "top_k": 40, "min_p": 0.05, "repetition_penalty": 1.25,
         "frequency_penalty": 0.75, "presence_penalty": -2, "logit_bias": {"7": 1.5, "0": -100},
@@ -122,7 +122,7 @@ fn every_sampling_field_arrives() {
 }
 
 #[test]
-fn the_edges_of_every_range_are_inside() {
+fn every_range_is_inclusive() {
     for (name, edges) in [
         ("temperature", json!([0, 2, 2.0])),
         ("top_p", json!([0, 1])),
@@ -347,7 +347,7 @@ fn a_template_gets_its_variables() {
 }
 
 #[test]
-fn roles_and_contents_arrive() {
+fn roles_and_contents_are_parsed() {
     let list = messages(json!([
         {"role": "system", "content": "Be brief."},
         {"role": "developer", "content": "Be kind."},
@@ -433,7 +433,7 @@ fn a_body_that_is_not_a_json_object_is_refused() {
 }
 
 #[test]
-fn half_a_surrogate_pair_is_shown_as_a_missing_character() {
+fn a_lone_surrogate_becomes_the_replacement_character() {
     for (written, read) in [
         (r"cut \ud83d", "cut \u{fffd}"),
         (r"\ude00\ud83d\ud83d\ude00", "\u{fffd}\u{fffd}😀"),

@@ -172,7 +172,7 @@ fn input_past_a_limit_names_the_field_and_the_limit() {
 }
 
 #[tokio::test]
-async fn calls_come_back_under_the_clients_names_and_can_be_sent_again() {
+async fn calls_use_the_clients_tool_names_and_are_accepted_as_history() {
     let text = [
         "<think>Hm.</think>First".to_owned(),
         call("notes__find_2", r#"{"topic": "a"}"#),
@@ -228,7 +228,7 @@ async fn calls_come_back_under_the_clients_names_and_can_be_sent_again() {
 }
 
 #[tokio::test]
-async fn an_item_that_is_cut_off_says_so_and_can_be_sent_again() {
+async fn a_truncated_item_is_marked_incomplete_and_accepted_as_history() {
     let cut = [
         ("<think>Hm", "/content/0/text", "Hm"),
         ("Par", "/content/0/text", "Par"),

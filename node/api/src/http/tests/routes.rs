@@ -31,7 +31,7 @@ async fn usage_and_the_models_name_the_type_of_a_quantized_source() {
 }
 
 #[tokio::test]
-async fn the_models_list_a_ladders_rungs_and_usage_those_that_took_part() {
+async fn the_model_list_shows_all_rungs_and_usage_only_those_used() {
     let rungs = json!({"q4": "Q2_K", "q8": "Q4_K_M", "exact": "Q8_0"});
     let server =
         Server::start(Script { rungs: serde_json::from_value(rungs.clone()).unwrap(), ..Script::default() }).await;
@@ -41,7 +41,7 @@ async fn the_models_list_a_ladders_rungs_and_usage_those_that_took_part() {
 }
 
 #[tokio::test]
-async fn other_nodes_need_the_key_and_loopback_addresses_a_local_client() {
+async fn the_node_list_needs_the_key_and_hides_loopback_from_remote_clients() {
     let nodes = [("near", "127.0.0.1:1"), ("far", "[fd00::2]:2")];
     let nodes = nodes.map(|(name, address)| NodeApi::new(name.into(), address.parse().unwrap())).into();
     let server = Server::guarded(Script { nodes, ..Script::default() }, Some("key")).await;

@@ -77,7 +77,7 @@ async fn unenforced_keywords_are_listed_and_never_refused() {
 }
 
 #[tokio::test]
-async fn a_form_past_a_limit_is_refused_by_its_field() {
+async fn an_oversized_schema_is_refused_with_its_field() {
     let server = Server::start(Script::default()).await;
     let names: Vec<_> = (0..=PROPERTIES_MAX).map(|index| index.to_string()).collect();
     let schema = json!({"items": {"required": names}});

@@ -114,7 +114,7 @@ async fn store_false_keeps_nothing_and_changes_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_stream_that_breaks_off_is_stored_as_far_as_it_came() {
+async fn a_failed_or_cancelled_stream_is_stored_with_its_partial_output() {
     let direct = saying("Par", Event::Failed(ServiceError::Internal("gone".into())));
     let (_, stream) = direct.post(RESPONSES, json!({"input": "Hi", "stream": true})).await;
     let failed = serde_json::from_str::<Value>(&sent(&stream).pop().unwrap().data).unwrap()["response"].take();
@@ -134,7 +134,7 @@ async fn a_stream_that_breaks_off_is_stored_as_far_as_it_came() {
 }
 
 #[tokio::test]
-async fn references_count_towards_the_body_and_images_not_towards_the_store() {
+async fn references_count_towards_the_body_limit_and_image_data_is_not_stored() {
     let direct = saying(&"a".repeat(1 << 20), finished());
     let long = "A".repeat(CONVERSATION_BYTES_MAX);
     let result = |output: Value| json!({"input": [{"type": "function_call_output", "output": output}]});

@@ -82,7 +82,7 @@ fn a_new_layout_keeps_the_reports_of_nodes_whose_layers_stay() {
 }
 
 #[test]
-fn a_node_that_runs_nothing_no_longer_holds_the_trunk() {
+fn an_empty_stage_report_clears_trunk_readiness() {
     let mut mesh = Mesh::new();
     mesh.deploy(Layout::default()).unwrap();
     mesh.0.placement.as_mut().unwrap().trunk_ready = [A, B].into();

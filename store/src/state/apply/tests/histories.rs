@@ -156,7 +156,7 @@ proptest! {
     }
 
     #[test]
-    fn commands_survive_the_wire(command in any_command()) {
+    fn commands_round_trip_through_cbor(command in any_command()) {
         let bytes = cbor::to_vec(&command).unwrap();
         prop_assert_eq!(cbor::from_slice::<Command>(&bytes, bytes.len()).unwrap(), command);
     }

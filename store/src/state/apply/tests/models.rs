@@ -233,7 +233,7 @@ fn only_the_leader_plans_and_a_node_reports_only_for_itself() {
 }
 
 #[test]
-fn unloading_keeps_the_placement_and_outdates_every_report() {
+fn unloading_keeps_the_placement_and_invalidates_every_report() {
     let mut mesh = Mesh::of(&[A, B]);
     mesh.serve(A);
     mesh.update(Update::Prepare { model: A, layout: Some(layout()) }).unwrap();
@@ -254,7 +254,7 @@ fn unloading_keeps_the_placement_and_outdates_every_report() {
 }
 
 #[test]
-fn a_report_counts_only_for_its_own_drain() {
+fn a_report_from_an_earlier_drain_is_ignored() {
     let mut mesh = Mesh::of(&[A]);
     let drain = |mesh: &Mesh| mesh.resident(A).unwrap().drain.unwrap();
     mesh.reside(&[A], &[A], &[]).unwrap();
@@ -295,7 +295,7 @@ fn a_residency_that_breaks_a_rule_or_races_with_an_operator_is_refused() {
 }
 
 #[test]
-fn a_wish_lasts_until_it_is_met_or_dismissed_and_a_removal_is_final() {
+fn a_pending_action_lasts_until_done_or_dismissed_and_removal_is_final() {
     let mut mesh = Mesh::of(&[A, B, C]);
     mesh.update(Update::Pin { model: A, pinned: true }).unwrap();
     mesh.wish(A, Wish::Unload);
@@ -403,7 +403,7 @@ fn models_and_removals_are_bounded() {
 }
 
 #[test]
-fn a_departure_and_a_recovery_reach_every_model() {
+fn member_removal_and_recovery_update_every_model() {
     let mut mesh = Mesh::of(&[A, B, C]);
     mesh.reside(&[A, B], &[], &[]).unwrap();
     [A, B].into_iter().for_each(|id| mesh.serve(id));
@@ -458,7 +458,7 @@ fn random_update(mesh: &Mesh, rng: &mut StdRng) -> (ModelId, Update) {
 }
 
 #[test]
-fn random_updates_keep_the_models_apart() {
+fn random_updates_of_one_model_do_not_affect_the_others() {
     let mut removals = 0;
     for seed in 0..40 {
         let (mut mesh, mut rng) = (Mesh::of(&[]), StdRng::seed_from_u64(seed));
@@ -491,7 +491,7 @@ fn random_updates_keep_the_models_apart() {
 }
 
 #[test]
-fn a_new_version_takes_the_place_of_a_model_in_a_full_mesh() {
+fn a_new_version_replaces_a_model_even_at_the_model_limit() {
     use crate::internal::{Provenance, gather};
     let replace = |id, old| {
         let provenance = Some(Provenance { replaces: Some(old), ..Provenance::default() }.into());

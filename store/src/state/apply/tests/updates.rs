@@ -65,7 +65,7 @@ fn is_too_large(step: Step) -> bool {
 }
 
 #[test]
-fn members_change_settings_and_only_the_leader_records() {
+fn any_member_changes_settings_but_only_the_leader_records_routing_and_moves() {
     let mut mesh = Mesh::new();
     mesh.place(&[&[Precision::Q8]]);
     let counts = vec![vec![1, 2, 3]];

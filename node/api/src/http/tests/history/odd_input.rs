@@ -94,7 +94,7 @@ async fn odd_urls_and_methods_are_refused_in_the_format_of_their_api() {
 }
 
 #[tokio::test]
-async fn a_panic_in_a_handler_is_a_reply() {
+async fn a_panic_in_a_handler_returns_500() {
     let direct = Direct::new(Script::default());
     let poison = std::panic::AssertUnwindSafe(|| {
         let _held = direct.script.asked.lock();
