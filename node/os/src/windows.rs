@@ -94,8 +94,8 @@ pub(crate) fn user_sid() -> io::Result<String> {
     }
 }
 
-/// A security descriptor that grants access only to this process's user. It ignores the parent's ACL, and a folder's
-/// children inherit it.
+/// A security descriptor that grants access only to this process's user. Nothing is inherited from the parent's ACL. On
+/// a folder, the grant also applies to the children.
 pub(crate) struct OwnerOnly(PSECURITY_DESCRIPTOR);
 
 impl OwnerOnly {

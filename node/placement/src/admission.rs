@@ -217,7 +217,7 @@ impl Admission {
     }
 }
 
-/// Reassigns the running hosting to the log's current load number, so that it is not restarted.
+/// Marks the running hosting as belonging to the log's current load, so that it is not restarted.
 pub fn adopt_load(admission: &mut Admission) {
     if admission.hosted.is_some() && !admission.is_stopping {
         admission.hosted = admission.residence.load().or(admission.hosted);

@@ -78,7 +78,8 @@ impl RoutingBase {
         }
     }
 
-    /// The rows of one layer, each weighted by its gate weight relative to the import's.
+    /// The rows routed to each expert of a layer. A row counts by its squared gate weight, relative to that expert's
+    /// mean at import. Without gate weights, each row counts as 1.
     fn weighted_rows(&self, routed: &RoutedRows, layer: usize) -> Vec<f64> {
         let weighted = self.gates.as_ref().map(|gates| {
             let each = routed.gate_energy[layer].iter().zip(&gates[layer]);

@@ -69,7 +69,8 @@ impl ImportContext {
                     meta: importer.registry.registered(id).unwrap_or(meta),
                     name: model.name.clone(),
                 }),
-                // This release cannot read that model, but it can read the checkpoint, so they differ.
+                // Skip a model that this release cannot read. It cannot be the same as the checkpoint, which is
+                // readable.
                 Err(RegistryError::Unusable(_)) => {}
                 Err(error) => {
                     warn!(model = model.name, %error, "cannot compare the checkpoint with this model until it is sliced");

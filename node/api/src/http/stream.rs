@@ -145,7 +145,8 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
 /// Returns a stream of chunks, with a heartbeat after each `keepalive` of silence. `fault` maps service errors.
 ///
 /// # Errors
-/// A failure before the first token.
+/// The first event is a failure and arrives within [`FIRST_EVENT`]. A later failure, or one after waiting for the model
+/// to load, ends the stream with an error chunk instead.
 pub(super) async fn streamed(
     mut reply: Box<dyn Reply>,
     mut source: Source,

@@ -1,7 +1,7 @@
 //! Samples memory and CPU usage. Unavailable readings are omitted, and so impose no limit.
 //!
-//! `sysinfo` provides per-core use, and memory without `/proc`. It sees only the root of the mounted cgroup hierarchy
-//! and counts its page cache as used, so cgroups are read here.
+//! `sysinfo` provides per-core CPU usage, and memory usage on systems without `/proc`. This module reads cgroups
+//! itself, because `sysinfo` sees only the root of the mounted hierarchy and counts its page cache as used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

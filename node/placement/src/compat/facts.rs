@@ -45,8 +45,7 @@ pub struct MeshContext {
     pub extensions: Arc<Extensions>,
     /// Each member's reduced offer under outside load.
     pub allowances: BTreeMap<NodeId, Allowance>,
-    /// Each member's gossiped compute share: the fraction of its CPU that other programs leave free, where 255 is 100
-    /// %.
+    /// The share of each member's CPU that other programs leave free, as gossiped, from 0 to 255.
     pub compute: BTreeMap<NodeId, u8>,
     /// The bounds within which each member may change its trunk's precision. A member without an entry keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,

@@ -64,7 +64,7 @@ pub(crate) struct Held {
     pub experts: f64,
     /// Their bytes by precision.
     pub bytes: [f64; 3],
-    /// The bytes that are paged from disk when every expert is read once.
+    /// Their total bytes times the miss rate: the share of uses that read an expert from disk.
     pub missed_bytes: f64,
 }
 

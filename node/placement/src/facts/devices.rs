@@ -33,8 +33,8 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    // `offered_disk` subtracts exchange headroom, so add it first. `space_bytes` already has its own margin, and on a
-    // full disk it equals the size of the stored stage.
+    // Add the exchange headroom that `offered_disk` will subtract. `space_bytes` needs none: it has its own margin, and
+    // on a full disk it is only just enough for the stored stage.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
     let (disk_bytes, pages) = (offer.disk_bytes.or(space_bytes), offer.disk_bytes.is_some());

@@ -19,12 +19,13 @@ pub struct Demand {
     pub per_minute: u32,
     /// The time since a request last ran; `None` if none has.
     pub idle_ms: Option<u64>,
-    /// The load number under which the node serves requests; `None` while it does not serve.
+    /// The load that the node serves, identified by [`Resident::load`](coel_store::Resident::load); `None` while it
+    /// does not serve.
     pub ready: Option<u64>,
     /// Whether a training run is using the model. That can last hours, so the model counts as pinned.
     pub kept: bool,
-    /// Memory that each of the node's devices needs for this model beyond its ledger: a GPU's overhead, or burn's
-    /// working memory.
+    /// Memory that each of the node's devices needs for this model besides weights, KV cache and buffers: a GPU's
+    /// overhead, or burn's working memory.
     pub scratch_bytes: u64,
     /// The part of the node's disk quota taken by last copies of the model's blobs, which cannot be evicted.
     pub disk_kept_bytes: u64,

@@ -140,9 +140,11 @@ impl Prospects {
         self.models.keys().copied().filter(|id| self.get(*id).is_servable).collect()
     }
 
-    /// Whether this node should plan by itself. `lost_for` is the time without a quorum, and `is_alone` says whether it
-    /// does so already. The node keeps the committed placement while that serves, and returns to it for a model that
-    /// only the live nodes together can hold.
+    /// Whether this node should plan alone. `lost_for` is the time without a quorum, and `is_alone` is true if the node
+    /// is already planning alone.
+    ///
+    /// The node keeps the committed placement as long as that serves its requests. Once alone, it returns to that
+    /// placement only if a request needs the live peers and no model that it can serve alone is in use.
     pub fn plans_alone(&self, is_alone: bool, lost_for: Duration) -> bool {
         let is_sharing = self.models.values().any(|it| it.cover == Cover::Peers);
         let needs_peers = self.models.values().any(|it| it.needs_peers);

@@ -40,7 +40,7 @@ impl PlannerInput<'_> {
     /// lower precision if that is clearly faster.
     pub fn alternatives(&self, now: &Outlook) -> Vec<Alternative> {
         if self.experts.is_empty() {
-            // Every alternative changes how experts are held.
+            // All alternatives concern experts, so a dense model has none.
             return Vec::new();
         }
         let mut tightest: Vec<&Candidate> = self.candidates.iter().filter(|node| node.expert_bytes_max > 0).collect();

@@ -27,7 +27,7 @@ pub(super) fn add_local_classes(
 /// batch-invariant.
 pub(super) fn add_classes(usage: &mut Usage, classes: impl IntoIterator<Item = String>, own: Option<&str>) {
     let unnamed = own.filter(|own| is_batch_invariant(own));
-    // Earlier calls may not have known `own`.
+    // Remove this node's own class, in case an earlier call listed it while `own` was unknown.
     usage.other_classes.retain(|class| Some(class.as_str()) != unnamed);
     for class in classes {
         usage.precisions.extend(class::precisions(&class));

@@ -124,8 +124,8 @@ impl HostingHandles {
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
             return;
         };
-        // New slices reach the disk before a manifest lists them, so they look foreign. Until then, the exact weights
-        // are their only source.
+        // New slices reach the disk before a manifest lists them, so they seem to belong to no model. Until they are
+        // listed, they can be obtained only from the exact weights.
         let (is_slicing, is_unsliced) = (self.view.lacks_any_slices(), self.view.lacks_slices(meta.id));
         let model = meta.id;
         let manifest = self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();

@@ -36,8 +36,8 @@ impl Deployments {
             if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
                 return Err(why);
             }
-            // In local mode, a model that only peers can serve needs no wish. The wait below creates the demand that
-            // makes them load it.
+            // In local mode, do not request the load of a model that only peers can serve. The wait below creates the
+            // demand that makes them load it.
             if !self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable) {
                 self.wish(id, Wish::Load).await?;
             }

@@ -127,7 +127,8 @@ fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>
         return;
     };
     let advert = view.advert_of(stage.hop.slot.node, Some(peer)).unwrap_or_default();
-    // A missing load means that the advert is late, or that the log still lists a stage from before the peer restarted.
+    // If the advert has no entry for this stage, either the advert is late or the log still lists a stage from before
+    // the peer restarted.
     let Some(load) = advert.stage_loads.into_iter().find(|load| load.device == stage.hop.slot.device) else {
         stage.is_ready = false;
         return;

@@ -280,8 +280,8 @@ impl Work {
         count(&mut outcome, model, &mut advanced);
         if job.query.is_some() {
             let answer = answer(session, query, job.tokens, sampled.unwrap_or_else(|| vec![advanced])).await?;
-            // Do not run ahead at the end of the context, since a request's last token is never computed, or after
-            // drafts, which that would commit.
+            // Do not run ahead at the end of the context, since a request's last token is never computed. Do not run
+            // ahead after drafts either, since the next step would commit them.
             let may_run_ahead = job.upstream.is_none() && !has_drafts && compute.end + 1 < session.capacity();
             if may_run_ahead && let Answer::Token(choice) = &answer {
                 self.expected = Some(Step { position: compute.end, token: choice.token, want });

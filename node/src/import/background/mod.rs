@@ -134,10 +134,10 @@ impl Background {
         let Importer { view, registry, .. } = &self.importer;
         let (state, mut log) = (view.mesh(), view.watch_mesh());
         let Some(record) = state.models.get(&model) else { return Ok(()) };
-        // Attached slices are regenerated only if no member has their manifest.
+        // Fetch the attached manifest first, if there is one. The slices are made again only if no member has it.
         let sources = view.blob_peers(&state, model, None);
         let meta = registry.obtain(model, &record.registration, &sources).await.map_err(|error| error.to_string())?;
-        // A ladder is calibrated on its registered file.
+        // Calibration uses the file that the model was registered with, not the other rungs of its ladder.
         let meta = registry.registered(model).unwrap_or(meta);
         let Some(preparation) = self.open().remove(&job) else { return Ok(()) };
         self.observe();

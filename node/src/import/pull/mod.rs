@@ -461,7 +461,7 @@ impl Lanes {
         let trunk = parts.clone().filter(|(index, part)| part.expert().is_none() && !is_here(*index));
         let trunk: u64 = trunk.map(|(_, part)| part.data_bytes()).sum();
         let expert = parts.filter(|(_, part)| part.expert().is_some()).map(|(_, part)| part.data_bytes()).max();
-        // Slices add half of a part's size, and each of this node's lanes may be pulling as much.
+        // A part takes 1.5 times its size with its slices, and this node pulls up to `PARTS_AT_ONCE` parts at a time.
         let part = checkpoint.parts()[index].data_bytes().max(expert.unwrap_or(0)) * 3 / 2 * PARTS_AT_ONCE as u64;
         room >= part + trunk + expert.unwrap_or(0)
     }

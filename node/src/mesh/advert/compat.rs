@@ -14,7 +14,7 @@ use crate::placement::Allowance;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Facts {
-    /// `.ci/compat` accepts only the private field names that `.ci/compat-known/4994005.txt` lists.
+    /// Do not rename this field: `.ci/compat-known/4994005.txt` lists it by name as an accepted API change.
     pub(crate) about: Advert,
 }
 

@@ -134,8 +134,8 @@ impl OwnMeasurements {
         }
     }
 
-    /// Per-link measurements from expert calls. Stages make no such calls, so the throughput of large frames is used
-    /// instead.
+    /// Per-link measurements from expert calls. If any model is split into stages, a link without such calls reports
+    /// its throughput for large frames instead.
     fn ways(&self) -> BTreeMap<NodeId, WayReport> {
         let (mut ways, state) = ((self.ways)(), self.view.mesh());
         if self.view.mesh().deployments().any(Deployment::is_staged) {

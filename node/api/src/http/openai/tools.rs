@@ -16,8 +16,8 @@ pub(in crate::http) const TOOLS_MAX: usize = 4096;
 
 /// Schemas up to this length usually compile in milliseconds, so they do not wait behind longer ones.
 const SHORT_SCHEMA_BYTES: usize = 8 << 10;
-/// Limit concurrent schema compilations in this process. Listing a schema's unenforced keywords compiles it before the
-/// service admits the request, so the service's own limits do not apply.
+/// These two semaphores limit concurrent schema compilations in this process. Listing a schema's unenforced keywords
+/// compiles it before the service admits the request, so the service's own limits do not apply.
 static SHORT_SCHEMAS: Semaphore = Semaphore::const_new(2);
 static LONG_SCHEMAS: Semaphore = Semaphore::const_new(1);
 

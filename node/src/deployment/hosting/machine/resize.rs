@@ -126,8 +126,8 @@ impl Machine {
             let old = self.survey.as_ref()?;
             let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
             if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
-                // Restart if the reservation changes and the pool cannot follow: it cannot grow, and the planner
-                // assigns any released part of it to experts.
+                // Restart if the reservation grows beyond the pool, which cannot grow, or releases a part of the pool,
+                // which the planner will assign to experts.
                 let before = std::mem::replace(&mut reserved, sizes.kv_tokens(survey.kv_tokens));
                 if reserved != before && (reserved > *pool || before == *pool) {
                     return None;

@@ -112,7 +112,7 @@ impl Machine {
         });
         gpu.free = gpu.free.saturating_add(taken);
         if let Some(&most) = self.gpu_bytes_max.get(&index).filter(|most| **most < gpu.free) {
-            // `most` is already a budget. A total of 0 keeps headroom from being subtracted again.
+            // `most` already excludes the headroom. Set the total to 0, so that it is not subtracted again.
             (gpu.free, gpu.total) = (most, 0);
         }
         gpu
@@ -154,7 +154,8 @@ impl Machine {
                 };
             }
             if whole.is_err() {
-                // A shorter context did not make the whole trunk fit, and a stage needs less.
+                // The whole trunk does not fit even with a shorter context. Restore the context, since a stage needs
+                // less memory.
                 budget = Request { kv_tokens_is_default: false, ..request }.budget_within(
                     sizes,
                     gpu,
@@ -213,8 +214,8 @@ impl Machine {
             0 => explain(short),
             bytes => format!("{}. Another {} of {flag} is set aside for scratch memory", explain(short), Size(bytes)),
         })?;
-        // Prefer the previous load's trunk precision, because the retained placement was planned for it. Do not if
-        // other models may have taken its disk space since.
+        // Prefer the previous load's trunk precision, because the retained placement was planned for it, unless other
+        // models may have taken its disk space since.
         let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
             *shares == self.allotment.shares
                 && kv_tokens == limits.kv_tokens
