@@ -1,8 +1,8 @@
 //! The leader's state machine, which reconciles voters, waits for absent members and proposes placements.
 //!
-//! Every node runs a [`Leader`], but it acts only on the elected leader. [`Leader::decide`] takes facts and the time
-//! and returns effects, so the driver only gathers facts and submits proposals. Invariants: the same facts at the same
-//! times give the same effects; a plan is proposed with the epoch that it was based on; nothing is proposed from
+//! Every node runs a [`Leader`], but only the elected leader's instance acts. [`Leader::decide`] takes facts and the
+//! time and returns effects, so the driver only gathers facts and submits proposals. Invariants: the same facts at the
+//! same times give the same effects; a plan is proposed with the epoch that it was based on; nothing is proposed from
 //! incomplete inputs.
 
 pub(crate) mod causes;
@@ -252,7 +252,7 @@ impl Leader {
         }
         let voters = Effect::ReconcileVoters(Presence {
             up: facts.up(),
-            // An awaited member may be admitted again under the same id, so it gets no vote yet.
+            // A member that has not confirmed its join may be admitted again under the same id, so it gets no vote yet.
             steady: &self.up_since.longer_than(STEADY_AFTER, now) - &awaited,
             lost: self.down_since.longer_than(DEMOTE_AFTER, now),
         });

@@ -101,7 +101,8 @@ fn link_or<'a>(
     if link.symlink_metadata().is_ok() {
         return Err(ErrorKind::AlreadyExists.into());
     }
-    // A target must not have forward slashes. Wine reports success without making a link.
+    // Rebuild the target, which must not have forward slashes. Then check that the link exists, because Wine reports
+    // success without making one.
     let linked = symlink(target.components().collect(), link).and_then(|()| link.symlink_metadata());
     linked.map(drop).or_else(|_| otherwise(&link.with_file_name(target)))
 }

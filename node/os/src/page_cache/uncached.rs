@@ -1,7 +1,7 @@
 //! Direct I/O for ranges that are not in the page cache.
 //!
-//! Weights that are loaded or uploaded are read once. Caching them costs more CPU time than the read, and on a machine
-//! that the model nearly fills it evicts the weights that come next.
+//! Weights that are loaded or uploaded are read once, and caching them costs more CPU time than the read. If the model
+//! nearly fills the machine's memory, caching also evicts the weights that are read next.
 
 use std::fs::File;
 use std::io;

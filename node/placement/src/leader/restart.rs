@@ -1,5 +1,5 @@
-//! Remembers the layout from before a clean shutdown, so that a node that returns gets the weights that are on its
-//! disk.
+//! Remembers the layout from before a clean shutdown, so that a returning node is assigned the weights that it already
+//! has on disk.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

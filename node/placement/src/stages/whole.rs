@@ -73,8 +73,8 @@ impl Planner<'_> {
         homes().next().is_some() && (self.pooled_copies(homes()) >= 2.0 || is_planned().is_ok())
     }
 
-    /// The layouts made of complete copies. Copies that fit in memory form one layout, unless only one replica is
-    /// wanted. Every other copy is a layout of its own.
+    /// The layouts made of complete copies. Copies that fit in memory form one layout together, if the model is dense
+    /// or several replicas are wanted. Every other copy is a layout of its own.
     pub fn wholes(&self) -> Vec<Contender> {
         let (input, mut planner) = (self.input, self.clone());
         let homes = self.devices().filter(|&device| input.devices[device].whole_trunk.is_some());

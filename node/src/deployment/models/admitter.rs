@@ -154,8 +154,8 @@ impl Admitter {
         self.view().offer().get().store_only
     }
 
-    /// Checks whether the current load serves requests on this node. A store-only node instead checks whether it serves
-    /// on any member.
+    /// Checks whether the model's current load is ready for requests on this node or, for a store-only node, on any
+    /// member.
     pub(super) fn check_ready(&self) -> bool {
         let load = self.with(|state| state.admission.residence().load().filter(|_| state.admission.is_hosting()));
         let ready = load.filter(|_| match self.0.model {
@@ -247,8 +247,8 @@ impl Admitter {
         let is_member_down = !view.down().is_empty();
         if turn == Turn::Queued {
             let state = self.0.whole_mesh.mesh();
-            // A drain counts only while its members have requests. One that cannot write to the log never reports that
-            // it has drained.
+            // Count a drain as progress only while its members still have requests. A member that cannot write to the
+            // log never reports that it has drained, so the wait could otherwise last forever.
             let has_requests = |(model, resident): (&ModelId, &Resident)| {
                 let Some(drain) = &resident.drain else { return false };
                 let mut awaited = view.members_of(*model).into_iter().filter(|(node, _)| !drain.drained.contains(node));

@@ -175,7 +175,7 @@ pub fn has_lost_log(view: &PeerView) -> bool {
     decoded(view).is_some_and(|facts| facts.has_lost_log)
 }
 
-/// A peer's versions, as [`formats`] lists them; `None` without an advert. Older releases report no versions.
+/// A peer's versions, as `formats::spoken` lists them; `None` without an advert. Older releases report no versions.
 pub fn spoken_by(view: &PeerView) -> Option<String> {
     decoded(view).map(|facts| facts.speaks.clone().unwrap_or_else(|| "older versions".into()))
 }

@@ -146,8 +146,8 @@ fn gossiped_addresses(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
 /// Keeps gossip's member list in sync with the log, until the log stops.
 ///
 /// There are three exceptions:
-/// - A new node's log starts empty. Until it reaches the node's own admission, the members from the welcome stay
-///   admitted, so that they can replicate to it.
+/// - A new node's log starts empty. Until it reaches the node's own admission, the members listed in the reply to its
+///   join request stay admitted, so that they can replicate to it.
 /// - A removed node stays admitted while it is a voter, so that it can take part in the configuration change.
 /// - A node that was down may be called by a leader that joined meanwhile. After such an unauthorized attempt, the node
 ///   asks the members that it knows to vouch for the caller.

@@ -40,7 +40,8 @@ use request::Read;
 
 /// The path prefix of this API.
 pub(super) const PREFIX: &str = "/api/";
-/// Apps enable features by Ollama's version. This release added the newest feature that is served here, `logprobs`.
+/// The Ollama version that coel reports, by which apps enable features. It introduced `logprobs`, the newest feature
+/// that is served here.
 const VERSION: &str = "0.12.11";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -70,7 +70,7 @@ pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result
         None if matches!(role, "assistant" | "tool") => String::new(),
         None => return Err(missing(&path, "give the message's text")),
     };
-    // Proxies pass Claude Code's billing line on in this format.
+    // Proxies that translate Claude Code's requests to OpenAI's format keep its billing line.
     let content = if role == "system" { without_billing_line(&content).to_owned() } else { content };
     let reasoning = [fields.string("reasoning_content")?, fields.string("reasoning")?, inline_reasoning];
     Ok(Message {

@@ -34,7 +34,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// The newly decoded part of the input. Each call's `arguments` must extend those of the previous call.
+    /// The newly decoded part of the input. `arguments` must begin with the text that was passed last time.
     pub fn next(&mut self, arguments: &str) -> String {
         let (text, read) = string(arguments).map(|string| unescape(&string[self.read..])).unwrap_or_default();
         self.read += read;
