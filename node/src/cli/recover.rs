@@ -29,7 +29,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     }
     stored_formats::record(data).map_err(RunError::Fatal)?;
     let identity = identity::load_or_create(&data.join("identity.key"))?;
-    // Otherwise the node would resume with the id under which the former mesh readmitted it.
+    // Clear any pending readmission, or the node would resume with the id that the former mesh gave it.
     Readmitted::done(data)?;
     let mesh = recovery.commit(ids::peer_key(identity.peer_id())).await?;
     orphan::unmark(data);

@@ -117,7 +117,7 @@ impl Experts<'_> {
         self.workspace.pause().map_err(failed)?;
         let loan = self.workspace.obtain(&PartKind::Expert(id), entry).map_err(failed)?;
         if loan.is_some() {
-            // Otherwise the download's freed buffers would stay in per-thread arenas.
+            // Return the download's freed buffers to the system, or they would stay in per-thread arenas.
             trim_heap();
         }
         let tensors = Tensors::parse(self.read(entry).map_err(failed)?, &file)?;

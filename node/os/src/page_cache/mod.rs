@@ -1,4 +1,5 @@
-//! Keeps weights out of the page cache. A file system that ignores these hints costs only time or cache.
+//! Keeps weights out of the page cache. If a file system ignores these hints, reads are still correct, but may be
+//! slower or fill the cache.
 
 use std::fs::File;
 use std::io;

@@ -22,8 +22,10 @@ impl ModelSizes {
             .unwrap_or(all - margin.min(free_bytes))
     }
 
-    /// Checks that `space_bytes` are enough to run all layers. Unless `split` rules out stages, the experts that fit
-    /// the node's memory are counted too, because only the stage planner can limit them by disk space.
+    /// Checks that `space_bytes` are enough to run all layers.
+    ///
+    /// The expert planner ignores disk space, so the check includes the experts that fit the node's memory. A node that
+    /// fails it can still run a stage. Under `--split experts` there are no stages, and the experts are not included.
     #[doc(hidden)]
     pub fn check_space(&self, space_bytes: u64, limits: &Limits, trunk: Precision, split: Split) -> Result<(), String> {
         let (room, highest) = (self.expert_room(limits, trunk), limits.experts.highest());

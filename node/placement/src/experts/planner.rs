@@ -45,7 +45,7 @@ pub struct Shortfall {
     pub nodes: usize,
     /// The size of all experts, once each, at the lowest precision that any node accepts.
     pub needed_bytes: u64,
-    /// The capacity of the memory and disk budgets, in whole experts.
+    /// The total bytes of the experts that fit the memory and disk budgets.
     pub available_bytes: u64,
     /// `needed_bytes - available_bytes`.
     pub missing_bytes: u64,

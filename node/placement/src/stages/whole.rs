@@ -27,7 +27,8 @@ impl StageInput<'_> {
 }
 
 impl Planner<'_> {
-    /// The devices that hold the whole trunk, with the bytes left for experts if its precision is at most `trunk`.
+    /// The devices that hold the whole trunk, each with the bytes left for experts. The trunk's precision is capped at
+    /// `trunk`.
     fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, ExpertRoom)> {
         self.devices().filter_map(move |device| {
             let trunk = self.input.devices[device].whole_trunk?.min(self.trunk(device, &self.all(), trunk));

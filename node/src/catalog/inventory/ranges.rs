@@ -1,4 +1,4 @@
-//! Finds the ranges of a ladder that are only a cache of the cloud. Pure.
+//! Finds the stored ranges of a ladder's files that may be deleted, because the cloud can supply them again. Pure.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Reports this node's ready replicas and stages, with their precisions, to the log.
 //!
 //! [`follow`] is a separate task, so that loading never waits for the log: without a leader nothing can be reported,
-//! but loaded weights still serve. The decisions are in [`correction`], which is pure. Anything reported as ready was
-//! loaded at the time of the report.
+//! but loaded weights still serve. The decisions are in `Holding::reports`, which is pure. Anything reported as ready
+//! was loaded at the time of the report.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -74,7 +74,6 @@ async fn a_dropped_request_cancels_its_generation() {
 #[tokio::test]
 async fn the_last_event_completes_a_reply_while_the_channel_is_open() {
     let server = Server::start(Script { holds: true, ..Script::default() }).await;
-    // The last event completes the reply, although the channel stays open.
     let reply = json_of(server.post(CHAT, &chat_body(json!({}))).await).await;
     assert_eq!(reply["choices"][0]["message"]["content"], "Parisé!");
     timeout(HANG, server.script.cancelled.notified()).await.expect("the receiver is dropped");
