@@ -95,8 +95,8 @@ impl ModelMeta {
         Ok(Self { id, manifest, manifest_bytes, sizes, config, text, token_bytes_max })
     }
 
-    /// Adds both manifests and the announced slices to the sizes, so that plans do not depend on when slices are
-    /// attached.
+    /// Includes the source manifest, the attached manifest and the announced slices in the sizes, so that plans do not
+    /// depend on when slices are attached.
     pub(crate) fn sized_for(self, registered: &Model, details: &ModelDetails) -> Self {
         let sizes = match details.preparation.as_ref().filter(|_| details.awaits_slices()) {
             Some(preparation) => {
@@ -105,7 +105,8 @@ impl ModelMeta {
                     let entry = |index: usize| Some(BlobEntry { bytes: bytes?[index], ..BlobEntry::default() });
                     (slices.base, slices.refine) = (entry(0), entry(1));
                 }
-                // The attached manifest lists three blobs per source blob, so both manifests take 4x the source's size.
+                // The attached manifest lists three blobs per source blob, so the two together take four times the size
+                // of the source manifest.
                 ModelSizes::of_spec(&announced, 4 * self.manifest_bytes, self.sizes.spec())
             }
             None if details.attached.is_none() => return self,

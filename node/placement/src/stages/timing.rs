@@ -18,8 +18,8 @@ use crate::usage::written::weights;
 const PIPELINED_ROWS: usize = 128;
 /// The latency of a message to another device of the same node.
 const LOCAL_HOP_S: f64 = 10e-6;
-/// The fraction of decode steps that are assumed to wait for another request's step at the busiest stage. It balances
-/// the cut for throughput.
+/// The fraction of decode steps that are assumed to wait for another request's step at the busiest stage. This favors
+/// evenly loaded stages, which have higher throughput.
 const CONTENTION: f64 = 0.25;
 
 /// The largest round-trip time that is assumed to occur within one LAN.

@@ -1,6 +1,6 @@
 //! Turns the facts that `coel doctor` gathers into findings and remedies. Pure.
 //!
-//! Invariant: a finding has a remedy if and only if the user needs to act.
+//! Invariant: a finding has a remedy if and only if its check has failed. Warnings carry their advice in their text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

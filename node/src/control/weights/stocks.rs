@@ -118,7 +118,7 @@ impl Stocks {
         };
         models.extend(unregistered.iter().map(|(id, details)| (*id, details.attached)));
         models.retain(|(id, _)| self.models.iter().all(|(stock, _)| stock.model != *id));
-        // Pass an attached manifest that the log does not name as a separate model, so that its blobs count as used.
+        // If the log does not name an attached manifest, treat it as a separate model, so that its blobs count as used.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         let mut used = UsedBlobs::of(others, &log, blobs, None);
         for (_, details) in &unregistered {
