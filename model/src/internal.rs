@@ -51,7 +51,8 @@ pub fn lenient_text_model(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>
     TextModel::load(config, files)
 }
 
-/// Like [`Sequence::new`], with any temperature and penalties that the sampler can compute. Ollama's API has no ranges.
+/// Like [`Sequence::new`], but accepts any temperature and penalties that the sampler can compute, since Ollama's API
+/// does not limit them.
 pub fn lenient_sequence(
     prompt_tokens: Vec<u32>,
     params: GenerateParams,

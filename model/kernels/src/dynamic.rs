@@ -44,7 +44,7 @@ pub struct DeviceRows {
     owner: Option<DeviceTag>,
 }
 
-/// A packed weight matrix on a device.
+/// A weight matrix on a device.
 pub struct DeviceMatrix(Box<dyn Any + Send>, DeviceTag);
 
 /// A small vector on a device.
@@ -131,7 +131,7 @@ pub trait DynKernels: Send {
     /// give bit-identical results.
     fn class(&self) -> String;
 
-    /// Uploads a packed matrix. Devices that compute in host memory use it in place.
+    /// Uploads a weight matrix. Devices that compute in host memory use it in place.
     fn matrix(&self, weight: Weight) -> DeviceMatrix;
 
     /// Uploads the matrices of a gated block.

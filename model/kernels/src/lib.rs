@@ -98,7 +98,7 @@ impl<M> Copy for ExpertWork<'_, M> {}
 /// The operations of a decoder layer on one device. Shapes are checked by the caller, who owns the model.
 pub trait Kernels: Send + 'static {
     type Backend: Backend;
-    /// A packed weight matrix of any precision, resident on the device.
+    /// A weight matrix of any precision, resident on the device.
     type Matrix: Send + 'static;
     /// A small f32 vector (norm weight, bias).
     type Vector: Send + 'static;
@@ -115,7 +115,7 @@ pub trait Kernels: Send + 'static {
         DeviceTag::HOST
     }
 
-    /// Uploads a packed matrix. Devices that compute in host memory use it in place.
+    /// Uploads a weight matrix. Devices that compute in host memory use it in place.
     fn matrix(&self, weight: Weight) -> Self::Matrix;
 
     /// Downloads a matrix. The result is bit-identical to the argument of [`matrix`](Self::matrix).

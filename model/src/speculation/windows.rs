@@ -174,7 +174,8 @@ impl Speculation {
         self.records[guess.drafter].chance(guess.stated)
     }
 
-    /// Drafts and sizes further windows, and returns the tokens of their rows. [`send`](Self::send) must follow.
+    /// Drafts more tokens, splits them into new windows, and returns the tokens of those windows' rows.
+    /// [`send`](Self::send) must follow.
     pub(crate) async fn plan(&mut self, sequence: &Sequence, verifier: Option<Verifier>) -> Vec<u32> {
         self.tokens.extend(sequence.tokens().get(self.tokens.len()..).unwrap_or_default());
         (self.verified, self.costs) = (sequence.tokens().len(), None);

@@ -131,8 +131,8 @@ impl SampleQuery {
         let mut verdict = Verdict::default();
         for ((end, row), mask) in (first..).zip(rows).zip(&self.masks) {
             let choice = match self.choose(&tokens[..end], row, mask.as_ref()) {
-                // The reply may end before this row, so do not fail yet. Otherwise the next query samples the row again
-                // and fails.
+                // Do not fail yet, since the reply may end before this row. If it does not, the next query samples the
+                // row again and fails then.
                 Err(QueryError::Sampling(_)) if end > first => break,
                 choice => choice?,
             };

@@ -1,7 +1,7 @@
 //! Runtime detection of CPU instruction sets.
 //!
-//! This is the only place that queries CPU features. Invariant: an [`Isa`] exists only for a set that this machine
-//! supports, so holding one makes it sound to call functions that need the set's features.
+//! Invariant: an [`Isa`] exists only for an instruction set that this machine supports, so holding one makes it sound
+//! to call functions that need the set's features.
 //!
 //! Each set is a bundle: AVX2 includes FMA and F16C, AVX-512 includes VNNI, and NEON includes dot products. A CPU with
 //! only part of a bundle uses the next smaller set.

@@ -1,8 +1,8 @@
 //! Derives the names, shapes and parts of a model's tensors from its configuration.
 //!
-//! This is the only place that builds tensor names. `layer` has the table of a layer's tensors, which every list here
-//! derives from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a
-//! model belongs to exactly one part, and [`experts`] lists exactly the experts that exist.
+//! The `layer` module has the table of a layer's tensors, from which every list here derives. Each family supplies the
+//! name components that it spells differently. Invariant: every tensor of a model belongs to exactly one part, and
+//! [`experts`] lists exactly the experts that exist.
 //!
 //! Tensors are listed as checkpoints store them. The functions that take a [`ModelConfig`] are correct only for the
 //! families that it fully describes. Those that take a [`ModelSpec`] work for any family.

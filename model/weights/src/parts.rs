@@ -36,7 +36,7 @@ pub enum PartKind {
 }
 
 impl std::fmt::Display for PartKind {
-    /// `embeddings`, `layer.N`, `head` or `layer.N.expert.M`, as in file names.
+    /// `embeddings`, `layer.N`, `head`, `table.N.S` or `layer.N.expert.M`, as in file names.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             PartKind::Trunk { name } => f.write_str(name),

@@ -26,8 +26,8 @@ fn read_value(x: &Array<u32>, at: usize, int8_at: u32) -> f32 {
     value
 }
 
-/// Adds the term of pair `first + CUBE_POS_X * step` to `out[offset..]`. Rows are addressed as in a
-/// [matmul](super::product) of the same `stage`. `b` is `[blocks, rank, BLOCK]`.
+/// Adds the term of the row, or (row, expert) pair, `first + CUBE_POS_X * step` to `out[offset..]`. Rows are addressed
+/// as in a [matmul](super::product) of the same `stage`. `b` is `[blocks, rank, BLOCK]`.
 #[cube(launch_unchecked)]
 pub fn add_term(
     x: &Array<u32>,

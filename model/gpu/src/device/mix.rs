@@ -34,8 +34,8 @@ fn rounded(high: i32, low: i32) -> f32 {
 /// For each row (`CUBE_POS_X`), writes the sum of its experts to `sum`, plus `residual` if `has_residual`. If `normed`,
 /// also writes the norm of that to `out`.
 ///
-/// `outputs` is `[n, top_k + 1, width]`. Experts absent from `table`, which has `expert_words` words each, are skipped.
-/// If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
+/// `outputs` is `[n, top_k + 1, width]`. Experts absent from `table`, which has `expert_words` words per expert, are
+/// skipped. If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
 #[cube(launch_unchecked)]
 pub fn mix(
     residual: &Array<f32>,

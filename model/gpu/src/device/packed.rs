@@ -55,7 +55,8 @@ fn add_group(
     result
 }
 
-/// The matmul kernel, with tiles of up to [`SPAN`] `rows`. Without `shuffles`, sums are reduced through shared memory.
+/// The matmul kernel. A tile has `rows` rows, at most [`SPAN`]. Without `shuffles`, sums are reduced through shared
+/// memory.
 #[cube(launch_unchecked)]
 pub fn packed(
     product: &Product,

@@ -1,8 +1,8 @@
 //! Host side of the GPU kernels: the implementation of `Kernels` that launches the code in `device`.
 //!
-//! [`GpuKernels`] is generic over the CubeCL runtime, so CUDA and Vulkan run the same source. Tensors are burn's on
-//! that runtime, and always contiguous. Operations queue their launches without waiting; the host blocks only on reads.
-//! Descriptor tables are cached on the device until their matrices change.
+//! [`GpuKernels`] is generic over the CubeCL runtime, so CUDA and Vulkan run the same source. Rows are contiguous burn
+//! tensors on that runtime. Operations queue their launches without waiting; the host blocks only on reads. Descriptor
+//! tables are cached on the device until their matrices change.
 //!
 //! A row's bits are the same alone and in any batch. Float and sliced matmuls add in the same order as on the CPU, so
 //! they are bit-identical to it on devices that really fuse `fma`.

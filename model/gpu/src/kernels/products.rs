@@ -101,8 +101,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
     }
 
-    /// Rows per unit, when a matrix of `table` gets up to `rows` rows. Tensor cores are not used for up to
-    /// [`TILE_ROWS`] rows, where their kernels would launch too few cubes to pay off.
+    /// Rows per unit, when a matrix of `table` gets up to `rows` rows. Tensor cores are used only above [`TILE_ROWS`]
+    /// rows, because with fewer their kernels would launch too few cubes to pay off.
     pub(super) fn unit_rows<W>(&self, rows: usize, table: &Table<W>) -> usize {
         match rows {
             0..=1 => 1,

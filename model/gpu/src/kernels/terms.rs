@@ -50,7 +50,7 @@ pub(super) struct Operands<'a> {
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    /// Adds the term of `pair` to the outputs of `matrix`, which begin at `offset`.
+    /// Adds the LoRA term of the factors `pair` to the outputs of `matrix`, which begin at `offset`.
     pub(super) fn add_term(&self, matrix: &GpuMatrix, pair: &LowRank, of: &Operands<'_>, offset: usize, at: Strided) {
         assert_eq!([pair.outputs(), pair.inputs()], [matrix.rows, matrix.cols]);
         if at.count == 0 {
@@ -58,7 +58,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
         let [a, b] = pair.factors().map(|factor| self.factor(factor));
         let int8_at = if matrix.form.reads_int8() { of.x.1 } else { 0 };
-        // SAFETY: the pair has the matrix's shape, and the matmul has read and written the same ranges.
+        // SAFETY: the LoRA factors match the matrix's shape, and the matmul has read and written the same ranges.
         unsafe {
             launch!(
                 low_rank::add_term::AddTerm,

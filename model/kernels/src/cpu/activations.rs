@@ -69,7 +69,7 @@ impl NarrowOffsets {
 #[inline(always)]
 fn summarize(isa: Isa, values: &Values) -> (Halves, NarrowOffsets) {
     let [[a, b, early @ ..], [c, d, late @ ..]] = match isa.level() {
-        // SAFETY: an `Isa` exists only for a set this machine has.
+        // SAFETY: an `Isa` proves CPU support.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 | Level::AvxVnni | Level::Avx512 => unsafe { narrow_sums_avx2(values) },
         _ => narrow_sums(values),
@@ -269,7 +269,7 @@ impl<'a> View<'a> {
 pub fn quantize(isa: Isa, x: &[f32; GROUP], values: &mut Values) -> Scale {
     match isa.level() {
         Level::Portable => quantize_body(x, values),
-        // SAFETY: an `Isa` exists only for a set this machine has.
+        // SAFETY: an `Isa` proves CPU support.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 | Level::AvxVnni => unsafe { quantize_avx2(x, values) },
         // SAFETY: as above.

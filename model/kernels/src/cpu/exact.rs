@@ -1,9 +1,10 @@
 //! Matmul of weights in the checkpoint's own type with f32 rows.
 //!
 //! An output is the dot product of an activation row and a weight row that is converted to f32 without loss. It is
-//! summed in the order of [`Lanes`]: 16 partial sums, then a fixed tree. Weights are converted in registers, so no
-//! widened copy exists. As for sliced matrices, the unit of work is a block of [`BLOCK_ROWS`] output rows for some rows
-//! of a batch. It is computed in register tiles of `R` rows by `C` outputs. Results do not depend on tiles or batches.
+//! summed in the order of [`Lanes`]: 16 partial sums, then a fixed tree. Float weights are converted in registers, so
+//! no widened copy exists. The unit of work is the same as for sliced matrices: a block of [`BLOCK_ROWS`] output rows
+//! for some rows of a batch. It is computed in register tiles of `R` rows by `C` outputs. Results do not depend on
+//! tiles or batches.
 //!
 //! For a single row, FP8 is converted in registers. For a batch, a few weight rows at a time are decoded once and
 //! reused by all rows.
@@ -89,7 +90,7 @@ impl Element for BF16 {
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(from: *const u8) -> V {
-        // SAFETY: the caller enables the set of `V`, and 16 elements are readable.
+        // SAFETY: the caller enables the instruction set of `V`, and 16 elements are readable.
         unsafe { V::load_bf16(from) }
     }
 }
@@ -99,7 +100,7 @@ impl Element for F16 {
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(from: *const u8) -> V {
-        // SAFETY: the caller enables the set of `V`, and 16 elements are readable.
+        // SAFETY: the caller enables the instruction set of `V`, and 16 elements are readable.
         unsafe { V::load_f16(from) }
     }
 }
@@ -109,7 +110,7 @@ impl Element for F32 {
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(from: *const u8) -> V {
-        // SAFETY: the caller enables the set of `V`, and 16 elements are readable.
+        // SAFETY: the caller enables the instruction set of `V`, and 16 elements are readable.
         unsafe { V::load_f32(from) }
     }
 }
@@ -280,8 +281,8 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
     w: Rows,
     len: usize,
 ) -> [[f32; C]; R] {
-    // SAFETY: the caller enables the instruction set of `V`. Whole lanes are loaded only where sixteen elements are
-    // left of a row of `len`; the rest is copied into an array of sixteen first.
+    // SAFETY: the caller enables the instruction set of `V`. A vector is loaded directly only while the row has sixteen
+    // more elements. The tail is first copied into a padded array.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
         let mut at = 0;

@@ -27,10 +27,10 @@ macro_rules! per_isa {
             match isa.level() {
                 // SAFETY: portable lanes need no instruction that a machine may lack.
                 Level::Portable => unsafe { $body::<$crate::cpu::lanes::Portable, 1, 4>($($arg),*) },
-                // SAFETY: an `Isa` exists only for a set this machine has.
+                // SAFETY: an `Isa` proves CPU support.
                 #[cfg(target_arch = "x86_64")]
                 Level::Avx2 | Level::AvxVnni => unsafe { avx2($($arg),*) },
-                // SAFETY: an `Isa` exists only for a set this machine has.
+                // SAFETY: an `Isa` proves CPU support.
                 #[cfg(target_arch = "x86_64")]
                 Level::Avx512 => unsafe { avx512($($arg),*) },
                 // SAFETY: every AArch64 machine has NEON.

@@ -224,7 +224,7 @@ impl Stored for F32 {
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(row: *const u8, at: usize) -> V {
-        // SAFETY: rows are padded to sixteen values; the caller enables the set of `V`.
+        // SAFETY: rows are padded to sixteen values; the caller enables the instruction set of `V`.
         unsafe { V::load_f32(row.add(4 * at)) }
     }
 }

@@ -86,8 +86,8 @@ pub(super) unsafe fn load_at<V: Lanes>(from: &[f32], at: usize) -> V {
 #[inline(always)]
 pub(super) unsafe fn tile<V: Lanes, const R: usize, const C: usize>(x: &[f32], w: &[f32], len: usize) -> [[f32; C]; R] {
     assert!(x.len() == R * len && w.len() == C * len);
-    // SAFETY: the caller enables the instruction set of `V`. Whole lanes are loaded only where sixteen elements are
-    // left of a row, which is in bounds by the assertion; `load_at` pads the rest.
+    // SAFETY: the caller enables the instruction set of `V`, and the rows are in bounds by the assertion. A vector is
+    // loaded directly only while the row has sixteen more elements; `load_at` pads the tail.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
         let mut at = 0;

@@ -1,8 +1,8 @@
 //! Rewrites a chat if a template would refuse its order of messages or drop some of its text.
 //!
 //! Templates are probed rather than recognized by name. An outline of the chat, with a short marker in place of each
-//! text, is rendered first. If every marker appears in the output, the chat is left unchanged. Otherwise it gets only
-//! the repairs that are needed to lose the fewest markers.
+//! text, is rendered first. If every marker appears in the output, the chat is left unchanged. Otherwise it gets a
+//! minimal set of repairs that preserves as many markers as possible.
 //!
 //! A repair keeps every text and moves none past an assistant's turn, so the prompt of a growing chat keeps its prefix.
 

@@ -241,15 +241,14 @@ mod tests {
                 if has(Level::Avx2) {
                     for half in [0, 8] {
                         let eight = wide[half..half + 8].try_into().unwrap();
-                        // SAFETY: an `Isa` exists only for a set this machine has, and larger sets include smaller
-                        // ones.
+                        // SAFETY: an `Isa` proves CPU support, and larger instruction sets include smaller ones.
                         let found = unsafe { avx2(eight, refined) };
                         assert_eq!(bits(&found.0), bits(&scales[half..half + 8]));
                         assert_eq!(plain(&found.1), plain(&offsets[half..half + 8]));
                     }
                 }
                 if has(Level::Avx512) {
-                    // SAFETY: an `Isa` exists only for a set this machine has, and larger sets include smaller ones.
+                    // SAFETY: an `Isa` proves CPU support, and larger instruction sets include smaller ones.
                     let found = unsafe { avx512(wide, refined) };
                     assert_eq!((bits(&found.0), plain(&found.1)), (bits(&scales), plain(&offsets)));
                 }

@@ -141,7 +141,7 @@ impl Encoder {
             #[cfg(target_arch = "aarch64")]
             Level::Neon | Level::I8mm => portable::encode(block, base, refine),
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: an `Isa` exists only for a set this machine has, and these sets include AVX2, FMA and F16C.
+            // SAFETY: an `Isa` proves CPU support, and these sets include AVX2, FMA and F16C.
             Level::Avx2 | Level::AvxVnni | Level::Avx512 => match unsafe { avx2::encode(block, base, refine) } {
                 true => Ok(()),
                 // The fast encoder only detects failure. The portable one reports the cause and position.

@@ -81,7 +81,7 @@ pub struct Material<'a, S: ?Sized> {
 /// # Errors
 /// [`SlicingError`]. Repeating the call resumes the work.
 pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) -> Result<(), SlicingError> {
-    // Open maps the weights, but only their headers are read through the mapping.
+    // Opening the checkpoint maps the weights, but only their headers are read through the mapping.
     let checkpoint = Checkpoint::open(dir)?;
     let refuse = |why: String| Err(io_error(dir)(io::Error::new(io::ErrorKind::Unsupported, why)));
     let tensors = checkpoint.tensors();

@@ -34,7 +34,7 @@ pub trait ReadAt {
     }
 }
 
-/// Whole files in memory, such as mapped ones.
+/// Files that are entirely in memory, such as mapped ones.
 impl ReadAt for [WeightBytes] {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let from = usize::try_from(offset).ok();

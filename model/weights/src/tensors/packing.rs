@@ -138,7 +138,7 @@ impl Packing {
         }
     }
 
-    /// Whether the tensor holds indices, and so does not make a checkpoint a quantized one.
+    /// Whether the tensor holds expert indices. Such a tensor does not count as quantized.
     pub fn is_integers(self) -> bool {
         matches!(self, Self::I32 | Self::I64)
     }

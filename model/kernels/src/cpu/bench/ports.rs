@@ -12,8 +12,7 @@ use crate::cpu::isa::{Isa, Level};
 macro_rules! steps {
     ($step:literal) => {{
         const TURNS: usize = 20_000;
-        // SAFETY: an `Isa` exists only for a set this machine has; only registers that are declared as clobbered
-        // change.
+        // SAFETY: an `Isa` proves CPU support, and the loop changes only registers that it declares as clobbered.
         unsafe {
             #[cfg(target_arch = "x86_64")]
             std::arch::asm!(

@@ -73,14 +73,14 @@ struct Block {
 /// A kernel for one instruction set.
 ///
 /// # Safety
-/// The machine has the set. The block's rows are readable, `x` has their columns and all of `rows`, and there is one
-/// entry of `sums` for each row.
+/// The CPU supports the instruction set. The block's rows are readable, `x` has their columns and all of `rows`, and
+/// there is one entry of `sums` for each row.
 type Kernel = unsafe fn(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]);
 
 /// Computes output rows `16 * block..` of `matrix` for `rows` of `x` into `sums`. Outputs past the matrix's last row
 /// are zero, or NaN if the input row is not finite.
 pub(super) fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: an `Isa` exists only for a set this machine has.
+    // SAFETY: an `Isa` proves CPU support.
     unsafe { block_with(kernel(isa, matrix.encoding(), rows.len()), matrix, block, x, rows, sums) }
 }
 
@@ -89,8 +89,7 @@ pub(super) fn stripe(isa: Isa, stripe: Stripe<'_>, next: Option<&Matrix>, x: Vie
     let (matrix, mut sums) = (stripe.matrix(), [[0.0; BLOCK_ROWS]]);
     let ahead = stripe.later(blocks_ahead(matrix), next).unwrap_or(stripe).rows();
     let block = Block { encoding: checked_encoding(matrix, x, &[row]), rows: stripe.rows(), ahead };
-    // SAFETY: an `Isa` exists only for a set this machine has, a stripe's rows are in its matrix, and shapes are
-    // checked.
+    // SAFETY: an `Isa` proves CPU support, a stripe's rows are in its matrix, and shapes are checked.
     unsafe { kernel(isa, Some(block.encoding), 1)(block, x, &[row], &mut sums) };
     sums[0]
 }

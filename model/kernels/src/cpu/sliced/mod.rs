@@ -61,7 +61,7 @@ pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32],
     assert!(rows.iter().all(|row| (*row as usize) < x.rows()));
     match isa.level() {
         Level::Portable => portable::block(cells, x, rows, sums),
-        // SAFETY: an `Isa` exists only for a set this machine has; shapes and rows agree by the assertions.
+        // SAFETY: an `Isa` proves CPU support; shapes and rows agree by the assertions.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 => unsafe { avx2::block(cells, x, rows, sums) },
         // SAFETY: as above.
