@@ -367,7 +367,7 @@ fn check_batches_and_peers(model: &Model) {
 }
 
 #[test]
-fn a_row_has_the_same_bits_alone_in_a_mixed_batch_and_with_remote_experts() {
+fn adapter_results_do_not_depend_on_batching_or_remote_experts() {
     for precision in Precision::ALL {
         check_batches_and_peers(&Model { precision, ..Model::open(MIXED) });
     }

@@ -88,7 +88,7 @@ fn drafts_are_the_same_from_the_prefix_cache_after_a_rejection_and_on_a_last_sta
 }
 
 #[test]
-fn the_layer_is_in_the_ledger_changes_no_logit_and_is_freed_with_the_pool() {
+fn resizing_the_pool_frees_the_mtp_layers_memory_and_changes_no_logit() {
     for name in MODELS {
         let options = LocalOptions { device: Device::Cpu, threads: 1, ..LocalOptions::default() };
         let engine = open_with_mtp(&path(name), &options, ExecutorKind::Tuned, None).unwrap().engine;

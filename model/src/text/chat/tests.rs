@@ -275,14 +275,14 @@ fn a_template_cannot_allocate_beyond_its_fuel() {
 }
 
 #[test]
-fn a_panic_of_the_engine_is_an_error() {
+fn a_minijinja_panic_becomes_an_error() {
     let jinja = "{% for i in [1, 2] %}{% with %}{% continue %}{% endwith %}{% endfor %}";
     assert!(refused(&template(jinja)).contains("engine has failed"));
 }
 
 proptest::proptest! {
     #[test]
-    fn no_template_source_panics(source in r#"(\{\{|\{%|%\}|\}\}|for |in |raw|items|1e|\\U|[-a é~%+|.:,()\[\]{}'"\\#]){0,24}"#) {
+    fn arbitrary_template_source_never_panics(source in r#"(\{\{|\{%|%\}|\}\}|for |in |raw|items|1e|\\U|[-a é~%+|.:,()\[\]{}'"\\#]){0,24}"#) {
         if let Ok(template) = ChatTemplate::from_files(Some(source.as_bytes()), None) {
             let rendered = template.render(&said(&[Message::user("Hi")]), true);
             proptest::prop_assert!(!rendered.is_err_and(|error| error.to_string().contains("engine has failed")));

@@ -468,7 +468,7 @@ fn gemma_arguments_may_be_loosely_written() {
 }
 
 #[test]
-fn glm_values_may_contain_tags_and_other_names_are_text() {
+fn glm_values_may_contain_tags_and_invalid_calls_stay_text() {
     let prompt = Prompt::new(&GLM_47, None);
     let city = "\n5 </tool_call> </arg_value> 6\n";
     let call = format!("<tool_call>weather<arg_key>city</arg_key><arg_value>{city}</arg_value></tool_call>");

@@ -48,7 +48,7 @@ fn repetition_penalty_divides_positive_and_multiplies_negative_logits_once() {
 }
 
 #[test]
-fn frequency_and_presence_count_the_answer_alone() {
+fn frequency_and_presence_penalties_count_only_the_completion() {
     let params = SamplingParams { frequency_penalty: 0.5, presence_penalty: 0.25, ..SamplingParams::greedy() };
     let sampler = Sampler::new(params);
     assert_eq!(sampler.adjust(&[4.0, -1.0, 3.0], &[2, 2, 2], &[0, 1, 0, 99]).concat(), [2.75, -1.75, 3.0]);
@@ -56,7 +56,7 @@ fn frequency_and_presence_count_the_answer_alone() {
 }
 
 #[test]
-fn a_window_limits_all_penalties_to_the_last_tokens_including_the_prompts() {
+fn a_penalty_window_covers_the_last_tokens_of_prompt_and_completion() {
     let params = SamplingParams {
         repetition_penalty: 2.0,
         frequency_penalty: 0.5,

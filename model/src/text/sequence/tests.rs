@@ -135,7 +135,7 @@ fn end_of_text_on_the_last_token_is_a_stop() {
 }
 
 #[test]
-fn a_prompt_without_room_for_an_answer_is_refused_with_the_numbers() {
+fn context_overflow_error_states_prompt_length_and_limit() {
     let new = |prompt: usize, context| Sequence::new(vec![7; prompt], greedy(), context, fixture());
     assert!(new(7, 8).is_ok());
     let error = new(8, 8).err().unwrap();

@@ -191,7 +191,7 @@ fn a_rollback_recomputes_only_what_the_window_has_lost() {
 }
 
 #[test]
-fn an_idle_session_blocks_only_on_window_pages_unless_any_pool_counts() {
+fn idle_blocker_ignores_a_shortage_of_full_pages_unless_any_pool_is_set() {
     for (length, is_blocker) in [(300, true), (900, false)] {
         let mut world = World::new(1000, &[200]);
         world.run(1, 0, &tokens(300, 1));

@@ -119,7 +119,7 @@ fn negations_and_conditions() {
 }
 
 #[test]
-fn one_of_is_listed_only_if_its_alternatives_overlap() {
+fn oneof_is_reported_as_unenforced_only_if_its_alternatives_overlap() {
     let either = pair(json!({"oneOf": [{"required": ["a"]}, {"required": ["b"]}]}));
     check(either, &[], r#"{"a": 1}; {"b": 1}"#, r#"{}; {"a": 1, "b": 1}"#);
     check(json!({"oneOf": [{"type": "integer"}, {"type": "number"}]}), &["oneOf"], "0.5", "true");
