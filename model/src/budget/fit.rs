@@ -11,7 +11,7 @@ use super::size::{rounded_down, rounded_up};
 pub struct Needs {
     /// Process overhead: code, tokenizer and threads.
     pub process: u64,
-    /// Everything but routed experts, the embedding table included.
+    /// All weights except routed experts. This includes the embedding table.
     pub trunk: u64,
     /// The embedding table, if it can stay on disk; else 0.
     pub embedding: u64,

@@ -40,7 +40,7 @@ pub const Q5_K: usize = 10;
 pub const Q6_K: usize = 11;
 pub const IQ4_XS: usize = 12;
 
-/// Groups per span. As many adjacent threads decode a span, one group each.
+/// Groups per span. Eight adjacent threads decode a span, one group each.
 pub const SPAN: usize = 8;
 /// The index of the offset among a group's constants, after the scales of the terms.
 pub const OFFSET: usize = 3;

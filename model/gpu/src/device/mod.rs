@@ -7,8 +7,8 @@
 //! the batch or by scheduling.
 //!
 //! Kernels use only 32-bit integers and floats, without atomics, so every Vulkan device can run them. Tensor cores in
-//! [`mma`] and shuffles in [`packed`] are optional and do not affect results. [`tiled`] serves the burn executor, and
-//! is the only kernel that takes tensors and sums in a batch-dependent order.
+//! [`mma`] and shuffles in [`packed`] are optional and do not affect results. [`tiled`] serves the burn executor and is
+//! the one exception to the rules above: its arguments are tensors, and its summation order depends on the batch.
 //!
 //! In CubeCL's terms, a *cube* is a CUDA thread block or a Vulkan workgroup.
 

@@ -31,7 +31,7 @@ pub struct DeviceTag {
 }
 
 impl DeviceTag {
-    /// Host memory. Kernels with this tag may share handles of their own types.
+    /// Host memory. All instances of one host kernel type accept each other's handles.
     pub const HOST: Self = Self { api: "cpu", number: 0, instance: 0 };
 
     /// A new tag for kernels on the device `api:number`. Two sets of kernels on one device get different tags, because

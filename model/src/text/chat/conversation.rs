@@ -33,8 +33,8 @@ pub struct Conversation {
     pub messages: Vec<Message>,
     /// The tools that the assistant may call, in OpenAI's format.
     pub tools: Vec<Value>,
-    /// Variables of the template besides those that every template is given, such as `enable_thinking` and
-    /// `documents`. `chat_template` selects one of the checkpoint's templates by name.
+    /// Extra template variables, such as `enable_thinking` and `documents`. `chat_template` selects one of the
+    /// checkpoint's templates by name.
     pub variables: Map<String, Value>,
 }
 
@@ -77,7 +77,7 @@ impl ToolCall {
 }
 
 impl Conversation {
-    /// Applies `change` to every text of the conversation.
+    /// Applies `change` to every text of the conversation, except roles and variable names.
     #[must_use]
     pub fn map(&self, change: impl Fn(&str) -> String) -> Self {
         Self {

@@ -46,9 +46,9 @@ const FILE_TYPES: [(u32, &str); 18] = [
     (38, "MXFP4"),
 ];
 
-/// File types that are reported only if the file has a codebook tensor. `llama-quantize` substitutes other types where
-/// rows are not whole blocks. A file with no codebook tensor is named after its commonest type, and that name is part
-/// of the model's id.
+/// File types that are reported only if the file has a codebook tensor. It may have none, because `llama-quantize`
+/// falls back to other types where rows are not whole blocks. Such a file is named after its commonest tensor type
+/// instead, and that name is part of the model's id.
 const CODEBOOK_FILE_TYPES: [(u32, &str); 10] = [
     (19, "IQ2_XXS"),
     (20, "IQ2_XS"),

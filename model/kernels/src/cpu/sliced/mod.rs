@@ -10,9 +10,10 @@
 //! acc = fma(o, d * sum, acc)
 //! ```
 //!
-//! At Q8 the levels are `q` and `o = -s z`. At Q4 they are `16 * (q >> 4)` and `o = s (7.5 - z)`. Both are exact. `D`
-//! stays below 2^24, so it converts to f32 exactly. Nothing else is rounded, and no result depends on tiles or batches.
-//! [`portable`] is the reference that the other sets are tested against.
+//! For a weight stored as the byte `q`, Q8 has the level `q` with `o = -s z`, and Q4 has the level `16 * (q >> 4)` with
+//! `o = s (7.5 - z)`. Both offsets are exact in f32. `D` stays below 2^24, so it converts to f32 exactly. Nothing else
+//! is rounded, and no result depends on tiles or batches. [`portable`] is the reference that the other sets are tested
+//! against.
 //!
 //! The unit of work is a block of [`BLOCK_ROWS`] output rows for some rows of a batch. Rows are processed in tiles, so
 //! only the first tile reads a block's cells from memory and later tiles read them from the L1 cache.

@@ -4,9 +4,15 @@
 //! `minijinja` differs, the submodules override its behaviour. A template is untrusted: it sees only its variables, and
 //! runs on a fuel budget.
 //!
-//! A template fails with an error if it uses the filters `random`, `urlize`, `wordwrap` or `xmlattr`, `lipsum`, `{%
-//! print %}`, `varargs` or `kwargs` in a macro, `%r` or `!r` in a format, or a rare `str` method such as `encode`. Some
-//! templates that fail in Jinja2 render here.
+//! These features are unsupported, and fail with an error:
+//!
+//! - the filters `random`, `urlize`, `wordwrap` and `xmlattr`
+//! - `lipsum` and `{% print %}`
+//! - `varargs` and `kwargs` in a macro
+//! - `%r` and `!r` in a format
+//! - rare `str` methods, such as `encode`
+//!
+//! Some templates that fail in Jinja2 render here.
 
 mod arguments;
 mod date;
