@@ -12,8 +12,8 @@ use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows, recurrent:
 
 /// Builds decoders on one device.
 pub trait Interpreter {
-    /// Loads `layers` without their routed experts, and the final norm and output head if the range ends the model.
-    /// `tensors` has [`range_tensors`](coel_weights::layout::range_tensors).
+    /// Loads `layers` without their routed experts. If the range ends the model, also loads the final norm and output
+    /// head. `tensors` must hold the [`range_tensors`](coel_weights::layout::range_tensors) of `layers`.
     fn load(&self, spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Box<dyn Decoder>, LoadError>;
 }
 

@@ -2,8 +2,8 @@
 //!
 //! One compute thread (`worker`) owns all tensors. Jobs reach it through a bounded queue and replies return through
 //! oneshot channels, so async callers never compute. Synchronous callers use [`block_on`](super::block_on::block_on).
-//! The [`Ledger`] is known before anything is allocated. An engine knows only its own experts, and reaches others
-//! through an optional [`ExpertSource`].
+//! Memory use, which the [`Ledger`] reports, can be computed before anything is allocated. An engine knows only its own
+//! experts, and reaches others through an optional [`ExpertSource`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -145,7 +145,7 @@ impl Engine {
         self.device
     }
 
-    /// The kernel class. Engines of one class give bit-identical results.
+    /// The kernel class. Engines of one [batch-invariant](Self::is_batch_invariant) class give bit-identical results.
     pub fn class(&self) -> &str {
         &self.class
     }
@@ -340,8 +340,8 @@ impl Engine {
         self.load_trunk_tensors(Tensors::merge(parts.collect::<Result<Vec<_>, _>>()?)?).await
     }
 
-    /// Loads the trunk from parsed tensors, such as a mapped checkpoint. An engine for a range of layers takes exactly
-    /// their [`range_tensors`](layout::range_tensors).
+    /// Loads the trunk from parsed tensors, such as a mapped checkpoint. An engine for a range of layers takes their
+    /// [`range_tensors`](layout::range_tensors), their n-gram tables and nothing else.
     pub async fn load_trunk_tensors(&self, tensors: Tensors) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: false, reply }).await
     }

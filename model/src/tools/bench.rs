@@ -54,7 +54,7 @@ impl<'a> Bench<'a> {
         (0..n).map(|_| self.rng.random_range(0..vocab)).collect()
     }
 
-    /// Prefill speed in tokens per second, for a prompt of `n` tokens including its last logits.
+    /// Prefill speed in tokens per second for a prompt of `n` tokens. The time includes the last token's logits.
     pub fn prefill(&mut self, n: usize) -> Result<f64, EngineError> {
         let tokens = self.tokens(n);
         // As in llama-bench, nothing is cached. A snapshot of recurrent state would cost one more batch.

@@ -2,7 +2,7 @@
 //!
 //! Weights are Gaussian with the model's initializer deviation, and norms are 1. Any range of a tensor can be generated
 //! independently ([`gauss`]), so a checkpoint is streamed to disk or straight into slices without being held in memory.
-//! Invariant: the same shape and seed give the same bytes, regardless of the number of layers or how they are written.
+//! Invariant: for a given shape and seed, each tensor has the same bytes whatever the layer count or output format.
 
 use std::{
     collections::BTreeMap,
@@ -113,7 +113,8 @@ impl SynthSpec {
             1 => "model.safetensors".to_owned(),
             count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
         };
-        // Marks the folder as incomplete, until `config.json` is written under this name and renamed.
+        // Marks the folder as incomplete. It is also the temporary file for `config.json`, so the last rename removes
+        // it.
         let marker = out.join("config.json.partial");
         if !marker.exists() {
             let index = (shards.len() > 1).then(|| "model.safetensors.index.json".to_owned());

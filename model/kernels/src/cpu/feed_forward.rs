@@ -1,9 +1,9 @@
 //! Batched evaluation of gated feed-forward experts.
 //!
-//! [`experts`] uses two parallel regions regardless of the number of experts. The first computes the gate's
-//! [`Activation`] of `gate(x)` and `up(x)` in pieces of [`GROUP`] hidden columns. That is also the quantization group
-//! of a `down` that reads int8, so each piece quantizes its own output. The second computes `down`. A matrix's bias is
-//! added before its LoRA term. An output depends only on its own row and expert.
+//! [`experts`] uses two main parallel regions regardless of the number of experts. The first computes `gate(x)` and
+//! `up(x)` and combines them with the [`Activation`], in pieces of [`GROUP`] hidden columns. That is also the
+//! quantization group of a `down` that reads int8, so each piece quantizes its own output. The second computes `down`.
+//! A matrix's bias is added before its LoRA term. An output depends only on its own row and expert.
 //!
 //! Stripes do not line up with groups, so striped gate and up matmuls run in an earlier region.
 //!

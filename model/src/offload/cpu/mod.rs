@@ -1,4 +1,4 @@
-//! CPU offload: computes the experts that do not fit on the GPU from host memory.
+//! CPU offload: experts that do not fit on the GPU stay in host memory.
 //!
 //! [`CpuOffload`] is the driver. It holds the host weights, the CPU kernels and the measured [costs](costs), and
 //! applies the decisions of the [`DeviceCache`]. It knows nothing of batches.
