@@ -25,8 +25,8 @@ use crate::{
     streams::{StreamGates, Streams},
 };
 
-/// Matrices up to this size are really computed, because a sleep cannot be that short. The device self-test uses such
-/// matrices.
+/// Linear layers up to this size are really computed, because a sleep cannot be that short. The device self-test relies
+/// on this.
 const COMPUTED_BYTES: usize = 4096;
 /// The most that one sleep is shortened to compensate for earlier oversleeping and real CPU time. A larger lag means
 /// that the CPUs are busy, and operations must not appear instantaneous.

@@ -135,7 +135,8 @@ struct Locked {
     activity: Activity,
     /// A hash of the kernel class, the layers, and the precisions of the trunk and the KV cache.
     trunk_identity: u64,
-    /// Sessions that were dropped since the compute thread last asked, each with the number of its final rows.
+    /// Sessions dropped since the compute thread last asked, each with its number of verified rows, which may be
+    /// cached.
     closed: Vec<(SessionId, usize)>,
     /// The message of the last panic that the compute thread survived.
     panicked: Option<String>,

@@ -181,7 +181,8 @@ impl Prompt {
     }
 }
 
-/// A family's syntax for the reasoning `Hm`, the start of its text, the call of [`arguments`], and a call of `now`.
+/// Pieces of a reply in one family's syntax. `reasoning` contains the thought `Hm`, and `weather` calls that tool with
+/// [`arguments`].
 struct Family {
     model: &'static TextModel,
     format: CallFormat,

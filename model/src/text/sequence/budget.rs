@@ -9,8 +9,8 @@ use crate::text::grammar::Allowed;
 use crate::text::markup::{Markup, gemma, harmony};
 use crate::text::tokenizer::Tokenizer;
 
-/// The budget is refilled to at least this once reasoning ends, in case the reply starts reasoning again. Drafting
-/// never goes past the remaining budget, so this must exceed the total of all draft windows in flight.
+/// The minimum budget after reasoning ends, in case the reply starts reasoning again. Drafting never goes past the
+/// remaining budget, so this must exceed the total of all draft windows in flight.
 const REOPENED_TOKENS_MIN: usize = 256;
 
 #[derive(Debug)]
@@ -24,7 +24,8 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// `is_reasoning` says whether the prompt has opened the reasoning. `None` if the tokenizer cannot write its end.
+    /// `is_reasoning` says whether the prompt has opened the reasoning. Returns `None` if the tokenizer cannot encode
+    /// the closing text.
     pub fn new(tokens: usize, is_reasoning: bool, tokenizer: &Tokenizer) -> Option<Self> {
         let encode = |text: &str| tokenizer.encode(text, false).ok().filter(|tokens| !tokens.is_empty());
         let markup = tokenizer.markers().map(|markers| markers.markup);

@@ -151,7 +151,7 @@ impl Vector for __m512i {
     }
 }
 
-/// Broadcasts the four values from column `4 * quad` on to every lane.
+/// Broadcasts the four values that start at column `4 * quad` to every lane.
 #[inline(always)]
 unsafe fn broadcast<V: Vector>(group: &Values, quad: usize) -> V {
     // SAFETY: the caller enables the instruction set; a group is eight aligned words. The read is volatile so that a

@@ -37,8 +37,8 @@ impl<'a> Rewriter<'a> {
         self.contains(node)
     }
 
-    /// The schema of the remaining items or properties. The `unevaluated` keyword means the same unless a subschema
-    /// evaluates some.
+    /// The schema of the remaining items or properties, from `keyword`. Falls back to `unevaluated`, which is
+    /// equivalent if no subschema evaluates any item or property.
     fn remaining(
         &mut self,
         node: &mut Node<'a>,
