@@ -1,6 +1,6 @@
 //! The mesh's replicated log and a node's local weight storage.
 //!
-//! The two halves share only id types:
+//! The crate has two halves:
 //!
 //! - **The placement log.** Members, invites, models and expert placements form one replicated value, which
 //!   [`Command`]s and [`Update`]s change through a pure transition function. [`State`] and [`Extensions`] are views of
@@ -11,9 +11,9 @@
 //! | module | job | imports |
 //! |---|---|---|
 //! | [`blobs`] | local weight storage | manifest, disk, cbor, ids |
-//! | [`log`] | Raft: storage, RPCs and membership | state, disk, runtime, cbor, ids |
+//! | [`log`] | Raft: storage, RPCs and membership | state, ladder, disk, runtime, precision, cbor, ids |
 //! | [`simulation`] | the log in virtual time, on simulated disks | log, disk, runtime |
-//! | [`state`] | the replicated value, its commands and its transition function | ladder, precision, ids |
+//! | [`state`] | the replicated value, its commands and transition function | ladder, manifest, precision, cbor, ids |
 //! | `ladder` | several GGUF files as the precisions of one model | manifest, precision, ids |
 //! | [`manifest`] | a model's blobs and hashes | precision, cbor, ids |
 //! | [`precision`], [`ids`], [`cbor`] | value types and their encoding | |

@@ -1,4 +1,4 @@
-//! Checkpoints load and render as they do in transformers.
+//! A checkpoint's extra tokenizer and chat template files reach every node without changing the model's id.
 
 use std::fs;
 use std::path::PathBuf;

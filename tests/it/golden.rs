@@ -100,13 +100,12 @@ impl Alone {
     }
 }
 
-/// Runs work that blocks on the engine on a thread outside the runtime. Inside a task, cooperative scheduling would
-/// deadlock it.
+/// Runs a blocking engine call on its own thread. Inside a tokio task, cooperative scheduling would deadlock it.
 fn apart<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap())
 }
 
-/// `greedy` of the golden reference: rows of `input` prompt tokens and their continuation.
+/// The `greedy` tensor of the golden file. Each row has `input` prompt tokens, followed by their continuation.
 struct Golden {
     rows: Vec<Vec<u32>>,
     input: usize,

@@ -17,7 +17,8 @@ use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher
 const NAMES: [&str; 3] = ["public", "home", "away"];
 /// Typical one-way delay between two homes in one country.
 const DELAY: Duration = Duration::from_millis(10);
-/// An upper bound on the packets that hole punching needs to succeed or fail.
+/// Hole punching alone sends fewer packets than this, so any more on the direct path are real traffic. It also limits
+/// the rounds of requests that generate that traffic.
 const ATTEMPTS: u64 = 100;
 /// Packets that the lossy relay link must drop during the chats.
 const LOST: u64 = 50;

@@ -267,7 +267,7 @@ impl Network {
         }
     }
 
-    /// Sends an event to every process of a connected peer, each on the stream that it has opened.
+    /// Like [`Self::send`], but reaches every connected process with that peer id.
     pub fn reflect(&self, from: &Port, peer: PeerId, event: impl Fn(PeerId) -> Event) {
         for target in self.connected(from, peer) {
             self.deliver(from, target, event(from.peer));

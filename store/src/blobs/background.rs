@@ -13,8 +13,8 @@ const FREE_BYTES_MAX: u64 = 20 << 30;
 /// have to evict one.
 const QUOTA_PARTS: u64 = 16;
 
-/// Notified when a blob is added, deleted or promised, and when several blobs are pinned or unpinned at once. Changes
-/// made by other programs are not detected.
+/// Notified when a blob is added, deleted or [promised](Blobs::promise) to a peer, and when several blobs are pinned or
+/// unpinned at once. Changes made by other programs are not detected.
 pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
     blobs.0.changes.subscribe()
 }

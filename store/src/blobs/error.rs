@@ -127,7 +127,7 @@ pub enum BlobError {
         /// The blob.
         id: BlobId,
     },
-    /// The blob is being received, or is pinned or promised and cannot be discarded.
+    /// The blob is being received, or cannot be discarded because it is pinned or another node relies on this copy.
     #[error("blob {id} is in use: it is being received, or is pinned or promised")]
     Busy {
         /// The blob.

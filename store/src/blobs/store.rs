@@ -382,8 +382,8 @@ impl Blobs {
         self.discard_unless(id, |_| true)
     }
 
-    /// Like [`Self::discard`], for a blob that another node has promised to keep. Promises that are not firm are
-    /// ignored.
+    /// Like [`Self::discard`], for a blob that another node has promised to keep. This node's own promise blocks the
+    /// deletion only if it is firm.
     pub fn discard_copy(&self, id: &BlobId) -> Result<(), BlobError> {
         self.discard_unless(id, |is_firm| is_firm)
     }

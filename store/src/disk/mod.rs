@@ -195,12 +195,12 @@ impl Disk {
         DiskError::Closed(self.0.path().into())
     }
 
-    /// The value under `key`, if it is stored completely.
+    /// The value under `key`. Large values are stored in parts, and one that lacks a part counts as absent.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.0.get(key)
     }
 
-    /// The keys in `from..until` that have a complete or partial value, in order.
+    /// The keys in `from..until`, in order, including those whose value lacks a part.
     pub fn keys(&self, from: &[u8], until: &[u8]) -> Keys<'_> {
         self.0.keys(from, until)
     }

@@ -23,7 +23,8 @@ const SUSPENSION: Duration = Duration::from_secs(60);
 const AFTER_RESUME: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Measures each figure `runs` times and prints the results. The mesh has three nodes that each fit the whole model.
+/// Times `COMMITS` commits on the leader and on a follower, repeats the remaining trials `runs` times, and prints the
+/// results. The mesh has three nodes that each fit the whole model.
 ///
 /// # Errors
 /// If the mesh does not assemble or does not recover.

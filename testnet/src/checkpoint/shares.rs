@@ -8,7 +8,7 @@ use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
 use coel_store::Precision;
 
-/// Extra experts that each budget holds, so that a node can swap experts.
+/// Headroom for swapping experts. Every budget except [`Shares::percent`] has room for this many more.
 const SPARE_EXPERTS: u64 = 4;
 
 /// A model's sizes for nodes with this precision and KV cache.

@@ -404,7 +404,8 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let peaks = Peaks::watch(mesh.folder().to_owned());
     let budget = job.assemble_with(source, args.quality, mesh, &mut progress).await?;
     let slices_later = !job.uses_calibration(&budget, args.quality) && job.fault.is_none();
-    // A waiter pauses background slicing and calibration, which would change the figures while they are read.
+    // Background slicing and calibration would change the figures while they are read. The node pauses that work for as
+    // long as a command waits for the model.
     let _waiter = coel_node::internal::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
     note(format_args!("\nnode-{}: {}", job.nodes, job.question));
     let mut reply = ReplyText::new(args.json || std::io::stdout().is_terminal());

@@ -168,7 +168,7 @@ impl Node {
         self.senses_load = true;
     }
 
-    /// Its process id, while it runs.
+    /// The id of its latest process, which may have exited. `None` if it was never started.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
     }

@@ -1,7 +1,7 @@
 //! Helpers for benchmarks on emulated machines: send requests, shape links and force placements.
 //!
-//! Each text is used only once, because a prefix cache hit would cost nothing. After a forced placement, requests start
-//! only once every node has loaded it.
+//! Each round of requests has its own prompts, because a prefix cache hit would skip the work being measured. After a
+//! forced placement, requests start only once every node has loaded it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

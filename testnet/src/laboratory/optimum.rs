@@ -166,7 +166,7 @@ fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
 struct Found {
     plans: usize,
     chosen_s: f64,
-    /// The best among the plans with as many replicas as the chosen one.
+    /// The best among the plans with at least as many replicas as the chosen one.
     best_s: f64,
     /// The best among all measured plans.
     any_s: f64,

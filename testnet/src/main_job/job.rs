@@ -210,8 +210,8 @@ impl Job {
         import(mesh, copy, &self.model_name, progress).await
     }
 
-    /// Imports or pulls the model once the first node sees every member as up. Only those take part in a pull, and a
-    /// plan for fewer nodes would have the model sliced.
+    /// Imports or pulls the model once the first node sees every member as up. A member that is not up takes no part in
+    /// a pull, and without its memory the planner would have to quantize the model.
     async fn register(
         &self,
         source: Source<'_>,

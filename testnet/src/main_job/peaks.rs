@@ -12,7 +12,7 @@ use coel_node::control::NodeFile;
 use coel_os::process::{Memory, ProgramPages, memory};
 
 const PERIOD: Duration = Duration::from_millis(20);
-/// The more expensive scans, for new nodes and of each node's mappings, run once in this many samples.
+/// Looking for new nodes and reading each node's mappings are expensive, so they run once in this many samples.
 const SLOW_EVERY: usize = 25;
 
 /// The peak of each node, by process id. Sampling ends when this is dropped.

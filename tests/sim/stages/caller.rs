@@ -28,7 +28,7 @@ pub struct Caller {
     verified: usize,
     /// The start position of the next advance.
     position: usize,
-    /// The rows whose outputs each pending advance requests.
+    /// For each unanswered [`Advance`], the rows whose outputs it asked for.
     unanswered: VecDeque<Range<usize>>,
     steps_left: usize,
     is_guess: bool,

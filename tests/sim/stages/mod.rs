@@ -1,4 +1,5 @@
-//! The stage protocol in virtual time: real entries, hosts and wire format, with engines that compute hashes.
+//! The stage protocol in virtual time, with the real wire format and the real state machines of entry nodes and stage
+//! hosts. The engines only compute hashes.
 //!
 //! Every output must equal that of one undisturbed engine, every request must end, and no session may outlive its
 //! lease. No stage may treat a rejected draft as final.

@@ -516,7 +516,7 @@ impl World {
         engine.map_or(0, |(_, engine)| engine.positions_computed)
     }
 
-    /// Failovers and primed positions of the entries that still run.
+    /// The number of failovers, and of positions that standbys computed, summed over the running entry nodes.
     pub fn recoveries(&self) -> (u64, u64) {
         let stats = || self.nodes.values().map(|node| node.entry.stats());
         (stats().map(|stats| stats.failovers).sum(), stats().map(|stats| stats.positions_primed).sum())

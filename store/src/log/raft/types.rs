@@ -61,7 +61,7 @@ pub struct Entry {
     pub log_id: LogId,
     /// Its content.
     pub payload: Payload,
-    /// The member that proposed the command. `None` in entries without a command and in those written by older builds.
+    /// The member that proposed the command or update. `None` in other entries and in those written by older builds.
     pub author: Option<NodeId>,
     /// `payload` and `author` as the leader encoded them; absent in format 1.
     body: Option<ByteBuf>,
@@ -138,7 +138,7 @@ impl Entry {
         self.body.as_ref().map(|body| body.as_slice())
     }
 
-    /// The command's author and the leader that appended it, if the entry has an author.
+    /// The entry's author, if it has one, and the leader that appended it.
     pub fn origin(&self) -> Option<Origin> {
         Some(Origin { author: self.author?, leader: self.log_id.leader_id.node_id })
     }

@@ -150,7 +150,8 @@ fn freeze(ModelRecord { placement, precision, .. }: &mut ModelRecord) -> Step<()
     Ok(())
 }
 
-/// Validates routing counts. A restored model has no popularity to compare the shape with, so only the size is checked.
+/// Checks that routing counts are within the size limits and shaped like the model's popularity. A model without a
+/// calibration has no popularity, so any shape is accepted.
 fn checked_counts(record: &ModelRecord, id: ModelId, counts: &[Vec<u32>]) -> Step<Arc<Vec<Vec<u32>>>> {
     let popularity = &record.registration.popularity;
     let widths = || counts.iter().map(Vec::len);

@@ -100,7 +100,8 @@ impl Report {
         Self { models, ratios, failures: samples.iter().filter_map(failure).collect(), samples }
     }
 
-    /// Decode speed and time to the first token for each model. A failed request is drawn at zero.
+    /// Decode speed and time to the first token for each model. A value that a failed request lacks is drawn at zero.
+    /// Requests that span an event are left out.
     pub fn svg(&self) -> String {
         let x = |hour: u8| f64::from(hour - HOURS.start);
         let marks =

@@ -44,7 +44,8 @@ pub(super) struct Switches {
     pub failed: usize,
     /// The number of samples. Each reads one node's accounted memory (its ledger) and resident memory.
     pub samples: usize,
-    /// Samples in which the ledger exceeded the budget, or peak resident memory exceeded it plus the usual slack.
+    /// Samples in which the ledger exceeded the budget, or resident memory reached a new peak more than
+    /// [`PEAK_SLACK_BYTES`] above the budget.
     pub overruns: usize,
     budget_bytes: u64,
     peak_ledger_bytes: u64,

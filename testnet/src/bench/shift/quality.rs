@@ -33,7 +33,8 @@ pub(super) struct Evaluator {
     slices: BTreeMap<(ExpertId, Precision), Tensors>,
 }
 
-/// The divergence from the exact model of three placements: before a shift, after it, and the reference.
+/// The KL divergences of three placements: the one before a shift, the one after it, and a reference placement that is
+/// calibrated on the new traffic.
 pub(super) struct Scores {
     /// Mean KL divergence of each placement, in nats.
     pub kl: [f64; 3],
