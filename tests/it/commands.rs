@@ -218,7 +218,7 @@ impl Drop for Detached<'_> {
 }
 
 #[tokio::test]
-async fn a_detached_node_takes_short_commands_until_it_is_stopped() {
+async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     let _turn = turn().await;
     let (folder, model) = (tempfile::tempdir().unwrap(), fixture());
     let (data, _detached) = (folder.path(), Detached(folder.path()));

@@ -81,7 +81,7 @@ async fn complete(engine: &Engine, prompt: &[u32], reply: &[u32]) -> (Vec<f32>, 
 }
 
 #[test]
-fn other_requests_chunks_and_the_prefix_cache_never_change_a_reply() {
+fn batching_chunking_and_the_prefix_cache_never_change_a_reply() {
     let rng = &mut StdRng::seed_from_u64(seed());
     let host = LocalModel::open(&fixture(), Device::Cpu).unwrap();
     let mut text = || host.text.tokenizer.encode(&log(40, rng), true).unwrap();

@@ -212,7 +212,7 @@ fn serves_at(status: &Status, rung: Precision) -> bool {
 }
 
 #[tokio::test]
-async fn a_ladder_disk_replicas_an_update_and_a_local_import_of_2090dfa_open_without_loss() {
+async fn ladders_disk_replicas_updates_and_local_imports_of_2090dfa_open_without_loss() {
     let _turn = turn().await;
     let (mut mesh, expected) = unpack("2090dfa-replicas", spec).await;
     let [b, c] = [0, 1].map(|index| mesh.nodes()[index].data());
