@@ -148,7 +148,7 @@ fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterat
 
 /// Checks the row counters. Every token but the last passes through every layer, partly on peers, and prefill needs the
 /// last layer's experts only for its last token. Hosts must have served the homes' remote rows plus the rows of
-/// `rejected` drafts.
+/// `rejected` drafts and repeated calls.
 fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let sum = |of: fn(&NodeReport) -> u64| report.nodes.iter().map(of).sum::<u64>();
     let (local, remote, served) = (sum(|n| n.rows_local), sum(|n| n.rows_remote), sum(|n| n.rows_served));

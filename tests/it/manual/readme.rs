@@ -80,7 +80,6 @@ impl Machine {
 
 #[tokio::test]
 async fn the_commands_run() {
-    // Run alone: under load, a slow expert call may be retried, which fails the testnet's checks.
     let _turn = exclusive_turn().await;
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let blocks = readme.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
@@ -106,7 +105,7 @@ async fn the_commands_run() {
                 continue;
             }
             // Skip it, since that command would run this test again.
-            ["cargo", "test", ..] => continue,
+            ["cargo", "test-all"] => continue,
             ["coel", "up" | "join", ..] => {
                 machine.serve(&substitute(&words[1..])).await;
                 continue;
