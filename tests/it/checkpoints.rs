@@ -38,7 +38,7 @@ async fn extra_files_reach_every_node_and_keep_the_models_id() {
     let broken = Copy::new();
     fs::write(broken.dir().join("chat_template.jinja"), "{{ messages | unheard_of }}").unwrap();
     let refusal = import(&mesh, broken.dir()).await.unwrap_err();
-    assert!(refusal.contains("no trial chat renders") && refusal.contains("unheard_of"), "{refusal}");
+    assert!(refusal.contains("cannot render any trial chat") && refusal.contains("unheard_of"), "{refusal}");
 
     let without = import(&mesh, fixture()).await.unwrap();
     assert_eq!(prompt_tokens(&mut mesh, 0).await, None);

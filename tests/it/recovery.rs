@@ -45,7 +45,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
         assert_eq!(ended.stdout.contains("only node-1 votes"), has_note, "{ended:#?}");
     }
     mesh.node(0).kill();
-    let is_lost = |status: &Status| warns(status, "nothing can be agreed") && status.leader.is_none();
+    let is_lost = |status: &Status| warns(status, "the mesh cannot commit changes") && status.leader.is_none();
     until(&mut mesh, 1, "the loss is noticed", is_lost).await;
     for command in [["leave"].as_slice(), &["invite"], &["forget", "node-1"], &["model", "precision", "q8"]] {
         coel_at(&data, command).await.refused(1, &["node-1 cannot be reached", "coel recover"]);

@@ -97,7 +97,7 @@ impl Predictor {
 impl Texts {
     fn check(&mut self) -> Result<(), Failure> {
         if let mode @ PredictorMode::Off = self.local.predictor().mode {
-            return Err(Failure::usage(format!("--predictor {mode}: `coel predictor` works on the trained one")));
+            return Err(Failure::usage(format!("--predictor {mode}: `coel predictor` needs the trained predictor")));
         }
         text_file::check(&self.text)?;
         self.local.fetch()?;

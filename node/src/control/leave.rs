@@ -50,8 +50,8 @@ fn check_nobody_stranded(view: &MeshView) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} missed a change of members and may know none of the nodes that stay, so could not return without this one. Run \
-         `coel up` there first, or `coel forget` and join again later",
+        "{} missed a change of members while offline, and may be unable to reconnect once this node has left. Run \
+         `coel up` there first, or remove them with `coel forget` and let them rejoin later",
         view.mesh().labels().list(stranded)
     ))
 }

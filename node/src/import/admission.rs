@@ -134,7 +134,8 @@ impl ImportContext {
                 if self.ollama.is_some() && candidates.is_empty() && log.aliases.contains_key(&self.called) =>
             {
                 Err(format!(
-                    "'{}' is an alias of a model with other weights; to update that, import its name in `coel ls`",
+                    "'{}' is an alias of a model with other weights; to update that model, import it under the name \
+                     that `coel ls` shows",
                     self.called
                 ))
             }

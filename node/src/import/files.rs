@@ -66,7 +66,8 @@ pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool
     let text = lenient_text_model(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {
         Err(error) if is_new_folder => Err(format!(
-            "no trial chat renders; {error}; write a working template to chat_template.jinja in the model's folder"
+            "the chat template cannot render any trial chat; {error}; write a working template to chat_template.jinja \
+             in the model's folder"
         )),
         _ => Ok(text),
     }

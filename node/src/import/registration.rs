@@ -188,7 +188,7 @@ pub(super) async fn add_source_alias(importer: &Importer, model: &ModelInfo, nam
     }
     match importer.view.update_or_local(Update::Alias { name: name.into(), model: model.id.parse().ok() }).await {
         Ok(()) => importer.view.until_applied_everywhere().await,
-        Err(error) => warn!(%error, "the source's name did not become an alias"),
+        Err(error) => warn!(%error, "cannot add the source's name as an alias"),
     }
 }
 

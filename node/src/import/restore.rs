@@ -32,7 +32,7 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
     let (first, further) = restore_next(importer, name).await?;
     for _ in 0..further {
         if let Err(why) = restore_next(importer, None).await {
-            warn!("another model on this disk is not restored: {why}");
+            warn!("cannot restore another model on this disk: {why}");
             break;
         }
     }
@@ -55,8 +55,8 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
             [] => "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
                    model pull)"
                 .into(),
-            [name] => format!("this mesh has its model, {name}; nothing has to be restored"),
-            _ => format!("this mesh has its models, {}; nothing has to be restored", names.join(", ")),
+            [name] => format!("this mesh already has its model, {name}; nothing has to be restored"),
+            _ => format!("this mesh already has its models, {}; nothing has to be restored", names.join(", ")),
         });
     };
     let name = name.unwrap_or_else(|| match log.find(NAME) {

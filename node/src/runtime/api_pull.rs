@@ -51,7 +51,7 @@ impl ApiPuller {
         if name != model.name {
             match self.importer.view.update_or_local(Update::Alias { name, model: Some(id) }).await {
                 Ok(()) => self.importer.view.until_applied_everywhere().await,
-                Err(error) => warn!(%error, "the name that was pulled did not become an alias"),
+                Err(error) => warn!(%error, "cannot add the pulled name as an alias"),
             }
         }
         Ok(model)

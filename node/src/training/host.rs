@@ -114,7 +114,11 @@ impl ModelTraining<'_> {
     fn check_disk(&self) -> Result<(), Fault> {
         let LoadProgress { bytes_assigned, bytes_held, problem } = self.node.loaded.progress();
         let is_full = || self.node.blobs.usage().room_bytes().is_some_and(|room| bytes_held + room < bytes_assigned);
-        if problem.is_some() && is_full() { Err(Fault::Lost("serving needs all of its --disk".into())) } else { Ok(()) }
+        if problem.is_some() && is_full() {
+            Err(Fault::Lost("it needs all of its --disk for the weights that it serves".into()))
+        } else {
+            Ok(())
+        }
     }
 
     async fn run_stage(&self, link: &mut Link, open: Open, client: &str) -> Result<(), Fault> {

@@ -128,7 +128,7 @@ pub enum BlobError {
         id: BlobId,
     },
     /// The blob is being received, or cannot be discarded because it is pinned or another node relies on this copy.
-    #[error("blob {id} is in use: it is being received, or is pinned or promised")]
+    #[error("blob {id} is in use: it is being received, is pinned, or another node relies on this copy")]
     Busy {
         /// The blob.
         id: BlobId,

@@ -84,7 +84,8 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     for name in ["conversation", "prompt"] {
         if fields.take(name).is_some() {
             let message = format!(
-                "`{name}` refers to what this node does not keep: send `previous_response_id`, or the whole conversation in `input`"
+                "`{name}` refers to a stored object of a kind that this node does not support: send \
+                 `previous_response_id`, or the whole conversation in `input`"
             );
             return Err(ApiError::unsupported(name, message));
         }
@@ -133,7 +134,7 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     let limits = [sampling::token_limit(&mut fields, "max_output_tokens")?, asked.params.max_tokens];
     asked.params.max_tokens = limits.into_iter().flatten().min();
     if form.is_some() && asked.form.is_some() {
-        fields.ignored.no_effect("the structured output besides text.format");
+        fields.ignored.no_effect("structured output settings other than text.format");
     }
     asked.form = tools.form()?.or(form).or(asked.form);
     asked.one_call = !tools.several;

@@ -47,7 +47,8 @@ impl ModelSizes {
         let error = self.describe(error);
         match self.is_dense() {
             true => format!(
-                "{error}. The model is dense: its trunk is all of it, and is not split between nodes under --split experts"
+                "{error}. The model is dense: the trunk is the whole model, and is not split between nodes under \
+                 --split experts"
             ),
             false if self.exact_only.trunk => error + &self.quantized_remedy(),
             false => error,

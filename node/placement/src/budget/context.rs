@@ -47,7 +47,8 @@ impl ModelSizes {
         }
         let has_precisions = self.has_trunk_at(coel_store::Precision::Q4);
         let remedies = [
-            (has_precisions && floor < goal).then(|| format!("trade precision with `coel model context {goal}`")),
+            (has_precisions && floor < goal)
+                .then(|| format!("give up some precision with `coel model context {goal}`")),
             (kv != KvPrecision::Q8).then(|| "use `--kv q8`".into()),
             Some("raise `--memory`".into()),
         ];

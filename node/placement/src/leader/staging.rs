@@ -35,11 +35,11 @@ const STEADY_FOR: Duration = Duration::from_secs(300);
 /// How long a plan waits for the first round trip to a new member.
 const PING_WAIT: Duration = Duration::from_secs(2);
 
-const NO_TRUNK: &str = "the stages stay, because --split experts needs a node that holds the whole trunk; raise --memory on a \
-                        node, or use --split auto";
+const NO_TRUNK: &str = "the model stays split by layers, because --split experts needs a node that holds the whole \
+                        trunk; raise --memory on a node, or use --split auto";
 
-const NO_SOURCE: &str = "the stages stay, because no member has the whole trunk at the precision that a node would hold it at; \
-                         import the model again, or limit that node's --trunk";
+const NO_SOURCE: &str = "the model stays split by layers, because no member has the whole trunk at the precision that \
+                         a node would need; import the model again, or limit that node's --trunk";
 
 /// A layout's inputs other than measurements.
 #[derive(Debug, Clone, PartialEq)]
@@ -271,7 +271,10 @@ fn without_stages(
         }
         Err(shortfall) => {
             let why = why_unobtainable(model, experts, &candidates).unwrap_or_else(|| shortfall.to_string());
-            Aim::Problem(facts.explain(model, format!("the stages stay, because without them {why}")))
+            Aim::Problem(facts.explain(
+                model,
+                format!("the model stays split by layers, because it cannot be split by experts: {why}"),
+            ))
         }
     }
 }

@@ -197,7 +197,7 @@ pub fn model(model: &ModelSummary) -> Finding {
     let check = format!("model {}", model.name);
     match &model.problem {
         Some(problem) => {
-            let remedy = "Give it what it lacks, or remove it with `coel model rm`";
+            let remedy = "Fix this, or remove the model with `coel model rm`";
             failed(check, format!("{}: {problem}", model.state_in_words()), remedy)
         }
         None => passed(check, model.state.to_string()),

@@ -108,8 +108,8 @@ impl Eval {
         }
         if self.against.is_some() && (self.local.memory.is_some() || self.local.vram.is_some()) {
             return Err(Failure::usage(
-                "--against holds a second model, whole and exact, which --memory (COEL_MEMORY) and --vram (COEL_VRAM) do not \
-                 bound; leave one of them out",
+                "--against loads a second model in full at exact precision, so it cannot be combined with --memory \
+                 (COEL_MEMORY) or --vram (COEL_VRAM)",
             ));
         }
         self.lossy.check(self.window, !texts.is_empty())?;

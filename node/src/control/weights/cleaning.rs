@@ -102,7 +102,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     let used = stock.blobs.usage().used_bytes;
     let limit = (keep_bytes > 0 && used > keep_bytes && !dry_run).then(|| {
         format!(
-            "{} are left, more than the {} that were asked for: the node needs them, or too few other nodes have them",
+            "{} of weights remain, more than the target of {}: the node needs them, or too few other nodes have them",
             Size(used),
             Size(keep_bytes)
         )

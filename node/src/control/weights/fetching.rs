@@ -199,8 +199,8 @@ pub async fn prefer(
         format!("everything is on the disk, but the mesh does not serve it at {precision}: {error}")
     })?;
     Ok(Some(format!(
-        "the mesh frees memory to serve {count} of these experts at {precision}, before others; `coel model \
-         precision {bounds}` undoes that"
+        "the mesh frees memory to serve {count} of these experts at {precision}, in preference to other experts; \
+         `coel model precision {bounds}` undoes that"
     )))
 }
 

@@ -72,7 +72,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let Some(best) = last.iter().map(|(_, precision)| precision).max() else { return Ok(()) };
     let rungs = stock.rung_names();
     let best = rungs.name(*best);
-    let why = fault.unwrap_or_else(|| "the other nodes do not keep them".into());
+    let why = fault.unwrap_or_else(|| "the other nodes did not keep their copies".into());
     let bytes = last.iter().flat_map(|(index, at)| parts[*index as usize].at(*at)).map(|(_, blob)| blob.bytes).sum();
     Err(format!(
         "only this node has some weights of model '{name}' ({} of its {} parts, {}, up to {best} precision), and they cannot be \

@@ -45,8 +45,8 @@ impl Limit {
                  --memory or --kv-tokens"
             }
             Self::Stages(_) => {
-                " in this mesh, which is the KV cache of the smallest stage of its largest route: shorten the prompt, or \
-                 restart the stages' nodes with a larger --memory or --kv-tokens"
+                " in this mesh, which is the KV cache size of the smallest stage on the largest route: shorten the \
+                 prompt, or restart the stages' nodes with a larger --memory or --kv-tokens"
             }
         };
         let (limit, maximum) = (self.tokens(), self.tokens().saturating_sub(1));

@@ -83,7 +83,7 @@ impl Deployments {
         let log = self.view().mesh();
         resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| {
             if let Some(importing) = self.view().import_progress(Some(asked)) {
-                return format!("unknown model '{asked}' so far; {importing}");
+                return format!("unknown model '{asked}' (not registered yet); {importing}");
             }
             let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.as_str()).collect();
             names.sort_unstable();

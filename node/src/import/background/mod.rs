@@ -337,8 +337,8 @@ impl JobThread {
         let used = data_bytes(std::process::id()).unwrap_or(0);
         if self.memory_bytes.is_some_and(|budget| used + needed > budget.saturating_add(OVERHEAD_BYTES)) {
             return Err(format!(
-                "it needs {} that --memory does not leave. Until then all experts count as equally sensitive. Unload the \
-                 model for a while, or import it again with --wait",
+                "it needs {} of free memory within --memory. Uncalibrated experts count as equally sensitive. Unload \
+                 the model for a while, or import it again with --wait",
                 Size(needed)
             ));
         }

@@ -57,7 +57,8 @@ pub(super) async fn record(importer: &Importer, model: ModelId, rung: &Rung, blo
 
 pub(super) fn other_file(rung: &Rung) -> String {
     format!(
-        "the model's rung {} is another file; to replace it, remove the model with `coel model rm` first",
+        "the model's rung {} was imported from a different file; to replace it, remove the model with `coel model rm` \
+         first",
         rung.name
     )
 }

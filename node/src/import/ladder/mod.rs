@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(Vec::from_iter(three.iter().map(|(_, rung)| rung.name.as_str())), ["Q2_K", "Q4_0", "Q8_0"]);
         let with = |rung| merge(Some(&three), rungs(&[("Q4_0", 4), rung]));
         assert_eq!(with(("Q8_0", 8)).unwrap(), three);
-        assert!(with(("Q8_0", 9)).unwrap_err().contains("Q8_0 is another file"));
+        assert!(with(("Q8_0", 9)).unwrap_err().contains("Q8_0 was imported from a different file"));
         assert!(with(("Q6_K", 6)).unwrap_err().contains("at most 3"));
     }
 }

@@ -200,7 +200,7 @@ async fn pull_model(
     }
     if !changed.is_empty() {
         warn!(files = changed, "files changed since the last pull; their weights are pulled again");
-        what = format!("pulling weights again for {changed} which changed, bytes");
+        what = format!("pulling weights of changed files again ({changed}), bytes");
     }
     let makes_slices = until != Until::Exact || !candidates.is_empty();
     let mut lanes = Lanes::open(importer, &checkpoint, makes_slices).await?;

@@ -230,7 +230,7 @@ impl Handshake {
         };
         if name.is_empty() || name.len() > NAME_BYTES_MAX || addresses.len() > ADDRESSES_MAX {
             return Err(format!(
-                "a node has a name of 1 to {NAME_BYTES_MAX} bytes and at most {ADDRESSES_MAX} addresses"
+                "a node must have a name of 1 to {NAME_BYTES_MAX} bytes and at most {ADDRESSES_MAX} addresses"
             ));
         }
         let token = self

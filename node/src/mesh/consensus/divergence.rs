@@ -34,8 +34,8 @@ pub fn explain(standing: Standing, votes_alone: bool) -> String {
         return format!("{what}. Only this node votes, so nothing is committed until {A_PERSON_DECIDES}");
     }
     format!(
-        "{what}. It no longer votes, and rejoins under a new id with the others' log as soon as they can commit \
-         that; its own log is kept under another name. Weights are kept"
+        "{what}. It no longer votes, and rejoins under a new id with the others' log as soon as they can commit its \
+         readmission; its own log is kept under another name. Weights are kept"
     )
 }
 

@@ -210,7 +210,7 @@ impl MeshView {
             let is_alone = is_asked(&prospects) || prospects.plans_alone(fork.is_alone, fork.lost_for(now));
             match (fork.is_alone, is_alone) {
                 (false, true) => info!("there is no quorum; this node now loads models by itself"),
-                (true, false) => info!("returning to the agreed placement, for a model that needs the live peers"),
+                (true, false) => info!("returning to the agreed placement, because a model needs the live peers"),
                 _ => {}
             }
             fork.advance(&agreed, self.node(), prospects, is_alone);

@@ -134,11 +134,14 @@ impl MeshView {
         };
         self.fork(|fork| {
             let mode = fork.lost_at.filter(|_| !self.offer().get().store_only).map(|_| {
-                "local mode: until the quorum returns, this node loads only models that are whole on its disk and fit its \
-                 memory, and loads, unloads and pins apply to it alone"
+                "local mode: until the quorum returns, this node loads only models that are whole on its disk and fit \
+                 its memory. Commands that load, unload or pin a model affect only this node"
                     .to_owned()
             });
-            mode.into_iter().chain(fork.unregistered.iter().filter(|it| !agreed.models.contains_key(&it.id)).map(waiting)).chain(fork.notices.iter().cloned()).collect()
+            mode.into_iter()
+                .chain(fork.unregistered.iter().filter(|it| !agreed.models.contains_key(&it.id)).map(waiting))
+                .chain(fork.notices.iter().cloned())
+                .collect()
         })
     }
 }

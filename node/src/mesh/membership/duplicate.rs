@@ -43,7 +43,7 @@ pub(crate) fn wait_longer_if_copied(data: &Path, gossip: &Handle) {
 /// Records that this folder is the original.
 fn record_fingerprint(data: &Path) {
     if let Some(Err(error)) = fingerprint(data).map(|text| replace_file(&fingerprint_path(data), text.as_bytes())) {
-        warn!(%error, "a copy of the data folder will not be recognized as one");
+        warn!(%error, "cannot record the data folder's fingerprint; copies of the folder will not be detected");
     }
 }
 

@@ -184,7 +184,7 @@ impl StatusView {
         let others = warnings(state, &self.reported_quorum(), self.view.copied(), diverged);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
         let full = full_disk(log.full_disk(), self.blobs.full_disk());
-        let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("nothing can be agreed: {why}"));
+        let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("the mesh cannot commit changes: {why}"));
         let labels = state.labels();
         let releases = other_releases.iter().filter_map(|(node, other)| Some(other.warning(labels.get(*node)?)));
         let unmet = self.registry.find(|meta| meta.sizes.check_precisions(&self.limits).err());

@@ -21,8 +21,11 @@ pub(super) fn warnings(
     let labels = state.labels();
     let names = |nodes: BTreeSet<NodeId>| labels.list(nodes);
     let (voters, members) = (quorum.voters.len(), state.members.len());
-    let mut warnings: Vec<_> =
-        quorum.why_missing(&labels).map(|missing| format!("nothing can be agreed: {missing}")).into_iter().collect();
+    let mut warnings: Vec<_> = quorum
+        .why_missing(&labels)
+        .map(|missing| format!("the mesh cannot commit changes: {missing}"))
+        .into_iter()
+        .collect();
     if !copied.is_empty() {
         warnings.push(format!(
             "two processes run as {}: the data folder was copied or restored while the original runs. The one that started later stops \
@@ -39,8 +42,8 @@ pub(super) fn warnings(
             if voters == 1 {
                 format!("Only one node votes, so nothing is committed until {A_PERSON_DECIDES}")
             } else {
-                "Those that differ from a majority rejoin under new ids automatically; entries that only they had \
-                 committed are kept beside their data, in log-of-*"
+                "Nodes whose log differs from the majority's rejoin under new ids automatically; entries that only \
+                 they had committed are kept beside their data, in log-of-*"
                     .into()
             }
         ));
@@ -49,8 +52,9 @@ pub(super) fn warnings(
         // The quorum is already lost, which is reported above.
         _ if quorum.why_missing(&labels).is_some() => {}
         (1, 3..) => warnings.push(format!(
-            "only {} votes: if it is lost for good, its last decisions are lost with it. Two others are given a vote once both have been up for \
-             a few seconds; `coel forget` those that do not come back",
+            "only {} votes: if it fails permanently, the latest changes to the mesh may be lost. Two more nodes \
+             become voters once both have been up for a few seconds; use `coel forget` to remove nodes that do not \
+             come back",
             names(quorum.voters.clone())
         )),
         _ if voters > 1 && quorum.spare() == Some(0) => warnings.push(format!(
@@ -65,7 +69,7 @@ pub(super) fn warnings(
         let members = state.members.iter().map(|(&node, member)| (node, member.name.as_str()));
         let labels = NodeLabels::new(behind.iter().map(|&(&node, member)| (node, member.name.as_str())).chain(members));
         warnings.push(format!(
-            "this mesh was recovered without {}: join from there with `coel join INVITE`, on the same data folder",
+            "this mesh was recovered without {}: run `coel join INVITE` on each of them, with its existing data folder",
             labels.list(behind.iter().map(|&(&node, _)| node))
         ));
     }
@@ -77,8 +81,8 @@ pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
     let labels = state.labels();
     (quorum.voters.len() == 1 && state.members.len() == 2 && quorum.why_missing(&labels).is_none()).then(|| {
         format!(
-            "only {} votes: if it is lost for good, its last decisions are lost with it, and the other node \
-             continues with `coel recover`. With a third node, any one may be lost",
+            "only {} votes: if it fails permanently, the latest changes to the mesh may be lost, and the other node \
+             needs `coel recover` to continue. A mesh of three nodes survives the loss of any one",
             labels.list(quorum.voters.clone())
         )
     })
@@ -87,9 +91,9 @@ pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
 /// The warning about the old `log` that a node kept after it diverged from the other members.
 pub(super) fn diverged_log(log: &Path) -> String {
     format!(
-        "the others have lost entries that this node had committed with members that were away then, because a \
-         backup was restored on one of them. Invites, models or members from that time may be missing: add them \
-         again. This node's old log is kept in {}; delete it to clear this warning",
+        "a backup was restored on another member, and the mesh has lost log entries that this node had committed. \
+         Invites, models or members that those entries added may be missing: add them again. This node's old log is \
+         kept in {}; delete it to clear this warning",
         log.display()
     )
 }
@@ -101,8 +105,8 @@ pub(super) fn wrong_weights(source: &Distrusted) -> String {
         "the source has changed since the model was imported, or it was damaged in transit. Peers are asked first; \
          if this persists, fetch from another location (`coel weights fetch --cloud URL`)"
     } else {
-        "the copy there is damaged. It was notified and repairs itself; until then others are asked. If this \
-         persists, check its disk"
+        "that node's copy is damaged. The node was notified and repairs the copy; until then other sources are used. \
+         If this persists, check its disk"
     };
     format!("{name} sent wrong weights ({what}) {seconds} s ago: {then}")
 }
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_fragile_or_lost_quorum_is_reported() {
-        check(&mesh(3), &quorum(1, &[1]), &["others are given a vote once both"]);
+        check(&mesh(3), &quorum(1, &[1]), &["more nodes become voters once both"]);
         check(&mesh(3), &quorum(3, &[1, 3]), &["Bring back node-2"]);
         check(&mesh(2), &quorum(1, &[]), &["node-1 cannot be reached, and changes to the mesh need it;"]);
         check(&mesh(5), &quorum(5, &[1, 2]), &["node-3, node-4, node-5 cannot be reached"]);

@@ -94,7 +94,8 @@ impl Size {
         let values_max = (PARSING_BYTES - 3 * self.bytes) / VALUE_BYTES;
         if self.values > values_max {
             let message = format!(
-                "the request body has {} JSON keys and values, but one of its length may have {values_max}: send fewer",
+                "the request body has {} JSON keys and values, but the limit for a body of this size is {values_max}: \
+                 send fewer",
                 self.values
             );
             return Err(ApiError::refused(StatusCode::PAYLOAD_TOO_LARGE, message).code("body_too_large"));

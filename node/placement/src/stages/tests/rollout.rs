@@ -108,7 +108,10 @@ fn a_model_that_fits_no_chain_is_reported_and_its_nodes_cannot_be_spared() {
     assert_eq!((mesh.settle(), mesh.report.problem.take()), (vec!["deploy"], None));
     assert!(matches!(mesh.context.can_spare(&mesh.facts, NodeId(2)), Err(Unplaceable::Short(_))));
     mesh.extensions().split = Split::Experts;
-    assert!(mesh.settle().is_empty() && mesh.report.problem.is_some_and(|why| why.contains("the stages stay")));
+    assert!(
+        mesh.settle().is_empty()
+            && mesh.report.problem.is_some_and(|why| why.contains("the model stays split by layers"))
+    );
 
     let mesh = benchmark_pair(100).with(Split::Auto, 2);
     assert!(mesh.context.can_hold(&mesh.facts, Bounds::AUTO).is_ok());

@@ -47,7 +47,8 @@ fn down_node_is_named_and_duplicate_causes_are_hidden() {
     document["nodes"][1]["liveness"] = "down".into();
     document["readiness"]["ready"] = false.into();
     document["readiness"]["waiting_for"] = "attic cannot be reached".into();
-    document["warnings"] = json!(["nothing can be agreed: attic cannot be reached", "a: damaged", "b: damaged"]);
+    document["warnings"] =
+        json!(["the mesh cannot commit changes: attic cannot be reached", "a: damaged", "b: damaged"]);
     let text = text(&document, false);
     assert!(text.contains("qwen, unavailable") && text.contains("run `coel up` on attic"), "{text}");
     assert_eq!(["cannot be reached", "damaged"].map(|cause| text.matches(cause).count()), [1, 2], "{text}");

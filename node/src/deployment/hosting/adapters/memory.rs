@@ -40,7 +40,9 @@ impl Registry {
     pub(super) async fn load(&self, id: BlobId, layers: Range<usize>) -> Result<Arc<LoadedAdapter>, AdapterError> {
         let count = self.meta.config.num_hidden_layers;
         if layers.is_empty() || layers.end > count {
-            return Err(AdapterError::Unusable(format!("an adapter was requested for layers {layers:?} of {count}")));
+            return Err(AdapterError::Unusable(format!(
+                "an adapter was requested for layers {layers:?}, which are not a non-empty range within 0..{count}"
+            )));
         }
         let _loading = self.adapters.0.loading.lock().await;
         if let Some(adapter) = self.adapters.get(id, layers.clone()) {

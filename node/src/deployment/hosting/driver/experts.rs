@@ -112,7 +112,7 @@ impl Driver {
         }
         if pages {
             let rest = budget.cache_bytes(&engine.memory(), bytes);
-            let why = || format!("the experts on disk need more than {} of memory all the time", Size(rest));
+            let why = || format!("the cache of experts on disk did not shrink to {} in time", Size(rest));
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
         } else if before.is_some() && total() > most && is_spare() {

@@ -169,7 +169,7 @@ impl Machine {
             budgets.push(budget);
         }
         if let (Err(why), Some(share)) = (&mut whole, allotment.share) {
-            *why = format!("beside other models it has {} of this node: {why}", Size(share));
+            *why = format!("the model shares this node with other models, and its share is {}: {why}", Size(share));
         }
         let devices = devices.iter().map(|(device, _)| *device).collect();
         let (kv_tokens, speeds) =
