@@ -16,7 +16,8 @@ const MANIFEST_PREFIX: &[u8] = b"\xa5\x66format";
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UsedBlobs {
     pub ids: BTreeSet<BlobId>,
-    /// A model whose manifest or adapter manifest is missing or damaged on this node. If set, any blob may be in use.
+    /// A model whose manifest is missing or damaged on this node, or that has a damaged adapter manifest. If set, any
+    /// blob may be in use.
     pub unknown: Option<ModelId>,
     /// Sizes in bytes of the ladder ranges whose hashes are not in the log yet.
     pending: BTreeSet<u64>,

@@ -2,7 +2,7 @@
 //!
 //! The node on the data folder runs each task. If no node is running, tasks that need no peers run in this process,
 //! with the same code and under the folder's lock. Progress goes to stderr: a bar on a terminal, periodic lines
-//! otherwise. With `--json`, all output goes to stdout, one event per line.
+//! otherwise. With `--json`, progress and results go to stdout, one event per line.
 
 mod which;
 

@@ -1,4 +1,4 @@
-//! Measures a model's experts and wire precisions on the built-in text. Each weight is read once.
+//! Measures a model's experts and wire precisions on the built-in text, holding one expert at a time.
 
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT, WINDOW_TOKENS};
 use coel_model::tools::survey::{self, Calibration, Survey, SurveySource};

@@ -27,7 +27,7 @@ const ID_DIGITS: usize = 8;
 /// the most experts on this node gets `name`, and is returned.
 ///
 /// # Errors
-/// There is no model to restore, or the mesh refuses it. The message gives the remedy.
+/// There is no model to restore, or the mesh refuses the first one. Later failures are only logged.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
     let (first, further) = restore_next(importer, name).await?;
     for _ in 0..further {

@@ -128,7 +128,7 @@ impl Stocks {
         used
     }
 
-    /// The ranges that are disposable for each of these models that lists them.
+    /// The disposable ranges. A range that several of these models share must be disposable for all of them.
     pub fn disposable(&self) -> BTreeSet<BlobId> {
         let (mut all, mut kept) = (BTreeSet::new(), BTreeSet::new());
         for (stock, shares) in &self.models {

@@ -59,7 +59,7 @@ pub fn printable(text: &str, bytes_max: usize) -> String {
     text.chars().take(bytes_max).map(visible).collect()
 }
 
-/// The precisions that a class names. Empty for an invalid class.
+/// The precisions that a class names. Unknown names are skipped.
 pub fn precisions(class: &str) -> BTreeSet<Precision> {
     let named = class.split(AND).filter_map(|device| device.rsplit_once('/'));
     named.flat_map(|(_, names)| names.split('+')).filter_map(|name| name.parse().ok()).collect()

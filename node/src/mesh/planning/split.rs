@@ -9,7 +9,7 @@ use crate::mesh::MeshView;
 
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Sets the mesh's split once this node has caught up with the log, retrying while there is no quorum.
+/// Sets the mesh's split once this node is a member and knows a leader, retrying while there is no quorum.
 pub(crate) async fn set(view: MeshView, split: Split) {
     loop {
         if view.is_member(&view.mesh()) && view.leader().is_some() {

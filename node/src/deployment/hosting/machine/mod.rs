@@ -54,8 +54,7 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_secs(30);
 /// Consecutive passes that may end in a transient fault before it is shown as a problem.
 const FAILURES_MAX: u32 = 5;
-/// The time after the node last shed load for which the freed memory is kept available, so that the shed experts can
-/// return.
+/// How long freed memory stays reserved after the node last shed load, so that the shed experts can return.
 const RETURN_WITHIN: Duration = Duration::from_secs(180);
 
 /// One decision of a pass.
@@ -216,7 +215,8 @@ impl Machine {
         match self.running {
             Some(Action::Wait(_)) => latest != goal,
             Some(Action::Obtain | Action::AwaitRequests(_)) => latest.allotment != goal.allotment,
-            // Interrupt only a first trunk load. Requests are waiting for a swap, and its files are already on disk.
+            // Interrupt the first trunk load, but not a swap: a swap blocks requests, and its files are already on
+            // disk.
             Some(Action::LoadTrunk(..)) if !self.is_device_serving => {
                 self.needs_other_engines() || latest.trunks != goal.trunks
             }

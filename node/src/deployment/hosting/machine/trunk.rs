@@ -57,8 +57,8 @@ impl Machine {
         sizes.is_ladder().then(|| self.sources().first_trunk(&role.layers(sizes.spec()), target))
     }
 
-    /// Whether passes keep failing, as they do without internet access. A trunk from the members is then better than
-    /// waiting for the cloud.
+    /// Whether the machine's reconciliation passes keep failing, as they do without internet access. Taking the trunk
+    /// from other members is then better than waiting for the cloud.
     fn keeps_failing(&self) -> bool {
         self.failures.0 >= super::FAILURES_MAX
     }
