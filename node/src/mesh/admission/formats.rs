@@ -1,6 +1,7 @@
 //! The protocol and storage format versions that all nodes of a mesh must share.
 //!
-//! Nodes with the same version string interoperate fully and give bit-identical results. Others are not admitted.
+//! Nodes with the same version string interoperate fully, and give bit-identical results on the same tuned kernels.
+//! Others are not admitted.
 
 use coel_gossip::GOSSIP_PROTOCOL;
 use coel_model::weights::slices::FORMAT;
