@@ -111,7 +111,9 @@ pub enum HostFailure {
     #[error("sent an invalid reply: {0}")]
     InvalidReply(#[from] WireError),
     /// Its not-held list names none of the requested experts, or it asked for unquantized rows after receiving them.
-    #[error("sent an invalid reply: it names experts that it was not asked for")]
+    #[error(
+        "sent an invalid reply: it names only experts that it was not asked for, or asks for rows that it already has"
+    )]
     Unasked,
     /// It refused the call.
     #[error("refused the call: {0}")]

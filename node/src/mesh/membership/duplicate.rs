@@ -63,7 +63,7 @@ async fn note_addresses(data: &Path, gossip: &Handle) {
         listening.mark_unchanged();
         let written = serde_json::to_vec(&own_addresses(gossip, &[])).map_err(Into::into);
         if let Err(error) = written.and_then(|addresses| replace_file(&path(data), &addresses)) {
-            warn!(%error, "a copy of the data folder will not find this node");
+            warn!(%error, "cannot record the listen addresses; a copy of the data folder will not find this node");
         }
         if listening.changed().await.is_err() {
             return std::future::pending().await;
