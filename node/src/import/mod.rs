@@ -4,9 +4,9 @@
 //! the log is lost, a model is registered again from the weights on disk ([`restore`]). Several GGUF files of one model
 //! become its precisions (`ladder`).
 //!
-//! Nothing is registered before every weight is hashed and checked, so a bad checkpoint leaves no trace in the mesh.
-//! Slicing and calibration follow in the `background`, unless the caller waits for them. The exact weights are not
-//! copied, so the checkpoint's files must not be moved.
+//! A checkpoint is registered only after all its weights are hashed and checked, so a bad one leaves no trace in the
+//! mesh. A ladder's other rungs may be hashed later. Slicing and calibration follow in the `background`, unless the
+//! caller waits for them. The exact weights are not copied, so the checkpoint's files must not be moved.
 
 mod admission;
 pub(crate) mod ahead;
