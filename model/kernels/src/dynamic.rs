@@ -182,7 +182,7 @@ pub trait DynKernels: Send {
         // Every high nibble is 3, the scale 2, the zero point -0.25: a weight is 2 * (16 * 3 + 7.5 + 0.25).
         let constants = [Constants::new(Constants::scale_code(2.0), 7).0.to_le_bytes(); BLOCK_ROWS];
         let cell = [&[0x33; NIBBLES][..], constants.as_flattened()].concat();
-        let sliced = Sliced::new(BLOCK_ROWS, GROUP, cell.into(), None).expect("one cell");
+        let sliced = Sliced::new(BLOCK_ROWS, GROUP, cell.into(), None).expect("the bytes are exactly one cell");
         let ones = f32::to_le_bytes(1.0).repeat(BLOCK_ROWS * GROUP);
         let exact = Matrix::new(ones.into(), DType::F32, BLOCK_ROWS, GROUP).expect("whole rows");
         let matrices = [Weight::Sliced(sliced), Weight::Exact(exact)].map(|weight| self.matrix(weight));

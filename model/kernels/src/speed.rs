@@ -97,7 +97,7 @@ impl ExpertSpeed {
             let experts = token.experts(kernels, layers, precision);
             Some((experts.len() * bytes) as f64 / fastest(kernels, token, &experts, 1))
         };
-        let exact = reading(Precision::Exact).expect("every shape can be held as in the checkpoint");
+        let exact = reading(Precision::Exact).expect("every shape supports exact precision");
         let bytes_s = [reading(Precision::Q4).unwrap_or(exact), reading(Precision::Q8).unwrap_or(exact), exact];
         let layer = token.experts(kernels, 1, Precision::Exact);
         let rows = (layer.len() * PROMPT_ROWS as usize) as f64;

@@ -109,7 +109,7 @@ fn each_token_is_emitted_and_fed_back_from_a_shortlist_or_from_all_logits() {
         assert_eq!(driver.wants, [want; 3]);
         let emitted: Vec<_> = driver.emitted.iter().map(|emitted| (emitted.token, emitted.finish)).collect();
         assert_eq!(emitted, [(103, None), (104, None), (105, Some(reason))]);
-        assert_eq!(driver.pauses, 2, "none after the last token");
+        assert_eq!(driver.pauses, 2, "no pause follows the last token");
     }
 }
 
@@ -138,7 +138,7 @@ fn a_guide_constrains_the_output_and_disables_shortlists() {
     let (_, reason) = block_on(generate(&mut driver, sequence, guide, None)).unwrap();
     let said: String = driver.emitted.iter().map(|emitted| emitted.text.as_str()).collect();
     assert_eq!((said.as_str(), reason), ("yes", FinishReason::Stop));
-    assert!(driver.wants.iter().all(|want| *want == Want::Last), "a shortlist may lack every allowed token");
+    assert!(driver.wants.iter().all(|want| *want == Want::Last), "a grammar needs all logits, not a shortlist");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn a_reasoning_budget_holds_on_remote_stages_and_across_lost_sessions() {
     };
     let (free, closed) = (completion("l", None), completion("l", Some(4)));
     assert!(closed.starts_with(&[&free[..4], &text.tokenizer.encode("\n</think>", false).unwrap()].concat()));
-    assert_eq!(completion("l", Some(20)), free, "a budget that is not reached changes no token");
+    assert_eq!(completion("l", Some(20)), free, "an unreached reasoning budget does not change the output");
     for script in ["r", "lrrl", "rRlLRr"] {
         assert_eq!(completion(script, Some(4)), closed, "{script}");
     }

@@ -91,7 +91,7 @@ impl Stored {
                     Elements::Blocks(encoding) => Matrix::packed(bytes, *encoding, 1, cols),
                     Elements::Fp8(scales) => Matrix::fp8(bytes, 1, cols, scales.of_row(row).to_vec(), scales.block()),
                 };
-                matrix.expect("one row of them").widen_row(0, out);
+                matrix.expect("the bytes are exactly one row").widen_row(0, out);
             }
             Form::Sliced { base, refine } => {
                 let (block, groups) = (row / BLOCK_ROWS, self.cols / GROUP);
@@ -99,7 +99,7 @@ impl Stored {
                     |region: &Region, cell: usize| region.read(block as u64 * (groups * cell) as u64, groups * cell);
                 let refine = refine.as_ref().map(|refine| read(refine, REFINE_CELL)).transpose()?;
                 let block = Sliced::new(BLOCK_ROWS, self.cols, read(base, BASE_CELL)?, refine);
-                block.expect("the cells of one block").widen_row(row % BLOCK_ROWS, out);
+                block.expect("the bytes are exactly one block").widen_row(row % BLOCK_ROWS, out);
             }
         }
         Ok(())

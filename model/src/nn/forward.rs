@@ -207,7 +207,7 @@ impl ForwardContext<'_> {
 
     /// Replays the journaled `positions` in all recurrent layers, reading the first of `slots` and writing the second.
     pub(crate) fn replay(&mut self, journal: &Journal, positions: Range<usize>, slots: [u32; 2]) {
-        let fused = self.trunk.blocks.fused().expect("only the tuned executor takes drafts");
+        let fused = self.trunk.blocks.fused().expect("only the tuned executor verifies drafts");
         for layer in self.trunk.range() {
             let Some(net) = fused.delta_net(layer) else { continue };
             let inputs = journal.read(self.kernels, layer, positions.clone());

@@ -26,7 +26,7 @@ type Read = Box<dyn FnOnce(&mut Batch) -> Vec<Values>>;
 fn decode(routes: &Routes, words: &[f32]) -> (Vec<Vec<Route>>, Vec<SumStep>) {
     let rows = (0..routes.rows()).map(|row| {
         let (chosen, step) = routes.row(words, row);
-        let step = SumStep::from_exponent(step).expect("devices keep steps in range");
+        let step = SumStep::from_exponent(step).expect("the device returns a valid step exponent");
         (chosen.map(|(expert, weight)| Route { expert, weight }).collect(), step)
     });
     rows.unzip()
@@ -72,7 +72,7 @@ impl ForwardContext<'_> {
         let launched = held.and_then(|held| self.launch(batch, held));
         self.routing().flush();
         let mut values = read(batch).into_iter();
-        (batch.routes, batch.steps) = decode(&routes, &values.next().expect("routes were read"));
+        (batch.routes, batch.steps) = decode(&routes, &values.next().expect("the values read include the routes"));
         batch.normed_values = values.next().map(|values| values.to_vec());
         launched
     }

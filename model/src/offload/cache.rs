@@ -207,7 +207,7 @@ impl<Id: Copy + Ord> Cache<Id> {
 
     /// Completes a load: makes the entry resident in its reserved bytes.
     pub(super) fn fulfil(&mut self, id: Id, reservation: Reservation) {
-        debug_assert_eq!(self.absent_bytes(id), Some(reservation.bytes), "reserved for another entry");
+        debug_assert_eq!(self.absent_bytes(id), Some(reservation.bytes), "the reservation does not match the entry");
         self.cancel(reservation);
         self.set_resident(id);
         if let Some(entry) = self.entries.get_mut(&id) {

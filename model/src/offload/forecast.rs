@@ -62,6 +62,6 @@ mod tests {
         let worth = |layer, index| forecast.worth(ExpertId { layer, index });
         assert!(worth(5, 1) > worth(5, 0));
         assert!([6, 7, 4, 5].map(|layer| worth(layer, 0)).is_sorted_by(|sooner, later| sooner > later));
-        assert_eq!((worth(3, 0), worth(5, 2)), (0.0, 0.0), "nothing is known of these");
+        assert_eq!((worth(3, 0), worth(5, 2)), (0.0, 0.0), "experts without a forecast are worth 0");
     }
 }

@@ -95,9 +95,13 @@ mod tests {
         assert_eq!(first, LayerRecall { early: tally(2, 1), late: tally(2, 2) });
         let all = prediction.recall(2, &chosen, |_| true);
         assert_eq!(all, LayerRecall { early: tally(4, 1), late: tally(4, 3) });
-        assert_eq!(prediction.recall(3, &chosen, |_| true), LayerRecall::default(), "another layer");
+        assert_eq!(
+            prediction.recall(3, &chosen, |_| true),
+            LayerRecall::default(),
+            "the prediction is for another layer"
+        );
         let none = Prediction { early: Vec::new(), ..prediction };
-        assert_eq!(none.recall(2, &chosen, |_| true).early, Tally::default(), "nothing was predicted then");
+        assert_eq!(none.recall(2, &chosen, |_| true).early, Tally::default(), "there was no early prediction");
     }
 
     #[test]

@@ -256,7 +256,10 @@ impl Admission {
 
     pub(crate) fn ask_with(&mut self, request: Request, terms: Terms) {
         let Request { id, session, capacity, past, tokens, every_row } = request;
-        assert!(!tokens.is_empty() && past + tokens.len() <= capacity, "a request has tokens, and room for them");
+        assert!(
+            !tokens.is_empty() && past + tokens.len() <= capacity,
+            "a request must be non-empty and fit its capacity"
+        );
         let sequence = self.sequences.entry(session).or_default();
         (sequence.capacity, sequence.priority) = (capacity, terms.priority);
         let input = Some((past, tokens));
@@ -377,7 +380,7 @@ impl Admission {
 
     /// Returns a session's next `rows` rows and marks it as in a batch.
     pub fn take_rows(&mut self, session: SessionId, rows: usize) -> Rows {
-        let sequence = self.sequences.get_mut(&session).expect("a session with a request");
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
         sequence.in_batch = true;
         let (past, end) = (sequence.stored, sequence.stored + rows);
         let has_drafts = sequence.floor.is_some_and(|floor| end > floor);

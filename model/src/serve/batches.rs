@@ -374,7 +374,7 @@ impl Batches {
             if !wanted {
                 executor.end(batch);
                 let failed = scheduler.failed(&batch.chunks());
-                debug_assert!(failed.is_none(), "all were cancelled");
+                debug_assert!(failed.is_none(), "all requests of the batch were cancelled");
                 batch.entries.iter().for_each(|entry| admission.left_batch(entry.session));
             }
             wanted

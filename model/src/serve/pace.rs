@@ -119,7 +119,7 @@ mod tests {
         let ExpertSpeed { bytes_s: [q4, _, exact], rows_s } = pace.speed(now).unwrap();
         assert!((exact - 40.0).abs() < 1e-9 && q4 == 50.0 && rows_s == 10.0, "{exact} {q4}");
         pace.note(token, 20.0, now);
-        assert!(pace.speed(now).unwrap().bytes_s[2] > 37.0, "one late call");
+        assert!(pace.speed(now).unwrap().bytes_s[2] > 37.0, "one slow call barely lowers the estimate");
         (0..5000).for_each(|_| pace.note(token, 4.0, now));
         (0..CALLS_MIN).for_each(|_| pace.note(prompt, 64.0, now));
         let ExpertSpeed { bytes_s, rows_s } = pace.speed(now).unwrap();
@@ -129,7 +129,7 @@ mod tests {
         let ExpertSpeed { bytes_s: [q4, q8, _], .. } = pace.speed(now).unwrap();
         assert!((q4 - 25.0).abs() < 1e-9 && (q8 - 40.0).abs() < 1e-9, "half as fast as measured: {q4} {q8}");
         (0..CALLS_MIN).for_each(|_| pace.note(Work::default(), 1.0, now));
-        assert_eq!(pace.speed(now).unwrap().rows_s, rows_s, "nothing was computed");
+        assert_eq!(pace.speed(now).unwrap().rows_s, rows_s, "empty calls do not change the estimate");
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl<T> Pages<T> {
     /// A pool of at least `tokens` tokens: a whole number of pages.
     pub fn for_tokens(tokens: usize, page_tokens: usize) -> Self {
         let total = pages_for(tokens, page_tokens);
-        let free = (0..u32::try_from(total).expect("a pool of less than 2^32 pages")).rev().collect();
+        let free = (0..u32::try_from(total).expect("a pool has fewer than 2^32 pages")).rev().collect();
         let pages = (0..total).map(|_| Page { tables: 0, cached: None }).collect();
         let (unused, minor, by_contents, numbers) = Default::default();
         Self { page_tokens, pages, free, unused, minor, by_contents, numbers, clock: 0 }
@@ -160,8 +160,8 @@ impl<T> Pages<T> {
     /// Caches page `index` of a table. `tokens` must fill the page, and all earlier pages must be cached. If an
     /// identical page is already cached, it replaces this one in the table.
     pub fn cache(&mut self, table: &mut PageTable, index: usize, arrangement: u64, tokens: &[u32], note: T) {
-        assert_eq!(tokens.len(), self.page_tokens, "a whole page");
-        let after = if index == 0 { 0 } else { self.number(table.0[index - 1]).expect("the page before is cached") };
+        assert_eq!(tokens.len(), self.page_tokens, "only full pages are cached");
+        let after = if index == 0 { 0 } else { self.number(table.0[index - 1]).expect("the previous page is cached") };
         self.cache_contents(table, index, Contents { after, arrangement, tokens: tokens.into() }, note);
     }
 
@@ -202,7 +202,7 @@ impl<T> Pages<T> {
             let Some(&page) = self.by_contents.get(&contents) else { break };
             self.hold(page);
             table.0.push(page);
-            let cached = self.pages[page as usize].cached.as_ref().expect("it was found as such");
+            let cached = self.pages[page as usize].cached.as_ref().expect("a page found by its contents is cached");
             after = cached.number;
             note(&cached.note);
         }

@@ -61,7 +61,7 @@ mod tests {
     fn the_average_favors_recent_calls_and_expires() {
         let (mut recent, now) = (Recent::new(0.5, 2), Instant::now());
         recent.note(8.0, 1.0, now);
-        assert_eq!(recent.per_s(now), None, "one is not enough");
+        assert_eq!(recent.per_s(now), None, "one sample is not enough");
         recent.note(2.0, 1.0, now);
         assert_eq!((recent.mean(now), recent.per_s(now)), (Some((4.0, 1.0)), Some(4.0)));
         let later = now + 2 * OLD_AFTER;

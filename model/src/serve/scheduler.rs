@@ -172,7 +172,7 @@ fn align(mut chunks: Vec<ScheduledChunk>, ready: &[QueuedRequest], room: usize) 
 impl Scheduler {
     pub fn new(limits: Limits) -> Self {
         let Limits { rows, prompt_rows_beside, decode_rows_kept } = limits;
-        assert!(rows > decode_rows_kept && prompt_rows_beside > 0, "a batch needs rows");
+        assert!(rows > decode_rows_kept && prompt_rows_beside > 0, "the limits must leave rows for prefill");
         Self { limits, waiting: Vec::new(), in_flight: Vec::new(), expected: BTreeMap::new(), pipeline: None }
     }
 
@@ -182,7 +182,7 @@ impl Scheduler {
 
     /// Reserves `rows` rows for decode, for use once batches overlap.
     pub fn keep_decode_rows(&mut self, rows: usize) {
-        assert!(self.limits.rows > rows, "prompts need rows too");
+        assert!(self.limits.rows > rows, "the decode reserve must leave rows for prefill");
         self.limits.decode_rows_kept = rows;
     }
 
@@ -221,7 +221,7 @@ impl Scheduler {
     }
 
     fn enqueue(&mut self, request: QueuedRequest) {
-        assert!(request.rows > 0, "a request has rows");
+        assert!(request.rows > 0, "a request must have at least one row");
         self.gone(request.session);
         self.waiting.push(request);
     }
@@ -267,7 +267,11 @@ impl Scheduler {
             return Decision::Idle;
         }
         for chunk in &chunks {
-            let place = self.waiting.iter().position(|request| request.id == chunk.request).expect("it waits");
+            let place = self
+                .waiting
+                .iter()
+                .position(|request| request.id == chunk.request)
+                .expect("the chunk's request is waiting");
             let request = self.waiting.remove(place);
             self.in_flight.push(Batched { chunk: *chunk, request, cancelled: false });
         }
@@ -276,7 +280,7 @@ impl Scheduler {
 
     /// Reduces a chunk of the batch that was just formed to `rows`.
     pub(crate) fn shorten(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
-        assert!((1..=chunk.rows).contains(&rows), "a chunk keeps some of its rows");
+        assert!((1..=chunk.rows).contains(&rows), "a shortened chunk must be non-empty and no longer than before");
         chunk.rows = rows;
         let batched = self.in_flight.iter_mut().filter(|batched| batched.chunk.request == chunk.request);
         batched.for_each(|batched| batched.chunk = *chunk);
@@ -327,7 +331,7 @@ impl Scheduler {
                 .in_flight
                 .iter()
                 .position(|batched| batched.chunk.request == chunk.request)
-                .expect("it is in a batch");
+                .expect("the chunk is in flight");
             let batched = self.in_flight.remove(place);
             (!batched.cancelled).then_some((batched.chunk, batched.request))
         });

@@ -128,7 +128,7 @@ impl StateTable {
 
     /// The slots that its batch reads and writes.
     pub(super) fn slots(&self) -> [u32; 2] {
-        let write = self.other.expect("a batch has begun");
+        let write = self.other.expect("the table has begun a batch");
         [self.committed.unwrap_or(write), write]
     }
 
@@ -195,7 +195,7 @@ impl StatePool {
         let position = keys.len() * self.page_tokens;
         let mut table = StateTable { position, kept: position, ..StateTable::default() };
         let Some((&key, before)) = keys.split_last() else { return table };
-        let slot = self.slot_of(key).expect("the pool offers it");
+        let slot = self.slot_of(key).expect("the pool has a snapshot for this key");
         self.slots[slot].tables += 1;
         self.slots[slot].waiting += 1;
         (table.committed, table.latest) = (Some(slot as u32), Some(Mark { key, position }));

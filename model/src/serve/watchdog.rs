@@ -160,7 +160,7 @@ mod tests {
     fn the_timeout_applies_to_each_step_separately() {
         let watchdog = Watchdog::default();
         let ticks_until_hung = || (1..=20).find(|_| watchdog.tick(SECOND, 3 * SECOND));
-        assert_eq!(ticks_until_hung(), None, "nothing has begun");
+        assert_eq!(ticks_until_hung(), None, "no step has begun");
         for _ in 0..5 {
             watchdog.begin(Duration::ZERO);
             assert!(!watchdog.tick(3 * SECOND, 3 * SECOND));

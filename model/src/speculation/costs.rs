@@ -196,7 +196,7 @@ pub(super) mod tests {
         assert_eq!(rows(&measured(0.9, 0.0), 1, 0.7), 1);
         assert_eq!([1, 4].map(|load| rows(&cpu, load, 0.45)), [2, 1]);
         cpu.add(pass(2, 3.0, 0.0), 2);
-        assert!(cpu.costs(2, false).is_none(), "a step is measured again under another load");
+        assert!(cpu.costs(2, false).is_none(), "a change of load discards the step's measured cost");
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Window {
     /// Samples from the logits of its rows. `tokens` is the sequence, up to the window's end or further.
     pub fn judge(&self, tokens: &[u32], sampled: &[Advanced]) -> Result<Verdict, QueryError> {
         let answer = self.query.answer_rows(&tokens[..self.positions.end], sampled)?;
-        Ok(answer.into_verdict().expect("a window's query samples"))
+        Ok(answer.into_verdict().expect("a window's query is a sampling query"))
     }
 
     /// Adds the MTP drafts that the query asks for, from the session that has just computed the window.

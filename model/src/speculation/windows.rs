@@ -295,7 +295,8 @@ impl Speculation {
     /// Takes the verdict on the oldest window, and returns the next tokens of the reply.
     pub(crate) fn receive(&mut self, verdict: Verdict) -> Vec<Choice> {
         let Verdict { mut choices, proposed, proposing } = verdict;
-        let Shape { rows, proposals } = self.in_flight.pop_front().expect("a verdict answers a window");
+        let Shape { rows, proposals } =
+            self.in_flight.pop_front().expect("a verdict arrives only for a window in flight");
         let drafts = choices.iter().zip(&self.tokens[self.verified..]);
         let right = drafts.take_while(|(choice, draft)| choice.token == **draft).count().min(rows);
         choices.truncate(rows.min(right + 1));

@@ -144,7 +144,7 @@ impl<'a> Bench<'a> {
             barrier.wait();
             let start = Instant::now();
             for sequence in running {
-                sequence.join().expect("a sequence returns its errors")?;
+                sequence.join().expect("a benchmark thread does not panic")?;
             }
             Ok::<Duration, EngineError>(start.elapsed())
         })?;

@@ -541,6 +541,6 @@ mod tests {
         let mixed = options(Precision::Q4, Precision::Exact);
         let table = folder.trunk(Precision::Exact).unwrap().get(layout::EMBED).unwrap().data_bytes();
         assert!(check(&mixed, 1000 + held[0] + table).is_ok() && check(&mixed, 999 + held[0] + table).is_err());
-        assert!(check(&options(Precision::Exact, Precision::Exact), 1).is_ok(), "nothing is made");
+        assert!(check(&options(Precision::Exact, Precision::Exact), 1).is_ok(), "exact precision needs no slicing");
     }
 }

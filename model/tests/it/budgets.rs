@@ -16,7 +16,7 @@ const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 fn start(checkpoint: &Checkpoint) -> Engine {
     let options = EngineOptions { kv_tokens: 256, ..EngineOptions::default() };
-    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always there");
+    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always available");
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     engine
 }

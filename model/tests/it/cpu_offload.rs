@@ -37,7 +37,7 @@ const EXPERTS: u64 = 6 * 24;
 
 fn start(device_expert_bytes: Option<u64>, disk_cache_bytes: u64) -> Engine {
     let options = EngineOptions { kv_tokens: 1024, device_expert_bytes, disk_cache_bytes, ..EngineOptions::default() };
-    Engine::start(device(), checkpoint().config().clone(), options).expect("it was opened before")
+    Engine::start(device(), checkpoint().config().clone(), options).expect("the device opened earlier")
 }
 
 /// The bundled model, with space for `experts` of its experts on the GPU.
@@ -63,7 +63,7 @@ fn check_close(found: &[Advanced], expected: &[Advanced], bound: f32) {
     for (found, expected) in found.iter().zip(expected) {
         let size = expected.logits.iter().fold(0.0f32, |most, value| most.max(value.abs()));
         let off = found.logits.iter().zip(&expected.logits).fold(0.0f32, |most, (a, b)| most.max((a - b).abs()));
-        assert!(off <= bound * size, "off by {off} of {size}");
+        assert!(off <= bound * size, "error {off}, largest logit {size}");
     }
 }
 
@@ -99,7 +99,7 @@ fn a_third_of_the_experts_on_the_gpu_matches_the_reference() {
     check_budget(&model.engine, EXPERTS / 3);
     let device = model.engine.offload_stats().device;
     assert!(device.hits > 0 && device.on_cpu > 0 && device.promoted > 0, "{device:?}");
-    assert!(device.bytes_promoted > (EXPERTS / 3) * EXPERT, "more than was loaded there: {device:?}");
+    assert!(device.bytes_promoted > (EXPERTS / 3) * EXPERT, "no uploads beyond the initial load: {device:?}");
 }
 
 #[test]
@@ -259,10 +259,12 @@ fn a_local_model_keeps_to_both_budgets() {
         let options = LocalOptions { device, vram: Some(vram), memory, kv_tokens: Some(64), ..LocalOptions::default() };
         LocalModel::open_with(&whole::fixture(), &options)
     };
-    let Err(LocalError::DeviceTooSmall(short)) = open(1, None) else { panic!("a byte is not enough") };
+    let Err(LocalError::DeviceTooSmall(short)) = open(1, None) else {
+        panic!("one byte of GPU memory must be refused")
+    };
     assert_eq!(short.least, short.trunk + short.kv + short.buffers);
     let Err(LocalError::TooSmall(short_of_memory)) = open(short.least, Some(1)) else {
-        panic!("a byte of host memory is not enough")
+        panic!("one byte of host memory must be refused")
     };
     assert!(short_of_memory.least > short_of_memory.expert * 8, "{short_of_memory}");
 

@@ -122,7 +122,7 @@ fn batched_sessions_match_solo_runs() {
             check_computed_together(|| Box::new(CpuKernels::new(isa, 2)), &checkpoint, &[3, 32]);
         }
         if gpu().is_some() {
-            check_computed_together(|| gpu().expect("it was there just now"), &checkpoint, &[3, 32]);
+            check_computed_together(|| gpu().expect("the GPU was just available"), &checkpoint, &[3, 32]);
         }
     }
 }

@@ -34,7 +34,7 @@ fn start(checkpoint: &Checkpoint, disk_cache_bytes: u64) -> Engine {
 
 fn start_with(checkpoint: &Checkpoint, options: EngineOptions) -> Engine {
     let options = EngineOptions { kv_tokens: 2048, page_tokens: 16, low_priority: true, ..options };
-    Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always there")
+    Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always available")
 }
 
 /// An engine with everything in memory.
@@ -221,9 +221,9 @@ fn slices_on_disk_and_experts_that_move_between_disk_and_memory() {
         block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Q8).unwrap())).unwrap();
     }
     assert_eq!((engine.offload_stats().on_disk, engine.held().len()), (72, 144));
-    assert!(follow(&engine, 20, 6, 1) == q8, "half of them in memory for good");
+    assert!(follow(&engine, 20, 6, 1) == q8, "with half of the experts permanently in memory");
     offload(Precision::Q4);
-    assert!(follow(&engine, 20, 6, 1) == q4, "and back");
+    assert!(follow(&engine, 20, 6, 1) == q4, "after the downgrade to Q4");
 }
 
 /// The bundled model as slices, in a folder of its own.
@@ -275,12 +275,12 @@ fn a_missing_file_fails_only_its_requests_and_is_named_in_the_error() {
     drop(session);
 
     let mut session = engine.open_session(1).unwrap();
-    block_on(session.advance(&[7], Want::Last)).expect("it needs none of them");
+    block_on(session.advance(&[7], Want::Last)).expect("this token needs no damaged expert");
     drop(session);
     for (index, bytes) in damaged.iter().zip(kept) {
         fs::write(file(*index), bytes).unwrap();
     }
-    assert!(follow(&engine, 40, 2, 1) == expected, "they are read again once they are back");
+    assert!(follow(&engine, 40, 2, 1) == expected, "restored files are read again");
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn experts_that_cannot_stay_on_disk_are_refused() {
         "{error}"
     );
     let error = refused(&engine, checkpoint.expert(ExpertId { layer: 1, index: 3 }));
-    assert!(matches!(&error, EngineError::Load(_)), "another expert's: {error}");
+    assert!(matches!(&error, EngineError::Load(_)), "tensors of another expert: {error}");
     let error = refused(&start(&checkpoint, 0), checkpoint.expert(id));
     assert!(matches!(&error, EngineError::Offload(OffloadError::TooSmall { budget: 0, .. })), "{error}");
     assert!(engine.held().is_empty());

@@ -206,7 +206,7 @@ fn check_offloaded(name: &str) {
     let options = EngineOptions { disk_cache_bytes: 128 << 10, measure_recall: true, ..options() };
     let home = chain(&checkpoint, &[], &options).remove(0);
     home.set_source(Arc::new(Peer { host: host.clone(), is_batch_invariant: false }));
-    assert!(home.is_batch_invariant(), "it calls nobody");
+    assert!(home.is_batch_invariant(), "the engine makes no remote calls");
     for id in layout::experts(checkpoint.config()) {
         match id.index % 2 {
             0 => block_on(home.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap(),

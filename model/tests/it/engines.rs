@@ -24,7 +24,7 @@ fn start(checkpoint: &Checkpoint, kv_tokens: usize) -> Engine {
 
 fn start_with(checkpoint: &Checkpoint, options: EngineOptions) -> Engine {
     let options = EngineOptions { low_priority: true, ..options };
-    Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always there")
+    Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always available")
 }
 
 fn small() -> (tempfile::TempDir, Checkpoint) {
@@ -256,5 +256,5 @@ fn the_thread_ends_with_its_last_handle() {
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    assert_eq!(config.strong_count(), 1, "only the checkpoint still holds it");
+    assert_eq!(config.strong_count(), 1, "only the checkpoint still holds the configuration");
 }

@@ -431,7 +431,7 @@ fn check_spelling(changes: Value, needed: &[&str]) {
         let missing = open_changed(&changes, |tensors| {
             let before = tensors.len();
             tensors.retain(|tensor| tensor.name != *name);
-            assert_eq!(tensors.len(), before - 1, "{name} is not written");
+            assert_eq!(tensors.len(), before - 1, "the checkpoint has no tensor {name}");
         });
         let message = missing.unwrap_err().to_string();
         assert!(message.contains(name) && message.contains("missing"), "{message}");
@@ -555,7 +555,7 @@ fn fused_expert_tensors_are_split_without_copying() {
         assert!(logits(&cut) == logits(&single), "{name}");
         let file = fs::read(&file).unwrap();
         for (a, b) in parts(&cut).iter().zip(parts(&single)) {
-            assert_eq!((&a.kind, a.header()), (&b.kind, b.header()), "{name}: the same blobs");
+            assert_eq!((&a.kind, a.header()), (&b.kind, b.header()), "{name}: the blobs differ");
             for tensor in &a.tensors {
                 let bytes = &file[tensor.offset as usize..(tensor.offset + tensor.bytes) as usize];
                 assert!(bytes == single.tensors().get(&tensor.name).unwrap().bytes.as_slice(), "{}", tensor.name);

@@ -152,7 +152,10 @@ fn slicing_resumes_after_an_interruption() {
         check_names(error, &["cannot be read: connection reset"]);
         let found = names(out.path());
         assert!(found.iter().all(|name| !name.ends_with(".partial") && name != "slices.json"), "{found:?}");
-        assert!(!SlicedFolder::is_one(out.path()) && found.len() > finished.len(), "each run gets on");
+        assert!(
+            !SlicedFolder::is_one(out.path()) && found.len() > finished.len(),
+            "each interrupted run makes progress"
+        );
         (runs, finished) = (runs + 1, found);
     }
     assert!(runs > 1);
@@ -162,7 +165,7 @@ fn slicing_resumes_after_an_interruption() {
     }
     assert_eq!(names(whole.path()), names(out.path()));
     run(usize::MAX, json!("a")).unwrap();
-    assert_eq!(names(whole.path()), names(out.path()), "it is complete");
+    assert_eq!(names(whole.path()), names(out.path()), "the folder is complete");
 
     let other = tempfile::tempdir().unwrap();
     fs::write(other.path().join("slicing.json"), "\"b\"").unwrap();
@@ -296,7 +299,7 @@ fn unsliceable_tensors_are_refused_on_load() {
     check_names(error, &["embeddings", "model.embed_tokens.weight", "52 columns"]);
     let inventory = Inventory::of(&folder);
     assert_eq!((inventory.experts.base, inventory.trunk.at(Precision::Q8)), (None, None));
-    assert_eq!(inventory.fits(u64::MAX, 0).len(), 1, "only the exact trunk");
+    assert_eq!(inventory.fits(u64::MAX, 0).len(), 1, "only the exact trunk is offered");
 }
 
 #[test]
@@ -375,7 +378,7 @@ fn inventory_matches_engine_accounting() {
     let weights = 144 * 3 * 96 * 256u64;
     assert_eq!(inventory.experts.exact, 2 * weights);
     let headers = inventory.experts.base.unwrap() - weights * 9 / 16;
-    assert!((144 * 64..144 * 1024).contains(&headers), "headers aside, 4.5 bits a weight: {headers}");
+    assert!((144 * 64..144 * 1024).contains(&headers), "{headers} bytes beyond 4.5 bits per weight");
 
     let out = tempfile::tempdir().unwrap();
     slice_checkpoint(&fixture(), out.path(), |_, _| {}).unwrap();

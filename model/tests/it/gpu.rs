@@ -130,7 +130,10 @@ fn sliced_weights_match_the_cpu() {
     for (trunk, experts) in [(Precision::Q8, Precision::Q4), (Precision::Q8, Precision::Q8)] {
         let [cpu, gpu] = [Device::Cpu, device()].map(|device| logits(device, trunk, experts));
         let (between, lost) = (squares(&cpu, &gpu), squares(&cpu, &exact));
-        assert!(between < 0.01 * lost, "{trunk} {experts}: {between:e} apart, {lost:e} lost");
+        assert!(
+            between < 0.01 * lost,
+            "{trunk} {experts}: CPU and GPU differ by {between:e}, quantization error {lost:e}"
+        );
     }
 }
 
@@ -188,7 +191,7 @@ struct NormedHost(Engine);
 impl ExpertSource for NormedHost {
     fn ask(&self, ExpertRequest { call, reply }: ExpertRequest) {
         let steps = call.rows.chunks(call.hidden).map(|row| SumStep::below_normed(row, self.0.config().rms_norm_eps));
-        assert_eq!(Vec::from_iter(steps), call.steps, "the device chooses the host's steps");
+        assert_eq!(Vec::from_iter(steps), call.steps, "the device and the host choose the same steps");
         let sums = block_on(self.0.sum_experts(call, RowFormat::F32)).unwrap().sums;
         reply.answer(Ok(ExpertOutputs { sums, shares: Vec::new() }));
     }

@@ -62,8 +62,8 @@ fn blobs_are_safetensors_files_that_give_the_same_logits() {
         let bytes = blob(part, &checkpoint);
         let header = part.header();
         assert_eq!(header.len() % 64, 0, "data is aligned");
-        assert_eq!(header, part.clone().header(), "the same every time");
-        let foreign = SafeTensors::deserialize(&bytes).expect("another reader reads it");
+        assert_eq!(header, part.clone().header(), "the header is deterministic");
+        let foreign = SafeTensors::deserialize(&bytes).expect("the safetensors crate reads the blob");
         assert_eq!(foreign.len(), part.tensors.len());
         let tensors = Tensors::parse(WeightBytes::from(bytes), "blob").unwrap();
         match part.expert() {
@@ -113,7 +113,7 @@ fn a_part_and_its_slices_are_recovered_from_its_exact_blob() {
                 && of(&bytes[..7]).is_err()
                 && of(&[&bytes[..], &[0]].concat()).is_err()
         );
-        assert!(of(&of_blob.0).is_err(), "a base slice");
+        assert!(of(&of_blob.0).is_err(), "a base slice is refused");
         let mut endless = bytes.clone();
         endless[..8].copy_from_slice(&u64::MAX.to_le_bytes());
         assert!(of(&endless).is_err());

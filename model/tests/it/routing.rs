@@ -69,7 +69,10 @@ fn routes_and_steps_match_the_host() {
             for ((expert, weight), expected) in found.zip(route(logits, top_k, norm)) {
                 let same =
                     (weight - expected.weight).abs() <= tolerance || (weight.is_nan() && expected.weight.is_nan());
-                assert!(expert == expected.expert && same, "row {row}: {expert} by {weight}, not {expected:?}");
+                assert!(
+                    expert == expected.expert && same,
+                    "row {row}: expert {expert} with weight {weight}, expected {expected:?}"
+                );
             }
         }
     }

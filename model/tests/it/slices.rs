@@ -265,7 +265,7 @@ fn slices_match_an_independent_implementation() {
     let bytes = part_bytes(&part).unwrap();
     assert_eq!((bytes.base, bytes.refine), (base.len() as u64, refine.len() as u64));
     for (blob, slice) in [(&base, "base"), (&refine, "refine")] {
-        let (length, metadata) = SafeTensors::read_metadata(blob).expect("another reader reads it");
+        let (length, metadata) = SafeTensors::read_metadata(blob).expect("the safetensors crate reads the blob");
         assert_eq!(metadata.metadata().as_ref().unwrap()["coel.slice"], slice);
         let tensors = metadata.tensors();
         let cells = tensors.iter().filter(|(_, info)| info.shape.len() == 3);

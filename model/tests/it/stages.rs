@@ -241,7 +241,7 @@ fn rows_of_mixed_origin_are_cached_on_no_later_stage() {
         // By the second of these two jobs, the engine has freed the dropped session's pages.
         let mut session = engine.open_stage(8, 0).unwrap();
         (0..2).for_each(|_| _ = block_on(session.resume(&[], Lineage::UNCACHEABLE)).unwrap());
-        assert_eq!(engine.activity().pages_cached, 2, "those before the change");
+        assert_eq!(engine.activity().pages_cached, 2, "only pages from before the change are cached");
     }
 }
 
@@ -389,7 +389,7 @@ fn bad_ranges_and_inputs_are_refused_by_name() {
     check_refused(chain.0[0].open_session(1), "layers 0..1 are only a part of the model");
     check_refused(chain.0[1].open_stage(129, 0), "129 tokens of cache are needed");
     let mut route = chain.open();
-    let [first, last] = &mut route.sessions[..] else { panic!("two engines") };
+    let [first, last] = &mut route.sessions[..] else { panic!("expected two stages") };
     let run = |session: &mut StageSession, position, tokens: &[u32], rows| {
         block_on(session.run(position, tokens, rows, Lineage(7), Want::Last))
     };
@@ -403,7 +403,11 @@ fn bad_ranges_and_inputs_are_refused_by_name() {
     check_refused(block_on(last.resume(&[u32::MAX], Lineage(7))), "outside the vocabulary");
     check_refused(block_on(first.saved(0..1)), "not within the 0 held");
     check_refused(block_on(last.saved(0..0)), "save no rows");
-    assert_eq!(advance(&mut route, 0, &[1], Want::Last).len(), checkpoint.config().vocab_size, "nothing was changed");
+    assert_eq!(
+        advance(&mut route, 0, &[1], Want::Last).len(),
+        checkpoint.config().vocab_size,
+        "refused calls leave the sessions usable"
+    );
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn run(source: &mut Slicing<'_>, tokens: &[u32], threads: usize) -> Result<Surve
 fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
     let checkpoint = checkpoint();
     let tokens = tokens(&checkpoint);
-    assert!(tokens.len() > 2 * WINDOW_TOKENS, "several windows fly side by side");
+    assert!(tokens.len() > 2 * WINDOW_TOKENS, "the text must span several concurrent windows");
     let mut source = Slicing::of(&checkpoint);
     let found = run(&mut source, &tokens, 2).unwrap();
     let options = EngineOptions { kv_tokens: WINDOW_TOKENS, ..EngineOptions::default() };
@@ -78,8 +78,8 @@ fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
     assert_eq!((found.tokens, &found.counts), (counted.tokens, &counted.counts));
 
     let distinct: BTreeSet<_> = source.asked.iter().collect();
-    assert_eq!(distinct.len(), source.asked.len(), "each once at each precision");
-    assert!(source.asked.is_sorted_by_key(|(id, _)| *id), "layer by layer");
+    assert_eq!(distinct.len(), source.asked.len(), "each expert is requested once per precision");
+    assert!(source.asked.is_sorted_by_key(|(id, _)| *id), "experts are requested in layer order");
     assert_eq!(source.layers, (1..=6).map(|done| (done, 6)).collect::<Vec<_>>());
 
     // Four fewer bits give about 256 times the squared error.
@@ -124,7 +124,7 @@ fn calibration_is_deterministic() {
     let mut unsliced = Slicing { sliced: false, ..Slicing::of(&checkpoint) };
     let found = run(&mut unsliced, tokens, 1).unwrap();
     assert_eq!(found.counts, one.counts);
-    assert!(found.losses.iter().flatten().all(Option::is_none), "nothing is measured that there is not");
+    assert!(found.losses.iter().flatten().all(Option::is_none), "no loss is measured without slices");
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub fn weights(config: &ModelConfig, dtype: DType, seed: u64) -> Vec<Stored> {
 
 fn stored(spec: TensorSpec, dtype: DType, random: &mut ChaCha8Rng) -> Stored {
     let count = spec.shape.iter().product::<usize>();
-    let scale = 1.0 / (*spec.shape.last().expect("no scalars") as f32).sqrt();
+    let scale = 1.0 / (*spec.shape.last().expect("no tensor is a scalar") as f32).sqrt();
     let centre = if spec.name.contains("norm") { 1.0 } else { 0.0 };
     let value = |random: &mut ChaCha8Rng| centre + random.random_range(-1.7f32..1.7) * scale;
     let (kind, bytes): (_, Vec<u8>) = match dtype {

@@ -94,7 +94,7 @@ impl Whole {
     pub fn solo(&mut self, capacity: usize) -> Solo {
         let take = |index| if index % 2 == 0 { self.pages.pop_back() } else { self.pages.pop_front() };
         let pages = (0..capacity.div_ceil(self.page_tokens)).map(take);
-        Solo { used: 0, pages: pages.collect::<Option<_>>().expect("pages are left") }
+        Solo { used: 0, pages: pages.collect::<Option<_>>().expect("enough pages are free") }
     }
 
     pub fn context(&mut self) -> ForwardContext<'_> {

@@ -49,13 +49,13 @@ fn layer_values(shape: DeltaShape) -> usize {
 impl StatePool {
     pub(super) fn new(shape: StateShape) -> Self {
         let bytes = 4 * shape.slots * shape.layers * layer_values(shape.delta);
-        Self { shape, bytes: Buffer::new(bytes).expect("memory for the recurrent state") }
+        Self { shape, bytes: Buffer::new(bytes).expect("cannot allocate the recurrent state") }
     }
 
     fn values(&mut self) -> &mut [f32] {
         // SAFETY: any four bytes are an f32.
         let (before, values, _) = unsafe { self.bytes.as_mut_slice().align_to_mut() };
-        assert!(before.is_empty(), "buffers start on a page");
+        assert!(before.is_empty(), "buffers are page-aligned");
         values
     }
 }

@@ -58,7 +58,12 @@ impl CpuCache {
     fn with_halves(shape: CacheShape, halves: usize) -> Self {
         let page =
             halves * shape.layers * shape.kv_heads * shape.page_tokens * shape.precision.row_bytes(shape.head_dim);
-        Self { shape, bytes: Buffer::new(shape.pages * page).expect("memory for the KV cache"), halves, states: None }
+        Self {
+            shape,
+            bytes: Buffer::new(shape.pages * page).expect("cannot allocate the KV cache"),
+            halves,
+            states: None,
+        }
     }
 
     pub(super) fn is_latent(&self) -> bool {

@@ -25,7 +25,7 @@ pub(super) fn pool(isa: Isa, session: SessionRows<'_>, group: usize, how: &Pooli
     let positions = group.saturating_sub(overlap.into()) * ratio..(group + 1) * ratio;
     let (rows, stride) = read(isa, session, positions.clone());
     let Some(bias) = bias else {
-        assert!(!overlap, "a mean has no halves");
+        assert!(!overlap, "mean pooling does not support overlapping groups");
         for row in rows.chunks_exact(stride) {
             out.iter_mut().zip(row).for_each(|(out, value)| *out += value);
         }

@@ -63,7 +63,10 @@ fn mtp_logits_match_llama_cpp() {
             // About 100 times the error that the order of f32 additions causes.
             let tolerance = 2e-4 * expected.iter().fold(0.0, |most, logit| logit.abs().max(most));
             for (found, expected) in logits.iter().zip(expected) {
-                assert!((found - expected).abs() < tolerance, "{name}{suffix} at {position}: {found} for {expected}");
+                assert!(
+                    (found - expected).abs() < tolerance,
+                    "{name}{suffix} at {position}: {found}, expected {expected}"
+                );
             }
         }
     }

@@ -28,8 +28,8 @@ fn evicts_lowest_score_then_most_recently_used() {
     for id in [0, 1, 2, 0] {
         cache.touch(id, 1.0);
     }
-    assert_eq!(cache.admit(3, Admission::Required), Some(vec![2]), "as cold as 1, and used after it");
-    assert_eq!(cache.admit(4, Admission::Required), Some(vec![3]), "never used");
+    assert_eq!(cache.admit(3, Admission::Required), Some(vec![2]), "2 has the same score as 1 and was used later");
+    assert_eq!(cache.admit(4, Admission::Required), Some(vec![3]), "3 was never used");
     cache.evict(4);
     assert_eq!(cache.admit(3, Admission::Required), Some(vec![]));
     // One use now outweighs two uses long ago.
@@ -49,15 +49,15 @@ fn pins_and_predictions_protect_from_eviction() {
     cache.predict(1);
     let worth = |cache: &Cache<Id>| Admission::IfWorth(cache.score_if_used(3, 1.0).unwrap());
     assert_eq!(cache.admit(3, worth(&cache)), Some(vec![2]), "0 and 1 are colder, but protected");
-    assert_eq!(cache.admit(2, worth(&cache)), Some(vec![3]), "worth more than two uses");
+    assert_eq!(cache.admit(2, worth(&cache)), Some(vec![3]), "2 now scores higher than 3");
     cache.touch(2, 1.0);
     assert_eq!(cache.admit(3, worth(&cache)), None, "an equal score does not evict");
-    assert_eq!(cache.admit(3, Admission::Required), Some(vec![2]), "the predicted entry goes last");
+    assert_eq!(cache.admit(3, Admission::Required), Some(vec![2]), "a predicted entry is evicted last");
     assert_eq!(cache.admit(4, Admission::Required), Some(vec![3]));
     cache.pin(4);
     assert_eq!(cache.admit(2, Admission::Required), Some(vec![1]));
     cache.pin(2);
-    assert_eq!(cache.admit(1, Admission::Required), None, "all are pinned");
+    assert_eq!(cache.admit(1, Admission::Required), None, "all resident entries are pinned");
     cache.unpin(0);
     assert_eq!(cache.admit(1, Admission::Required), Some(vec![0]));
 }
@@ -66,12 +66,12 @@ fn pins_and_predictions_protect_from_eviction() {
 fn an_admission_evicts_enough_or_nothing() {
     let mut cache = cache(30, &[10, 10, 10, 25, 31]);
     cache.pin(1);
-    assert_eq!(cache.admit(3, Admission::Required), None, "two of three are too little");
+    assert_eq!(cache.admit(3, Admission::Required), None, "the two unpinned entries do not free enough");
     assert_eq!(residents(&cache), [0, 1, 2].into());
     cache.unpin(1);
     assert_eq!(cache.admit(4, Admission::Required), None, "larger than the capacity");
     assert_eq!(cache.admit(9, Admission::Required), None, "unknown");
-    assert_eq!(cache.admit(0, Admission::Required), None, "resident already");
+    assert_eq!(cache.admit(0, Admission::Required), None, "already resident");
     assert_eq!(cache.admit(3, Admission::Required), Some(vec![0, 1, 2]));
     assert_eq!((residents(&cache), cache.used(), cache.resident_count()), ([3].into(), 25, 1));
 }
@@ -83,7 +83,7 @@ fn a_reservation_takes_its_bytes_until_the_load_ends() {
     assert_eq!((evicted, cache.used(), cache.is_resident(2)), (vec![0, 1], 15, false));
     assert!(cache.admit_if_free(3) && !cache.admit_if_free(0));
     cache.remove(2);
-    assert_eq!(cache.used(), 20, "the load is still under way");
+    assert_eq!(cache.used(), 20, "a load in flight keeps its reservation");
     cache.cancel(reservation);
     assert_eq!(cache.used(), 5);
     let (reservation, _) = cache.reserve(0, Admission::Required, |_| 0.0).unwrap();
@@ -176,7 +176,7 @@ fn check_admission(
     evicted: Option<&[Id]>,
 ) -> Result<(), TestCaseError> {
     let Some(entry) = cache.entries.get(&id).filter(|_| !before.contains(&id)) else {
-        prop_assert!(evicted.is_none(), "{id} is unknown or resident");
+        prop_assert!(evicted.is_none(), "{id} was admitted although it is unknown or already resident");
         return Ok(());
     };
     let is_evictable = |id: &Id| {
@@ -190,7 +190,10 @@ fn check_admission(
     let sum = |ids: &mut dyn Iterator<Item = &Id>| ids.map(|id| cache.entries[id].bytes).sum::<u64>();
     let excess = (used + entry.bytes).saturating_sub(cache.capacity);
     let Some(evicted) = evicted else {
-        prop_assert!(sum(&mut before.iter().filter(|id| is_evictable(id))) < excess, "{id} would have fitted");
+        prop_assert!(
+            sum(&mut before.iter().filter(|id| is_evictable(id))) < excess,
+            "{id} was refused although it would fit"
+        );
         let mut now = residents(cache);
         now.remove(&id);
         prop_assert!(now == *before && cache.used() == used, "a refused admission changes nothing");
@@ -199,14 +202,17 @@ fn check_admission(
     prop_assert!(evicted.iter().all(|id| before.contains(id) && is_evictable(id)), "{evicted:?} of {before:?}");
     prop_assert!(sum(&mut evicted.iter()) >= excess);
     if let Some((_, rest)) = evicted.split_last() {
-        prop_assert!(sum(&mut rest.iter()) < excess, "{evicted:?} is more than needed");
+        prop_assert!(sum(&mut rest.iter()) < excess, "evicting {evicted:?} freed more than needed");
     }
     let colder = |a: &Id, b: &Id| {
         let (a, b) = (&cache.entries[a], &cache.entries[b]);
         (a.predictions > 0).cmp(&(b.predictions > 0)).then(a.score.total_cmp(&b.score)).is_le()
     };
     for stays in before.iter().filter(|id| !evicted.contains(id) && is_evictable(id)) {
-        prop_assert!(evicted.iter().all(|goes| colder(goes, stays)), "{stays} is colder than some of {evicted:?}");
+        prop_assert!(
+            evicted.iter().all(|goes| colder(goes, stays)),
+            "{stays} was kept although it is colder than one of {evicted:?}"
+        );
     }
     Ok(())
 }

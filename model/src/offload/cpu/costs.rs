@@ -61,15 +61,15 @@ mod tests {
     fn upload_is_cheaper_for_many_rows() {
         let mut costs = Costs::default();
         costs.computed(100, 1.0, 1.0);
-        assert!(!costs.is_upload_cheaper(1000), "moving was not measured yet");
+        assert!(!costs.is_upload_cheaper(1000), "no upload has been measured yet");
         costs.moved(100, 3.0);
-        assert!(!costs.is_upload_cheaper(1) && !costs.is_upload_cheaper(64), "more rows are not known to cost more");
+        assert!(!costs.is_upload_cheaper(1) && !costs.is_upload_cheaper(64), "the CPU's cost per row is not known yet");
         costs.computed(100, 20.0, 4.0);
         assert!(!costs.is_upload_cheaper(15) && costs.is_upload_cheaper(16) && costs.is_upload_cheaper(100_000));
         for _ in 0..100 {
             costs.moved(200, 10.0);
         }
-        assert!(!costs.is_upload_cheaper(100_000), "the bus has become slow");
+        assert!(!costs.is_upload_cheaper(100_000), "uploads have become slow");
     }
 
     #[test]

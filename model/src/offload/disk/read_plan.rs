@@ -78,7 +78,7 @@ impl ReadPlan {
                     let at = runs.last().map_or(0, Run::end);
                     let offset = start / PAGE as u64 * PAGE as u64;
                     runs.push(Run { file: file.clone(), offset, bytes: 0, at });
-                    runs.last_mut().expect("pushed just now")
+                    runs.last_mut().expect("a run was just pushed")
                 }
             };
             run.bytes = run.bytes.max(end - run.offset);
@@ -108,7 +108,7 @@ impl ReadPlan {
         let whole = WeightBytes::from(buffer.clone());
         let mut ranges = self.ranges.iter();
         let moved = self.tensors.moved(|_, _| {
-            let (start, end) = *ranges.next().expect("one for each range of bytes");
+            let (start, end) = *ranges.next().expect("each tensor buffer has a range");
             Ok::<_, std::convert::Infallible>(whole.slice(start..end).expect("runs are inside the buffer"))
         });
         moved.unwrap_or_else(|never| match never {})

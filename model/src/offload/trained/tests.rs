@@ -189,7 +189,11 @@ fn predictor_runs_only_if_it_fits_the_budget() {
         handle.select(mode);
         let mut reserved = None;
         let runs = handle.decide(offload, |bytes| reserved = Some(bytes));
-        assert_eq!(handle.trained_tokens().is_some(), runs, "weights exist only while it runs");
+        assert_eq!(
+            handle.trained_tokens().is_some(),
+            runs,
+            "weights are held only while the trained predictor is in use"
+        );
         assert!(runs || reserved == Some(0));
         reserved.filter(|_| runs)
     };

@@ -31,7 +31,7 @@ impl Admission {
         session: SessionId,
         replay: impl FnMut(Range<usize>, [u32; 2]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let sequence = self.sequences.get_mut(&session).expect("a session with a request");
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
         let settled = sequence.settled();
         self.pages.accept(&mut sequence.table, settled, replay)
     }

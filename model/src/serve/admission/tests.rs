@@ -47,7 +47,7 @@ impl Sim {
     fn admit(&mut self) -> Vec<(u64, usize)> {
         let changes = self.admission.admit(|| self.arrangement);
         for id in changes.stop {
-            assert!(self.started.remove(&id).is_some(), "only what was started is stopped");
+            assert!(self.started.remove(&id).is_some(), "stopped a request that was not started");
         }
         let start = changes.start.into_iter().map(|start| {
             self.started.insert(start.request, (start.session, start.rows));
@@ -77,7 +77,7 @@ impl Sim {
 
     /// Computes a session's whole request.
     fn run(&mut self, session: u64, tokens: &[u32]) {
-        let id = *self.started.iter().find(|(_, (of, _))| of.0 == session).expect("it has started").0;
+        let id = *self.started.iter().find(|(_, (of, _))| of.0 == session).expect("the request has started").0;
         let (_, rows) = self.started.remove(&id).unwrap();
         assert!(self.begin(session, rows, tokens));
         self.end(session, rows);
@@ -109,14 +109,14 @@ fn a_session_reuses_its_cached_prefix_but_computes_the_last_row() {
     sim.admit();
     sim.run(1, &prompt);
     sim.ask(2, 40, 0, &prompt);
-    assert_eq!(sim.admit(), [(2, 4)], "the last page has the row that is wanted");
+    assert_eq!(sim.admit(), [(2, 4)], "the last page is recomputed for its logits");
     sim.run(2, &prompt);
     sim.admission.close(SessionId(1));
     sim.admission.close(SessionId(2));
     assert_eq!((sim.admission.pages().used(), sim.admission.pages().unused()), (0, 4));
     sim.arrangement = 1;
     sim.ask(3, 40, 0, &prompt);
-    assert_eq!(sim.admit(), [(3, 16)], "experts are computed otherwise now");
+    assert_eq!(sim.admit(), [(3, 16)], "pages cached under another expert arrangement are not reused");
     // `every_row` bypasses the prefix cache.
     let request = Request {
         id: RequestId(99),
@@ -142,7 +142,7 @@ fn a_session_waits_for_a_shared_prefix_in_prefill() {
     sim.begin(1, 24, &prompt);
     assert_eq!(sim.admit(), []);
     sim.end(1, 24);
-    assert_eq!(sim.admit(), [], "the most of what is left is still being computed");
+    assert_eq!(sim.admit(), [], "most of the remaining prefix is still being computed");
     // The waiting session computes the rest itself once the first session closes.
     sim.admission.close(SessionId(1));
     assert_eq!(sim.admit(), [(2, 16)]);
@@ -196,7 +196,7 @@ fn the_youngest_session_is_preempted_and_resumes() {
     for (session, tokens) in (1..).zip(&each) {
         sim.ask(session, 100, 0, &tokens[..4]);
     }
-    assert_eq!(sim.admit().len(), 3, "17 pages each");
+    assert_eq!(sim.admit().len(), 3, "each session needs 17 pages");
     (1..=3).for_each(|session| sim.run(session, &each[session as usize - 1][..4]));
     // The first session grows and preempts the third, even though the third has already started.
     sim.ask(3, 100, 4, &each[2][4..5]);
@@ -207,7 +207,7 @@ fn the_youngest_session_is_preempted_and_resumes() {
     sim.run(1, &each[0][..80]);
     assert_eq!(sim.admit(), []);
     sim.admission.close(SessionId(1));
-    assert_eq!(sim.admit(), [(3, 1)], "its first page was still there");
+    assert_eq!(sim.admit(), [(3, 1)], "its first page is still cached");
     sim.run(3, &each[2][..5]);
 }
 
@@ -220,7 +220,7 @@ fn short_requests_overtake_a_long_one_up_to_the_limit() {
     sim.run(1, &long);
     sim.ask(2, 110, 0, &tokens(100, 2));
     sim.ask(3, 110, 0, &[1]);
-    assert_eq!(sim.admit(), [], "neither fits, and the third might need more than there is");
+    assert_eq!(sim.admit(), [], "session 2 does not fit, and session 3 may outgrow the free pages");
     for session in 4..4 + PASSES_MAX as u64 {
         sim.ask(session, 8, 0, &[9, 9]);
         assert_eq!(sim.admit(), [(session, 2)]);
@@ -272,7 +272,7 @@ proptest! {
             if left.is_empty() {
                 break;
             }
-            prop_assert!(!sim.started.is_empty(), "somebody can go on: {:?}", left);
+            prop_assert!(!sim.started.is_empty(), "deadlock: none of {:?} has started", left);
             // Put up to two sessions in one batch.
             let mut batch = BTreeSet::new();
             for (pick, rows, arrangement) in picks.by_ref().take(2) {
@@ -289,7 +289,7 @@ proptest! {
             sim.admit();
             for (session, id, rows) in batch {
                 sim.end(session, rows);
-                let open = sim.started.get_mut(&id).expect("what is in a batch is not stopped");
+                let open = sim.started.get_mut(&id).expect("a request in a batch is never stopped");
                 open.1 -= rows;
                 if open.1 > 0 {
                     continue;
@@ -305,7 +305,7 @@ proptest! {
                 }
             }
         }
-        prop_assert!(left.is_empty(), "{:?} are left", left);
+        prop_assert!(left.is_empty(), "{:?} did not finish", left);
         prop_assert_eq!((sim.admission.pages().used(), sim.admission.waiting()), (0, 0));
     }
 }

@@ -188,7 +188,9 @@ mod tests {
 
     #[test]
     fn decode_reads_only_top_k_experts_and_prefill_skips_the_head() {
-        let [trunk, experts] = Workload::typical().parts[..] else { panic!("one type in each group") };
+        let [trunk, experts] = Workload::typical().parts[..] else {
+            panic!("the trunk and the experts have one weight type each")
+        };
         assert_eq!(trunk.phases[0].weights - trunk.phases[1].weights, 151_936 * 2048);
         let weights = 24 * 4 * 3 * 2048 * 1408;
         assert_eq!(experts.phases, [Phase { weights, blocks: 4, rows: 1 }, Phase { weights, blocks: 60, rows: 18 }]);

@@ -77,7 +77,7 @@ fn identical_pages_are_deduplicated() {
     assert_eq!((first.pages()[0], pages.used()), (second.pages()[0], 2));
     pages.cache(&mut second, 1, 0, &[3, 4], ());
     pages.cut(&mut first, 0);
-    assert_eq!((pages.used(), pages.unused()), (2, 0), "the other one has it");
+    assert_eq!((pages.used(), pages.unused()), (2, 0), "the second table still holds both pages");
 }
 
 proptest! {
@@ -116,10 +116,10 @@ proptest! {
                 prop_assert_eq!(distinct.len(), table.pages().len());
                 for (index, page) in table.pages().iter().enumerate() {
                     let holds = tokens.get(..=index);
-                    prop_assert!(contents.entry(*page).or_default().insert(holds) || holds.is_some(), "written by two");
+                    prop_assert!(contents.entry(*page).or_default().insert(holds) || holds.is_some(), "a writable page is shared by two tables");
                 }
             }
-            prop_assert!(contents.values().all(|holds| holds.len() == 1), "a page has one content");
+            prop_assert!(contents.values().all(|holds| holds.len() == 1), "tables that share a page agree on its contents");
             prop_assert_eq!((pages.used(), pages.available()), (contents.len(), total - contents.len()));
         }
     }

@@ -185,7 +185,7 @@ fn requests_of_a_failed_batch_are_retried_alone() {
     assert_eq!(tried, [(1, 1), (2, 256), (3, 1)]);
     sim.scheduler.gone(SessionId(1));
     let (_, shown) = sim.launch();
-    assert_eq!(shown, [(4, 1), (2, 44)], "from here on together again");
+    assert_eq!(shown, [(4, 1), (2, 44)], "requests are batched together again");
 }
 
 #[test]
@@ -229,11 +229,11 @@ fn a_prefill_batch_leaves_rows_for_overlapping_decode() {
     let (prompts, shown) = sim.launch();
     assert_eq!(shown, [(1, 112), (2, 112)]);
     sim.ask(3, 300);
-    assert_eq!(sim.scheduler.next(sim.now), Decision::Idle, "the rest is not for prompts");
+    assert_eq!(sim.scheduler.next(sim.now), Decision::Idle, "the remaining rows are reserved for decode");
     (11..=50).for_each(|session| _ = sim.ask(session, 1));
     let (tokens, shown) = sim.launch();
     assert_eq!(shown, (11..=42).map(|session| (session, 1)).collect::<Vec<_>>());
-    assert_eq!(sim.scheduler.next(sim.now), Decision::Idle, "all rows are in a batch");
+    assert_eq!(sim.scheduler.next(sim.now), Decision::Idle, "all available rows are in flight");
     sim.complete(&prompts, MS);
     let (_, shown) = sim.launch();
     assert_eq!(shown[..8], (43..=50).map(|session| (session, 1)).collect::<Vec<_>>());
@@ -272,7 +272,7 @@ proptest! {
                     sim.now = until;
                     continue;
                 }
-                Decision::Idle => panic!("{} sessions are left", left.len()),
+                Decision::Idle => panic!("idle with {} unfinished sessions", left.len()),
             };
             batches += 1;
             prop_assert!(batches <= total + 42 * (failed + 1), "{batches} batches for {total} rows");

@@ -93,7 +93,7 @@ impl Bench {
     }
 
     fn round(&mut self) -> Turn {
-        self.worker.guarded(None, &mut self.queue, &|| self.now).expect("the thread goes on")
+        self.worker.guarded(None, &mut self.queue, &|| self.now).expect("the compute thread keeps running")
     }
 
     /// Runs rounds until the worker is idle, advancing the clock as needed.
@@ -114,7 +114,7 @@ impl Bench {
             let result = session.advance_watched(&tokens, Want::Last).await;
             (session, result)
         });
-        assert!(poll(&mut request).is_none(), "the job is on its way");
+        assert!(poll(&mut request).is_none(), "the job is still queued");
         request
     }
 
@@ -163,7 +163,7 @@ fn a_peers_call_is_served_between_two_layers_of_a_prompt() {
         let engine = bench.engine.clone();
         let mut call = Box::pin(engine.run_experts(2, rows.clone(), vec![(3, vec![0, 2]), (5, vec![1])]));
         let context = &mut Context::from_waker(Waker::noop());
-        assert!(call.as_mut().poll(context).is_pending(), "the job is on its way");
+        assert!(call.as_mut().poll(context).is_pending(), "the job is still queued");
         let turn = bench.round();
         let Poll::Ready(outputs) = call.as_mut().poll(context) else { panic!("not served within the round") };
         (turn, outputs.unwrap())
@@ -176,7 +176,7 @@ fn a_peers_call_is_served_between_two_layers_of_a_prompt() {
         assert_eq!(answer, expected);
         rounds += 1;
     }
-    assert_eq!(rounds, 2 * 7, "two batches, each beginning and then going through six layers");
+    assert_eq!(rounds, 2 * 7, "two batches, each with one round to start and six for its layers");
 }
 
 #[test]
@@ -229,18 +229,21 @@ fn a_missing_expert_fails_only_its_requests_and_keeps_their_sessions() {
     let expected = inputs.clone().map(|input| bench.alone(&input));
     // Find an expert of layer 4 that only the first request needs.
     let others: Vec<u16> = [1, 2].iter().flat_map(|index| used(&expected[*index].1, 4)).collect();
-    let missing = used(&expected[0].1, 4).into_iter().find(|expert| !others.contains(expert)).expect("routes differ");
+    let missing = used(&expected[0].1, 4)
+        .into_iter()
+        .find(|expert| !others.contains(expert))
+        .expect("the first request uses an expert that the others do not");
     bench.drop_expert(4, missing);
     let mut requests = inputs.clone().map(|input| bench.ask(bench.open(8), &input));
     bench.rest();
     let [first, rest @ ..] = &mut requests;
-    let (session, result) = poll(first).expect("it has ended");
+    let (session, result) = poll(first).expect("the request has finished");
     let message = result.unwrap_err().to_string();
     assert_eq!((session.used(), message), (0, format!("layer 4 expert {missing} is not held here")));
     for (request, (logits, routes)) in rest.iter_mut().zip(&expected[1..]) {
         let (advanced, seen) = poll(request).expect("the request has completed").1.unwrap();
         assert!(advanced.logits == *logits && seen == *routes);
-        assert_eq!(advanced.pairs_here, 2 * 24, "counted once, though computed twice");
+        assert_eq!(advanced.pairs_here, 2 * 24, "pairs are counted once, though computed twice");
     }
     // Once the expert is loaded, the session continues.
     let id = ExpertId { layer: 4, index: missing };
@@ -258,7 +261,7 @@ fn pages_of_a_dropped_session_are_freed_after_its_batch() {
     bench.round();
     bench.round();
     drop(gone);
-    assert_eq!(bench.engine.activity().pages_used, 11, "the batch still writes them");
+    assert_eq!(bench.engine.activity().pages_used, 11, "the running batch still holds the pages");
     bench.rest();
     assert_eq!(bench.engine.activity().pages_used, 1);
     let (session, result) = poll(&mut stays).unwrap();
@@ -376,7 +379,7 @@ fn remote_experts_are_bit_identical_and_counted_per_request() {
         if asked.is_empty() {
             break;
         }
-        assert_eq!(asked.len(), 1, "both are in one batch");
+        assert_eq!(asked.len(), 1, "both requests are in one batch");
         for request in asked {
             assert!(request.call.routes.iter().flatten().all(|route| route.expert % 3 == 0));
             serve(&mut other, request, "avx2/q4");
@@ -402,7 +405,11 @@ fn while_one_batch_waits_another_computes() {
         requests.push(bench.ask(bench.open(16), input));
         bench.rest();
     }
-    assert_eq!((source.0.lock().unwrap().len(), bench.engine.activity().waiting), (2, 1), "two batches and no more");
+    assert_eq!(
+        (source.0.lock().unwrap().len(), bench.engine.activity().waiting),
+        (2, 1),
+        "at most two batches are in flight"
+    );
     // Serve the second batch to completion first. The third then takes its place.
     let mut first = source.0.lock().unwrap().remove(0);
     while poll(&mut requests[1]).is_none() {
@@ -429,7 +436,7 @@ fn a_source_error_reaches_only_the_affected_requests() {
     let expected = inputs.clone().map(|input| other.alone(&input));
     let theirs = used(&expected[1].1, 3);
     let lost = used(&expected[0].1, 3).into_iter().find(|expert| expert % 3 == 0 && !theirs.contains(expert));
-    let lost = lost.expect("routes differ");
+    let lost = lost.expect("the first request uses an expert that the others do not");
     let mut requests = inputs.clone().map(|input| bench.ask(bench.open(8), &input));
     let mut failures = 0;
     loop {
@@ -448,7 +455,7 @@ fn a_source_error_reaches_only_the_affected_requests() {
             }
         }
     }
-    assert_eq!(failures, 2, "once together, once alone");
+    assert_eq!(failures, 2, "one failure in the shared batch, and one in the retry");
     let (session, result) = poll(&mut requests[0]).unwrap();
     assert!(
         matches!(result, Err(EngineError::Source(SourceError::Missing(text))) if text == format!("nobody has {lost}"))
@@ -477,7 +484,7 @@ fn cpu_offload_is_bit_identical_within_a_kernel_class() {
     let expert = 3 * 96 * 256 * 2;
     for room in [0, 1, 40, 143, 144] {
         let mut bench = Bench::with_device_budget(Some(room * expert));
-        assert!(run(&mut bench) == expected, "mapped, room for {room}");
+        assert!(run(&mut bench) == expected, "mapped weights, room for {room} experts");
         let before = bench.engine.offload_stats().device;
         assert!(before.bytes <= room * expert, "{before:?}");
         // Owned weights are freed on promotion, and copied back on demotion.
@@ -486,7 +493,7 @@ fn cpu_offload_is_bit_identical_within_a_kernel_class() {
             bench.worker.executor.load_expert(id, &tensors).unwrap();
         }
         for _ in 0..3 {
-            assert!(run(&mut bench) == expected, "owned, room for {room}");
+            assert!(run(&mut bench) == expected, "owned weights, room for {room} experts");
         }
         let device = bench.engine.offload_stats().device;
         assert!(device.bytes <= room * expert, "{device:?}");
@@ -678,7 +685,7 @@ fn a_panic_in_a_peers_call_does_not_affect_later_calls() {
     assert!(call.as_mut().poll(context).is_pending());
     switches.panics.store(true, Ordering::Relaxed);
     bench.rest();
-    let Poll::Ready(result) = call.as_mut().poll(context) else { panic!("not answered") };
+    let Poll::Ready(result) = call.as_mut().poll(context) else { panic!("the call has not completed") };
     assert!(matches!(result, Err(EngineError::Panicked(_))), "{result:?}");
     assert_eq!(compute(&mut bench, 2, rows, vec![(3, vec![0])]), expected);
 }
@@ -694,7 +701,7 @@ fn a_panic_while_replacing_an_expert_keeps_the_old_one() {
     assert!(load.as_mut().poll(context).is_pending());
     switches.panics.store(true, Ordering::Relaxed);
     bench.rest();
-    let Poll::Ready(result) = load.as_mut().poll(context) else { panic!("not answered") };
+    let Poll::Ready(result) = load.as_mut().poll(context) else { panic!("the call has not completed") };
     assert!(matches!(result, Err(EngineError::Panicked(_))), "{result:?}");
     assert_eq!(bench.engine.held().get(&id), Some(&Precision::Exact));
     assert!(bench.alone(&tokens(20, 4)).0 == expected);
@@ -714,7 +721,7 @@ fn a_panic_while_moving_experts_ends_the_thread_with_a_fault() {
     assert!(load.as_mut().poll(context).is_pending());
     switches.panics.store(true, Ordering::Relaxed);
     while bench.worker.guarded(None, &mut bench.queue, &|| bench.now).is_some_and(|turn| turn == Turn::Again) {}
-    let fault = bench.engine.fault().expect("the accounts may be torn");
+    let fault = bench.engine.fault().expect("a panic during a load is fatal");
     assert!(fault.contains("loaded or moved") && fault.contains("out of device memory"), "{fault}");
 }
 
@@ -742,7 +749,7 @@ fn a_lost_device_ends_the_thread_with_a_fault() {
     while bench.worker.guarded(None, &mut bench.queue, &|| bench.now).is_some() {}
     let error = poll(&mut request).expect("answered").1.unwrap_err();
     assert!(matches!(&error, EngineError::Panicked(why) if why.contains("device lost")), "{error}");
-    let fault = bench.engine.fault().expect("the engine knows why");
+    let fault = bench.engine.fault().expect("the engine records the fault");
     assert!(fault.contains("device lost"), "{fault}");
     let Bench { engine, queue, .. } = bench;
     drop(queue); // as the thread does when it ends

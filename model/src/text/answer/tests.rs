@@ -103,7 +103,11 @@ fn a_call_in_the_reasoning_counts_only_at_the_end_of_the_reply() {
     check(&format!("<think>{call}\n{call}"), &[weather("Oslo"), weather("Oslo")]);
     check(&format!("<think>{call} Or:\n{call}"), &[thought(&format!("{call} Or:")), weather("Oslo")]);
     let mention = "Use <tool_call> tags.\nSo";
-    assert_eq!(parser(&["now"]).push(&format!("<think>{mention}")), [thought(mention)], "it is not held back");
+    assert_eq!(
+        parser(&["now"]).push(&format!("<think>{mention}")),
+        [thought(mention)],
+        "a mention of the tag is streamed at once"
+    );
 }
 
 #[test]
@@ -213,7 +217,7 @@ fn calls_can_be_streamed() {
     let piece = r#"<tool_call>{"name": "weather", "arguments": {"ci"#;
     assert_eq!(parser.push(piece), [begun("weather"), arguments(r#"{"ci"#)]);
     assert_eq!(parser.push(r#"ty": "P"#), [arguments(r#"ty":"P"#)]);
-    assert_eq!(parser.finish(), [], "what is told is not taken back");
+    assert_eq!(parser.finish(), [], "streamed output is not retracted");
 }
 
 #[test]

@@ -138,7 +138,10 @@ fn broken_files_are_refused_by_name() {
     assert!(error(None, Some(config.as_bytes())).contains("template in tokenizer_config.json is not"));
     let config = json!({"chat_template": 5}).to_string();
     assert!(error(None, Some(config.as_bytes())).contains("template in tokenizer_config.json is not"));
-    assert!(ChatTemplate::from_files(Some(b"x"), Some(config.as_bytes())).is_ok(), "nobody reads that one");
+    assert!(
+        ChatTemplate::from_files(Some(b"x"), Some(config.as_bytes())).is_ok(),
+        "the overridden template is not parsed"
+    );
     let config = json!({"bos_token": 5}).to_string();
     let token = error(Some(b"x"), Some(config.as_bytes()));
     assert!(token.contains("bos_token is 5") && !token.contains("template"), "{token}");

@@ -164,7 +164,7 @@ fn a_reply_may_open_think_only_if_its_grammar_allows_reasoning() {
     assert!(can_be(&any, "<thin> and <think>") && !can_be(&any, "<think>Hm") && !can_be(&any, "\n<think>a</think>b"));
     let own = Form::Regex("(?s)(<think>)?.*".into());
     assert!(can_be(&own, "<think>a</think>b") && can_be(&own, "b") && !can_be(&own, "<think>Hm"));
-    assert!(can_be(&Form::choice(["<think>Hm"]), "<think>Hm"), "nothing else is possible");
+    assert!(can_be(&Form::choice(["<think>Hm"]), "<think>Hm"), "the only choice is allowed even with an unclosed tag");
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn unreadable_files_are_refused_by_name() {
     assert!(refused(&file, Some(b"[")).starts_with("tokenizer_config.json cannot be read"));
     let other = Tokenizer::from_bytes(&file, Some(br#"{"eos_token": {"content": "</t>"}}"#)).unwrap();
     let other = other.within(fixture().vocab_size()).unwrap();
-    assert_eq!(other.eos_tokens().count(), 0, "a token that the model does not have ends nothing");
+    assert_eq!(other.eos_tokens().count(), 0, "a token outside the model's vocabulary is not an EOS token");
 
     let decoder = |decoder: Value| sentencepiece(decoder).err().expect("must be refused").to_string();
     assert!(decoder(Value::Null).contains("there is none"));

@@ -196,7 +196,7 @@ mod tests {
         assert!((both.closeness.unwrap().kl_divergence - 0.2).abs() < 1e-12, "{both:?}");
         let alone = TextReport { closeness: None, passed: false, ..two };
         let mixed = TextReport::together(&[one, alone]).unwrap();
-        assert!(mixed.closeness.is_none() && !mixed.passed, "a figure that is not of all is not of the whole");
+        assert!(mixed.closeness.is_none() && !mixed.passed, "a metric that one report lacks is absent from the total");
         assert_eq!(TextReport::together(&[]), None);
     }
 }

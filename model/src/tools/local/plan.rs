@@ -137,7 +137,7 @@ mod tests {
             MemoryPlan::on_gpu(&LocalOptions::default(), 1024, gpu, needs).unwrap().shared_bytes
         };
         assert_eq!([shared(50_000, false), shared(50_000, true)], [0, 50_000]);
-        assert_eq!(shared(1 << 30, true), FIXED + 1024 + EXPERTS, "only what the model fills counts");
+        assert_eq!(shared(1 << 30, true), FIXED + 1024 + EXPERTS, "only the memory that the model uses counts");
     }
 
     #[test]
@@ -161,7 +161,7 @@ mod tests {
         };
         let one = |budget| Ok((1000, Memories::One(Some(budget))));
         assert_eq!(with(51_500, 50_100), one(50_100), "the GPU holds the whole budget");
-        assert_eq!(with(FIXED + 1000 + EXPERTS, 1 << 30), one(1 << 30), "it holds the whole model");
+        assert_eq!(with(FIXED + 1000 + EXPERTS, 1 << 30), one(1 << 30), "the GPU holds the whole model");
         assert_eq!(with(51_500, 80_000), two(1000, 51_500 - FIXED - 1000, Some(30_000)));
         assert_eq!(with(51_500, 50_200), one(50_100), "the rest is too small for offload");
     }

@@ -101,7 +101,7 @@ fn blocks_ahead(matrix: &Matrix) -> usize {
 /// Panics unless a kernel can multiply `matrix` with `rows` of `x`.
 fn checked_encoding(matrix: &Matrix, x: View<'_>, rows: &[u32]) -> Encoding {
     assert!(x.groups() * 32 == matrix.cols() && rows.iter().all(|row| (*row as usize) < x.rows()));
-    matrix.encoding().filter(|encoding| encoding.has_integer_kernel()).expect("an integer encoding")
+    matrix.encoding().filter(|encoding| encoding.has_integer_kernel()).expect("the encoding has an integer kernel")
 }
 
 #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]

@@ -203,7 +203,9 @@ impl FeedForward {
     ) -> Stream {
         let mut output = match &self.block {
             Block::Dense(block) => every_row(kernels, &stream.input, block, adapted),
-            Block::Sparse(sparse) => sparse.joined(kernels, stream, experts.expect("the experts have run"), adapted),
+            Block::Sparse(sparse) => {
+                sparse.joined(kernels, stream, experts.expect("a sparse layer is given its expert outputs"), adapted)
+            }
         };
         if let Some(norm) = &self.output_norm {
             output = norm.apply(kernels, &output);

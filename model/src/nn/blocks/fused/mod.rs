@@ -277,7 +277,8 @@ impl Blocks for Fused {
     }
 
     fn logits(&self, kernels: &mut dyn DynKernels, input: &DeviceRows) -> DeviceRows {
-        let logits = kernels.linear(input, self.head.as_ref().expect("the range ends the model"), None);
+        let logits =
+            kernels.linear(input, self.head.as_ref().expect("the loaded layers include the output head"), None);
         match self.softcap {
             Some(cap) => kernels.elementwise(logits, Elementwise::Softcap(cap)),
             None => logits,

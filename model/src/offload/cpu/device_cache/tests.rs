@@ -46,8 +46,8 @@ impl World {
         let swaps = moves.len();
         for step in moves {
             match step {
-                Move::Demote(id) => assert!(self.promoted.remove(&id), "{id} is not on the device"),
-                Move::Promote(id) => assert!(self.promoted.insert(id), "{id} is on the device"),
+                Move::Demote(id) => assert!(self.promoted.remove(&id), "demoted {id}, which is not on the device"),
+                Move::Promote(id) => assert!(self.promoted.insert(id), "promoted {id}, which is already on the device"),
             }
             self.check_bytes();
         }
@@ -74,7 +74,7 @@ impl World {
             needs.iter().map(|need| need.id).filter(|id| self.promoted.contains(id)).collect();
         let moves = self.cache.need(&needs, &self.costs);
         let swaps = self.carry_out(moves);
-        assert!(before.is_subset(&self.promoted), "no needed expert is demoted");
+        assert!(before.is_subset(&self.promoted), "a needed expert was demoted");
         swaps
     }
 
@@ -86,15 +86,15 @@ impl World {
 #[test]
 fn an_expert_that_is_used_much_more_displaces_the_coldest() {
     let mut world = World::new(30, (0..6).map(|index| (index, 10)));
-    assert!((0..3).all(|index| world.is_promoted(index)), "the first ones have space");
+    assert!((0..3).all(|index| world.is_promoted(index)), "the first three experts fit");
     for _ in 0..4 {
         world.cache.tick();
         world.need(&[0, 1, 5], 1, 1);
     }
-    assert!([0, 1, 5].iter().all(|index| world.is_promoted(*index)), "2 was never used");
+    assert!([0, 1, 5].iter().all(|index| world.is_promoted(*index)), "5 replaces 2, which was never used");
     for _ in 0..5 {
         world.cache.tick();
-        assert_eq!(world.need(&[2, 3], 1, 1), 0, "not for a little more");
+        assert_eq!(world.need(&[2, 3], 1, 1), 0, "a slightly higher score causes no swap");
     }
     for _ in 0..20 {
         world.cache.tick();
@@ -111,13 +111,16 @@ fn swaps_are_limited_unless_upload_is_cheaper() {
     let mut world = World::new(60, (0..12).map(|index| (index, 10)));
     world.cache.tick();
     let six = [6, 7, 8, 9, 10, 11];
-    assert_eq!(world.need(&six, 100, 100), 2 * SWAPS_MAX, "one is demoted for each");
+    assert_eq!(world.need(&six, 100, 100), 2 * SWAPS_MAX, "each swap is one demotion and one promotion");
     world.costs.moved(10, 1.0);
     world.costs.computed(10, 100.0, 5.0);
     world.need(&six, 1, 100);
     assert!(six.iter().filter(|index| world.is_promoted(**index)).count() <= 2 * SWAPS_MAX);
     world.need(&six, 100, 100);
-    assert!(six.iter().all(|index| world.is_promoted(*index)), "all that pay, whatever is demoted");
+    assert!(
+        six.iter().all(|index| world.is_promoted(*index)),
+        "the swap limit does not apply when uploading is cheaper"
+    );
     // The layer needs more experts than fit. The resident ones stay, and the CPU computes the rest.
     let all: Vec<u16> = (0..12).collect();
     assert_eq!(world.need(&all, 100, 100), 0);
@@ -138,7 +141,7 @@ fn prefill_does_not_evict_hot_experts() {
         world.need(&layer, 64, 256);
         assert!(layer.iter().all(|index| world.is_promoted(*index)));
     }
-    assert!((20..26).all(|index| world.is_promoted(index)), "the prompt's experts take turns in the rest");
+    assert!((20..26).all(|index| world.is_promoted(index)), "prefill keeps the hot experts on the device");
 }
 
 #[test]
@@ -154,12 +157,12 @@ fn a_predicted_expert_counts_as_used_once_more() {
         world.need(&[0], 1, 1);
     }
     assert_eq!(prefetch(&mut world, &[2, 0]), 2);
-    assert!(world.is_promoted(0) && world.is_promoted(2), "1 was never used");
+    assert!(world.is_promoted(0) && world.is_promoted(2), "2 replaces 1, which was never used");
     for _ in 0..10 {
         world.cache.tick();
         world.need(&[2], 1, 1);
     }
-    assert_eq!(prefetch(&mut world, &[3, 1]), 0, "neither is worth a resident");
+    assert_eq!(prefetch(&mut world, &[3, 1]), 0, "neither scores high enough to replace a resident expert");
 }
 
 #[test]
@@ -230,7 +233,7 @@ proptest! {
                     world.carry_out(moves);
                     let free = world.cache.capacity() - world.cache.used();
                     let on_cpu = world.sizes.iter().filter(|(id, _)| !world.promoted.contains(id));
-                    prop_assert!(on_cpu.into_iter().all(|(_, bytes)| *bytes > free), "no space stays empty");
+                    prop_assert!(on_cpu.into_iter().all(|(_, bytes)| *bytes > free), "an expert on the CPU would fit in the free space");
                 }
                 Step::Moved(seconds) => world.costs.moved(10, f64::from(seconds)),
                 Step::Computed(rows, seconds) => world.costs.computed(10, f64::from(rows), f64::from(seconds)),

@@ -50,11 +50,11 @@ impl World {
     fn carry_out(&mut self) {
         for effect in self.cache.effects() {
             match effect {
-                Effect::Evict(id) => assert!(self.memory.remove(&id), "{id} was not in memory"),
+                Effect::Evict(id) => assert!(self.memory.remove(&id), "evicted {id}, which is not in memory"),
                 Effect::Read { id, load, urgent } => {
-                    assert!(!self.memory.contains(&id), "{id} is in memory");
+                    assert!(!self.memory.contains(&id), "read {id}, which is already in memory");
                     let mut under_way = self.loads.values().filter(|(other, _)| *other == id);
-                    assert!(under_way.next().is_none() || self.removed_once(id), "{id} is on its way");
+                    assert!(under_way.next().is_none() || self.removed_once(id), "{id} is already being loaded");
                     assert!(self.loads.insert(load, (id, self.sizes[&id])).is_none());
                     self.reads.push((id, urgent));
                 }
@@ -64,7 +64,10 @@ impl World {
             let loading: u64 = self.loads.values().map(|(_, bytes)| bytes).sum();
             let held: u64 = self.memory.iter().map(|id| self.sizes[id]).sum();
             let grows = matches!(effect, Effect::Read { .. });
-            assert!(!grows || held + loading <= self.capacity, "{held} in memory and {loading} on their way");
+            assert!(
+                !grows || held + loading <= self.capacity,
+                "over capacity: {held} bytes in memory and {loading} loading"
+            );
         }
     }
 
@@ -104,7 +107,10 @@ impl World {
         let Some((&load, &(id, _))) = self.loads.first_key_value() else { return };
         self.loads.remove(&load);
         for failed_claim in self.cache.load_aborted(load, true) {
-            assert!(self.needs.get_mut(&failed_claim).is_some_and(|needs| needs.remove(&id)), "{id} was needed by it");
+            assert!(
+                self.needs.get_mut(&failed_claim).is_some_and(|needs| needs.remove(&id)),
+                "the failed claim did not need {id}"
+            );
         }
         self.carry_out();
     }
@@ -116,7 +122,7 @@ impl World {
             for id in self.cache.ready(claim) {
                 // An expert that failed for this claim may have arrived for another.
                 let was_needed = self.needs.get_mut(&claim).is_some_and(|needs| needs.remove(&id));
-                assert!(!was_needed || self.memory.contains(&id), "{id} is not in memory");
+                assert!(!was_needed || self.memory.contains(&id), "{id} is reported ready but is not in memory");
                 self.cache.computed(claim, id, 1.0);
                 self.carry_out();
                 done += 1;
@@ -139,7 +145,7 @@ impl World {
             }
         }
         let left: Vec<_> = self.needs.values().flatten().collect();
-        assert!(left.is_empty(), "{left:?} never arrived");
+        assert!(left.is_empty(), "{left:?} never finished loading");
     }
 
     fn use_once(&mut self, ids: &[u16]) {
@@ -195,7 +201,7 @@ fn a_scan_does_not_evict_hot_experts() {
         }
     }
     assert!(world.needs[&ClaimId(2)].is_empty());
-    assert_eq!(world.reads.len() - reads, 27, "each is read once, the hot experts not at all");
+    assert_eq!(world.reads.len() - reads, 27, "each cold expert is read once, and no hot expert is read");
     assert!([7, 8, 9].iter().all(|hot| world.in_memory().contains(hot)), "{:?}", world.in_memory());
 }
 
@@ -210,7 +216,7 @@ fn a_prefetch_evicts_only_colder_unclaimed_experts() {
         world.use_once(&[0]);
     }
     world.prefetch(1, &[3, 4]);
-    assert_eq!(world.reads.last(), Some(&(id(4), false)), "1 and 2 are colder");
+    assert_eq!(world.reads.last(), Some(&(id(4), false)), "4 is prefetched, because 1 and 2 are colder");
     assert!(world.arrive() && world.arrive());
     world.prefetch(1, &[3, 4, 5]);
     assert_eq!(world.in_memory(), [0, 3, 4], "neither 0 nor a predicted expert is evicted for 5");
@@ -243,7 +249,7 @@ fn two_claims_that_need_more_than_fits_are_both_served() {
     world.need(1, &[0, 1, 2, 3, 4, 5, 6, 7]);
     world.need(2, &[8, 9, 10, 11, 4, 5, 6, 7]);
     world.run_until_idle();
-    assert!(world.reads.len() <= 16, "{} reads: no read was in vain", world.reads.len());
+    assert!(world.reads.len() <= 16, "too many reads: {}", world.reads.len());
 }
 
 #[test]
@@ -257,7 +263,7 @@ fn read_failure_reaches_waiting_claims_and_is_retried_by_the_next() {
     assert_eq!(world.cache.load_aborted(load, true), [ClaimId(1), ClaimId(2)]);
     assert_eq!(world.cache.ready(ClaimId(1)), [id(0), id(1)], "a claim does not wait for an expert that failed");
     world.carry_out();
-    assert!(world.loads.is_empty(), "nor is it read again without a claim");
+    assert!(world.loads.is_empty(), "a failed expert is not read again without a claim");
     world.needs.clear();
     world.release(1);
     world.release(2);
@@ -274,13 +280,13 @@ fn an_expert_that_is_removed_or_replaced_leaves_no_claim_waiting() {
     world.carry_out();
     world.sizes.remove(&id(0)).unwrap();
     world.needs.get_mut(&ClaimId(1)).unwrap().remove(&id(0));
-    assert_eq!(world.cache.ready(ClaimId(1)), [id(0)], "removed, which its claim must learn");
+    assert_eq!(world.cache.ready(ClaimId(1)), [id(0)], "the claim stops waiting for the removed expert");
     world.sizes.insert(id(0), 10);
     world.add(id(1), 20);
     world.run_until_idle();
     assert!(world.memory.contains(&id(1)));
     assert_eq!(world.cache.used(), 20);
-    assert!(!world.cache.add(id(2), 41), "it could never fit");
+    assert!(!world.cache.add(id(2), 41), "the expert is larger than the cache");
 }
 
 #[derive(Clone, Debug)]
@@ -361,7 +367,7 @@ proptest! {
         }
         world.run_until_idle();
         let held: u64 = world.memory.iter().map(|id| world.sizes[id]).sum();
-        prop_assert_eq!(world.cache.used(), held, "the accounts agree at rest");
+        prop_assert_eq!(world.cache.used(), held, "the idle cache counts exactly the bytes in memory");
     }
 }
 
@@ -379,7 +385,7 @@ fn shrinking_defers_eviction_of_needed_experts() {
     resize(&mut world, 25);
     assert_eq!(world.in_memory().len(), 2);
     resize(&mut world, 5);
-    assert_eq!((world.in_memory(), world.cache.used()), (vec![0], 10), "it is needed");
+    assert_eq!((world.in_memory(), world.cache.used()), (vec![0], 10), "a needed expert stays in memory");
     world.need(2, &[1]);
     world.compute();
     assert_eq!((world.in_memory(), world.cache.used()), (vec![], 0));

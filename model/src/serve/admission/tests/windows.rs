@@ -128,15 +128,15 @@ impl World {
             self.states.insert(write, states[end - 1]);
             assert!(past == 0 || self.states.get(&read) == Some(&states[past - 1]), "the state at position {past}");
         }
-        self.in_batch.insert(session, (client.request.expect("it has started"), count));
+        self.in_batch.insert(session, (client.request.expect("the request has started"), count));
     }
 
     fn end(&mut self, session: SessionId, by: Option<u64>) {
-        let (id, rows) = self.in_batch.remove(&session).expect("it is in a batch");
+        let (id, rows) = self.in_batch.remove(&session).expect("the session is in a batch");
         self.rows_computed += rows;
         self.admission.computed(session, rows, by.map(|by| (by, Origin::default())));
         let Some(client) = self.clients.get_mut(&session).filter(|client| client.request == Some(id)) else { return };
-        match self.started.remove(&session).expect("what is in a batch is not stopped") - rows {
+        match self.started.remove(&session).expect("a request in a batch is never stopped") - rows {
             0 => (client.used, client.request) = (client.tokens.len(), None),
             _ if self.admission.waits(session) => self.stalls += 1,
             left => _ = self.started.insert(session, left),
@@ -178,7 +178,11 @@ fn a_prefix_is_a_hit_only_where_its_window_is_cached() {
     world.close(SessionId(1));
     assert_eq!(world.run(2, 0, &all[..1402]), 2);
     world.close(SessionId(2));
-    assert_eq!(world.run(3, 0, &all[..402]), 402, "the full pool has these pages, and the window's has reused them");
+    assert_eq!(
+        world.run(3, 0, &all[..402]),
+        402,
+        "the full pool still has these pages, but the window pool has reused them"
+    );
 }
 
 #[test]

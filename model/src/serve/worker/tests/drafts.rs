@@ -13,7 +13,7 @@ fn finish<T>(bench: &mut Bench, step: impl Future<Output = Result<T, EngineError
     let mut step = pin!(step);
     assert!(poll_once(step.as_mut()).is_none());
     bench.rest();
-    poll_once(step).expect("it has ended").unwrap()
+    poll_once(step).expect("the step has finished").unwrap()
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn drafts_are_scheduled_as_decode_and_idle_sessions_are_not_active() {
     bench.round();
     assert_eq!((bench.engine.activity().rows, bench.engine.active_sessions()), (10 + 20 + 64, 2));
     bench.rest();
-    poll_once(window.as_mut()).expect("it has ended").unwrap();
+    poll_once(window.as_mut()).expect("the step has finished").unwrap();
     drop(window);
     for token in &text[30..] {
         finish(&mut bench, session.advance(&[*token], Want::Last));

@@ -25,12 +25,19 @@ fn a_dense_prompt_can_be_cancelled_between_layers() {
     let mut request = bench.ask(bench.open(100), &prompt(100, 1));
     for _ in 0..=bench.engine.layers().len() {
         bench.round();
-        assert!(poll(&mut request).is_none() && bench.worker.batches.has_batch_in_flight(), "a layer in each round");
+        assert!(
+            poll(&mut request).is_none() && bench.worker.batches.has_batch_in_flight(),
+            "each round computes only one layer"
+        );
     }
     drop(request);
     bench.round();
     assert!(!bench.worker.batches.has_batch_in_flight());
-    assert_eq!((bench.engine.activity().pages_used, bench.engine.activity().pages_cached), (0, 0), "it never ended");
+    assert_eq!(
+        (bench.engine.activity().pages_used, bench.engine.activity().pages_cached),
+        (0, 0),
+        "an unfinished batch leaves no pages in use or cached"
+    );
 }
 
 #[test]
@@ -40,15 +47,15 @@ fn an_idle_session_gives_up_its_window_pages_after_a_grace_period() {
     let expected = [&first, &second].map(|tokens| bench.alone(tokens).0);
     let mut request = bench.ask(bench.open(400), &first[..256]);
     bench.rest();
-    let (idle, _) = poll(&mut request).expect("it has ended");
+    let (idle, _) = poll(&mut request).expect("the request has finished");
     let (since, mut request) = (bench.now, bench.ask(bench.open(400), &second));
     bench.rest();
-    let (_session, result) = poll(&mut request).expect("both fit the full pool");
+    let (_session, result) = poll(&mut request).expect("both requests fit in the full pool");
     assert!(result.unwrap().0.logits == expected[1]);
     assert!(bench.now - since >= Duration::from_secs(1) && bench.engine.activity().preempted == 1);
     let mut request = bench.ask(idle, &first[256..]);
     bench.rest();
-    assert!(poll(&mut request).expect("it has ended").1.unwrap().0.logits == expected[0]);
+    assert!(poll(&mut request).expect("the request has finished").1.unwrap().0.logits == expected[0]);
 }
 
 #[test]
@@ -67,7 +74,7 @@ fn a_prompt_that_runs_out_of_window_pages_keeps_its_rows() {
     }
     bench.rest();
     let activity = bench.engine.activity();
-    assert_eq!((activity.preempted, activity.rows), (1, 768 + 2), "leaving the shared page frees nothing");
-    let (advanced, routes) = poll(&mut request).expect("it has ended").1.unwrap();
+    assert_eq!((activity.preempted, activity.rows), (1, 768 + 2), "releasing a shared page frees no memory");
+    let (advanced, routes) = poll(&mut request).expect("the request has finished").1.unwrap();
     assert!((advanced.logits, routes) == expected);
 }

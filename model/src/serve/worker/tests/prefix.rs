@@ -51,7 +51,11 @@ fn a_later_turn_computes_only_new_tokens_and_matches_a_cold_run() {
             let advanced = warm(&mut bench, &turn);
             assert!(advanced.logits == bench.alone(&turn).0, "{} tokens, room for {room:?}", turn.len());
             let rows = turn.len() - advanced.cached_tokens;
-            assert_eq!(advanced.pairs_here, 20 * rows as u64 + 4, "of the last layer, only what the logits need");
+            assert_eq!(
+                advanced.pairs_here,
+                20 * rows as u64 + 4,
+                "the last layer computes only the row that logits are needed for"
+            );
             assert_eq!(advanced.precisions, [Precision::Exact].into());
             cached.push(advanced.cached_tokens);
         }
@@ -200,7 +204,7 @@ fn recomputed_rows_skip_the_output_head() {
         assert!(advance.as_mut().poll(context).is_pending());
         switches.logit_rows.store(0, Ordering::Relaxed);
         bench.rest();
-        let Poll::Ready(advanced) = advance.as_mut().poll(context) else { panic!("not answered") };
+        let Poll::Ready(advanced) = advance.as_mut().poll(context) else { panic!("the request has not completed") };
         (advanced.unwrap().logits, switches.logit_rows.load(Ordering::Relaxed))
     };
     let session = bench.open(45);
@@ -238,7 +242,10 @@ fn preemption_does_not_change_results() {
                 let Some((session, result)) = poll(request) else { continue };
                 let (advanced, routes) = result.unwrap();
                 let rows = if answer.is_empty() { PROMPT } else { 1 };
-                assert!(routes.iter().all(|layer| layer.len() == rows), "routes of its own rows and no others");
+                assert!(
+                    routes.iter().all(|layer| layer.len() == rows),
+                    "a request gets the routes of exactly its own rows"
+                );
                 answer.push(greedy(&advanced.logits));
                 moved = true;
                 // A finished session is dropped, which frees its pages.
@@ -246,7 +253,7 @@ fn preemption_does_not_change_results() {
                     *request = bench.ask(session, &answer[answer.len() - 1..]);
                 }
             }
-            assert!(moved, "somebody goes on");
+            assert!(moved, "no request made progress");
         }
         (answers, bench.engine.activity().preempted)
     };

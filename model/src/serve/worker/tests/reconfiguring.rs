@@ -11,7 +11,7 @@ fn reconfigure(bench: &mut Bench, change: Reconfiguration) {
     let (reply, mut done) = oneshot::channel();
     bench.worker.work(Job::Reconfigure { change, reply });
     bench.rest();
-    done.try_recv().expect("it was made").unwrap();
+    done.try_recv().expect("the reconfiguration has finished").unwrap();
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn a_running_request_has_the_same_logits_after_a_resize() {
         bench.round();
         assert!(bench.worker.batches.has_batch_in_flight());
         reconfigure(&mut bench, Reconfiguration::ResizeKv { tokens: size });
-        let (advanced, routes) = poll(&mut request).expect("it has finished").1.unwrap();
+        let (advanced, routes) = poll(&mut request).expect("the request has finished").1.unwrap();
         assert_eq!((advanced.logits, routes), expected);
         assert_eq!(bench.engine.kv_tokens(), size);
         let per_token = bench.engine.footprint().kv_bytes_per_token(EngineOptions::default().kv);
@@ -44,7 +44,7 @@ fn requests_that_outgrow_a_smaller_pool_fail_without_blocking_others() {
     let mut later = bench.ask(later, &tokens(65));
     bench.rest();
     for (request, length) in [(&mut running, 300), (&mut later, 65)] {
-        let error = poll(request).expect("it has failed").1.unwrap_err();
+        let error = poll(request).expect("the request has failed").1.unwrap_err();
         assert!(matches!(error, EngineError::TooLong { wanted, limit: 64 } if wanted == length), "{error}");
     }
     assert_eq!(bench.alone(&tokens(64)), Bench::new().alone(&tokens(64)));
@@ -70,5 +70,5 @@ fn requests_wait_for_a_new_trunk_and_reuse_no_page_of_the_old_one() {
     assert!(poll(&mut request).is_none());
     load(&mut bench, Precision::Exact);
     bench.rest();
-    assert_eq!(poll(&mut request).expect("it has finished").1.unwrap().0.logits, exact.0);
+    assert_eq!(poll(&mut request).expect("the request has finished").1.unwrap().0.logits, exact.0);
 }

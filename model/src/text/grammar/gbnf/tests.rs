@@ -9,8 +9,8 @@ fn check(grammar: &str, inside: &[&str], outside: &[&str]) {
     let recursive = format!("root ::= inner | \"«\" root \"»\"\n{}", grammar.replace("root", "inner"));
     for grammar in [grammar, &recursive] {
         let constraint = grammars().constrain(&Form::Lark(grammar.into())).unwrap();
-        inside.iter().for_each(|text| assert!(admits(&constraint, text), "{text:?} is in {grammar}"));
-        outside.iter().for_each(|text| assert!(!admits(&constraint, text), "{text:?} is not in {grammar}"));
+        inside.iter().for_each(|text| assert!(admits(&constraint, text), "{text:?} should match {grammar}"));
+        outside.iter().for_each(|text| assert!(!admits(&constraint, text), "{text:?} should not match {grammar}"));
     }
 }
 

@@ -11,8 +11,8 @@ fn check(schema: Value, unenforced: &[&str], valid: &str, invalid: &str) {
     let form = Form::Json(schema);
     let constraint = grammars().constrain(&form).unwrap();
     assert_eq!(form.unenforced(), unenforced.iter().map(|path| format!("schema.{path}")).collect::<Vec<_>>());
-    valid.split("; ").for_each(|text| assert!(admits(&constraint, text), "{text} is valid"));
-    invalid.split("; ").for_each(|text| assert!(!admits(&constraint, text), "{text} is invalid"));
+    valid.split("; ").for_each(|text| assert!(admits(&constraint, text), "{text} should be valid"));
+    invalid.split("; ").for_each(|text| assert!(!admits(&constraint, text), "{text} should be invalid"));
 }
 
 /// A closed object with the optional integers `a` and `b`, and further keywords.

@@ -40,7 +40,10 @@ fn a_reply_is_either_calls_or_an_answer_in_the_schema() {
             assert!(!admits(&wrong), "{format:?}: {wrong}");
         }
         if reasoning.ends_with("</think>") {
-            assert!(admits("\n\n[1]") && !admits("\n\n\n\n[1]"), "line breaks do not choose the calls: {format:?}");
+            assert!(
+                admits("\n\n[1]") && !admits("\n\n\n\n[1]"),
+                "leading line breaks do not force a tool call: {format:?}"
+            );
         }
         if let Some((end, more)) = and_now {
             let reply = format!("{reasoning}{}", weather.replace(end, more));
@@ -128,7 +131,7 @@ fn stop_strings_apply_only_to_the_answer() {
     assert_eq!(spelling.parts("<thin", &["hi"], true), json!([["text", "<t"]]));
     let mut sequence = spelling.sequence(&stops, None);
     let emitted = sequence.accept_choice(Choice { token: spelling.encode("\n")[0], logprobs: None }).unwrap();
-    assert_eq!(emitted.stopped_by.as_deref(), Some("\n"), "a model without the token is not waited for");
+    assert_eq!(emitted.stopped_by.as_deref(), Some("\n"), "without a reasoning token, stop strings apply at once");
 }
 
 #[test]
@@ -136,7 +139,7 @@ fn at_its_budget_the_reasoning_is_closed_and_the_model_answers() {
     for Family { model, format, reasoning, before_text, .. } in families() {
         let (prompt, tokenizer) = (Prompt::new(model, None), &model.tokenizer);
         let encode = |text: &str| tokenizer.encode(text, false).unwrap();
-        let [again] = encode("a")[..] else { panic!("one token") };
+        let [again] = encode("a")[..] else { panic!("expected one token") };
         for (budget, is_constrained) in [(0, false), (5, false), (0, true), (5, true)] {
             let mut sequence = prompt.sequence(&[], Some(budget));
             let mut constraint = is_constrained.then(|| prompt.either(schemas(), false));

@@ -111,8 +111,9 @@ impl FeedForward {
             if let Connection::Single(norm) = next {
                 return routing(kernels).mix(&stream.residual, &outputs.routed, others, &norm.weight, norm.eps).into();
             }
-            let sum =
-                routing(kernels).sum(&outputs.routed, others).expect("a device with streams can add up experts alone");
+            let sum = routing(kernels)
+                .sum(&outputs.routed, others)
+                .expect("a device that supports streams can sum expert outputs separately");
             return self.end(kernels, stream, sum, next);
         };
         let sum = routing(kernels).normed_sum(&outputs.routed, others, &routed.weight, routed.eps);

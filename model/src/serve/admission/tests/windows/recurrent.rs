@@ -42,10 +42,10 @@ fn a_rollback_resumes_from_the_latest_surviving_state() {
     let (mut world, all) = (world(), tokens(700, 1));
     world.run(1, 0, &all[..601]);
     world.run(1, 601, &all[601..602]);
-    assert_eq!(world.run(1, 601, &[7]), 1, "the same step again");
+    assert_eq!(world.run(1, 601, &[7]), 1, "the last step is redone without recomputation");
     assert_eq!(world.run(1, 601, &[8, 9]), 2);
-    assert_eq!(world.run(1, 602, &[7]), 2, "inside the last batch");
-    assert_eq!(world.run(1, 590, &[7]), 591 - 584, "the snapshot before the end of the prompt");
+    assert_eq!(world.run(1, 602, &[7]), 2, "a rollback into the last batch recomputes from its start");
+    assert_eq!(world.run(1, 590, &[7]), 591 - 584, "resumes from the snapshot before the end of the prompt");
     assert_eq!(world.run(1, 300, &[7]), 301 - 256);
     assert_eq!(world.run(1, 100, &[7]), 101);
 }
@@ -86,9 +86,9 @@ fn a_shared_system_prompt_outlasts_a_long_chat() {
     let (mut world, system) = (world(), tokens(1000, 1));
     let question = |salt| [&system[..], &tokens(200, salt)].concat();
     assert_eq!(world.chat(&question(2), &tokens(50, 9)), 1200);
-    assert_eq!(world.chat(&question(3), &tokens(50, 9)), 1200 - 768, "a periodic snapshot");
+    assert_eq!(world.chat(&question(3), &tokens(50, 9)), 1200 - 768, "resumes from a periodic snapshot");
     let mut chat = question(4);
-    assert_eq!(world.chat(&chat, &[]), 200, "where the second prompt left the first");
+    assert_eq!(world.chat(&chat, &[]), 200, "resumes where the second prompt diverged from the first");
     for turn in 0..20 {
         chat.extend(tokens(100, 20 + turn));
         world.chat(&chat, &tokens(8, 9));
