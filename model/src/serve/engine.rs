@@ -115,7 +115,7 @@ impl Engine {
         let resolved = device::select_for(device, setup.executor, workload.as_ref())?.device;
         match start(resolved) {
             Err(error) if device == Device::Auto && resolved != Device::Cpu => {
-                tracing::warn!(%error, "{resolved} does not start; computing on the CPU");
+                tracing::warn!(%error, "cannot start {resolved}; computing on the CPU");
                 start(Device::Cpu)
             }
             started => started,
@@ -533,11 +533,15 @@ impl Engine {
         if hidden != self.config().hidden_size || [routes.len(), steps.len()] != [rows.len() / hidden; 2] {
             let (count, expected) = (steps.len(), self.config().hidden_size);
             return Err(EngineError::Call(format!(
-                "{count} rows of {hidden} values; this model has rows of {expected}"
+                "got {count} rows of {hidden} values; each row needs {expected} values, a list of routes and a step"
             )));
         }
         if !adapters.is_empty() && adapters.len() != routes.len() {
-            return Err(EngineError::Call(format!("{} adapters for {} rows", adapters.len(), routes.len())));
+            return Err(EngineError::Call(format!(
+                "got {} adapters for {} rows; expected one per row",
+                adapters.len(),
+                routes.len()
+            )));
         }
         let (mut of_rows, index) = (BatchAdapters::default(), usize::from(layer));
         adapters.iter().for_each(|adapter| of_rows.push(1, adapter));
@@ -590,20 +594,22 @@ impl Engine {
         }
         let n = rows.len() / hidden;
         if n > rows_max {
-            return malformed(format!("{n} rows, at most {rows_max} are served at once"));
+            return malformed(format!("got {n} rows, but the limit per call is {rows_max}"));
         }
         let mut pairs = 0;
         for (index, indices) in calls {
             self.check_expert(ExpertId { layer, index: *index })?;
             if let Some(row) = indices.iter().find(|row| **row as usize >= n) {
-                return malformed(format!("row {row} of {n}"));
+                return malformed(format!("row {row} of {n} is out of range"));
             }
             pairs += indices.len();
         }
         // A row has at most top-k experts, which bounds the size of the reply.
         let pairs_max = n * config.num_experts_per_tok;
         if pairs > pairs_max {
-            return malformed(format!("{pairs} outputs for {n} rows, at most {pairs_max} are routed"));
+            return malformed(format!(
+                "the call asks for {pairs} outputs for {n} rows, but top-k routing allows at most {pairs_max}"
+            ));
         }
         Ok(())
     }

@@ -234,7 +234,7 @@ impl StageSession {
         let (count, width) = (tokens.len(), self.queue.state.spec.residual_width());
         Err(EngineError::Call(match rows {
             None if layers.start == 0 => return Ok(()),
-            None => format!("layers {layers:?} take hidden rows with their tokens"),
+            None => format!("layers {layers:?} take hidden rows as well as tokens, but got only tokens"),
             Some(_) if layers.start == 0 => format!("layers {layers:?} take tokens, not hidden rows"),
             Some(rows) if rows.len() != count * width => {
                 format!("{} values are not {count} hidden rows of {width}", rows.len())

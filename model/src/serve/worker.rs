@@ -191,7 +191,7 @@ struct FaultOnPanic(Arc<EngineState>);
 impl Drop for FaultOnPanic {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.0.set_fault("a panic while the compute thread waited; see the log".to_owned());
+            self.0.set_fault("the compute thread panicked outside a request; see the log".to_owned());
         }
     }
 }
@@ -378,7 +378,7 @@ impl Worker {
             true => format!("the device is unusable after a panic: {why}"),
             false => format!("a panic while weights were being loaded or moved: {why}"),
         };
-        tracing::error!("the compute thread ends: {fault}");
+        tracing::error!("the compute thread is exiting: {fault}");
         state.set_fault(fault);
         false
     }

@@ -84,7 +84,7 @@ impl DraftModel {
             + gpu_memory(device, ExecutorKind::Tuned, Some(spec)).map_or(0, |gpu| gpu.overhead);
         if let Some((flag, budget)) = setup.budget.filter(|(_, budget)| bytes >= *budget) {
             let (bytes, budget) = (rounded_up(&bytes), rounded_down(&budget));
-            return Err(format!("the draft model alone takes {bytes}, and {flag} is {budget}").into());
+            return Err(format!("the draft model alone needs {bytes}, but {flag} is only {budget}").into());
         }
         folder.verify(Precision::Exact, Precision::Exact)?;
         let tokenizer = TextModel::load(config, &folder.read_files()?.into_iter().collect())?.tokenizer;
@@ -186,7 +186,10 @@ impl ModelDrafter {
 impl Drafter for ModelDrafter {
     fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a> {
         Box::pin(async move {
-            self.try_draft(request).await.inspect_err(|error| tracing::debug!(%error, "no draft")).unwrap_or_default()
+            self.try_draft(request)
+                .await
+                .inspect_err(|error| tracing::debug!(%error, "drafting failed"))
+                .unwrap_or_default()
         })
     }
 }

@@ -313,7 +313,7 @@ impl Grammars {
             let tools = tools.iter().map(|(name, schema)| (name.clone(), calls::outline(schema))).collect();
             branch(&Form::Calls { tools, several: *several })
         });
-        let calls = calls.map_err(|error| GrammarError(format!("the tools beside it cannot be compiled: {error}")))?;
+        let calls = calls.map_err(|error| GrammarError(format!("the request's tools cannot be compiled: {error}")))?;
         Ok(Constraint::new(vec![answer, calls], self.tokens.clone()))
     }
 

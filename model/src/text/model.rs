@@ -36,7 +36,7 @@ use coel_weights::{checkpoint::Checkpoint, config::ModelConfig, model_files::TIK
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
     #[error(
-        "{file} is missing; copy it from the model's source, or make it where that has none: \
+        "{file} is missing; copy it from the model's source, or, if the source has none, create it with \
          AutoTokenizer.from_pretrained(DIR).save_pretrained(DIR) in Python"
     )]
     Missing { file: &'static str },

@@ -248,7 +248,9 @@ impl Query {
             return Ok(());
         };
         if count != rows || count > most {
-            return malformed(format!("{count} targets for {rows} rows; each row needs one, and {most} are the most"));
+            return malformed(format!(
+                "{count} targets for {rows} rows; each row needs one target, and the limit is {most}"
+            ));
         }
         check_tokens(targets.iter().copied(), vocab)
     }
@@ -268,7 +270,7 @@ impl Query {
                 let [advanced] = sampled else { return malformed("a window cannot be scored") };
                 let (values, rows) = (advanced.logits.len(), targets.len());
                 if values == 0 || !values.is_multiple_of(rows) {
-                    return malformed(format!("{values} logits for {rows} targets"));
+                    return malformed(format!("{values} logits do not divide into rows for {rows} targets"));
                 }
                 check_tokens(targets.iter().copied(), values / rows)?;
                 let each = advanced.logits.chunks_exact(values / rows).zip(targets);

@@ -57,7 +57,7 @@ pub enum TokenizerError {
          SentencePiece decoders"
     )]
     UnsupportedDecoder(String),
-    #[error("tokenizer.json has the token id {0}, but at most {TOKEN_ID_MAX} is possible")]
+    #[error("tokenizer.json has the token id {0}, but the largest supported id is {TOKEN_ID_MAX}")]
     IdTooLarge(u32),
     #[error(
         "the tokenizer has {tokenizer} token ids, but the model's vocab_size is {model}: they belong to \
@@ -316,7 +316,7 @@ impl Tokenizer {
         tracing::warn!(
             tokens,
             vocab_size,
-            "tokens were added to the tokenizer that the model does not have; they are not used"
+            "the model lacks some tokens that were added to the tokenizer; they are not used"
         );
         beyond.extend(Arc::unwrap_or_clone(self.names).into_names());
         (self.names, self.special_names) = searched(beyond.into_iter().collect())?;
@@ -357,7 +357,8 @@ fn token_table(encoder: &tokenizers::Tokenizer, decoder: &TokenDecoder) -> Resul
         ends.resize(id as usize, bytes.len() as u32);
         bytes.extend(decoder.bytes(&encoder.id_to_token(id).unwrap_or_default()));
         ends.push(
-            u32::try_from(bytes.len()).map_err(|_| TokenizerError::Malformed("its tokens have over 4 GiB".into()))?,
+            u32::try_from(bytes.len())
+                .map_err(|_| TokenizerError::Malformed("its tokens total more than 4 GiB".into()))?,
         );
     }
     Ok((bytes, ends))
@@ -376,7 +377,11 @@ fn add_declared_tokens(
     let (tokens, beyond): (Vec<_>, Vec<_>) = config.missing(present.values()).into_iter().partition(fits);
     if let Some(first) = beyond.first() {
         let (first, count) = (first.content.as_str(), beyond.len());
-        tracing::warn!(first, count, "the tokenizer's configuration declares tokens beyond vocab_size; they stay text");
+        tracing::warn!(
+            first,
+            count,
+            "the tokenizer's configuration declares tokens beyond vocab_size; they are tokenized as plain text"
+        );
     }
     if !tokens.is_empty() {
         encoder

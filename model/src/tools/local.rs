@@ -67,7 +67,7 @@ pub enum LocalError {
     #[error("--vram is set, but the model is computed on the CPU; name a GPU with --device, or leave it out")]
     NoDevice,
     #[error(
-        "a KV cache of {tokens} tokens takes {}, and this process may take {}; ask for fewer tokens",
+        "a KV cache of {tokens} tokens needs {}, but this process may use only {}; ask for fewer tokens",
         rounded_up(.bytes), rounded_down(.machine)
     )]
     Pool { tokens: usize, bytes: u64, machine: u64 },

@@ -189,7 +189,7 @@ fn run_windows(
 }
 
 fn require_trained(engine: &Engine) -> Result<(), EvalError> {
-    let why = "the trained predictor does not fit beside the experts; raise the limit".into();
+    let why = "the trained predictor does not fit in memory beside the experts; raise the limit".into();
     engine.predictor().trained_tokens().map(drop).ok_or(EvalError::Input { file: "--memory".into(), why })
 }
 
@@ -242,7 +242,10 @@ pub fn passages(
         passage if passage.len() == tokens => Ok(passage),
         short => {
             let found = index * tokens + short.len();
-            Err(input_error(files, &format!("{found} tokens are too few for {count} rounds of {tokens}")))
+            Err(input_error(
+                files,
+                &format!("the text has {found} tokens, too few for {count} rounds of {tokens} tokens"),
+            ))
         }
     });
     passages.collect()

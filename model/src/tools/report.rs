@@ -179,7 +179,7 @@ impl fmt::Display for DeviceReport {
             )?;
         }
         if self.self_check.is_empty() {
-            line("self-check", &"no GPU ran it to the end")?;
+            line("self-check", &"no GPU completed it")?;
         }
         line("model", &self.model)?;
         if let Some(speed) = &self.speed {

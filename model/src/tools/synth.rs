@@ -42,13 +42,13 @@ const DEVIATION: f64 = 0.02;
 /// A failure to generate a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum SynthError {
-    #[error("'{0}' is neither a shape known by name ({names}) nor a folder with a config.json", names = NAMES.join(", "))]
+    #[error("'{0}' is neither a built-in shape ({names}) nor a folder with a config.json", names = NAMES.join(", "))]
     Unknown(String),
     #[error("{}", fault::explain(file.as_ref(), source))]
     Io { file: String, source: io::Error },
     #[error("{file}: {source}")]
     Config { file: String, source: ConfigError },
-    #[error("{dir} holds a model already; name a folder that does not exist yet")]
+    #[error("{dir} holds a model already; choose a new folder")]
     Occupied { dir: String },
     #[error(transparent)]
     Slicing(#[from] SlicingError),

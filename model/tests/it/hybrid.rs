@@ -118,7 +118,7 @@ fn chunks_batches_and_the_prefix_cache_change_no_bit() {
 }
 
 #[test]
-fn the_ledger_has_the_planned_size_of_every_cache() {
+fn reserved_cache_memory_matches_the_footprint() {
     for (name, checkpoint) in checkpoints(|layer| !layer.is_plain()) {
         let (spec, kv) = (checkpoint.spec(), KvPrecision::F32);
         for (index, layer) in spec.layers().iter().enumerate() {

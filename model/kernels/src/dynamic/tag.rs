@@ -57,7 +57,7 @@ impl DeviceTag {
     #[cold]
     fn refuse(self, what: &str, owner: Self) -> ! {
         if (self.api, self.number) == (owner.api, owner.number) {
-            panic!("cannot use {what} of other kernels on {owner}")
+            panic!("cannot use {what} that another set of kernels created on {owner}")
         }
         panic!("cannot use {what} of {owner} on {self}")
     }

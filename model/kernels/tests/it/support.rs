@@ -107,7 +107,7 @@ pub fn check_close(found: &[f32], expected: &[(f64, f64)], tolerance: f64) {
     assert_eq!(found.len(), expected.len());
     for (index, (found, (expected, size))) in found.iter().zip(expected).enumerate() {
         let error = (f64::from(*found) - expected).abs();
-        assert!(error <= tolerance * size, "output {index}: {found}, expected {expected}, terms of {size} in all");
+        assert!(error <= tolerance * size, "output {index}: {found}, expected {expected}, sum of magnitudes {size}");
     }
 }
 

@@ -204,7 +204,12 @@ impl Executor {
     ) -> Result<(), EngineError> {
         let (sums, more) = (&mut outputs.sums, &remote.sums);
         if (more.rows(), more.width(), more.added()) != (sums.rows(), sums.width(), slots.len()) {
-            let why = format!("{} expert outputs for {} rows, not {}", more.added(), more.rows(), slots.len());
+            let why = format!(
+                "got {} expert outputs for {} rows, expected {} outputs",
+                more.added(),
+                more.rows(),
+                slots.len()
+            );
             return Err(SourceError::Failed(why).into());
         }
         sums.join(0.., more);

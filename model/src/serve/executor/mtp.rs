@@ -14,7 +14,7 @@ impl Executor {
     pub(crate) fn set_mtp(&mut self, tensors: Option<&Tensors>) -> Result<(), EngineError> {
         self.unload_mtp();
         let Some(tensors) = tensors else { return Ok(()) };
-        let why = "an MTP layer needs a family that has one, the model's last layer and the tuned executor";
+        let why = "MTP requires a model with an MTP layer, an engine that holds the last layer, and the tuned executor";
         let (spec, pool) = self.state.mtp_plan().ok_or_else(|| EngineError::Call(why.into()))?;
         self.mtp = Some(self.compute(|Self { kernels, trunk, .. }| {
             let (trunk, _) = trunk.as_ref().ok_or(EngineError::NoTrunk)?;

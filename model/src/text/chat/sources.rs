@@ -80,6 +80,8 @@ fn configured(file: &'static str, value: &Value) -> Result<BTreeMap<String, Sour
         Ok(Configured::Named(all)) => {
             Ok(all.into_iter().map(|one| (one.name, Source { file, text: one.template })).collect())
         }
-        Err(_) => Err(ChatError::Template { file, reason: "it is neither a text nor a list of named texts".into() }),
+        Err(_) => {
+            Err(ChatError::Template { file, reason: "it is neither a string nor a list of named templates".into() })
+        }
     }
 }

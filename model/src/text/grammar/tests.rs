@@ -177,7 +177,7 @@ fn an_object_may_have_hundreds_of_optional_properties() {
     };
     assert!(can_be(&form(OPTIONAL_PROPERTIES_MAX), r#"{"p1": null, "p999": null}"#));
     let error = grammars().constrain(&form(OPTIONAL_PROPERTIES_MAX + 1)).err().unwrap().to_string();
-    assert_eq!(error, "`properties` in the schema has more than 1000 optional ones, which is the limit");
+    assert_eq!(error, "`properties` in the schema has more than 1000 optional properties, which is the limit");
 }
 
 #[test]

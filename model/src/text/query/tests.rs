@@ -158,7 +158,7 @@ fn bad_queries_and_answers_are_refused_by_name() {
     check_refused(Query::decode(&[0, 0]), "1 trailing bytes");
     check_refused(Query::decode(&[0xff; 10]), "exceeds 64 bits");
     check_refused(score(&[1, 2], 0).check(3, VOCAB), "2 targets for 3 rows");
-    check_refused(score(&[1; 9], 0).check(9, 1 << 20), "8 are the most");
+    check_refused(score(&[1; 9], 0).check(9, 1 << 20), "the limit is 8");
     check_refused(score(&[301], 0).check(1, VOCAB), "token 301 is outside");
 
     let mut random = ChaCha8Rng::seed_from_u64(3);

@@ -140,7 +140,7 @@ impl Answer {
                 proposed: input.list("number of drafts", WINDOW_ROWS_MAX, Reader::pair)?,
                 proposing: Duration::from_micros(input.integer()?),
             }),
-            kind => return malformed(format!("no answer is of kind {kind}")),
+            kind => return malformed(format!("unknown answer kind {kind}")),
         };
         input.end().map(|()| answer)
     }

@@ -78,7 +78,7 @@ pub fn eval_text_against(
         let config = model.engine.config();
         [config.vocab_size, config.num_hidden_layers, config.hidden_size, config.num_experts]
     });
-    let what = ["tokens in their vocabularies", "layers", "dimensions", "experts a layer"];
+    let what = ["tokens in their vocabularies", "layers", "hidden dimensions", "experts per layer"];
     if let Some(at) = (0..what.len()).find(|at| shapes[0][*at] != shapes[1][*at]) {
         let (one, other, what) = (shapes[0][at], shapes[1][at], what[at]);
         let why = format!("the models have {one} and {other} {what}: they are not the same model");
@@ -96,7 +96,10 @@ fn measure(
     let mut text = TextTokens::new(&model.text.tokenizer, [file]);
     let mut tokens = text.take(window.max(2))?;
     if window < 2 || tokens.len() < 2 {
-        let why = format!("{} tokens in windows of {window}: nothing to predict", tokens.len());
+        let why = format!(
+            "nothing to predict with {} tokens and a window of {window}; both must be at least 2",
+            tokens.len()
+        );
         return Err(EvalError::Input { file: file.display().to_string(), why });
     }
     let open = |model: &LocalModel| model.engine.open_session(tokens.len());

@@ -64,7 +64,10 @@ pub fn eval_prompts(
         let mut text = TextTokens::new(&exact.text.tokenizer, [file]);
         let mut tokens = text.take(window)?;
         if tokens.len() < 2 {
-            let why = format!("{} tokens in windows of {window}: nothing to predict", tokens.len());
+            let why = format!(
+                "nothing to predict with {} tokens and a window of {window}; both must be at least 2",
+                tokens.len()
+            );
             return Err(EvalError::Input { file: file.display().to_string(), why });
         }
         count += tokens.len();

@@ -176,7 +176,7 @@ impl Reference {
             ElementType::Weight(dtype) => Some((view.shape.clone(), view.bytes.clone(), dtype)),
             _ => None,
         });
-        let why = "it has no tensor logits of BF16, F16 or F32".to_owned();
+        let why = "it has no BF16, F16 or F32 tensor named `logits`".to_owned();
         let (logits_shape, logits, dtype) = floats.ok_or_else(|| EvalError::Input { file: name.clone(), why })?;
         if logits_shape != [rows, input, config.vocab_size] {
             return Err(wrong("logits", &logits_shape, format!("[{rows}, {input}, {}]", config.vocab_size)));

@@ -76,7 +76,8 @@ impl<'a> Rewriter<'a> {
         node.keep("required");
         if let Some(properties) = self.named_schemas(node, "properties")? {
             if properties.len().saturating_sub(items(&node.source["required"]).len()) > OPTIONAL_PROPERTIES_MAX {
-                let problem = format!("has more than {OPTIONAL_PROPERTIES_MAX} optional ones, which is the limit");
+                let problem =
+                    format!("has more than {OPTIONAL_PROPERTIES_MAX} optional properties, which is the limit");
                 return Err(self.invalid("properties", &problem));
             }
             node.set("properties", properties);
