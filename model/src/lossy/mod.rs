@@ -7,9 +7,9 @@
 //! | `reduce` | selects the rows to merge or prune, and reconstructs their outputs |
 //! | [`differences`] | lossless predictive coding of rounded rows |
 //!
-//! Whether a row is reduced depends only on earlier rows of its own request in the same window of [`WINDOW_TOKENS`]
-//! positions. The engine splits prompts at window boundaries, so batching, chunking and the prefix cache cannot change
-//! a reply (docs/design/expert-calls.md).
+//! Whether a row is reduced depends only on that row and on earlier rows of its request in the same window of
+//! [`WINDOW_TOKENS`] positions. The engine splits prompts at window boundaries, so batching, chunking and the prefix
+//! cache cannot change a reply (docs/design/expert-calls.md).
 
 mod costs;
 pub mod differences;

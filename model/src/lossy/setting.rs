@@ -92,7 +92,8 @@ impl fmt::Display for Fuse {
     }
 }
 
-/// A value of `--prune`: `off`, `auto`, or the effect below which rows are pruned.
+/// A value of `--prune`: `off`, `auto`, or the effect below which rows are pruned. A row's effect is the norm of its
+/// remote gate weights, scaled by the share of layers that remain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prune(Choice);
 

@@ -1,7 +1,7 @@
 //! The token embedding table, in memory or on disk.
 //!
-//! Both forms give the same values. On disk, a row costs one small read. The table is then not memory-mapped, because
-//! touched pages would stay resident outside any budget.
+//! Both forms give the same values. On disk, a row costs one small read, or two at Q8. The table is then not
+//! memory-mapped, because touched pages would stay resident outside any budget.
 
 use std::{fs::File, path::PathBuf};
 

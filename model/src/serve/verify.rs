@@ -24,7 +24,7 @@ pub fn unverified_rows_max(spec: &ModelSpec) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verify {
-    /// The number of final tokens at the start of the sequence. They may end before, within or after the step.
+    /// The length of the sequence's verified prefix, which may end before, within or after the step.
     pub verified: usize,
     /// The number of trailing rows whose logits are returned. Only the last stage reads this.
     pub sampled: usize,

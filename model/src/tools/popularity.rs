@@ -9,7 +9,7 @@ use crate::{
     serve::engine::{Engine, EngineError},
 };
 
-/// Name of the built-in text; it changes whenever a byte of the text does.
+/// Name of the built-in text. It must be changed whenever the text is.
 pub const CALIBRATION_NAME: &str = "coel-calibration-1";
 
 /// Plain English of several kinds, questions and answers, a play, a speech and some code.

@@ -89,7 +89,7 @@ impl Rereadable {
     }
 }
 
-/// Fails if `prompt` is far too long for the model's context, without the memory that tokenizing all of it would take.
+/// Fails if `prompt` is far too long for the model's context. It is tokenized piece by piece, to bound memory use.
 /// Generation checks the exact length.
 pub fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
     let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());

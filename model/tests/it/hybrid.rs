@@ -1,5 +1,5 @@
-//! Families with recurrent, latent or mixed caches: results are bit-identical to a single pass, however a sequence is
-//! chunked, cached, predicted, repeated or split over stages.
+//! Families with recurrent, latent or mixed caches. With the tuned executor, results are bit-identical to a single
+//! pass, however a sequence is chunked, cached, predicted, repeated or split over stages.
 
 use std::{fs, path::Path, thread};
 

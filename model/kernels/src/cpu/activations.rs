@@ -15,7 +15,7 @@ use super::{
 };
 use coel_weights::slices::GROUP;
 
-/// A group with a smaller maximum is flushed to zero, because `127 / a` would overflow f32.
+/// A group with a smaller maximum is flushed to zero, because `127 / a` could overflow f32.
 const TINY: f32 = 1e-35;
 
 /// Rows per work item. Fewer are not worth a second thread.
@@ -43,7 +43,7 @@ type Pair = u32;
 /// Sums over each half of a group's values, for the packed types that have a scale per half group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Halves {
-    /// -32 times the sums. A dot product starts from this value to cancel the bias of levels that are stored plus 32.
+    /// -32 times the sums. A dot product starts from this value to cancel a bias of 32 in the levels.
     pub(super) offsets: [i32; 2],
     /// The sums themselves, which are multiplied by Q2_K's minimums.
     pub(super) sums: Pair,
@@ -52,10 +52,9 @@ pub(super) struct Halves {
 /// Initial values of the narrow sums for each half of a group, modulo 2^16. They cancel the bias of stored levels.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NarrowOffsets {
-    /// For levels that are stored plus 32.
+    /// For levels with a bias of 32.
     pub(super) six_bits: [Pair; 2],
-    /// For levels of up to [`Self::LEVEL_MAX`] that are stored plus 64. Element 0 also holds the [`Self::CAN_OVERFLOW`]
-    /// flag.
+    /// For levels of up to [`Self::LEVEL_MAX`] with a bias of 64. Element 0 also holds the [`Self::CAN_OVERFLOW`] flag.
     pub(super) seven_bits: [Pair; 2],
 }
 

@@ -64,7 +64,7 @@ struct Attended {
     precision: KvPrecision,
     window: Option<usize>,
     sessions: Vec<(usize, usize)>,
-    /// For each session `[rows, heads * dim]`, then keys and values `[past + rows, kv_heads * dim]`.
+    /// For each session, the queries `[rows, heads * dim]`, then keys and values `[past + rows, kv_heads * dim]`.
     rows: Vec<[Vec<f32>; 3]>,
 }
 

@@ -67,8 +67,8 @@ impl ChatTemplate {
         }
     }
 
-    /// Checks that the template prints the user's message. Any text is valid Jinja, so the wrong file would otherwise
-    /// give every chat the same prompt.
+    /// Checks that the template prints the user's message. Almost any text is valid Jinja, so the wrong file would
+    /// otherwise give every chat the same prompt.
     fn check_shows_messages(&self) -> Result<(), String> {
         const PROBE: &str = "8675309";
         let check = |messages: Vec<Message>| match self.render(&messages.into(), true) {

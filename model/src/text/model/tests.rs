@@ -1,4 +1,4 @@
-//! Chats in every family's format whose messages contain the names of control tokens.
+//! Tests loading a [`TextModel`], and that text in a request never becomes a control token.
 
 use serde_json::json;
 

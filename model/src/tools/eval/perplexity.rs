@@ -30,7 +30,7 @@ pub struct TextReport {
 /// Agreement with the exact model's predictions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Closeness {
-    /// Mean Kullback-Leibler divergence from the exact model's distribution to this one's, in nats.
+    /// The mean of `KL(exact || this model)`, in nats.
     pub kl_divergence: f64,
     /// Fraction of positions with the same top-1 token.
     pub same_top: f64,
@@ -153,7 +153,7 @@ fn log_total(logits: &[f32]) -> f64 {
     max + sum.ln()
 }
 
-/// Kullback-Leibler divergence of the distribution `logits` from `exact`, both `[vocab]`.
+/// `KL(softmax(exact) || softmax(logits))`. Both are `[vocab]`.
 pub(crate) fn divergence(exact: &[f32], logits: &[f32]) -> f64 {
     let (p_total, q_total) = (log_total(exact), log_total(logits));
     let each = exact.iter().zip(logits).map(|(p, q)| {

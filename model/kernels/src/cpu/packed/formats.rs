@@ -21,9 +21,9 @@ pub(super) const TWO_BITS: u8 = 2;
 pub(super) const FOUR_BITS: u8 = 4;
 /// Levels below 32.
 pub(super) const FIVE_BITS: u8 = 5;
-/// Levels below 64 that are stored plus 32, with a scale for each half of a group.
+/// Signed 6-bit levels with a bias of 32, and a scale for each half of a group.
 pub(super) const SIX_BITS: u8 = 6;
-/// Like [`SIX_BITS`], for the IQ2 levels, which are stored plus 64.
+/// Like [`SIX_BITS`], for the IQ2 levels, which have a bias of 64.
 pub(super) const SEVEN_BITS: u8 = 7;
 pub(super) const EIGHT_BITS: u8 = 8;
 /// Flag on [`SIX_BITS`] or [`SEVEN_BITS`]: both halves of a group have the same scale.
@@ -233,8 +233,8 @@ pub(super) unsafe fn fp4_scale<V: Vector>(word: V) -> V {
     }
 }
 
-/// The super-block scale and the sixteen signed scale codes of Q3_K or Q6_K. Q3_K's scale is divided by eight, because
-/// its levels are multiplied by eight so that they are stored plus 32, like those of Q6_K.
+/// The super-block scale and the sixteen signed scale codes of Q3_K or Q6_K. Q3_K's levels are multiplied by eight to
+/// get the same bias of 32 as Q6_K's, so its scale is divided by eight.
 #[inline(always)]
 pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4]) {
     // SAFETY: guaranteed by the caller.
