@@ -2,8 +2,8 @@
 //!
 //! Every [`Kernels`] implements [`DynKernels`], which takes and returns type-erased handles to device tensors and
 //! weights. A handle is valid only with the kernels that created it: it carries their [`DeviceTag`], and an operation
-//! panics on a foreign handle before it touches the device. Erasure costs one virtual call and one allocation per
-//! operation, while a kernel takes microseconds or more.
+//! panics on a foreign handle before it touches the device. Erasure costs a virtual call and a few small allocations
+//! per operation, while a kernel takes microseconds or more.
 
 use std::{any::Any, sync::Arc};
 

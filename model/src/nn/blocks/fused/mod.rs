@@ -170,8 +170,8 @@ impl Fused {
         self.layer(self.first).input.read(kernels, residual)
     }
 
-    /// Writes the cache of `layer` for its input `x`. Attention itself is skipped where it is a separate kernel from
-    /// the cache write.
+    /// Writes the cache of `layer` for its input `x`, and discards any output. Plain and latent attention stop after
+    /// the cache write; the other mixers run in full.
     pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
         match &self.layer(layer).mixer {
             Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),
