@@ -189,7 +189,11 @@ mod tests {
         assert_eq!(resolved(sensitive, "auto:1e-4"), ("auto:exact".into(), 0.0));
         assert_eq!(resolved(sensitive, "auto:int6"), ("auto:int6".into(), 2.8e-3));
         assert_eq!(resolved(sensitive, "high"), ("int8".into(), 6e-4));
-        assert_eq!(resolved([2e-3, 1e-4, 1e-4, 1e-4], "auto").0, "auto:exact", "auto may pick bf16 on any link");
+        assert_eq!(
+            resolved([2e-3, 1e-4, 1e-4, 1e-4], "auto").0,
+            "auto:exact",
+            "bf16 exceeds the budget, which also rules out all coarser precisions"
+        );
     }
 
     #[test]

@@ -52,8 +52,8 @@ const SELECTOR: &str = "chat_template";
 #[derive(Debug, thiserror::Error)]
 pub enum ChatError {
     #[error(
-        "the model has no chat template: set one with `coel model template MODEL FILE` or --chat-template, such as the \
-         chat_template.jinja of its instruction-tuned version, or ask for a completion of plain text instead of a chat"
+        "the model has no chat template: set one with `coel model template MODEL FILE` or --chat-template (try the \
+         chat_template.jinja of its instruction-tuned version), or ask for a completion of plain text instead of a chat"
     )]
     NoTemplate,
     #[error(

@@ -60,10 +60,11 @@ fn stored(spec: TensorSpec, dtype: DType, random: &mut ChaCha8Rng) -> Stored {
 /// Writes tensors as one safetensors file.
 pub fn write_tensors<'a>(path: &Path, tensors: impl IntoIterator<Item = &'a Stored>) {
     let views = tensors.into_iter().map(|tensor| {
-        let view = TensorView::new(tensor.dtype, tensor.shape.clone(), &tensor.bytes).expect("consistent");
+        let view =
+            TensorView::new(tensor.dtype, tensor.shape.clone(), &tensor.bytes).expect("the bytes match the shape");
         (tensor.name.clone(), view)
     });
-    let bytes = safetensors::serialize(views.collect::<Vec<_>>(), None).expect("serializes");
+    let bytes = safetensors::serialize(views.collect::<Vec<_>>(), None).expect("the tensors serialize");
     fs::write(path, bytes).expect("a writable folder");
 }
 

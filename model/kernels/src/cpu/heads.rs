@@ -60,7 +60,8 @@ pub(super) fn head_linear(pool: &mut Pool, isa: Isa, x: &[f32], matrix: &Matrix,
     let mut out = vec![0.0; n * matrix.rows()];
     let shares = Shares::of(&mut out);
     let product = |pool: &mut Pool, head: usize| {
-        let weight = Weight::Exact(matrix.row_range(head * outputs..(head + 1) * outputs).expect("inside"));
+        let weight =
+            Weight::Exact(matrix.row_range(head * outputs..(head + 1) * outputs).expect("a head's rows are in range"));
         let x = x.chunks_exact(inputs).skip(head).step_by(heads).collect::<Vec<_>>().concat();
         let products = linears(pool, isa, &mut Quantized::default(), &x, &[(&weight, None)], &[]);
         for (row, values) in products[0].chunks_exact(outputs).enumerate() {

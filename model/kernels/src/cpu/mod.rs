@@ -278,7 +278,7 @@ impl Kernels for CpuKernels {
     }
 
     fn head_linear(&mut self, x: &FlexRows, matrix: &Weight, heads: usize) -> FlexRows {
-        let Weight::Exact(matrix) = matrix else { panic!("the matrices of heads are not sliced") };
+        let Weight::Exact(matrix) = matrix else { panic!("per-head matrices must not be sliced") };
         tensor(heads::head_linear(&mut self.pool, self.isa, storage(x).storage(), matrix, heads), matrix.rows())
     }
 

@@ -152,7 +152,7 @@ impl Fused {
             Some(_) if ends_model => {
                 let weights = LayerWeights::head(spec, tensors)?;
                 let loader = Loader { kernels, scaling, spec: &spec.layers()[range.start], weights: &weights };
-                Connection::load(&loader, StreamRoles::MIXER).expect("the head has the streams of the layers")
+                Connection::load(&loader, StreamRoles::MIXER).expect("the head mixes streams as the layers do")
             }
             Some(streams) => Connection::Unread(streams),
         };
