@@ -1,6 +1,7 @@
 //! Queries on a JSON schema: where a reference leads, and which values a schema allows.
 //!
-//! Results over-approximate the allowed values. A schema that is malformed or too large to follow allows everything.
+//! Results over-approximate the allowed values, except that `Document::argument` ignores alternatives that do not
+//! constrain the property. A schema that is malformed or too large to follow allows everything.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::HashMap;

@@ -9,9 +9,11 @@ use crate::{nn::router::Route, offload::forecast::Outlook};
 /// The hidden state is reduced to this many inputs by summing its chunks. The full state predicts no better, and its
 /// weights would take memory from the experts.
 const FOLDED: usize = 256;
-/// Input scales.
+/// The scale of the hidden state in the inputs.
 const STATE_LENGTH: f32 = 2.0;
+/// The scale of the expert uses in the inputs.
 const USE_SCALE: f32 = 0.3;
+/// The learning rate.
 const RATE: f32 = 0.12;
 /// The prior is the mean of a fast and a slow moving average.
 const USE_RATES: [f32; 2] = [0.04, 0.01];
