@@ -7,8 +7,8 @@
 //! and replicas can be tested without a network.
 //!
 //! Results are deterministic: a row's expert outputs are weighted and summed independently of order
-//! ([`sums`](super::sums)), then the shared expert and the residual are added. No row's bits depend on the rest of its
-//! batch. An invalid request returns an error and changes no state.
+//! ([`sums`](super::sums)), then the shared expert and the residual are added. With batch-invariant kernels, no row's
+//! bits depend on the rest of its batch. An invalid request returns an error and changes no state.
 
 use std::{iter::repeat_n, ops::Range};
 

@@ -2,7 +2,7 @@
 //!
 //! [`Grammars`] is the vocabulary as `llguidance` reads it, and [`Constraint`] is one completion's state in its
 //! grammar. Invariant: every token that [`Constraint::allowed`] allows can be continued to a valid output, and the
-//! completion can end only when its output is valid, never inside its reasoning except after a complete call. An
+//! completion can end only when its output is valid. Inside its reasoning, it can end only after a complete call. An
 //! invalid [`Form`] is refused with the cause. Schema keywords that cannot be enforced are left out, and
 //! [`Form::unenforced`] lists them.
 //!

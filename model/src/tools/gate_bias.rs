@@ -51,7 +51,7 @@ impl Effect {
     }
 }
 
-/// Finds the strengths that avoid the most remote calls, with a divergence of at most `kl_max`. `near` is
+/// Searches greedily for strengths that avoid remote calls, with a divergence of at most `kl_max`. `near` is
 /// `[layers][experts]`.
 ///
 /// The first half of `tokens`, which must number at least two, is used for fitting and the second for validation. The
