@@ -115,7 +115,7 @@ fn fit_on<E: From<EngineError>>(
     let none = vec![0.0; layers];
     let trials: Vec<_> = [none.clone()].into_iter().chain(tried.iter().map(|&(layer, s)| alone(layer, s))).collect();
     let effects = measure(engine, fitted_on, &read, near, &trials)?;
-    let Some((before, effects)) = effects.split_first() else { unreachable!("there is one for each trial") };
+    let Some((before, effects)) = effects.split_first() else { unreachable!("each trial has an effect") };
     let steps: Vec<Step> = tried
         .iter()
         .zip(effects)

@@ -93,7 +93,7 @@ fn check(reference: &str) {
         }
     }
     println!("{} of {total} chats render as in transformers", total - wrong.len());
-    println!("in {completed} of them a request adds what the template drops, or turns reasoning off");
+    println!("{completed} chats were rendered by the template alone, because a request would adapt them");
     assert!(total > 0 && wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
