@@ -116,10 +116,16 @@ proptest! {
                 prop_assert_eq!(distinct.len(), table.pages().len());
                 for (index, page) in table.pages().iter().enumerate() {
                     let holds = tokens.get(..=index);
-                    prop_assert!(contents.entry(*page).or_default().insert(holds) || holds.is_some(), "a writable page is shared by two tables");
+                    prop_assert!(
+                        contents.entry(*page).or_default().insert(holds) || holds.is_some(),
+                        "a writable page is shared by two tables"
+                    );
                 }
             }
-            prop_assert!(contents.values().all(|holds| holds.len() == 1), "tables that share a page agree on its contents");
+            prop_assert!(
+                contents.values().all(|holds| holds.len() == 1),
+                "tables that share a page agree on its contents"
+            );
             prop_assert_eq!((pages.used(), pages.available()), (contents.len(), total - contents.len()));
         }
     }

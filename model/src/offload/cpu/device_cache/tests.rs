@@ -233,7 +233,10 @@ proptest! {
                     world.carry_out(moves);
                     let free = world.cache.capacity() - world.cache.used();
                     let on_cpu = world.sizes.iter().filter(|(id, _)| !world.promoted.contains(id));
-                    prop_assert!(on_cpu.into_iter().all(|(_, bytes)| *bytes > free), "an expert on the CPU would fit in the free space");
+                    prop_assert!(
+                        on_cpu.into_iter().all(|(_, bytes)| *bytes > free),
+                        "an expert on the CPU would fit in the free space"
+                    );
                 }
                 Step::Moved(seconds) => world.costs.moved(10, f64::from(seconds)),
                 Step::Computed(rows, seconds) => world.costs.computed(10, f64::from(rows), f64::from(seconds)),
