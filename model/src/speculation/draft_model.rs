@@ -84,7 +84,7 @@ impl DraftModel {
             + gpu_memory(device, ExecutorKind::Tuned, Some(spec)).map_or(0, |gpu| gpu.overhead);
         if let Some((flag, budget)) = setup.budget.filter(|(_, budget)| bytes >= *budget) {
             let (bytes, budget) = (rounded_up(&bytes), rounded_down(&budget));
-            return Err(format!("the draft model alone needs {bytes}, but {flag} is only {budget}").into());
+            return Err(format!("the draft model alone needs {bytes}, but {flag} is {budget}").into());
         }
         folder.verify(Precision::Exact, Precision::Exact)?;
         let tokenizer = TextModel::load(config, &folder.read_files()?.into_iter().collect())?.tokenizer;
