@@ -94,6 +94,8 @@ pub struct PlanFacts {
     /// Ping times from this node to other members, in microseconds. Stages are planned with these until the members
     /// report theirs.
     pub round_trips_us: BTreeMap<NodeId, u32>,
+    /// Whether a command on this node is waiting for a load.
+    pub has_waiting_command: bool,
 }
 
 impl PlanFacts {

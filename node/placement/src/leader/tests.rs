@@ -193,6 +193,9 @@ fn follows(room: u64) {
     assert!(world.has(1, 8..16) && world.has(2, 0..8), "{room}");
     need(&mut world, [0, 8]);
     assert_eq!(world.at(60), vec![], "the previous reports are under a minute old");
+    let awaited = PlanFacts { has_waiting_command: true, ..world.facts.plain() };
+    let effects = world.leader.decide(&awaited, world.start + Duration::from_secs(61)).effects;
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })), "a command is waiting");
     world.settle(61);
     assert!(world.has(1, 0..8) && world.has(2, 8..16), "{room}");
     assert_eq!(world.at(200), vec![]);

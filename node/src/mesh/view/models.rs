@@ -216,6 +216,7 @@ impl MeshView {
 
     /// Adds the inputs that only a planner uses.
     pub(crate) fn for_planning(&self, facts: PlanFacts) -> PlanFacts {
-        PlanFacts { expects_stage_offers: true, round_trips_us: self.round_trips_us(), ..facts }
+        let (round_trips_us, has_waiting_command) = (self.round_trips_us(), self.waiters().has_command());
+        PlanFacts { expects_stage_offers: true, round_trips_us, has_waiting_command, ..facts }
     }
 }
