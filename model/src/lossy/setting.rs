@@ -67,7 +67,7 @@ impl fmt::Display for Choice {
 
 /// The error from parsing an invalid value of `--fuse` or `--prune`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid value '{text}'; expected off, auto, or {expected}")]
+#[error("'{text}' is not a setting; expected off, auto, or {expected}")]
 pub struct BadLossySetting {
     text: String,
     expected: &'static str,
