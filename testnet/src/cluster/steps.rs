@@ -60,7 +60,10 @@ pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) ->
         for index in 0..mesh.nodes().len() {
             mesh.node(index).check_alive()?;
         }
+        let asked = Instant::now();
         let statuses: Vec<Status> = mesh.statuses().await.into_iter().flatten().collect();
+        // A status lists every expert, so polling must not take the CPU from the load.
+        let pause = (20 * asked.elapsed()).clamp(POLL, 4 * POLL);
         match patience.round(judge(&statuses, wanted)) {
             Decision::Go => return Ok(statuses),
             Decision::GiveUp(fault) => bail!("the mesh cannot serve: {fault}"),
@@ -75,6 +78,6 @@ pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) ->
             let words = mesh.last_words().await;
             bail!("no progress for {} s: {}\n{words}", STEP_LIMIT.as_secs(), last.0);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(pause).await;
     }
 }

@@ -12,8 +12,10 @@ use coel_node::control::NodeFile;
 use coel_os::process::{Memory, ProgramPages, memory};
 
 const PERIOD: Duration = Duration::from_millis(20);
-/// Looking for new nodes and reading each node's mappings are expensive, so they run once in this many samples.
-const SLOW_EVERY: usize = 25;
+/// Samples between scans for new nodes.
+const DISCOVER_EVERY: usize = 10;
+/// Samples between reads of the mappings, which walk the page tables.
+const MAPPINGS_EVERY: usize = 100;
 
 /// The peak of each node, by process id. Sampling ends when this is dropped.
 #[derive(Debug)]
@@ -52,11 +54,10 @@ impl Peaks {
         let shared = Arc::downgrade(&peaks);
         std::thread::spawn(move || {
             for (round, peaks) in std::iter::from_fn(|| shared.upgrade()).enumerate() {
-                let is_slow = round.is_multiple_of(SLOW_EVERY);
-                let found = if is_slow { pids(&folder) } else { Vec::new() };
+                let found = if round.is_multiple_of(DISCOVER_EVERY) { pids(&folder) } else { Vec::new() };
                 let mut peaks = peaks.lock().unwrap_or_else(PoisonError::into_inner);
                 found.into_iter().for_each(|pid| _ = peaks.entry(pid).or_default());
-                peaks.retain(|pid, peak| peak.sample(*pid, is_slow).is_some());
+                peaks.retain(|pid, peak| peak.sample(*pid, round.is_multiple_of(MAPPINGS_EVERY)).is_some());
                 drop(peaks);
                 std::thread::sleep(PERIOD);
             }
