@@ -10,7 +10,7 @@ use coel_model::internal::{DraftCounts, generate_speculating};
 use coel_model::lossy::ReducedRows;
 use coel_model::serve::Advanced;
 use coel_model::serve::session::PromptTreatment;
-use coel_model::text::query::Query;
+use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::{self, FinishReason, Sequence, SequenceError};
 use coel_store::{Precision, Slot};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -52,6 +52,8 @@ pub(super) struct Completion {
     /// Whether a request that generates no tokens still prefills its prompt, to warm the prefix cache.
     pub warms_cache: bool,
     pub has_emitted: bool,
+    /// Whether the prompt has already run once, to choose between a call and an answer.
+    pub has_probed: bool,
     pub waits: ExpertWait,
     pub usage: Usage,
     /// This node's kernel class at exact precision. It is cached because the node has no engine while its layers
@@ -117,7 +119,7 @@ impl Completion {
         queue: &Queue,
         admitted: OwnedSemaphorePermit,
         mut sequence: Sequence,
-        guide: Guide,
+        mut guide: Guide,
     ) -> Result<(), End> {
         // One prompt is scored at a time. This permit comes first, so that a waiting request holds no slot.
         let scoring = match self.scores {
@@ -135,6 +137,17 @@ impl Completion {
         }
         if self.prompt_alone {
             return self.finish(FinishReason::Length, sequence.usage()).await;
+        }
+        while guide.has_branches() {
+            match self.ask(&mut slot.backend, sequence.next_input(), sequence.query(None)).await? {
+                Some(Answer::Token(choice)) => guide.choose_branch(choice.token),
+                Some(_) => return Err(internal(&"the last stage returned no token").into()),
+                None => {}
+            }
+            // The first token is sampled again under the mask. The prefix cache has the rest of the prompt.
+            self.has_probed = !guide.has_branches();
+            slot.backend = self.open(&sequence).await?;
+            sequence.forget_cache();
         }
         let gate = Some(self.node.gate.clone()).filter(|_| self.adapter.is_none());
         let speculation = self.speculation();
@@ -192,7 +205,7 @@ impl Completion {
 
     pub fn count_rows(&mut self, cached_tokens: usize, local: u64, remote: u64) {
         // Count only prefix cache hits on the prompt, not those of a resumed completion on its generated tokens.
-        if !self.has_emitted {
+        if !self.has_emitted && !self.has_probed {
             self.usage.cached_tokens = (self.usage.cached_tokens + cached_tokens).min(self.prompt.tokens());
             self.prompt.set_cached_tokens(self.usage.cached_tokens);
         }

@@ -25,6 +25,8 @@ const SHORT_BYTES: usize = 8 << 10;
 #[derive(Clone, Default)]
 pub(super) struct Guide {
     constraint: Option<Constraint>,
+    /// The constraint without tool calls, until [`Guide::choose_branch`] has decided between the two.
+    answer_only: Option<Constraint>,
     /// The request field to name in errors.
     param: &'static str,
 }
@@ -47,6 +49,11 @@ pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) 
         (Prompt::Chat(chat), Form::Json(_)) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),
         _ => None,
     }
+}
+
+/// Whether the chat ends with a tool's result.
+pub(super) fn follows_tool_result(prompt: &Prompt) -> bool {
+    matches!(prompt, Prompt::Chat(chat) if chat.messages.last().is_some_and(|message| message.role == "tool"))
 }
 
 impl Guide {
@@ -82,7 +89,26 @@ impl Guide {
         })
         .await;
         let constraint = constraint.map_err(|error| fault(param, &error))?;
-        Ok(Self { constraint: Some(if thinking { constraint.after_reasoning() } else { constraint }), param })
+        let constraint = Some(if thinking { constraint.after_reasoning() } else { constraint });
+        Ok(Self { constraint, answer_only: None, param })
+    }
+
+    /// Leaves the choice between this guide and `answer_only` to [`Self::choose_branch`].
+    pub fn or(self, answer_only: Self) -> Self {
+        Self { answer_only: answer_only.constraint, ..self }
+    }
+
+    pub fn has_branches(&self) -> bool {
+        self.answer_only.is_some()
+    }
+
+    /// Rules out tool calls if the model's unconstrained `first` token begins neither a call nor an answer in the
+    /// schema. It then means to answer in prose, and masking that would turn the answer into another call.
+    pub fn choose_branch(&mut self, first: u32) {
+        let answer_only = self.answer_only.take();
+        if self.constraint.clone().is_some_and(|mut both| both.accept(first).is_err()) {
+            self.constraint = answer_only.or(self.constraint.take());
+        }
     }
 }
 

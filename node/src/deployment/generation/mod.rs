@@ -302,6 +302,7 @@ impl Requests {
         let is_chat = matches!(request.prompt, Prompt::Chat(_));
         let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
         let calls = form::optional_calls(&request, options);
+        let may_repeat_call = calls.is_some() && form::follows_tool_result(&request.prompt);
         let Encoded { tokens: prompt, thinking } =
             self.encoding.encode(meta.clone(), request.prompt, prefill, Some(limit)).await?;
         let mut params = request.params;
@@ -327,7 +328,10 @@ impl Requests {
         let within = |limit| (0..request.answers).map(|answer| sequence(answer, limit)).collect::<Result<Vec<_>, _>>();
         let sequences = within(limit)?;
         let chat = is_chat.then_some(prompt.as_slice());
+        let answer_form = request.form.clone().filter(|_| may_repeat_call && !thinking);
+        let answer_only = Guide::new(meta.clone(), &self.encoding, answer_form, None, chat, thinking).await?;
         let guide = Guide::new(meta.clone(), &self.encoding, request.form, calls, chat, thinking).await?;
+        let guide = guide.or(answer_only);
         // Validation comes before the load, so an invalid request evicts no model and gets its own error.
         let hold = match hold {
             Some(hold) => hold,
@@ -366,6 +370,7 @@ impl Requests {
                 prompt_alone,
                 warms_cache: prompt_alone && is_chat,
                 has_emitted: false,
+                has_probed: false,
                 waits: ExpertWait::default(),
                 usage: Usage { gate_biased, quality: self.node.view.resolve_wire(quality), ..Usage::default() },
                 own_class: None,
