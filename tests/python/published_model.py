@@ -79,10 +79,11 @@ class Checks:
         assert choice.finish_reason == "tool_calls", choice
         return boston(choice.message)
 
-    def tool_result(self) -> str:
+    def history(self) -> list[ChatCompletionMessageParam]:
+        """A chat that ends with the result of the model's call."""
         call = (self.call("auto").tool_calls or [])[0]
         assert call.type == "function", call
-        messages: list[ChatCompletionMessageParam] = [
+        return [
             QUESTION,
             {
                 "role": "assistant",
@@ -97,12 +98,32 @@ class Checks:
             },
             {"role": "tool", "tool_call_id": call.id, "content": '{"temperature_celsius": 17, "sky": "cloudy"}'},
         ]
+
+    def tool_result(self) -> str:
         reply = self.completions.create(
-            model=self.model, messages=messages, tools=[WEATHER], temperature=0, max_tokens=MAX_TOKENS
+            model=self.model, messages=self.history(), tools=[WEATHER], temperature=0, max_tokens=MAX_TOKENS
         )
         message = reply.choices[0].message
         text = message.content or ""
         assert "17" in text and not message.tool_calls, message
+        return text
+
+    def typed_tool_result(self) -> str:
+        schema = {"type": "object", "properties": {"celsius": {"type": "integer"}}, "required": ["celsius"]}
+        reply = self.completions.create(
+            model=self.model,
+            messages=self.history(),
+            tools=[WEATHER],
+            response_format={
+                "type": "json_schema",
+                "json_schema": {"name": "weather", "schema": {**schema, "additionalProperties": False}},
+            },
+            temperature=0,
+            max_tokens=MAX_TOKENS,
+        )
+        message = reply.choices[0].message
+        text = message.content or ""
+        assert not message.tool_calls and json.loads(text) == {"celsius": 17}, message
         return text
 
 
@@ -127,6 +148,7 @@ def main() -> int:
         checks.required_tool_call,
         checks.named_tool_call,
         checks.tool_result,
+        checks.typed_tool_result,
     ]
     failed = False
     for step in steps:
