@@ -79,7 +79,7 @@ impl Stages {
     }
 
     /// Follows the mesh and drives the timers, across any number of model loads. Dropping the future ends all links and
-    /// sessions for good.
+    /// sessions permanently.
     pub async fn run(&self, uploads: Uploads) {
         struct Stop<'a>(&'a Stages);
         impl Drop for Stop<'_> {
