@@ -90,18 +90,18 @@ mod tests {
 
     #[test]
     fn only_members_are_remembered_after_disconnecting() {
-        let (member, stranger, start) = (PeerId::random(), PeerId::random(), Instant::now());
+        let (member, non_member, start) = (PeerId::random(), PeerId::random(), Instant::now());
         let mut peers = IdentifiedPeers::default();
-        for peer in [member, stranger] {
+        for peer in [member, non_member] {
             peers.received(peer, "coel", ["/old"].into_iter(), start);
         }
         assert_eq!(peers.get(&member, start + SECOND).map(|entry| entry.last_seen), Some(start + SECOND));
         peers.disconnected(&member, true, start + 2 * SECOND);
-        peers.disconnected(&stranger, false, start + 2 * SECOND);
+        peers.disconnected(&non_member, false, start + 2 * SECOND);
         let later = start + 5 * SECOND;
         let entry = peers.get(&member, later).expect("remembered");
         assert_eq!((entry.connected, entry.last_seen), (false, start + 2 * SECOND));
-        assert_eq!(peers.get(&stranger, later), None);
+        assert_eq!(peers.get(&non_member, later), None);
 
         assert_eq!(peers.lacking("/new", 4 * SECOND, later), [member]);
         assert_eq!(peers.lacking("/new", 2 * SECOND, later), []);

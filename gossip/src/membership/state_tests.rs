@@ -133,13 +133,13 @@ fn newer_wins_and_older_is_ignored() {
 
 #[test]
 fn non_members_are_ignored() {
-    let (a, stranger) = (peer(2), peer(9));
+    let (a, non_member) = (peer(2), peer(9));
     let mut node = Node::new(1, 10, &[a]);
-    assert_eq!(node.hears(stranger, vec![advert(a, 5, versioned(1, status(1)))]), []);
-    assert_eq!(node.hears(a, vec![advert(stranger, 5, versioned(1, status(1)))]), []);
-    assert_eq!(node.handle(Input::Received(stranger, Message::Digest(Part::default(), vec![]))), []);
-    assert_eq!(node.state.record(&stranger), None);
-    assert_eq!(node.handle(Input::Linked(stranger)), []);
+    assert_eq!(node.hears(non_member, vec![advert(a, 5, versioned(1, status(1)))]), []);
+    assert_eq!(node.hears(a, vec![advert(non_member, 5, versioned(1, status(1)))]), []);
+    assert_eq!(node.handle(Input::Received(non_member, Message::Digest(Part::default(), vec![]))), []);
+    assert_eq!(node.state.record(&non_member), None);
+    assert_eq!(node.handle(Input::Linked(non_member)), []);
 }
 
 #[test]

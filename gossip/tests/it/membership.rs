@@ -11,22 +11,22 @@ const HANDSHAKE: Protocol = Protocol::new("/coel/test/handshake/1", 1000);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn non_member_may_use_only_open_protocols() {
-    let (a, b, stranger) = (node(TCP).await, node(TCP).await, node(TCP).await);
+    let (a, b, non_member) = (node(TCP).await, node(TCP).await, node(TCP).await);
     join(&[&a, &b]).await;
     serve_echo(&a, Access::Members);
     tokio::spawn(echo(a.serve(HANDSHAKE, Access::Anyone).expect("not served yet")));
-    let dialed = guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await;
+    let dialed = guarded("dialling", non_member.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await;
     assert_eq!(dialed.expect("non-members may connect"), a.local_peer_id());
-    let error = ask(&stranger, a.local_peer_id(), vec![1]).await.expect_err("not a member");
+    let error = ask(&non_member, a.local_peer_id(), vec![1]).await.expect_err("not a member");
     assert!(matches!(error, RequestError::Open(OpenError::Refused { .. })), "{error}");
     assert!(!error.is_retryable());
     let hello = Frame::new("hello", "");
-    let answer = stranger.request(a.local_peer_id(), HANDSHAKE, hello.clone(), HANG_TIMEOUT).await;
+    let answer = non_member.request(a.local_peer_id(), HANDSHAKE, hello.clone(), HANG_TIMEOUT).await;
     assert_eq!(answer.expect("answered"), hello);
     // Admission takes effect without a new connection.
-    let everyone = members(&[&a, &b, &stranger]);
-    [&a, &b, &stranger].into_iter().for_each(|node| node.set_members(everyone.clone()));
-    assert!(ask(&stranger, a.local_peer_id(), vec![1]).await.is_ok());
+    let everyone = members(&[&a, &b, &non_member]);
+    [&a, &b, &non_member].into_iter().for_each(|node| node.set_members(everyone.clone()));
+    assert!(ask(&non_member, a.local_peer_id(), vec![1]).await.is_ok());
     until(&a, |peers| peers.len() == 2 && peers.values().all(|peer| peer.liveness == Liveness::Up)).await;
 }
 
@@ -37,18 +37,18 @@ async fn oldest_non_member_connection_is_evicted_at_the_limit() {
     let a = coel_gossip::start(narrow).await.expect("starts");
     tokio::spawn(echo(a.serve(HANDSHAKE, Access::Anyone).expect("not served yet")));
     let hello = || Frame::new("hello", "");
-    let mut strangers = Vec::new();
+    let mut non_members = Vec::new();
     for _ in 0..4 {
-        let stranger = node(TCP).await;
-        guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT))
+        let non_member = node(TCP).await;
+        guarded("dialling", non_member.dial(a.listen_addresses(), None, HANG_TIMEOUT))
             .await
             .expect("a slot is available");
-        stranger.request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT).await.expect("answered");
-        strangers.push(stranger);
+        non_member.request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT).await.expect("answered");
+        non_members.push(non_member);
     }
-    let first = guarded("asking", strangers[0].request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT)).await;
+    let first = guarded("asking", non_members[0].request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT)).await;
     assert!(first.is_err(), "{first:?}");
-    strangers[3]
+    non_members[3]
         .request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT)
         .await
         .expect("the newest connection has a slot");
@@ -56,12 +56,12 @@ async fn oldest_non_member_connection_is_evicted_at_the_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_handshakes_do_not_block_new_peers() {
-    let (a, stranger, member) = (node(TCP).await, node(TCP).await, node(TCP).await);
+    let (a, non_member, member) = (node(TCP).await, node(TCP).await, node(TCP).await);
     let address = a.listen_addresses()[0].to_string();
     let port: u16 = address.rsplit('/').next().and_then(|port| port.parse().ok()).expect("a port");
     let silent: Vec<_> =
         (0..200).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).expect("accepted")).collect();
-    guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("a slot is available");
+    guarded("dialling", non_member.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("a slot is available");
     join(&[&a, &member]).await;
     drop(silent);
 }

@@ -23,8 +23,8 @@ async fn relayed(relay: Config) -> (Handle, Handle, Multiaddr) {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_serves_only_members() {
     let (relay, hidden, address) = relayed(config(&Identity::generate(), TCP)).await;
-    let (member, stranger) = (node(TCP).await, node(TCP).await);
-    let error = guarded("dialling", stranger.dial(vec![address.clone()], None, HANG_TIMEOUT)).await;
+    let (member, non_member) = (node(TCP).await, node(TCP).await);
+    let error = guarded("dialling", non_member.dial(vec![address.clone()], None, HANG_TIMEOUT)).await;
     assert!(error.is_err(), "{error:?}");
 
     // The two know nothing of each other but the relayed address.
