@@ -1,0 +1,1 @@
+//! Published model files are read completely, or refused.

@@ -1,0 +1,1 @@
+//! A model stays servable through an update.

@@ -1,0 +1,1 @@
+//! Plans respect free disk space.

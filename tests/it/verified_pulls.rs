@@ -1,0 +1,1 @@
+//! Pulls are checked against published hashes.
