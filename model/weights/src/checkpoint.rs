@@ -13,7 +13,7 @@
 mod tests;
 
 use std::{
-    cell::Cell,
+    cell::RefCell,
     collections::BTreeSet,
     fs,
     io::{self, Read},
@@ -59,6 +59,8 @@ pub struct Checkpoint {
     tensors: Tensors,
     /// The MTP layer, if there is a usable one.
     pub(crate) mtp: Option<Tensors>,
+    /// A tensor that is left out although it is not known to be optional.
+    stray: Option<String>,
     /// The output head, if the checkpoint stores it although it is tied to the embeddings.
     copied_head: Option<TensorView>,
     /// The n-gram hash constants that the checkpoint stores.
@@ -73,6 +75,9 @@ impl Checkpoint {
     /// `dir` may also be a GGUF file, any shard of a split one, or a folder with one GGUF model and no safetensors.
     pub fn open(dir: &Path) -> Result<Self, LoadError> {
         let checkpoint = Self::open_headers(dir)?;
+        if let Err(why) = checkpoint.check_all_used() {
+            tracing::warn!("{}: {why}", dir.display());
+        }
         ngram_table::check_constants(&checkpoint.spec, &checkpoint.hash_constants)?;
         match checkpoint.copied_head() {
             Some([head, embeddings]) if !is_same(head, embeddings)? => Err(checkpoint.untied()),
@@ -103,6 +108,7 @@ impl Checkpoint {
             broken(dir.join(SINGLE)).or_else(|| broken(dir.join(INDEX))).unwrap_or(error)
         })?;
         let (mut parts, mut mtp_parts, mtp) = (Vec::new(), Vec::new(), MtpSpec::of(&spec));
+        let skipped = RefCell::new(Vec::<String>::new());
         for name in &names {
             let path = dir.join(name);
             let file = path.display().to_string();
@@ -111,13 +117,13 @@ impl Checkpoint {
                 io::ErrorKind::NotFound if !path.is_symlink() => LoadError::NoShard { file: file.clone() },
                 _ => LoadError::Io { file: file.clone(), source },
             })?;
-            let (bytes, has_others) = ([bytes], Cell::new(false));
-            parts.push(Tensors::parse_renamed(&bytes, &file, |name| {
-                let name = layout::canonical(&spec, name);
-                has_others.set(has_others.get() || name.is_none());
+            let (bytes, skipped_before) = ([bytes], skipped.borrow().len());
+            parts.push(Tensors::parse_renamed(&bytes, &file, |stored| {
+                let name = layout::canonical(&spec, stored);
+                skipped.borrow_mut().extend(name.is_none().then(|| stored.to_owned()));
                 name
             })?);
-            mtp_parts.push(match mtp.as_ref().filter(|_| has_others.get()) {
+            mtp_parts.push(match mtp.as_ref().filter(|_| skipped.borrow().len() > skipped_before) {
                 Some(mtp) => Tensors::parse_renamed(&bytes, &file, |name| mtp.canonical(name)),
                 None => Ok(Tensors::of_sources(vec![file])),
             });
@@ -130,12 +136,14 @@ impl Checkpoint {
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
         let copied_head = config.tie_word_embeddings.then(|| tensors.take(layout::HEAD)).flatten();
         let mtp = mtp.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
+        let stray = mtp::stray_tensor(skipped.into_inner().iter(), spec.layers().len()).cloned();
         let checkpoint = Self {
             dir: dir.to_owned(),
             spec,
             weight_files,
             tensors,
             mtp,
+            stray,
             copied_head,
             hash_constants,
             generated: [].into(),
@@ -159,7 +167,7 @@ impl Checkpoint {
             }
         };
         let shards = weight_files.iter().map(map).collect::<Result<Vec<_>, _>>()?;
-        let gguf::Model { spec, tensors, mtp, files } = gguf::Model::read(&shards)?;
+        let gguf::Model { spec, tensors, mtp, stray, files } = gguf::Model::read(&shards)?;
         let dir = weight_files[0].clone();
         Ok(Self {
             dir,
@@ -167,6 +175,7 @@ impl Checkpoint {
             weight_files,
             tensors,
             mtp,
+            stray,
             copied_head: None,
             hash_constants: Tensors::default(),
             generated: files.into(),
@@ -265,6 +274,16 @@ impl Checkpoint {
     pub fn untied(&self) -> LoadError {
         let file = |view: Option<&TensorView>| view.map_or("?", |view| &self.tensors.sources()[view.source]).to_owned();
         LoadError::Untied { file: file(self.copied_head.as_ref()), other: file(self.tensors.get(layout::EMBED)) }
+    }
+
+    pub(crate) fn check_all_used(&self) -> Result<(), String> {
+        let Some(tensor) = &self.stray else { return Ok(()) };
+        let keys = if self.is_gguf() { "block_count and nextn_predict_layers" } else { "num_hidden_layers" };
+        Err(format!(
+            "tensor {tensor} is unused: it is in neither the model's {} layers nor a multi-token prediction layer; \
+             check {keys} in its metadata",
+            self.spec.layers().len()
+        ))
     }
 
     /// Checks that the tensors are exactly those that the configuration implies, with the right shapes.

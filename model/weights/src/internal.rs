@@ -47,6 +47,12 @@ pub fn check_hash_constants(checkpoint: &Checkpoint, stored: &Tensors) -> Result
     crate::ngram_table::check_constants(checkpoint.spec(), stored)
 }
 
+/// Fails if the checkpoint has a tensor that is neither used nor known to be optional. Such a checkpoint still opens,
+/// because a registered model may read its weights from it.
+pub fn check_all_used(checkpoint: &Checkpoint) -> Result<(), String> {
+    checkpoint.check_all_used()
+}
+
 /// The tensors of a checkpoint's MTP layer, in place.
 pub fn mtp_tensors(checkpoint: &Checkpoint) -> Option<&Tensors> {
     checkpoint.mtp.as_ref()

@@ -103,3 +103,16 @@ impl MtpSpec {
 pub(crate) fn usable(found: Result<Option<Tensors>, LoadError>) -> Option<Tensors> {
     found.inspect_err(|error| tracing::warn!("ignoring the multi-token prediction layer: {error}")).ok()?
 }
+
+/// One of the stored `names` that follows a model's `layers` but is not part of an MTP layer. Metadata may announce MTP
+/// layers wrongly, so the first of them must have a tensor that ordinary layers lack.
+pub(crate) fn stray_tensor<'a>(names: impl Iterator<Item = &'a String>, layers: usize) -> Option<&'a String> {
+    const MODULES: [&str; 5] = ["nextn", "eh_proj", "enorm", "hnorm", "shared_head"];
+    let parse = |name: &'a String| {
+        let inner = ["blk.", "model.layers.", "layers."].into_iter().find_map(|prefix| name.strip_prefix(prefix))?;
+        let mut words = inner.split('.');
+        Some((words.next()?.parse::<usize>().ok()?, !MODULES.contains(&words.next()?), name))
+    };
+    let (_, is_ordinary, name) = names.filter_map(parse).filter(|(layer, ..)| *layer >= layers).min()?;
+    is_ordinary.then_some(name)
+}

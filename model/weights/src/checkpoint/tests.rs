@@ -302,3 +302,18 @@ fn qwen3_vl_shape_error_suggests_the_transformers_version() {
     assert!(message.contains(r#"set transformers_version in config.json to "4.0""#), "{message}");
     open("4.0").unwrap();
 }
+
+#[test]
+fn a_layer_after_the_last_is_optional_only_if_it_is_an_mtp_layer() {
+    let mut draft = Draft::new(json!({"model_type": "qwen3_next", "num_experts": 2, "linear_num_key_heads": 1,
+        "linear_num_value_heads": 1, "shared_expert_intermediate_size": 32}));
+    let mut add = |name: &str| {
+        draft.set(name, "F32", &[32], [0; 128]);
+        let dir = draft.write();
+        Checkpoint::open(dir.path()).unwrap().check_all_used()
+    };
+    assert_eq!(add("mtp.norm.weight"), Ok(()));
+    let why = add("model.layers.1.input_layernorm.weight").unwrap_err();
+    assert!(why.contains("model.layers.1.input_layernorm.weight") && why.contains("num_hidden_layers"), "{why}");
+    assert_eq!(add("model.layers.1.enorm.weight"), Ok(()));
+}

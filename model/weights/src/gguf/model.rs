@@ -17,6 +17,8 @@ pub(crate) struct Model {
     pub spec: ModelSpec,
     pub tensors: Tensors,
     pub mtp: Option<Tensors>,
+    /// See [`mtp::stray_tensor`].
+    pub stray: Option<String>,
     /// `config.json` and the tokenizer's files, as (name, content), in the order of [`FILES`].
     pub files: Vec<(String, Vec<u8>)>,
 }
@@ -43,6 +45,7 @@ impl Model {
         files.extend(template.map(|template| ("chat_template.json", template)));
         files.sort_by_key(|(name, _)| FILES.iter().position(|known| known == name).unwrap_or(FILES.len()));
         Ok(Self {
+            stray: mtp::stray_tensor(table.tensors.keys(), spec.layers().len()).cloned(),
             spec,
             tensors,
             mtp,

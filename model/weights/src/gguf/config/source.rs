@@ -12,6 +12,7 @@ use crate::{
         types::file_type,
     },
     matrix::DType,
+    mtp::stray_tensor,
 };
 
 /// A GGUF file's metadata and tensor table, with the sizes that every architecture has.
@@ -27,7 +28,13 @@ pub(super) struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub fn new(keys: Keys<'a>, table: &'a Table<'a>) -> Result<Self, String> {
-        let layers = keys.size("block_count")?.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
+        let blocks = keys.size("block_count")?;
+        let mut layers = blocks.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
+        // Some DeepSeek-V4 files announce an MTP layer that they neither store nor count. As in llama.cpp, all their
+        // blocks are ordinary layers.
+        if keys.architecture == "deepseek4" && stray_tensor(table.tensors.keys(), layers).is_some() {
+            layers = blocks;
+        }
         let norm = if keys.architecture == "qwen4exp" { "hc_attn_norm" } else { "attn_norm" };
         // Check the layer count against the tensors before anything is allocated per layer.
         if let Some(norm) =

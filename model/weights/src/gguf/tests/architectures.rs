@@ -128,3 +128,28 @@ fn a_table_of_100_gb_is_cut_into_parts_without_being_read() {
     }
     assert_eq!(at, end);
 }
+
+#[test]
+fn deepseek_v4_keeps_its_layers_whether_or_not_an_announced_mtp_layer_is_counted_or_stored() {
+    let mut writer = golden("deepseek-v4-fp4");
+    let plain = read(&writer).unwrap();
+    let (layers, is_plain) = (plain.spec.layers().len(), |it: Model| it.files == plain.files && it.stray.is_none());
+    writer.metadata.insert("deepseek4.nextn_predict_layers", 1u32);
+    assert!(is_plain(read(&writer).unwrap()), "announced");
+    writer.metadata.insert("deepseek4.block_count", layers as u32 + 1);
+    assert!(is_plain(read(&writer).unwrap()), "counted");
+    for name in ["attn_norm", "nextn.eh_proj"] {
+        writer.add(format!("blk.{layers}.{name}.weight"), &[8], DType::F32, vec![0; 32]);
+    }
+    assert!(is_plain(read(&writer).unwrap()), "stored");
+}
+
+#[test]
+fn an_ordinary_block_that_is_announced_as_mtp_is_reported() {
+    for name in ["glm4-moe", "qwen3_5-moe"] {
+        assert_eq!(read(&golden(name)).unwrap().stray, None, "{name}");
+    }
+    let mut writer = quantized("mixtral");
+    writer.metadata.insert("llama.nextn_predict_layers", 1u32);
+    assert_eq!(read(&writer).unwrap().stray.as_deref(), Some("blk.1.attn_k.weight"));
+}
