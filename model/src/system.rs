@@ -25,7 +25,8 @@ pub fn memory_bytes() -> u64 {
     machine_bytes().min(cgroup::memory_limit().unwrap_or(u64::MAX))
 }
 
-/// The folders of this process's cgroup and of its ancestors that may have the files of `controller`, such as `memory`.
+/// The cgroup folders to search for the files of `controller`, such as `memory`: this process's cgroup and its
+/// ancestors.
 pub fn cgroup_folders(controller: &str) -> Vec<std::path::PathBuf> {
     cgroup::folders(controller)
 }

@@ -105,7 +105,7 @@ impl Needs {
         budget.saturating_sub(self.process + self.trunk + self.kv + self.buffers + self.experts)
     }
 
-    /// The unused part of the host `budget` when it holds all experts except `device` bytes of them.
+    /// The unused part of the host `budget`, if the GPU holds `device` bytes of experts and the host holds the rest.
     pub(crate) fn host_spare(&self, budget: u64, device: u64) -> u64 {
         budget.saturating_sub(self.process + self.table + self.experts.saturating_sub(device) + self.expert)
     }

@@ -3,7 +3,8 @@
 //! Pure arithmetic. [`serve::scratch`](crate::serve::scratch) measures a device.
 
 const MIB: u64 = 1 << 20;
-/// A default budget leaves `1 / HEADROOM_DIVISOR` of the GPU's memory, up to a limit, to the driver and the desktop.
+/// A default budget leaves headroom for the driver and the desktop: the GPU's memory divided by this, but at most
+/// [`HEADROOM_MAX`].
 const HEADROOM_DIVISOR: u64 = 32;
 const HEADROOM_MAX: u64 = 512 * MIB;
 

@@ -99,8 +99,8 @@ impl<P: Pause> Fitter<P> {
                 break;
             }
             if effect.kl > kl_max {
-                // A gate that already takes every shortcut does not change until the target drops below its modelled
-                // KL.
+                // Cap the target at this gate's modelled KL. If the gate already takes every shortcut, any higher
+                // target would give the same gate again.
                 modelled = modelled.min(self.sensitivities.divergence(load));
             }
             // Overcorrect: KL grows more slowly than the quadratic model predicts, because any change also flips routes

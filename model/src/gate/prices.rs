@@ -32,8 +32,8 @@ pub(super) fn load(gate: &CostGate, routes: &LayerRoutes<'_>) -> [f64; BANDS] {
     load
 }
 
-/// The gate with the lowest prices whose load, weighted by `weights`, is at most `limit`. Each band's price is
-/// proportional to its weight.
+/// Finds the lowest prices at which the weighted sum of the bands' loads is at most `limit`, and returns that gate.
+/// Each band's price is proportional to its entry in `weights`.
 fn cheapest(costs: &ExpertCosts, routes: &LayerRoutes<'_>, weights: [f64; BANDS], limit: f64) -> CostGate {
     let gate = |log_scale: f64| {
         let price = |layer| (log_scale.exp() * weights[band(layer, costs.len())]) as f32;

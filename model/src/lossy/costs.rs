@@ -29,7 +29,7 @@ pub(crate) struct Measured {
 }
 
 /// Calibration results for fusion and pruning. Fusion is measured with every expert remote, and pruning with every
-/// second one.
+/// second expert remote.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LossyCosts {
     /// The share of rounded bytes that [differences](super::differences) saved.

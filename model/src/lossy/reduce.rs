@@ -44,14 +44,14 @@ pub(crate) struct ReducedPrompt {
 }
 
 impl ReducedPrompt {
-    /// For a prompt whose last `wanted` rows yield logits. Those rows, and always the last one, are not reduced. `None`
-    /// if no row can change.
+    /// Selects the rows to reduce in a prompt whose last `wanted` rows yield logits. Those rows are never reduced, and
+    /// neither is the last row if `wanted` is 0. Returns `None` if no row can change.
     pub(crate) fn new(reduction: Reduction, tokens: usize, wanted: usize) -> Option<Self> {
         let end = tokens.saturating_sub(wanted.max(1));
         (reduction.is_lossy() && end > 1).then_some(Self { reduction, end })
     }
 
-    /// The row count of every chunk except a prompt's last must be a multiple of this.
+    /// The chunk alignment in rows. Only the last chunk of a prompt may have a length that is not a multiple of it.
     pub(crate) fn chunk_multiple(self) -> usize {
         if self.reduction.merges_from().is_some() { WINDOW_TOKENS } else { 1 }
     }

@@ -26,7 +26,7 @@ use super::{
 /// With recurrent layers, one more table follows: the slot that the chunk reads, and the slot that it writes.
 pub(crate) type WindowPages = Vec<Vec<u32>>;
 
-/// The state slots of a chunk that has none of its own. It starts a sequence, so it reads no state.
+/// The default state slots, for a chunk that was assigned none. Such a chunk starts a sequence, so it reads no state.
 const ONLY_SLOT: [u32; 2] = [0, 0];
 
 /// An index into [`CachePlan::windows`], or `None` for the full page table.
@@ -209,8 +209,8 @@ impl KvCache {
         Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(pages, page_tokens, 0) })
     }
 
-    /// An f32 cache for a model of any family, sized for one chunk that holds a whole sequence of at most `tokens` on
-    /// page 0.
+    /// An f32 cache with a single page of `tokens` positions, for a model of any family. The whole sequence must be run
+    /// as one chunk.
     pub(crate) fn for_one_chunk(kernels: &dyn DynKernels, spec: &ModelSpec, tokens: usize) -> Self {
         Self::with_plan(kernels, CachePlan::empty(1, tokens, 1).with_layers(spec.layers(), KvPrecision::F32, false))
     }

@@ -15,8 +15,8 @@ use super::{
 pub(crate) struct LogitsAhead {
     /// The logits of the batch's current layer.
     pub own: Vec<f32>,
-    /// The logits of each requested layer. With `with_attention`, a last entry has those of the next MoE layer after
-    /// running its attention.
+    /// The logits of each requested layer. If `with_attention` was set, one more entry follows: the logits of the next
+    /// MoE layer, computed after its attention.
     pub later: Vec<Vec<f32>>,
 }
 
@@ -49,7 +49,8 @@ impl ForwardContext<'_> {
             for &layer in layers {
                 let scores = match blocks.fused() {
                     Some(fused) => fused.scores_ahead(self.kernels, layer, &known.residual),
-                    // An interpreter does not expose its norms, so its routers get this layer's input.
+                    // An interpreter does not expose its norms, so later routers reuse the current layer's normed
+                    // input.
                     None => {
                         blocks.scores(self.kernels, layer, &[known.residual.clone(), batch.stream.input.clone()].into())
                     }

@@ -24,7 +24,7 @@ use super::{
     router::Selector,
 };
 
-/// All weights of a range of layers but the routed experts'.
+/// The weights of a range of layers, excluding routed experts.
 pub struct Trunk {
     pub(crate) config: Arc<ModelConfig>,
     pub(crate) spec: ModelSpec,

@@ -135,8 +135,8 @@ impl WireCosts {
         Some(costs)
     }
 
-    /// Resolves `setting` to a mode. A budget gives the coarsest precision such that it and all finer ones are within
-    /// the budget.
+    /// Resolves `setting` to a mode. For a budget, it goes from fine to coarse precisions and stops before the first
+    /// one that exceeds the budget.
     pub fn resolve(&self, setting: impl Into<WireSetting>) -> WireMode {
         let budget = match setting.into() {
             WireSetting::Mode(mode) => return mode,

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-/// The default *slope*: the cost of a second row relative to the first, until it is measured. This is about right for a
-/// small MoE model on a CPU.
+/// The *slope* is the cost of a second row relative to the first. This value is used until it has been measured, and is
+/// about right for a small MoE model on a CPU.
 const SLOPE_ASSUMED: f32 = 0.4;
 const SLOPE_MIN: f32 = 0.02;
 /// Later rows cost less, because they share experts with earlier ones.
@@ -19,7 +19,7 @@ const CANCEL_STEPS: f32 = 0.1;
 /// The target amount of work in flight, relative to the minimum that keeps the slowest stage busy.
 const FILL: f32 = 1.25;
 
-/// The lower median of the latest samples. Delays are outliers in one direction only.
+/// The median of the latest samples. Of two middle values it takes the lower, since delays only ever inflate a timing.
 #[derive(Default)]
 pub(super) struct Median(VecDeque<f32>);
 
@@ -92,8 +92,8 @@ impl Measurements {
                 self.slope.add(SLOPE_ASSUMED);
             }
         } else if let Some(step) = self.step.get().filter(|_| load <= 1) {
-            // Use the latency if it exceeds the compute time: extra rows take time on slow links, and a stage can
-            // compute a single step ahead of time, but not a window.
+            // Use the latency minus the usual link time if that exceeds the compute time. Extra rows take longer to
+            // send on slow links, and stages can precompute single steps but not windows.
             let cost = pass.latency.zip(self.link.get()).map_or(compute, |(latency, link)| compute.max(latency - link));
             self.slope.add(slope_of(cost / step, pass.rows).max(SLOPE_MIN));
             self.single_passes = 0;

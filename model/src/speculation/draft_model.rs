@@ -104,7 +104,7 @@ impl DraftModel {
         Ok(Self { engine, bytes, vocab_size, samples, is_taken: Arc::default() })
     }
 
-    /// Exempts it from yielding while `foreground` is active.
+    /// Exempts the draft model from yielding the CPU while `foreground` is active.
     pub fn set_foreground(&self, foreground: Foreground) {
         self.engine.set_foreground(foreground);
     }

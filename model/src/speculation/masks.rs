@@ -15,7 +15,7 @@ impl Masks {
         Self { constraint, latest: None }
     }
 
-    /// The masks of further rows with these tokens, up to the first token that the grammar forbids.
+    /// Appends one row per token and returns their masks. Stops before the first token that the grammar forbids.
     pub fn extend(&mut self, tokens: &[u32]) -> Vec<Option<Allowed>> {
         tokens.iter().map_while(|token| self.push(*token)).map(Some).collect()
     }

@@ -30,7 +30,8 @@ const WINDOWS_MAX: usize = 8;
 const LOAD_MAX: usize = 4;
 /// If lookup's first draft is at least this likely to be accepted, the draft model or MTP layer is not asked.
 const CONFIDENT: f32 = 0.75;
-/// Drafting stops below these probabilities, by drafter. Lookup's is lower because it is nearly free.
+/// The probability below which each drafter stops drafting. The floor for lookup is lower, because lookup is nearly
+/// free.
 const FLOORS: [f32; 2] = [0.05, 0.3];
 /// The indices of the drafters. The model is a draft model or the MTP layer.
 const LOOKUP: usize = 0;
@@ -227,7 +228,7 @@ impl Speculation {
         last.proposals == 0 && rows.len() < WINDOWS_MAX && costs.may_follow(&rows, reach)
     }
 
-    /// The drafts of lookup or of the model, whichever have more expected accepted tokens.
+    /// Drafts by lookup and, if worthwhile, with the model. Returns the drafts with more expected accepted tokens.
     async fn draft(&mut self, costs: Costs, count: usize) -> Vec<Guess> {
         let found = self.ask(LOOKUP, count).await;
         let wanted = if self.uses_mtp { count } else { self.records[MODEL].wanted(costs, self.verified).min(count) };

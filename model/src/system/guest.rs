@@ -22,12 +22,12 @@ use super::throttle::Throttle;
 
 /// The minimum time between two reads of a CPU clock, since each is a system call.
 const SLICE: Duration = Duration::from_millis(2);
-/// Caps a background pause, since work in a thread pool is charged the whole process's CPU time, including that of
-/// other work.
+/// The longest pause of background work. Work in a thread pool is charged the whole process's CPU time, so unrelated
+/// work could otherwise inflate its pauses.
 const BACKGROUND_PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// The nice value of threads that may do foreground work. It has 80 % of a normal thread's weight, and `/proc/stat`
-/// counts it as niced, so that the nodes of one machine do not yield to each other.
+/// The nice value of threads that may do foreground work. They get 80 % of a normal thread's scheduling weight.
+/// `/proc/stat` still counts them as niced, which keeps the nodes of one machine from yielding to each other.
 pub const NICE_FAIR: i32 = 1;
 /// The nice value of threads that always yield.
 pub(crate) const NICE_LOW: i32 = 10;

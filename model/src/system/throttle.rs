@@ -15,8 +15,9 @@ const PROBE: Duration = Duration::from_millis(50);
 const NOISE: f64 = 0.25;
 /// The machine counts as full if other programs leave less than this fraction of one CPU idle.
 const FULL_BELOW: f64 = 0.3;
-/// The fraction of a full machine that the work keeps, and the most that it takes of any one CPU on such a machine.
+/// The fraction of all CPU time that the work keeps on a full machine.
 const KEPT: f64 = 1.0 / 32.0;
+/// The largest fraction of any one CPU that the work takes on a full machine.
 const KEPT_OF_CPU_MAX: f64 = 1.0 / 8.0;
 /// CPU seconds that work may use unthrottled after an idle period.
 const BURST: f64 = 0.1;

@@ -474,7 +474,7 @@ impl AnswerParser {
     }
 }
 
-/// The length of the opening marker that is not part of the call's body.
+/// The number of bytes from the start of a call to its body. This is 0 for `<function=`, which is part of the body.
 fn marker_length(form: usize) -> usize {
     let (open, _) = CALLS[form];
     if open == FUNCTION.0 { 0 } else { open.len() }

@@ -14,13 +14,14 @@ use serde_json::{Map, Value};
 const VISITS_MAX: usize = 4096;
 /// All queries on one document together visit at most this many subschemas.
 const DOCUMENT_VISITS_MAX: usize = 1 << 19;
-/// This many values of an `enum` count as one visit, since references can repeat it many times.
+/// The number of `enum` values that count as one visit. Values are charged because references can repeat a long `enum`
+/// many times.
 const LISTED_PER_VISIT: usize = 16;
 /// Two lists with more pairs of values than this are intersected by type only.
 const PAIRS_MAX: usize = 1 << 16;
 /// References and combinators are followed this deep.
 const DEPTH_MAX: usize = 32;
-/// The work that llguidance itself spends on analysing a pattern.
+/// The fuel limit for analysing a pattern, which is the same as llguidance's.
 const PATTERN_FUEL: u64 = 10_000;
 
 /// The keywords that hold a reference. Within one document, the dynamic ones lead where `$ref` does.

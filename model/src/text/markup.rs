@@ -13,8 +13,8 @@ mod reader;
 
 pub(crate) use reader::{Output, Position, Reader};
 
-/// A message is `START role [to=recipient] CHANNEL name [to=recipient] [CONSTRAIN type] MESSAGE body`, and one of the
-/// ends.
+/// A message is `START role [to=recipient] CHANNEL name [to=recipient] [CONSTRAIN type] MESSAGE body`, followed by an
+/// end marker.
 pub(crate) mod harmony {
     pub const START: &str = "<|start|>";
     pub const CHANNEL: &str = "<|channel|>";
@@ -112,8 +112,8 @@ impl Markup {
         }
     }
 
-    /// The markers that end a reply. Some checkpoints declare only the one that ends a text reply as an end-of-text
-    /// token.
+    /// The markers that end a reply, after calls or after text. Some checkpoints declare only the latter as an
+    /// end-of-text token.
     fn ends(self) -> &'static [&'static str] {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],
@@ -122,7 +122,7 @@ impl Markup {
         }
     }
 
-    /// The markers of a call that ends the reasoning, in models that sometimes leave out `</think>`.
+    /// The call markers that implicitly end the reasoning, in models that sometimes leave out `</think>`.
     fn interrupting(self) -> &'static [&'static str] {
         match self {
             Self::Kimi => &[kimi::OPEN_CALLS, kimi::OPEN_CALL],

@@ -222,8 +222,8 @@ impl Query {
         Some((sequence_len.checked_sub(self.rows())? + verdict.choices.len(), last.token))
     }
 
-    /// The verification that a session must run to get the logits for [`answer_rows`](Self::answer_rows). The first
-    /// `verified` tokens are final.
+    /// The [`Verify`] request that yields the logits for [`answer_rows`](Self::answer_rows). The first `verified`
+    /// tokens are final.
     pub fn verify(&self, verified: usize) -> Verify {
         Verify::new(verified, self.rows(), if let Self::Sample(sample) = self { sample.top() } else { None })
     }

@@ -43,7 +43,7 @@ const TOOL_RESULTS: [&str; 2] = ["<tool_response>", "</tool_response>"];
 /// Unicode noncharacter, and is dropped from any prompt that contains it.
 pub(crate) const BREAK: char = '\u{fdd0}';
 
-/// Why a tokenizer cannot be used, or a text not be encoded.
+/// A failure to load a tokenizer or to encode a text.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenizerError {
     #[error("tokenizer.json is damaged: {0}; copy the file again from the model's source")]

@@ -262,7 +262,7 @@ fn width(tensor: &TensorRange) -> Option<usize> {
     ["F16", "BF16", "I32", "F32", "I64"].iter().position(|wide| *wide == dtype)
 }
 
-/// The header of a weight file. It is padded to a multiple of 8 bytes, which is less alignment than a blob has.
+/// The header of a weight file. It is padded only to a multiple of 8 bytes, whereas blobs have a larger alignment.
 fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
     let named: Vec<_> = shard.iter().map(|Placed { tensor, .. }| (rename(&tensor.name), tensor)).collect();
     let entries: Vec<_> = named.iter().map(|(name, tensor)| Entry { name, ..Entry::of(tensor) }).collect();

@@ -151,8 +151,8 @@ impl<'a> Bench<'a> {
         Ok((requests * n) as f64 / elapsed.as_secs_f64())
     }
 
-    /// Weight bytes read to decode one token: the trunk without its embedding table, and one row's experts in every
-    /// layer.
+    /// Weight bytes read to decode one token: the trunk, and one row's experts in every MoE layer. The embedding table
+    /// counts only if it is also the output head.
     pub fn bytes_per_token(&self) -> u64 {
         let trunk_bytes = self.engine().memory().trunk_bytes;
         let config = self.engine().config();

@@ -94,7 +94,7 @@ fn most_used(counts: &[u64], percent: usize) -> Vec<bool> {
     near
 }
 
-/// [`fit`] on `count` tokens, of which `read` returns a range.
+/// Like [`fit`], for a text of `count` tokens. `read` returns the tokens in a given range.
 fn fit_on<E: From<EngineError>>(
     engine: &Engine,
     count: usize,

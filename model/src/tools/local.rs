@@ -99,7 +99,7 @@ pub struct LocalOptions {
     pub device: Device,
     pub trunk: Precision,
     pub experts: Precision,
-    /// Compute threads; 0 uses all cores.
+    /// Compute threads; 0 means one per physical core.
     pub threads: usize,
     /// Tokens of KV cache. The default is one full context, or less on a GPU that has no space for it.
     pub kv_tokens: Option<usize>,

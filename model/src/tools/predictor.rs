@@ -81,7 +81,7 @@ impl PredictorChoice {
 #[non_exhaustive]
 pub struct RecallReport {
     pub tokens: usize,
-    /// The number of experts that a router chooses per row, and that are predicted for `prior` and `recall`.
+    /// The number of experts that a router chooses per row. `prior` and `recall` are measured on this many predictions.
     pub top_k: usize,
     /// The number of experts that are predicted for `recall_wide`.
     pub top_k_wide: usize,
@@ -129,7 +129,7 @@ pub fn train(
     progress: impl FnMut(usize),
 ) -> Result<RecallReport, EvalError> {
     let predictor = model.engine.predictor();
-    // This copy fits in the buffer budget, since batches of `BATCH_ROWS` use only a fraction of it.
+    // This copy fits in the buffer budget, since batches of `BATCH_ROWS` use only a fraction of that budget.
     let mut mean: Option<Network> = None;
     let report = run_windows(model, files, tokens_max, progress, |share| {
         predictor.with(|network| mean.get_or_insert_with(|| network.clone()).blend(network, share));

@@ -59,9 +59,9 @@ pub struct Survey {
     pub losses: Vec<Vec<Option<Loss>>>,
 }
 
-/// The squared error of an expert's weighted output, relative to the energy of that output plus the residual row,
-/// averaged over the expert's rows. For an expert that is already quantized, the weight errors of the slices are
-/// simulated.
+/// An expert's mean relative error at each precision. For each row, the squared error of the weighted output is divided
+/// by the summed energies of that output and the residual. For an expert that is already quantized, the weight errors
+/// of the slices are simulated.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Loss {
     pub q4: f32,

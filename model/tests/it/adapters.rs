@@ -182,7 +182,7 @@ impl Model {
         let open =
             |(salt, adapter): &(u32, RowAdapter)| (engine.open_session_with(32, with(adapter)).unwrap(), tokens(*salt));
         let mut sessions: Vec<_> = sequences.iter().map(open).collect();
-        // Requests wait for the trunk, so reloading it puts them all in one batch.
+        // Requests queue up while the trunk is unloaded, so they all start in one batch when it is loaded again.
         block_on(engine.unload_trunk()).unwrap();
         let advances =
             sessions.iter_mut().map(|(session, tokens)| Box::pin(session.advance(&tokens[..PROMPT], Want::All)));
@@ -194,7 +194,7 @@ impl Model {
         block_on(engine.load_trunk_tensors(self.trunk(self.layers()))).unwrap();
         let mut logits: Vec<_> = advances.into_iter().map(|advance| block_on(advance).unwrap().logits).collect();
         match self.spec.layers().iter().any(|layer| layer.delta_net().is_some()) {
-            // Prompts pause for snapshots of the state, but must still share batches.
+            // Prompts are split where recurrent state is snapshotted, but must still share batches.
             true => assert!(engine.activity().batches < before + sequences.len() as u64),
             false => assert_eq!(engine.activity().batches, before + 1),
         }

@@ -207,7 +207,7 @@ fn tokens_and_logits(name: &str, file: &str) -> (Vec<u32>, Vec<f32>) {
     (tokens.collect(), reference.floats("logits").unwrap().1)
 }
 
-/// Sessions share batches in which only some of them complete a pooled group of positions.
+/// The sessions advance in steps of different sizes, so in a shared batch only some complete a pooled group.
 #[test]
 fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
     for name in ["qwen4-exp", "deepseek-v4"] {
@@ -227,8 +227,8 @@ fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
     }
 }
 
-/// The prompt has more groups than one block of keys holds, its chunks end inside groups, and windows reuse their
-/// pages.
+/// Covers three cases: the pooled groups fill more than one block of keys, chunks end in the middle of a group, and
+/// sliding windows reuse their pages.
 #[test]
 fn sparse_attention_matches_transformers_in_a_long_context() {
     const CONTEXT: usize = 2304;
@@ -317,7 +317,7 @@ fn legacy_config_keys_parse_to_the_same_spec() {
         let today = fs::read_to_string(family(name).join("config.json")).unwrap();
         let mut older: Value = serde_json::from_str(&today).unwrap();
         let keys = older.as_object_mut().unwrap();
-        // Skip files without this key, which already have the form in which their families were published.
+        // Skip files without this key, since they are already in their published format.
         let Some(rope) = keys.remove("rope_parameters").filter(|rope| rope["rope_theta"].is_number()) else { continue };
         if let Some(share) = rope.get("partial_rotary_factor") {
             keys.insert("partial_rotary_factor".into(), share.clone());

@@ -98,7 +98,8 @@ fn q8_0(block: &[f32]) -> impl Iterator<Item = u8> {
     half::f16::from_f32(scale).to_le_bytes().into_iter().chain(levels)
 }
 
-/// Rounding changes a few nearly tied routes, whereas a wrong matmul would make the routes random.
+/// Requires over 90 % of the routes to match. Rounding changes a few nearly tied routes, whereas a wrong matmul would
+/// make them all random.
 #[test]
 fn tables_and_stream_mixers_may_be_quantized_too() {
     for name in ["qwen3-next", "qwen4-exp", "deepseek-v4-fp4"] {

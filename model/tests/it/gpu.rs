@@ -222,7 +222,7 @@ fn a_normed_sum_has_the_same_bits_wherever_its_experts_are() {
     };
     let all = with_every(1);
     let expected = logits(&all);
-    // With half of the experts, and with only the first.
+    // One engine holds every second expert, and the other only the first.
     for engine in [2, 1000].map(with_every) {
         engine.set_source(Arc::new(NormedHost(all.clone())));
         assert!(logits(&engine) == expected);

@@ -177,8 +177,8 @@ fn truncating_rolls_back_the_state() {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
             let mut session = start(&case.checkpoint, options(), executor).open_session(128).unwrap();
             last(&mut session, &case.tokens[..83]);
-            // Truncate to the start of the last batch, to before it, to a snapshot's page, to before any snapshot, and
-            // to 0.
+            // The truncation points are: the start of the last batch, one token earlier, a page with a snapshot, a
+            // position before any snapshot, and 0.
             for kept in [83, 82, 70, 40, 0] {
                 last(&mut session, &[7, 8, 9]);
                 session.truncate(kept).unwrap();
@@ -238,7 +238,7 @@ fn with_long_context(name: &str, folder: &Path) -> Checkpoint {
     Checkpoint::open(folder).unwrap()
 }
 
-/// The reply is longer than the pools of the short windows, which have 17 pages.
+/// The reply is long enough to overflow the 17-page pools of the short sliding windows.
 #[test]
 fn side_caches_keep_the_end_of_a_prompt_after_a_long_reply() {
     for name in ["qwen4-exp", "deepseek-v4"] {

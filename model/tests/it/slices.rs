@@ -123,7 +123,8 @@ fn check_distance(sliced: &Sliced, dtype: DType, bytes: &[u8]) {
         for (exact, found) in exact[row * cols..].chunks_exact(GROUP).zip(found.chunks_exact(GROUP)) {
             let max = exact.iter().copied().fold(f32::MIN, f32::max);
             let min = exact.iter().copied().fold(f32::MAX, f32::min);
-            // Half a step at the largest scale tried, unless the group's range is so small that it quantizes to zeros.
+            // The error bound is half a step at the largest scale tried. The 2^-24 terms cover groups whose range is so
+            // small that they quantize to zeros.
             let step = (max.max(0.0) - min.min(0.0)).max(2f32.powi(-24)) / 256.0 * 1.0625f32.powi(4);
             let inside = 0.51 * step + 2f32.powi(-24);
             for (exact, found) in exact.iter().zip(found) {

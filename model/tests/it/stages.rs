@@ -238,7 +238,7 @@ fn rows_of_mixed_origin_are_cached_on_no_later_stage() {
     assert!(route.sessions.iter().all(|session| session.lineage() == Lineage::UNCACHEABLE));
     drop(route);
     for engine in &chain.0 {
-        // By the second of these two jobs, the engine has freed the dropped session's pages.
+        // Wait for two jobs, after which the engine has freed the dropped session's pages.
         let mut session = engine.open_stage(8, 0).unwrap();
         (0..2).for_each(|_| _ = block_on(session.resume(&[], Lineage::UNCACHEABLE)).unwrap());
         assert_eq!(engine.activity().pages_cached, 2, "only pages from before the change are cached");

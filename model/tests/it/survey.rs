@@ -144,7 +144,7 @@ fn a_quantized_expert_gets_about_the_loss_of_its_q4_slice() {
     assert!(0.67 < low && high < 1.5, "{ratios:?}");
 }
 
-/// A source in which experts that cannot be sliced have no slices, as in an import.
+/// A source that returns `None` for the slices of an unsliceable expert, as an import does.
 struct Exactly<'a>(&'a Checkpoint);
 
 impl SurveySource for Exactly<'_> {

@@ -65,17 +65,17 @@ impl Search {
     /// Greedily adds the reference that most reduces the latest row's error, while it saves more bits than it costs.
     #[inline(always)]
     fn choose(&self) -> Vec<Reference> {
-        // Both `products` and `left` are indexed by distance from the latest row, and have the chosen rows projected
-        // out. They hold dot products with the latest row, and squared lengths.
+        // `products` holds each row's dot product with the latest row, and `left` its squared length. Both are indexed
+        // by distance from the latest row, and are updated as the chosen rows are projected out.
         let mut products = self.products.last().cloned().unwrap_or_default();
         let lengths: Vec<f32> = (0..products.len()).map(|back| self.product(back, back)).collect();
         let mut left = lengths.clone();
-        // For each chosen row, every row's coordinate along its orthonormal direction.
+        // One orthonormal direction per chosen row, stored as the coordinates of all rows along it.
         let mut basis: Vec<(usize, Vec<f32>)> = Vec::new();
         let noise = NOISE * self.width as f32;
         while basis.len() < REFERENCES_MAX {
-            // Skip rows that the chosen ones nearly span, which would get huge weights. Non-negative floats order like
-            // their bits.
+            // Find the largest gain by comparing bits, which is valid for non-negative floats. Skip rows that are
+            // nearly linear combinations of the chosen ones, since they would get huge weights.
             let mut most = 0;
             for (back, ((product, left), length)) in (1..256u32).zip(products.iter().zip(&left).zip(&lengths).skip(1)) {
                 let gain = if *left > 1e-3 * length { product * product / left } else { 0.0 };
@@ -129,7 +129,7 @@ fn dot_block(a: &[i16], b: &[i16]) -> i32 {
     a.iter().zip(b).map(|(a, b)| i32::from(*a) * i32::from(*b)).sum()
 }
 
-/// The auto-vectorized loop uses only half of each register.
+/// Uses intrinsics, because the auto-vectorized loop fills only half of each register.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 #[inline]

@@ -1,6 +1,7 @@
 //! The model's rows after its final norm, for the positions from which a sequence may continue.
 //!
-//! These are page ends, where a prefix-cache hit resumes, and the last or sampled rows of recent chunks.
+//! Two kinds of row are kept: the last row of each page, where a prefix-cache hit resumes, and the trailing rows of
+//! recent chunks (those that get logits, and at least the last one).
 
 use std::collections::VecDeque;
 

@@ -12,7 +12,8 @@ use crate::nn::router::{Route, route};
 /// Input scales, relative to the norm of the centered logits.
 const MISSING_SCALE: f32 = 2.0;
 const BIAS_INPUT: f32 = 0.7;
-/// The learning rate decays from `RATE_FLOOR + RATE_START` to `RATE_FLOOR`, which stays high to track topic changes.
+/// The learning rate decays from `RATE_FLOOR + RATE_START` to `RATE_FLOOR`. The floor is high so that the predictor
+/// follows changes of topic.
 const RATE_FLOOR: f32 = 0.15;
 const RATE_START: f32 = 0.3;
 const RATE_HALF_ROWS: f32 = 500.0;

@@ -42,7 +42,8 @@ impl Linear {
     }
 }
 
-/// Centers a group of inputs on their running mean and normalizes it. Otherwise the mean would dominate every update.
+/// Subtracts the running mean from a group of inputs, and normalizes the result. Otherwise the mean would dominate
+/// every update.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Centering {
     pub mean: Vec<f32>,

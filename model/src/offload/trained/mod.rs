@@ -38,7 +38,8 @@ pub use self::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PredictorMode {
-    /// The trained predictor while experts are read from disk and it takes little of their memory; otherwise lookahead.
+    /// Uses the trained predictor if experts are read from disk and it needs only a small part of the disk cache.
+    /// Otherwise uses lookahead.
     #[default]
     Auto,
     /// The trained predictor wherever experts are offloaded, if it fits the memory budget.

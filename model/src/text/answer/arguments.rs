@@ -20,8 +20,8 @@ pub(super) fn tagged_value(text: &str, allowed: &Values) -> String {
     json.unwrap_or_else(|| string.to_string())
 }
 
-/// For text that is valid as a string: returns it as another allowed JSON value, if a chat template would have written
-/// that value exactly this way.
+/// Parses `text` as a non-string value, where the schema would also accept it as a string. Succeeds only if the schema
+/// allows the value and a chat template would write it this way.
 fn unambiguous(text: &str, allowed: &Values) -> Option<String> {
     let json = whole_json(text)?;
     let value: Value = serde_json::from_str(&json).ok()?;
@@ -35,7 +35,7 @@ fn unambiguous(text: &str, allowed: &Values) -> Option<String> {
     (is_meant && allowed.contains(&value)).then_some(json)
 }
 
-/// For text that is not valid as a string: parses it as another JSON value, leniently.
+/// Parses `text` leniently as JSON, where the schema does not accept it as a string.
 fn lenient(text: &str, allowed: &Values) -> Option<String> {
     let word = text.trim().to_ascii_lowercase();
     let json = match word.as_str() {

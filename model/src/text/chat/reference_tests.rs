@@ -53,8 +53,8 @@ impl Chat {
     }
 }
 
-/// Checks that every template renders the same text as in transformers. A chat goes through the full request path
-/// unless that path would adapt it to the template; it is then rendered by the template alone.
+/// Checks that every template renders the same text as in transformers. Chats that coel would adapt or repair are
+/// passed directly to the template. All others go through the full request path.
 fn check(reference: &str) {
     let Reference { chats, templates } = serde_json::from_str(reference).unwrap();
     let now = NOW.parse().unwrap();

@@ -19,8 +19,8 @@ use super::{Conversation, Message, ToolCall};
 const FILLER: &str = "(no content)";
 /// Precedes the number of each text in an outline.
 const MARKER: &str = "probe_text_";
-/// Maximum chat length for which a minimal set of repairs is searched, which takes one rendering per repair. A longer
-/// chat that needs any repair gets all of them.
+/// The maximum number of messages for which the repairs are minimized, since that takes one rendering per repair. A
+/// longer chat that needs any repair gets all of them.
 const SEARCHED_MESSAGES_MAX: usize = 8192;
 /// Mistral's templates accept only call ids of this many letters and digits.
 const ID_LENGTH: usize = 9;
@@ -204,7 +204,7 @@ fn is_blank(text: &str) -> bool {
     text.trim_start().is_empty()
 }
 
-/// Whether a message counts where roles must alternate. Calls and results do not.
+/// Whether the message takes part in the alternation of roles. Tool calls and results do not.
 fn is_turn(message: &Message) -> bool {
     message.role == "user" || message.role == "assistant" && message.calls.is_empty()
 }
@@ -247,9 +247,9 @@ fn merge(messages: &mut Vec<Message>, role: &str) {
     });
 }
 
-/// Moves each system message from `start` on into the user message before or after it, or else into the tool result
-/// before it. Adding a user turn after a tool result instead would make templates drop the reasoning of that tool
-/// round, and so change the prompt's prefix.
+/// Folds each system message at index `start` or later into an adjacent user message, or else into the preceding tool
+/// result. If there is neither, it becomes a user message. A new user turn after a tool result is avoided, because
+/// templates would then drop that round's reasoning and change the prompt's prefix.
 fn fold_systems(messages: &mut Vec<Message>, start: usize) {
     fn settle(messages: &mut Vec<Message>, text: String) {
         match messages.last_mut() {

@@ -11,7 +11,7 @@ use super::{ChatError, DEFAULT};
 use crate::text::markup::Markup;
 use crate::text::tokenizer::config::{CONFIG, Files, TokenizerConfig};
 
-/// The name, among a model's files, of a template that the user has set. Unless it is empty, it replaces all others.
+/// The file name under which a user's template is stored with the model. A non-empty file replaces all other templates.
 pub const USER_TEMPLATE: &str = "user_chat_template.jinja";
 const JINJA: &str = "chat_template.jinja";
 const LEGACY: &str = "chat_template.json";

@@ -2,7 +2,7 @@
 
 use llguidance::api::ParserLimits;
 
-/// The most items that a large form may add to the limit for one Earley row. A row takes time quadratic in its items.
+/// Caps the extra items per Earley row that a form is allowed for its size. A row takes time quadratic in its items.
 const MORE_ROW_ITEMS_MAX: usize = 6000;
 
 const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same point of the reply; use fewer alternatives or \
@@ -40,7 +40,7 @@ pub(super) fn for_form(bytes: usize, work_factor: usize) -> ParserLimits {
     }
 }
 
-/// The cause of an error of llguidance, if that is one of its limits.
+/// Explains an llguidance error to the user, if it is one of [`CAUSES`].
 pub(super) fn explain(error: &str) -> Option<&'static str> {
     CAUSES.iter().find(|(part, _)| error.contains(part)).map(|(_, cause)| *cause)
 }

@@ -33,7 +33,7 @@ pub(super) fn grammar(
     }
     let markers = tokenizer.markers();
     let position = Reader::after(prompt, tokenizer).map_or(Position::Text, |reader| reader.position());
-    // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were not trained to do without the tags.
+    // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were never trained on replies without the tags.
     let expects_tags = matches!(format, CallFormat::Keyed { .. })
         || format == CallFormat::Kimi && tokenizer.token_named(THOUGHT.0).is_some();
     let (rule, role) = match (markers.map(|markers| markers.markup), position) {

@@ -39,7 +39,7 @@ impl Draft {
         is_last
     }
 
-    /// The calls as JSON if the reply has ended in complete ones, and otherwise the text.
+    /// Returns the calls as JSON if they are complete, and otherwise the raw text as the error.
     pub fn finish(mut self) -> Result<Vec<String>, String> {
         let is_complete = !self.calls.is_empty() && self.invokes.finish().trim().is_empty();
         if is_complete { Ok(self.calls) } else { Err(self.text) }

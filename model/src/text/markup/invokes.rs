@@ -65,7 +65,7 @@ impl Invokes {
         self.state == State::Outside
     }
 
-    /// The text that was held back. A block may lack its end.
+    /// Returns the text that was held back. A block's closing tag may be missing.
     pub fn finish(&mut self) -> String {
         let held = std::mem::take(&mut self.held);
         let is_end = self.state == State::Called && self.block.1.starts_with(held.trim_start());

@@ -1,4 +1,4 @@
-//! Finds the token that a draw from a large vocabulary lands on, without sorting or an exact `exp` for each token.
+//! Samples a token from a large vocabulary without sorting it or computing an exact `exp` for each token.
 //!
 //! One pass sums approximate weights over groups of tokens that are adjacent in the order of the draw: by id, or by
 //! score under top-p. Only the groups that contain the top-p cutoff and the draw are then examined token by token. The

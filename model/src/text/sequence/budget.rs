@@ -51,7 +51,7 @@ impl Budget {
         self.step.is_some()
     }
 
-    /// The number of upcoming tokens that the budget cannot restrict.
+    /// The number of tokens that can be sampled before the budget may force the reasoning to close.
     pub fn free_tokens(&self) -> usize {
         if self.is_closing() { 0 } else { self.left }
     }

@@ -122,7 +122,7 @@ fn class_defaults(class: &str) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-/// An error of the `tokenizers` crate, with the key of `tokenizer.json` in place of a Rust type.
+/// Rewords an error of the `tokenizers` crate to name the key in `tokenizer.json` instead of a Rust type.
 pub(super) fn without_type_names(error: &str) -> String {
     let Some((_, rest)) = error.split_once("untagged enum ") else { return error.to_owned() };
     let (name, position) = rest.split_at(rest.find(' ').unwrap_or(rest.len()));

@@ -45,7 +45,7 @@ pub(crate) enum SpliceError<E> {
 pub(crate) struct Splicer {
     cuts: Cuts,
     text: String,
-    /// The number of leading tokens of `text` that cover text that was already returned.
+    /// The number of leading tokens of `text` to skip, because the previous piece already covered them.
     skipped: usize,
 }
 
@@ -58,7 +58,8 @@ impl Splicer {
         self.text.push_str(text);
     }
 
-    /// Whether [`next_tokens`](Self::next_tokens) would treat the buffered text as the end of the input.
+    /// Whether the buffer holds at most one piece. [`next_tokens`](Self::next_tokens) treats that as the end of the
+    /// input, so push any remaining text first.
     pub fn needs_text(&self) -> bool {
         self.text.len() <= self.cuts.piece_bytes
     }

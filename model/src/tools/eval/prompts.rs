@@ -48,8 +48,8 @@ struct Totals {
     rows: ReducedRows,
 }
 
-/// Measures each of `reductions` against `exact`, the same model with all its experts local, which runs once for all of
-/// them. The first `prompt` tokens of each `window` are its prompt. A shorter window is split in the same proportion.
+/// Measures each of `reductions` against one shared run of `exact`, the same model with all its experts local. The
+/// first `prompt` tokens of each `window` are its prompt. A shorter window is split in the same proportion.
 pub fn eval_prompts(
     remote: &impl RemoteExperts,
     exact: &LocalModel,

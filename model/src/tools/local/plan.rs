@@ -6,8 +6,8 @@ use crate::budget::{
     gpu::{GpuMemory, KV_TOKENS_USUAL, shorter_contexts},
 };
 
-/// If not all experts fit, a default context beyond [`KV_TOKENS_USUAL`] may use at most `1 / KV_SHARE_DIVISOR` of the
-/// memory left after the trunk.
+/// Limits the default KV cache to `1 / KV_SHARE_DIVISOR` of the GPU memory left after the trunk and buffers. The limit
+/// does not apply with `--vram`, if all experts fit, or to contexts of up to [`KV_TOKENS_USUAL`].
 const KV_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

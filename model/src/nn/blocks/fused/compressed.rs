@@ -18,7 +18,8 @@ const PAIRS: Pairs = Pairs::Trailing;
 
 pub(super) struct Compressed {
     spec: CompressedAttention,
-    /// The projections from the layer's input to the compressed queries, and to the row that is both key and value.
+    /// Two projections of the layer's input. The first gives the compressed queries. The second gives one row that
+    /// serves as both key and value.
     inputs: [Projection; 2],
     query_norm: Norm,
     query: Projection,

@@ -14,8 +14,8 @@ use crate::nn::rope::{Rope, Ropes};
 
 pub(super) struct Latent {
     spec: LatentAttention,
-    /// The projections from the layer's input to the queries or their compressed form, and to the compressed keys and
-    /// values.
+    /// Two projections of the layer's input. The first gives the queries, which may be compressed. The second gives the
+    /// compressed keys and values.
     inputs: [Projection; 2],
     /// The up-projection of compressed queries, with its input norm.
     query_up: Option<(Norm, Projection)>,

@@ -50,7 +50,8 @@ enum Mixer {
 
 struct Layer {
     input: Connection,
-    /// The n-gram block and the mixer's connection. The block changes the streams first, so `input` is then a no-op.
+    /// The n-gram block, and the connection that computes the mixer's input after it. If this is set, `input` does
+    /// nothing, because the block must change the streams before they are read.
     ngrams: Option<(Ngrams, Connection)>,
     mixer: Mixer,
     mixer_output_norm: Option<Norm>,

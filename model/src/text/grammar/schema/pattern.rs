@@ -217,8 +217,9 @@ pub(super) fn other_words(words: &[&str]) -> Option<String> {
     Some(format!("^(?:{})$", continuations.into_iter().map(leaving).collect::<Vec<_>>().join("|")))
 }
 
-/// A pattern for the strings that do not match `pattern`, by state elimination on its automaton. `None` if the result
-/// is too large, or if `pattern` distinguishes non-ASCII characters in any way other than by being white space.
+/// Builds a pattern for the strings that do not match `pattern`, by state elimination on its automaton. Non-ASCII
+/// characters fall into just two classes, white space and the rest. Returns `None` if `pattern` may need finer classes,
+/// or if the result is too large.
 pub(super) fn complement(pattern: &str) -> Option<String> {
     if !pattern.is_ascii() || [r"\p", r"\P", r"\u", r"\U", r"\x", "(?i"].iter().any(|part| pattern.contains(part)) {
         return None;

@@ -9,7 +9,8 @@ use super::{Attempt, Failure, GrammarError, Node, Rewriter, all_of, compile};
 const FORMATS: [&str; 10] =
     ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
 
-/// The pattern of a format that llguidance does not know, or knows only as a `format`.
+/// The pattern for a format that llguidance lacks. `uuid` has one too, for places that need a pattern instead of a
+/// `format`.
 pub(super) fn format_pattern(format: &str) -> Option<String> {
     let uuid = |version: &str, variant: &str| {
         format!("^H{{8}}-H{{4}}-{version}H{{3}}-{variant}H{{3}}-H{{12}}$").replace('H', "[0-9a-fA-F]")
