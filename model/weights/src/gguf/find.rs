@@ -16,14 +16,14 @@ fn has_extension(name: &str) -> bool {
 }
 
 /// Whether a file of this name is a language model or a shard of one. Repositories also hold GGUF files with a vision
-/// projector, multi-token prediction layers or an importance matrix. `name` may include folders.
+/// projector, a draft model or an importance matrix. `name` may include folders.
 pub fn is_model_name(name: &str) -> bool {
     let name = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
     // A name with a quantization type, such as `NAME.IQ2_M.imatrix.gguf`, is a model quantized with an importance
     // matrix.
     let is_quantization = |word: &str| matches!(word.trim_start_matches('i').as_bytes(), [b'q', b'1'..=b'8', ..]);
     let is_companion = name.contains("mmproj")
-        || ["mtp-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
+        || ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
         || name.ends_with(".imatrix.gguf") && !name.split(['-', '.', '_']).any(is_quantization);
     has_extension(&name) && !is_companion
 }
@@ -117,6 +117,7 @@ mod tests {
             "mmproj-F16.gguf",
             "a.mmproj-Q8_0.gguf",
             "x/mtp-a.gguf",
+            "dspark-a-Q8_0.gguf",
             "imatrix_a.gguf",
             "qwen.imatrix.gguf",
             "._a.gguf",
