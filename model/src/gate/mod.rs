@@ -75,7 +75,7 @@ impl<P: Pause> Fitter<P> {
         Ok(Self { engine: engine.clone(), pause, costs, reference, sensitivities })
     }
 
-    /// The gate that saves the most time with a mean KL divergence of at most `kl_max` on the samples.
+    /// Searches for the gate that saves the most time with a mean KL divergence of at most `kl_max` on the samples.
     ///
     /// # Errors
     /// Any [`EngineError`].
@@ -111,7 +111,7 @@ impl<P: Pause> Fitter<P> {
     }
 
     /// Like [`fit`](Self::fit), but keeps the `current` gate if it is within the budget, saves time and is nearly as
-    /// good. A new gate cannot use the prefix cache of the old one.
+    /// good. Keeping it preserves the prefix cache, which a new gate could not use.
     ///
     /// # Errors
     /// Any [`EngineError`].

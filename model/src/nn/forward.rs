@@ -256,8 +256,8 @@ impl ForwardContext<'_> {
         };
     }
 
-    /// `residual + (sum of weighted expert outputs) + shared expert`, `[n, d]`, and its norm for the next layer. A
-    /// missing output counts as zero.
+    /// Returns the residual stream after the layer, with the next layer's input. It adds the weighted sum of the routed
+    /// experts and the shared expert's output. A missing routed output counts as zero.
     pub(super) fn finish_layer(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Stream {
         self.finish_on_device(batch, outputs).unwrap_or_else(|| {
             let experts = ExpertResults { routed: outputs.sums.total(), shared: outputs.shared.as_deref() };

@@ -38,8 +38,8 @@ impl Forecast {
         self.cycle = self.outlooks.len() - self.outlooks[..self.current].iter().take_while(|of| of.is_empty()).count();
     }
 
-    /// The expected hits per cycle that the expert spends in memory, assuming that it is kept until its next use but
-    /// for at most two visits of its layer. Returns 0 if it has no outlook.
+    /// The expert's expected hits divided by the cycles that it would stay in memory. It is assumed to stay until its
+    /// next use, but for at most two visits of its layer. Returns 0 if it has no outlook.
     pub(super) fn worth(&self, id: ExpertId) -> f32 {
         let layer = usize::from(id.layer);
         let outlook = self.outlooks.get(layer).and_then(|outlooks| outlooks.get(usize::from(id.index)));

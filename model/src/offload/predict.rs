@@ -20,7 +20,7 @@ pub enum Predictor {
 
 impl Predictor {
     /// Predicts each row's experts in the next MoE layer from the `known` outputs, in ascending order. Empty if there
-    /// is no such layer.
+    /// is no such layer or prediction is off.
     pub(crate) fn predict(
         self,
         context: &mut ForwardContext<'_>,

@@ -87,7 +87,7 @@ impl Throttle {
         (self.debt, self.is_probing) = (self.debt.min(BURST), false);
     }
 
-    /// The number of threads that fit beside other programs.
+    /// The number of threads that fit beside other programs. It is unlimited while they want less than half a CPU.
     pub fn threads_max(&self) -> usize {
         match self.cpus() - self.wanted {
             _ if self.wanted < 0.5 => usize::MAX,

@@ -442,8 +442,8 @@ impl AnswerParser {
         Some(calls)
     }
 
-    /// Parses the call or list of calls at the start of `text`, and returns its length. `None` if any of them is
-    /// invalid.
+    /// Parses the call or list of calls at the start of `text`. Returns the parts and the bytes consumed, or `None` if
+    /// any call is invalid.
     fn calls(&self, text: &str) -> Option<(Vec<Part>, usize)> {
         if !text.trim_start().starts_with(['{', '[']) {
             return self.tagged(text).ok();
@@ -480,7 +480,8 @@ fn marker_length(form: usize) -> usize {
     if open == FUNCTION.0 { 0 } else { open.len() }
 }
 
-/// The name in the tag that `text` must begin with, and what follows.
+/// Parses the tag at the start of `text`, which must begin with `open`. Returns the name in the tag and the remaining
+/// text.
 fn tag<'a>(text: &'a str, open: &str) -> Result<(&'a str, &'a str), NoCall> {
     let text = text.trim_start();
     match text.strip_prefix(open) {
@@ -512,7 +513,8 @@ pub(super) fn closed_value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> R
     Err(NoCall::Yet)
 }
 
-/// The length of `text` without a trailing partial marker and the white space before it.
+/// The length of the prefix of `text` that is safe to emit. It excludes a trailing partial marker and trailing white
+/// space.
 fn certain(text: &str, markers: &[&str]) -> usize {
     let begun = |marker: &&str| {
         // A marker is ASCII, so no character is cut.

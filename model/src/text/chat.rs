@@ -160,7 +160,8 @@ impl ChatTemplate {
         !self.templates.is_empty()
     }
 
-    /// Renders a few typical chats, and logs those that fail. A template may refuse any of them.
+    /// Renders a few typical chats, and logs those that fail. A deliberate refusal by the template does not count as a
+    /// failure.
     ///
     /// # Errors
     /// The first failure, if the template fails on all of them.
@@ -192,7 +193,8 @@ impl ChatTemplate {
         self.render_at(conversation, &self.repairs(conversation)?, add_generation_prompt, Local::now().naive_local())
     }
 
-    /// The repairs that the template needs for this sequence of messages. They do not depend on the messages' text.
+    /// The repairs that the template needs for this sequence of messages. A message's text affects them only by being
+    /// blank or not.
     pub(crate) fn repairs(&self, conversation: &Conversation) -> Result<Repairs, ChatError> {
         let template = self.select(conversation)?;
         if conversation.messages.is_empty() {

@@ -73,7 +73,7 @@ impl TextModel {
         Self::from_paths(checkpoint.config(), checkpoint.files())
     }
 
-    /// Reads the files [`Checkpoint::files`] lists, by name and path.
+    /// Reads the files that [`Checkpoint::files`] lists, given as `(name, path)` pairs.
     pub fn from_paths(config: &ModelConfig, paths: Vec<(String, PathBuf)>) -> Result<Self, TextError> {
         let mut files = BTreeMap::new();
         for (name, path) in paths {

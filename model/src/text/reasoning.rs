@@ -9,7 +9,7 @@ use crate::text::answer::THOUGHT;
 pub(super) enum Reasoning {
     /// The reply could still begin with `<think>`. Holds its bytes after the leading white space.
     Possible(Vec<u8>),
-    /// Inside the reasoning. Holds the trailing bytes that could still be the start of `</think>`.
+    /// Inside the reasoning. Holds the last few bytes, enough to detect a `</think>` that spans tokens.
     Open(Vec<u8>),
     /// The reasoning has ended, or there is none.
     Over,

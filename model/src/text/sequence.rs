@@ -126,9 +126,9 @@ pub struct Sequence {
 impl Sequence {
     /// Begins a generation in a context of `context_len` tokens.
     ///
-    /// A prompt that leaves no room for a token is refused. `max_tokens` beyond the rest of the context is
-    /// cut to it, as OpenAI's servers do, and then ends with [`FinishReason::Length`]: a client that always
-    /// asks for 4096 tokens should not have to count its prompt.
+    /// A prompt that leaves no room for a token is refused. `max_tokens` is capped at the remaining context, as on
+    /// OpenAI's servers, so that a client that always asks for 4096 tokens need not count its prompt. Reaching the cap
+    /// ends the generation with [`FinishReason::Length`].
     pub fn new(
         prompt_tokens: Vec<u32>,
         params: GenerateParams,
@@ -176,8 +176,8 @@ impl Sequence {
         })
     }
 
-    /// Decodes the completion as a text of its own, as a chat reply is: without the space that SentencePiece puts
-    /// before the first word. Call it before the first step.
+    /// Decodes the completion as the start of a new text, such as a chat reply. This drops the space that SentencePiece
+    /// puts before the first word. Call it before the first step.
     #[must_use]
     pub fn starting_text(mut self) -> Self {
         self.detokenizer = Detokenizer::new(self.tokenizer.clone());

@@ -171,8 +171,7 @@ impl Tokenizer {
         self
     }
 
-    /// The tokens of `text`. Special tokens written out in it, as a chat template writes them, become those
-    /// tokens.
+    /// Encodes `text`. Names of special tokens in it, such as those from a chat template, become those tokens.
     ///
     /// `add_special` adds what the tokenizer puts around a text (often a begin-of-text token): true for a
     /// plain text, false for one that a chat template rendered.

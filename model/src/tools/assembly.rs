@@ -161,7 +161,7 @@ pub fn expected_like(spec: &ModelSpec, id: ExpertId, bytes: u64, like: &Part) ->
     )
 }
 
-/// `part` with the offsets that its tensors have in its exact blob, if that is `bytes` bytes long.
+/// Sets the offsets of the part's tensors to those in its exact blob. `None` unless that blob is `bytes` long.
 fn laid_out(mut part: Part, bytes: u64) -> Option<Part> {
     let mut offset = part.header().len() as u64;
     for tensor in &mut part.tensors {

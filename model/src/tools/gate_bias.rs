@@ -63,7 +63,7 @@ pub fn fit(engine: &Engine, tokens: &[u32], near: &[Vec<bool>], kl_max: f64) -> 
     fit_on(engine, tokens.len(), |range| Ok(tokens[range].to_vec()), near, kl_max)
 }
 
-/// [`fit`] on a text file of any size. The near experts are the `held_percent` of each layer that the text uses most.
+/// Like [`fit`], for a text file of any size. In each layer, the most used `held_percent` of the experts count as near.
 ///
 /// # Errors
 /// [`EvalError`], including for a text of fewer than two tokens.

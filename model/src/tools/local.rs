@@ -99,7 +99,7 @@ pub struct LocalOptions {
     pub device: Device,
     pub trunk: Precision,
     pub experts: Precision,
-    /// Compute threads; 0 means one per physical core.
+    /// Compute threads; 0 uses all cores.
     pub threads: usize,
     /// Tokens of KV cache. The default is one full context, or less on a GPU that has no space for it.
     pub kv_tokens: Option<usize>,
@@ -460,7 +460,7 @@ fn check_slicing(
             .unwrap_or(0);
         least = process + trunk + largest;
     }
-    // With a GPU, only the experts that do not fit on it need host memory.
+    // Skip this check with --vram, since only the experts that do not fit on the GPU need host memory.
     if is_sliced_on_load(folder, options.experts) && options.vram.is_none() {
         let whole = Needs { trunk, ..needs(folder, &Tensors::default(), process, options, executor, kv_tokens) };
         whole.fit(budget)?;

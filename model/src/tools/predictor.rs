@@ -117,8 +117,8 @@ pub fn run_texts(
     run_windows(model, files, tokens_max, progress, |_| ())
 }
 
-/// Like [`run_texts`], but leaves the predictor with its weights averaged over all windows. The final weights are
-/// biased towards the last passage's topic, and can be worse than no training on other text.
+/// Like [`run_texts`], but leaves the predictor with its weights averaged over all windows. Without averaging, the
+/// weights are biased towards the last passage's topic, and can be worse than no training on other text.
 ///
 /// # Errors
 /// Those of [`run_texts`].

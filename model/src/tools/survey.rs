@@ -112,7 +112,8 @@ pub trait SurveySource {
     }
 }
 
-/// Runs `tokens` through the model with its exact trunk, on `threads` low-priority CPU threads (0 for one per core).
+/// Runs `tokens` through the model with its exact trunk, on `threads` low-priority CPU threads (0 for this process's
+/// number of compute threads).
 ///
 /// # Errors
 /// [`SurveyError`], including for out-of-vocabulary tokens and tensors of another model.

@@ -210,7 +210,8 @@ impl DiskOffload {
         self.carry_out(sink);
     }
 
-    /// The experts that `claim` needs and that are in memory, or the failure to read one of them.
+    /// The needed experts of `claim` that are in memory or have been removed. Returns an error if one could not be
+    /// read.
     pub(crate) fn ready(&mut self, claim: ClaimId) -> Result<Vec<ExpertId>, OffloadError> {
         match self.failures.remove(&claim) {
             Some(failure) => Err(failure),

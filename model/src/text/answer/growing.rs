@@ -3,8 +3,8 @@
 //! Invariant: the emitted pieces of an object concatenate to its compact JSON. Numbers keep their digits. Python's
 //! literals and quotes, and control characters in strings, are converted to JSON.
 
-/// The name and the arguments so far of the call at the start of `text`. `None` if the arguments have not begun, or the
-/// keys are in another order.
+/// Parses the start of a call, and returns its name and the arguments so far. `None` if the arguments have not begun,
+/// or `name` is not the first key.
 pub(super) fn beginning(text: &str) -> Option<(&str, &str)> {
     let quoted = ["{", "\"name\"", ":", "\""].into_iter().try_fold(text, after)?;
     let (name, rest) = quoted.split_once('"')?;
@@ -62,7 +62,7 @@ impl Object {
             let (word, after_space) = (self.word.take(), std::mem::take(&mut self.after_space));
             let mut written = character;
             match character {
-                // Directly after a word, `'` is an apostrophe and does not open a string.
+                // After a word, `'` is an apostrophe and does not open a string.
                 '\'' if word.is_some() => {}
                 '"' | '\'' => (self.quote, written) = (Some(character), '"'),
                 '{' | '[' => self.depth += 1,

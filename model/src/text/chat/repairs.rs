@@ -159,7 +159,8 @@ impl Repair {
     }
 }
 
-/// Returns the chat with a marker in place of each text and with at most one tool, and the number of markers.
+/// Returns an outline of the chat and its number of markers. The outline has markers in place of texts, and at most one
+/// tool.
 fn outline(conversation: &Conversation) -> (Conversation, usize) {
     let mut count = 0;
     let mut marker = || {
@@ -292,7 +293,8 @@ fn alternate_around_tools(messages: &mut Vec<Message>) {
     }
 }
 
-/// Gives each call a message of its own, followed by the result at the same position.
+/// Gives each call a message of its own, followed by one result. The results are first sorted into the order of their
+/// calls.
 fn split_calls(messages: &mut Vec<Message>) {
     let mut given = take(messages).into_iter().peekable();
     while let Some(mut message) = given.next() {

@@ -45,8 +45,8 @@ pub fn template_source(chat: &ChatTemplate) -> Option<(&str, bool)> {
 }
 
 impl ChatTemplate {
-    /// Compiles the templates of `format` to replace these. Each special token that `format` names overrides the
-    /// model's, provided that the model's tokenizer has that token.
+    /// Compiles the templates of `format` as a replacement for the model's. Each special token that `format` names
+    /// overrides the model's, provided that the model's tokenizer has that token.
     pub(crate) fn replaced(&self, format: &ChatFormat, tokenizer: &Tokenizer) -> Result<Self, String> {
         let known =
             format.special_tokens.clone().into_iter().filter(|(_, token)| tokenizer.token_named(token).is_some());

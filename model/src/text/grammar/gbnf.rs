@@ -15,7 +15,7 @@ pub(super) use parse::Vocabulary;
 /// The most rules, choices and repetitions that a grammar may use. Each takes kilobytes of memory to compile.
 const SYMBOLS_MAX: usize = 32_000;
 
-/// Whether a grammar is GBNF. No line of Lark has `::=` before any other syntax.
+/// Whether a grammar is GBNF, judged by a line of the form `name ::=`. Lark never has such a line.
 pub(super) fn is_gbnf(grammar: &str) -> bool {
     let defines = |line: &str| line.split_once("::=").is_some_and(|(name, _)| !name.contains([':', '"', '/', '#']));
     grammar.lines().any(defines)
@@ -39,8 +39,8 @@ pub(super) fn to_lark(grammar: &str, vocabulary: &dyn Vocabulary) -> Result<Stri
 
 type Rules<'a> = HashMap<&'a str, Expr<'a>>;
 
-/// Turns `a ::= x a | y` into `a ::= x* y`. Many grammars become regular that way, and an Earley parser needs an item
-/// for each level of right recursion.
+/// Turns `a ::= x a | y` into `a ::= x* y`. This makes many grammars regular, and avoids right recursion, which costs
+/// an Earley parser one item per level.
 fn without_tail_recursion<'a>(name: &str, body: Expr<'a>) -> Expr<'a> {
     match split_tail(name, &body) {
         (Some(step), Some(exit)) => {

@@ -141,7 +141,8 @@ impl Invokes {
     }
 }
 
-/// The name and the other attributes of the tag that `text` begins with, and what follows. A tag is on one line.
+/// Parses the tag at the start of `text`, which must be on one line. Returns its name, its other attributes and the
+/// remaining text.
 fn opening<'a>(text: &'a str, open: &str) -> Result<(&'a str, &'a str, &'a str), NoCall> {
     let until = |text: &'a str, end: char| {
         let (before, rest) = text.split_at(text.find([end, '\n']).ok_or(NoCall::Yet)?);

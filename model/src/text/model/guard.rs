@@ -134,8 +134,8 @@ fn find_sites<'a>(
     }
 }
 
-/// Marks the word of `site` at `path` below `value`. A marked key is added beside the original, which the template may
-/// look up.
+/// Follows `path` into `value`, and surrounds the word of `site` with [`MARK`] there. A marked key is added beside the
+/// original, which the template may look up.
 fn mark(value: &mut Value, path: &[&str], site: &Site<'_>) {
     let marked = || format!("{MARK}{}{MARK}", site.word);
     match (value, path) {

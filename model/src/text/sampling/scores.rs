@@ -68,7 +68,7 @@ impl<'a> Scores<'a> {
         (0..self.blocks.len()).flat_map(|index| self.block(index))
     }
 
-    /// The token with the largest score, the lowest where several are equal.
+    /// The token with the largest score. Ties go to the lowest id.
     pub fn argmax(&self) -> u32 {
         let index = self.maxima.iter().position(|maximum| *maximum == self.best).unwrap_or(0);
         self.block(index).find(|it| it.score == self.best).map_or(0, |it| it.token)

@@ -35,8 +35,8 @@ impl Phase {
         self.reasoning == Reasoning::Over
     }
 
-    /// Applies `stop` to the part of `piece` that belongs to the answer, or to none of it if `is_exempt`. Returns the
-    /// text that can be shown.
+    /// Applies `stop` to the part of `piece` that belongs to the answer, and returns the text that can be shown. If
+    /// `is_exempt`, the whole piece bypasses `stop`.
     pub fn push(&mut self, piece: &str, is_exempt: bool, stop: &mut StopFilter) -> String {
         let (mut shown, mut answer) = (String::new(), String::new());
         for character in piece.chars() {

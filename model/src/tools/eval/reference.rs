@@ -57,7 +57,7 @@ struct Reference {
 }
 
 /// Compares with a reference file: `input_ids` [n, t], `logits` [n, t, vocab], `greedy` [n, t + g] and, optionally,
-/// `routes` [n, layers with experts, t, k], sorted. End-of-text is ignored and no special tokens are added.
+/// `routes` [n, layers with experts, t, k]. End-of-text is ignored and no special tokens are added.
 pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport, EvalError> {
     let reference = Reference::read(model, file)?;
     let config = model.engine.config().clone();

@@ -82,7 +82,8 @@ impl Trial {
         }
     }
 
-    /// Applies the reply path to the host's `sums` for `call`, as `batch` would receive them.
+    /// Simulates the reply to `call`: rounds the host's `sums` and restores the rows that were not sent. At
+    /// [`DIFFERENCES_AT`], it also counts the bytes with and without difference coding.
     pub(super) fn receive(&mut self, call: &ExpertCall, sums: &ExpertSums, batch: &Batch) -> ExpertSums {
         if self.precision == DIFFERENCES_AT && RowFormat::for_rounded(&call.rows) == RowFormat::Rounded {
             let (width, requests, mut plain, mut coded) =

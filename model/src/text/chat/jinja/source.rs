@@ -255,7 +255,7 @@ fn token_length(source: &str) -> usize {
     }
 }
 
-/// Rewrites the escape sequences in a token that only Python understands, so that `minijinja` reads the same string.
+/// Rewrites a token's Python-specific escape sequences, so that `minijinja` reads the same string.
 fn python_literal(token: &str) -> String {
     let (mut literal, mut rest) = (String::new(), token);
     while let Some((before, escape)) = rest.split_once('\\') {

@@ -143,7 +143,7 @@ impl<'a> Parser<'a, '_> {
         number.ok_or_else(|| self.error_at(place, &format!("{what} must be at most {max}")))
     }
 
-    /// Alternatives. A line break ends them only outside groups, where `depth` is 0.
+    /// Parses alternatives. Outside groups, where `depth` is 0, a line break ends them unless it is next to a `|`.
     fn choice(&mut self, depth: usize) -> Result<Expr<'a>, GrammarError> {
         let mut alternatives = Vec::new();
         loop {

@@ -40,7 +40,7 @@ impl<'a> Rewriter<'a> {
         Ok(Some(any_of(parts)))
     }
 
-    /// The property that OpenAPI's `discriminator` names, which is then required.
+    /// Returns the property that OpenAPI's `discriminator` names, and makes it required.
     fn discriminator(&mut self, node: &mut Node<'a>, alternatives: &'a [Value]) -> Option<&'a str> {
         let tag = node.source["discriminator"]["propertyName"].as_str()?;
         let is_required = alternatives.iter().all(|one| self.document.required(one).contains(&tag));
@@ -88,7 +88,7 @@ impl<'a> Rewriter<'a> {
         self.take_conditional().then_some(negated)
     }
 
-    /// Whether one more conditional can be enforced.
+    /// Counts one more conditional, and returns whether it can be enforced.
     fn take_conditional(&mut self) -> bool {
         self.conditionals += 1;
         self.attempt < Attempt::Simple && self.conditionals <= CONDITIONALS_MAX

@@ -39,8 +39,8 @@ impl<'a> Rewriter<'a> {
         Ok(())
     }
 
-    /// Rewrites `const` and `enum`. llguidance would round a large integer, and then generate a value that is not
-    /// listed.
+    /// Rewrites `const` and `enum`. If they list an integer that llguidance would round, any integer is allowed and the
+    /// keyword is reported as unenforced.
     fn constants(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         for keyword in ["const", "enum"] {
             let listed = match (keyword, node.take(keyword)) {

@@ -30,7 +30,7 @@ impl FeedForward {
     }
 
     /// Routes the rows on the device. `None` if the device does not support this router, or cannot finish this kind of
-    /// layer itself. A hashed router needs the experts `chosen` for each row, `[n, top_k]`.
+    /// layer itself. For a hashed router, `chosen` must hold each row's experts, `[n, top_k]`.
     pub(crate) fn route_on(
         &self,
         kernels: &mut dyn DynKernels,
