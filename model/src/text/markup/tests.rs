@@ -318,7 +318,7 @@ fn required_calls_have_the_format_of_the_family_and_the_schema_of_the_tool() {
 }
 
 #[test]
-fn whatever_a_required_call_allows_is_parsed_as_a_valid_call() {
+fn output_of_the_call_grammar_parses_as_a_valid_call() {
     let text = json!({"type": "string", "minLength": 2, "maxLength": 6});
     let list = json!({"type": "array", "items": {"enum": [1, "1", null]}, "minItems": 1, "maxItems": 2});
     let properties = json!({"city": text, "days": {"enum": [1, 10]}, "near": list, "unit": {"enum": ["C", null]}});

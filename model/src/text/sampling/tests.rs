@@ -72,7 +72,7 @@ fn a_penalty_window_covers_the_last_tokens_of_prompt_and_completion() {
 }
 
 #[test]
-fn a_bias_forbids_and_forces() {
+fn logit_bias_can_ban_or_force_a_token() {
     let biased = |token, bias| {
         let params = SamplingParams { logit_bias: [(token, bias), (99, 1.0)].into(), ..SamplingParams::greedy() };
         params.validate().unwrap();

@@ -245,7 +245,7 @@ fn truncation_in_the_file_does_not_cut_prompts() {
 /// The reference ids come from transformers. Four rows are excerpts of the held-out texts. The `code` row is not in
 /// code.txt, so it is only decoded and encoded again.
 #[test]
-fn held_out_texts_get_the_references_tokens() {
+fn held_out_texts_match_the_reference_tokens() {
     let file = fixture_file("golden/reference.safetensors");
     let reference = safetensors::SafeTensors::deserialize(&file).unwrap();
     let input = reference.tensor("input_ids").unwrap();

@@ -137,7 +137,7 @@ fn calls_and_results_take_the_form_that_the_template_needs() {
 }
 
 #[test]
-fn a_refusal_that_no_repair_helps_is_reported() {
+fn an_unrepairable_refusal_is_reported() {
     let source = refusing(&["m.role == 'assistant'"]) + PRINT;
     let template = ChatTemplate::from_files(Some(source.as_bytes()), None).unwrap();
     assert!(template.render(&chat("SUUAU"), true).unwrap_err().is_callers_fault());

@@ -224,7 +224,7 @@ fn kimi_is_shown_tools_in_typescript_where_that_can_express_them() {
 }
 
 #[test]
-fn reasoning_is_switched_in_the_way_of_each_model() {
+fn each_model_uses_its_own_reasoning_switch() {
     let variables = [json!({}), json!({"reasoning_effort": "low"}), json!({"enable_thinking": false})];
     for (model, ends) in [
         (&*KIMI_25, ["|><think>", "|><think>", "|><think></think>"]),
