@@ -63,7 +63,7 @@ pub enum ChatError {
     NoDefault(String),
     #[error("{file} cannot be read: {reason}; copy the file again from the model's source")]
     Malformed { file: &'static str, reason: String },
-    #[error("the chat template in {file} is not one that coel understands: {reason}")]
+    #[error("the chat template in {file} does not compile: {reason}")]
     Template { file: &'static str, reason: String },
     #[error("the list of messages is empty: send at least one")]
     NoMessages,

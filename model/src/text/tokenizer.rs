@@ -48,7 +48,7 @@ pub(crate) const BREAK: char = '\u{fdd0}';
 pub enum TokenizerError {
     #[error("tokenizer.json is damaged: {0}; copy the file again from the model's source")]
     Malformed(String),
-    #[error("tokenizer.json asks for something that this version of coel does not do: {0}")]
+    #[error("tokenizer.json uses a feature that this version of coel does not support: {0}")]
     Unsupported(String),
     #[error("tokenizer_config.json cannot be read: {0}")]
     MalformedConfig(serde_json::Error),

@@ -131,13 +131,16 @@ fn an_empty_chat_is_a_client_error() {
 fn broken_files_are_refused_by_name() {
     let error = |jinja, config| ChatTemplate::from_files(jinja, config).err().unwrap().to_string();
     let compiled = error(Some(b"{% if %}"), None);
-    assert!(compiled.contains("template in chat_template.jinja is not") && !compiled.contains("copy"), "{compiled}");
+    assert!(
+        compiled.contains("template in chat_template.jinja does not compile") && !compiled.contains("copy"),
+        "{compiled}"
+    );
     assert!(error(Some(b"\xff"), None).starts_with("chat_template.jinja cannot be read"));
     assert!(error(None, Some(b"{")).starts_with("tokenizer_config.json cannot be read"));
     let config = json!({"chat_template": "{{"}).to_string();
-    assert!(error(None, Some(config.as_bytes())).contains("template in tokenizer_config.json is not"));
+    assert!(error(None, Some(config.as_bytes())).contains("template in tokenizer_config.json does not compile"));
     let config = json!({"chat_template": 5}).to_string();
-    assert!(error(None, Some(config.as_bytes())).contains("template in tokenizer_config.json is not"));
+    assert!(error(None, Some(config.as_bytes())).contains("template in tokenizer_config.json does not compile"));
     assert!(
         ChatTemplate::from_files(Some(b"x"), Some(config.as_bytes())).is_ok(),
         "the overridden template is not parsed"

@@ -179,7 +179,7 @@ fn unreadable_files_are_refused_by_name() {
     };
     assert!(refused(b"{", None).starts_with("tokenizer.json is damaged"));
     let unknown = refused(br#"{"decoder": {"type": "ByteLevel"}}"#, None);
-    assert!(unknown.starts_with("tokenizer.json asks for something") && !unknown.contains("copy"), "{unknown}");
+    assert!(unknown.starts_with("tokenizer.json uses a feature") && !unknown.contains("copy"), "{unknown}");
     let file = fixture_file("tokenizer.json");
     assert!(refused(&file, Some(b"[")).starts_with("tokenizer_config.json cannot be read"));
     let other = Tokenizer::from_bytes(&file, Some(br#"{"eos_token": {"content": "</t>"}}"#)).unwrap();
