@@ -10,7 +10,9 @@ const EXTENSION: &str = ".gguf";
 /// The order of preference if no tag is given and there are several models.
 const DEFAULT_TAGS: [&str; 5] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0"];
 /// Prefixes of files that are not models: draft heads, importance matrices and macOS attributes.
-const COMPANIONS: [&str; 5] = ["mtp-", "eagle3-", "dflash-", "imatrix", "._"];
+const COMPANIONS: [&str; 6] = ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"];
+/// Words that mark a draft model anywhere in its path.
+const DRAFTERS: [&str; 5] = ["dflash", "dspark", "eagle", "draft", "drafter"];
 const RUNGS_MAX: usize = 3;
 const SHARDS_MAX: u32 = 1024;
 /// Maximum number of models listed in an error.
@@ -101,7 +103,15 @@ fn is_model(name: &str) -> bool {
 fn models<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
     let by_stem: BTreeMap<_, _> =
         names.iter().rev().filter(|name| is_model(name)).map(|name| (stem(name), *name)).collect();
-    by_stem.into_values().collect()
+    DRAFTERS.into_iter().fold(by_stem.into_values().collect(), without)
+}
+
+/// The `models` whose paths lack `word`, with or without a version number. If all have it, it is part of the model's
+/// name, and all are kept.
+fn without<'a>(models: Vec<&'a str>, word: &str) -> Vec<&'a str> {
+    let is_word = |part: &str| part.trim_end_matches(|c: char| c.is_ascii_digit()).eq_ignore_ascii_case(word);
+    let others: Vec<_> = models.iter().copied().filter(|name| !name.split(['-', '.', '_', '/']).any(is_word)).collect();
+    if others.is_empty() { models } else { others }
 }
 
 /// A key shared by all quantizations of one model: the normalized file name without its tag.
@@ -141,8 +151,10 @@ pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<
             }
         }
         _ => {
-            let mut defaults = DEFAULT_TAGS.iter().map(|tag| tagged(&models, tag));
-            let mut default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| models.clone());
+            // `MTP` in a path may mean a model with that layer or the layer alone, so only a tag selects such a file.
+            let plain = without(models.clone(), "mtp");
+            let mut defaults = DEFAULT_TAGS.iter().map(|tag| tagged(&plain, tag));
+            let mut default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| plain.clone());
             if choice.is_some() {
                 // `auto` needs only the model to be unambiguous.
                 default.dedup_by_key(|name| family(name));
@@ -317,6 +329,21 @@ mod tests {
         }
         assert_eq!(chosen(&["a-Q2_K.gguf", "a-Q6_K.gguf"], Some("auto")).unwrap(), "a-Q2_K.gguf");
         assert!(chosen(&["a-Q2_K.gguf", "b-Q6_K.gguf"], Some("auto")).is_err());
+    }
+
+    #[test]
+    fn a_draft_model_is_never_the_default_or_a_rung() {
+        let model = "UD-Q4_K_XL/a-UD-Q4_K_XL.gguf";
+        for drafter in ["dspark-a-Q8_0.gguf", "dspark/a-Q8_0.gguf", "a-DFlash2-Q4_K_M.gguf", "a-MTP-Q8_0.gguf"] {
+            assert_eq!(chosen(&[model, drafter], None).unwrap(), model, "{drafter}");
+            assert_eq!(chosen(&[model, drafter], Some(drafter)).unwrap(), drafter);
+            let rungs = quantizations(&[(model, 9), (drafter, 1)].into(), Some(&Choice::Tag("auto".into())));
+            assert_eq!(rungs.unwrap(), [(9, model.to_owned())], "{drafter}");
+        }
+        assert!(chosen(&[model, "dspark-a-Q8_0.gguf"], Some("Q8_0")).unwrap_err().ends_with("available: UD-Q4_K_XL"));
+        for named in ["a-MTP-Q2_K.gguf", "a-DSpark-Q2_K.gguf"] {
+            assert_eq!(chosen(&[named, "dspark-a-Q8_0.gguf"], None).unwrap(), named);
+        }
     }
 
     #[test]
