@@ -1,7 +1,8 @@
 //! Finds a model in Ollama's local store, without modifying the store.
 //!
 //! `manifests/HOST/NAMESPACE/MODEL/TAG` lists a model's OCI layers, which are stored as `blobs/sha256-HASH`. One of
-//! them is the GGUF file.
+//! them is the GGUF file. Since Ollama 0.40, a name is a link in `manifests-v2`, and may point to a list with one
+//! manifest per runner.
 
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -13,12 +14,18 @@ use serde::Deserialize;
 /// The stores used if `OLLAMA_MODELS` is unset: the user's, and that of the Linux service.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
 const REGISTRY: &str = "registry.ollama.ai";
+/// The folders of manifests in order of precedence, each with its name for Ollama's registry.
+const TREES: [(&str, &str); 2] = [("manifests-v2", "ollama.com"), ("manifests", REGISTRY)];
 /// A manifest has about 200 bytes per layer.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Deserialize)]
 struct Manifest {
     layers: Option<Vec<Layer>>,
+    /// The entries of a list. Each has either its `layers` or the `digest` of its manifest.
+    manifests: Option<Vec<Manifest>>,
+    digest: Option<String>,
+    runner: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -50,8 +57,8 @@ impl OllamaModel {
 
     /// The model whose manifest is at `path`; `None` for any other path.
     pub fn at(path: &Path) -> Result<Option<Self>, String> {
-        let store = path.ancestors().nth(4).filter(|dir| dir.ends_with("manifests")).and_then(Path::parent);
-        let store = store.filter(|store| path.is_file() && store.join("blobs").is_dir());
+        let tree = path.ancestors().nth(4).filter(|dir| TREES.iter().any(|(tree, _)| dir.ends_with(tree)));
+        let store = tree.and_then(Path::parent).filter(|store| path.is_file() && store.join("blobs").is_dir());
         store.map(|store| Self::read(store.into(), path.into())).transpose()
     }
 
@@ -62,6 +69,14 @@ impl OllamaModel {
     /// The model that has this name in the same store.
     pub fn sibling(&self, name: &str) -> Option<Self> {
         find_in([self.store.clone()], name).ok()?
+    }
+
+    /// The path that the manifest had before Ollama 0.40, under which an earlier version may be registered.
+    pub fn former_manifest(&self) -> Option<PathBuf> {
+        let [(tree, host), (former_tree, former_host)] = TREES;
+        let name = self.manifest.strip_prefix(self.store.join(tree)).ok()?;
+        let name = name.strip_prefix(host).map_or(name.to_owned(), |rest| Path::new(former_host).join(rest));
+        Some(coel_os::path::canonicalize(&self.store).ok()?.join(former_tree).join(name))
     }
 
     pub fn has_name(&self, name: &str) -> bool {
@@ -80,9 +95,11 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
     // Report an unreadable store only for a `MODEL:TAG` name. Any other form may be a mistyped path or a Hub name.
     let is_ollamas_form = name.contains(':') && !name.contains('/');
     let mut result = Ok(None);
-    for store in stores {
-        let manifests = store.join("manifests");
-        match parts.iter().try_fold(manifests.clone(), |folder, part| child(&folder, part)) {
+    let is_ollamas_host = TREES.iter().any(|(_, host)| host.eq_ignore_ascii_case(parts[0]));
+    for (store, (tree, host)) in stores.into_iter().flat_map(|store| TREES.map(|tree| (store.clone(), tree))) {
+        let manifests = store.join(tree);
+        let under = |host: &str| parts[1..].iter().try_fold(child(&manifests, host)?, |dir, part| child(&dir, part));
+        match under(parts[0]).or_else(|error| if is_ollamas_host { under(host) } else { Err(error) }) {
             Ok(manifest) => {
                 return OllamaModel::read(store, manifest)
                     .map(Some)
@@ -104,11 +121,27 @@ fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(matching.max_by_key(|entry| entry.file_name() == name).ok_or(ErrorKind::NotFound)?.path())
 }
 
-fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
+fn read_manifest(manifest: &Path) -> Result<Manifest, String> {
     let mut bytes = Vec::new();
     let read = fs::File::open(manifest).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| fault::explain(manifest, &error))?;
-    let Manifest { layers } = json::parse(&bytes).map_err(|error| format!("{}: {error}", manifest.display()))?;
+    json::parse(&bytes).map_err(|error| format!("{}: {error}", manifest.display()))
+}
+
+/// The GGUF file of a manifest, or of a list's first usable entry. Ollama downloads only the entries that it runs.
+fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
+    let Manifest { layers, manifests, .. } = read_manifest(manifest)?;
+    let mut entries = manifests.unwrap_or_default();
+    entries.retain(|entry| entry.runner.as_deref() != Some("mlx"));
+    entries.sort_by_key(|entry| entry.runner.as_deref() != Some("llamacpp"));
+    let files = entries.into_iter().map(|entry| match (entry.layers, entry.digest) {
+        (None, Some(digest)) => model_file(store, read_manifest(&blob_path(store, &digest)?)?.layers),
+        (layers, _) => model_file(store, layers),
+    });
+    files.min_by_key(Result::is_err).unwrap_or_else(|| model_file(store, layers))
+}
+
+fn model_file(store: &Path, layers: Option<Vec<Layer>>) -> Result<PathBuf, String> {
     let digests = |kind: &str| -> Vec<&str> {
         let is_wanted = |layer: &&Layer| layer.media_type.strip_prefix("application/vnd.ollama.image.") == Some(kind);
         layers.iter().flatten().filter(is_wanted).map(|layer| layer.digest.as_str()).collect()
@@ -119,6 +152,10 @@ fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
     let [digest] = digests("model")[..] else {
         return Err("it is not a single GGUF file; cloud and MLX models cannot be read".into());
     };
+    blob_path(store, digest)
+}
+
+fn blob_path(store: &Path, digest: &str) -> Result<PathBuf, String> {
     let hash = digest.strip_prefix("sha256:").filter(|hash| hash.len() == 64);
     let hash = hash.filter(|hash| hash.bytes().all(|digit| digit.is_ascii_hexdigit()));
     let blob = store.join(format!("blobs/sha256-{}", hash.ok_or("its manifest has an invalid digest")?));
@@ -175,5 +212,22 @@ mod tests {
             add("registry.ollama.ai/library/bad/latest", &layers);
             assert!(find("bad").unwrap_err().contains(cause), "{cause}");
         }
+
+        // The newer tree wins over the broken manifest that the last case left.
+        let layer = json!({"mediaType": "application/vnd.ollama.image.model", "digest": format!("sha256:{hash}")});
+        let (plain, listed) = (json!({"layers": [layer]}), &*"3d".repeat(32));
+        write(&format!("blobs/sha256-{listed}"), plain.to_string());
+        let entry = |runner: &str, hash: &str| json!({"runner": runner, "digest": format!("sha256:{hash}")});
+        let partial = json!({"manifests": [entry("mlx", other), entry("llamacpp", other), entry("ollama", listed)]});
+        for manifest in [json!({"manifests": [plain]}), plain, partial] {
+            let path = write("manifests-v2/ollama.com/library/bad/latest", manifest.to_string());
+            let model = OllamaModel::at(&path).unwrap().unwrap();
+            assert_eq!(model.file, blob, "{manifest}");
+            for name in ["bad", "ollama.com/library/bad", "registry.ollama.ai/library/bad"] {
+                assert!(model.has_name(name), "{name}");
+            }
+        }
+        write("manifests-v2/hf.co/org/mac/latest", json!({"manifests": [entry("mlx", other)]}).to_string());
+        assert!(find("hf.co/org/mac").unwrap_err().contains("MLX"));
     }
 }
