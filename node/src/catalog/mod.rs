@@ -5,5 +5,6 @@ pub mod cloud;
 pub(crate) mod imports;
 pub mod inventory;
 pub mod registry;
+mod truncated;
 pub(crate) mod unregistered;
 pub(crate) mod work;

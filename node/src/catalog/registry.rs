@@ -19,6 +19,7 @@ use coel_store::{
 };
 use tokio::sync::{Mutex, watch};
 
+use super::truncated;
 use crate::budget::ModelSizes;
 use coel_base::system::run_blocking;
 use coel_transfer::fetch::{FetchError, Fetcher};
@@ -172,6 +173,8 @@ pub struct ModelRegistry {
     reading: Arc<Mutex<BTreeMap<ModelId, Arc<Mutex<()>>>>>,
     /// The models that [`Self::obtain`] has failed for.
     failed: Arc<watch::Sender<BTreeSet<ModelId>>>,
+    /// The models that were registered without their last layer.
+    truncated: Arc<watch::Sender<BTreeSet<ModelId>>>,
     data_dir: Option<PathBuf>,
 }
 
@@ -187,6 +190,7 @@ impl ModelRegistry {
             state: Arc::default(),
             reading: Arc::default(),
             failed: Arc::default(),
+            truncated: Arc::default(),
             data_dir: None,
         }
     }
@@ -220,6 +224,11 @@ impl ModelRegistry {
     /// The first `Some` that `look` returns for a known model.
     pub fn find<T>(&self, look: impl Fn(&Arc<ModelMeta>) -> Option<T>) -> Option<T> {
         self.models.borrow().values().find_map(look)
+    }
+
+    /// A warning for each model in `state` that needs importing again.
+    pub(crate) fn warnings(&self, state: &MeshState) -> Vec<String> {
+        self.truncated.borrow().iter().filter_map(|id| Some(truncated::warning(&state.registration(*id)?.name))).collect()
     }
 
     /// Notifies when a model becomes known, or its files on this disk turn out to be unusable.
@@ -395,10 +404,15 @@ impl ModelRegistry {
             files.insert(file.name.clone(), read);
         }
         let text = self.get_if(id, |basis| basis.files == details.files).map(|known| known.text.clone());
-        let (registered, logged) = (registered.clone(), details.clone());
+        let (registered, logged, registry) = (registered.clone(), details.clone(), self.clone());
         let build = move || {
-            ModelMeta::build(id, manifest, manifest_bytes, &files, text)
-                .map(|meta| meta.sized_for(&registered, &logged))
+            let meta = ModelMeta::build(id, manifest, manifest_bytes, &files, text)?;
+            if truncated::lacks_layers(meta.sizes.spec(), &meta.manifest, &registry.blobs)
+                && registry.truncated.send_if_modified(|models| models.insert(id))
+            {
+                tracing::warn!("{}", truncated::warning(&registered.name));
+            }
+            Ok::<_, String>(meta.sized_for(&registered, &logged))
         };
         let meta = run_blocking(build).await.map_err(RegistryError::Unusable)?;
         self.keep_copy(id, &details.files).await;

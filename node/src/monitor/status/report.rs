@@ -197,6 +197,7 @@ impl StatusView {
             .chain(exclusion)
             .chain(self.view.local_warnings())
             .chain(self.view.preparation_problems())
+            .chain(self.registry.warnings(state))
             .chain(super::ladder::stalls(&self.view, state))
             .chain(others)
             .chain(super::lag::lagging(&self.view, state))

@@ -1,0 +1,32 @@
+//! Recognizes DeepSeek-V4 models that an earlier release registered without their last layer, because their GGUF file
+//! announces an MTP layer that it does not have.
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::config::{Family, ModelSpec};
+use coel_store::{Blobs, Manifest, Segment};
+
+/// The hidden size and layer count of DeepSeek-V4-Flash and DeepSeek-V4-Pro.
+const PUBLISHED: [(usize, usize); 2] = [(4096, 43), (7168, 61)];
+
+/// Compares the model with its file if this node reads that in place, and otherwise with the published sizes. Blocks.
+pub(super) fn lacks_layers(spec: &ModelSpec, manifest: &Manifest, blobs: &Blobs) -> bool {
+    if spec.family() != Family::DeepseekV4 || !spec.is_gguf() {
+        return false;
+    }
+    let segments = manifest.slices().next().and_then(|slices| blobs.lies_in(&slices.exact).ok());
+    let file = segments.into_iter().flatten().find_map(|segment| match segment {
+        Segment::File { path, .. } => Checkpoint::open_headers(&path).ok(),
+        _ => None,
+    });
+    match file {
+        Some(file) => file.spec().layers().len() > spec.layers().len(),
+        None => PUBLISHED.contains(&(spec.config().hidden_size, spec.layers().len() + 1)),
+    }
+}
+
+pub(super) fn warning(name: &str) -> String {
+    format!(
+        "model '{name}' lacks its last layer, which an earlier release left out, so its replies are degraded; import \
+         or pull it again"
+    )
+}
