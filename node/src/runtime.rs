@@ -464,6 +464,8 @@ async fn serve(
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));
     let deriver = Deriver::start_with(blobs.clone(), parts.view.waiters().any_model_of_neighbor());
     let fetcher = parts.commands.importer.fetcher.clone();
+    let watched = parts.view.clone();
+    let downloads = coel_transfer::internal::paced(parts.downloads, uploads.clone(), move || watched.has_requests());
     let serving = ServeHandles {
         blobs,
         deriver,
@@ -474,7 +476,7 @@ async fn serve(
         metrics: parts.metrics.clone(),
     };
     let serve_weights = |calls| weights::serve::serve(calls, serving);
-    task("downloads", Box::pin(parts.downloads.run()));
+    task("downloads", Box::pin(downloads.run()));
     task("repairs", Box::pin(repair::follow(parts.repairs, parts.damaged)));
     task("weights", calls.serve(weight_wire::PROTOCOL, Access::Members, serve_weights));
     let (pushed, models) = (parts.commands.clone(), deployments.clone());

@@ -228,7 +228,11 @@ impl ModelRegistry {
 
     /// A warning for each model in `state` that needs importing again.
     pub(crate) fn warnings(&self, state: &MeshState) -> Vec<String> {
-        self.truncated.borrow().iter().filter_map(|id| Some(truncated::warning(&state.registration(*id)?.name))).collect()
+        self.truncated
+            .borrow()
+            .iter()
+            .filter_map(|id| Some(truncated::warning(&state.registration(*id)?.name)))
+            .collect()
     }
 
     /// Notifies when a model becomes known, or its files on this disk turn out to be unusable.

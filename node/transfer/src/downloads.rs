@@ -17,6 +17,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
 use super::link::{Answer, ChunkReader, Link, LinkEvent};
+use super::pacing::Pacer;
 use super::schedule::{Effect, Schedule, Want};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::DownloadWatch;
@@ -83,6 +84,10 @@ pub struct Downloads {
     watch: Arc<DownloadWatch>,
     cloud: Arc<dyn ChunkReader>,
     schedule: Schedule,
+    pub(super) pacer: Arc<Pacer>,
+    pub(super) has_requests: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The result of `has_requests` at the last tick, or when the first of the present jobs began.
+    had_requests: bool,
     jobs: BTreeMap<BlobId, Job>,
     /// Fully written blobs, collected for the next batched sync.
     complete: Vec<Partial>,
@@ -113,6 +118,9 @@ impl Downloads {
             watch,
             cloud,
             schedule: Schedule::default(),
+            pacer: Arc::default(),
+            has_requests: Box::new(|| false),
+            had_requests: false,
             jobs: BTreeMap::new(),
             complete: Vec::new(),
             is_finishing: false,
@@ -157,6 +165,9 @@ impl Downloads {
 
     fn accept_order(&mut self, order: Order) {
         let Order { what, entry, sources, priority, reply } = order;
+        if self.jobs.is_empty() {
+            self.had_requests = (self.has_requests)();
+        }
         self.names.extend(sources.iter().map(|source| (source.source, source.name.clone())));
         let sources: Vec<_> = sources.iter().map(|source| (source.source, source.likelihood)).collect();
         let blob = entry.id;
@@ -330,6 +341,10 @@ impl Downloads {
 
     /// Steps the schedule and executes its effects.
     fn step(&mut self) {
+        // An urgent download shares its links with the others, so it suspends the pacing of all.
+        if self.pacer.set(self.had_requests && self.jobs.values().all(|job| job.priority == Priority::Finer)) {
+            self.schedule.recall();
+        }
         for effect in self.schedule.step(Instant::now()) {
             match effect {
                 Effect::Ask { source, blob, chunk } => {
@@ -365,7 +380,7 @@ impl Downloads {
             self.links_made += 1;
             let (number, answers) = (self.links_made, &self.answers.0);
             match source {
-                Source::Peer(peer) => Link::to_peer(number, &self.gossip, peer, answers),
+                Source::Peer(peer) => Link::to_peer(number, &self.gossip, peer, answers, &self.pacer),
                 Source::Cloud(place) => Link::to_cloud(number, place, self.cloud.clone(), answers),
             }
         })
@@ -383,6 +398,7 @@ impl Downloads {
 
     /// Syncs complete blobs, cancels abandoned downloads and closes idle links.
     fn sweep(&mut self) {
+        self.had_requests = !self.jobs.is_empty() && (self.has_requests)();
         self.finish();
         let mut orphans = Vec::new();
         for (blob, job) in &mut self.jobs {

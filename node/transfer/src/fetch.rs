@@ -20,6 +20,7 @@ use tracing::{debug, instrument, warn};
 
 use super::downloads::{Downloads, Failure, Order};
 use super::link::ChunkReader;
+use super::pacing::Pacer;
 use super::sources::{BlobSource, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode, request};
@@ -49,6 +50,7 @@ pub struct Fetcher {
     metrics: Arc<Metrics>,
     orders: UnboundedSender<Order>,
     watch: Arc<DownloadWatch>,
+    pub(super) pacer: Arc<Pacer>,
     /// Damaged local blobs that await repair, with the cause. The cause is kept here because the damaged copy is
     /// removed to make room for a good one.
     damaged: Arc<Mutex<BTreeMap<BlobId, String>>>,
@@ -106,7 +108,10 @@ impl Fetcher {
         let (orders, ordered) = unbounded_channel();
         let watch = Arc::<DownloadWatch>::default();
         let downloads = Downloads::new(gossip.clone(), blobs.clone(), metrics.clone(), watch.clone(), cloud, ordered);
-        (Self { gossip, blobs, metrics, orders, watch, damaged: Arc::default() }, downloads)
+        (
+            Self { gossip, blobs, metrics, orders, watch, pacer: downloads.pacer.clone(), damaged: Arc::default() },
+            downloads,
+        )
     }
 
     /// Download progress and distrusted sources.

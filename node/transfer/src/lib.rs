@@ -3,7 +3,7 @@
 //! [`fetch`] is the download API. Behind it, [`schedule`] (pure) assigns chunks to [`sources`], [`downloads`] sends the
 //! requests over one [`link`] per source, and [`watch`] reports progress. [`serve`] sends chunks to members, throttled
 //! by [`uploads`], and [`derive`] computes slices for them on demand from the weights that [`exact`] reads. [`wire`]
-//! defines the protocol.
+//! defines the protocol, and `pacing` slows background downloads while requests run.
 //!
 //! The crate is independent of the mesh: callers list each blob's sources and decide which peers may be served.
 //!
@@ -19,6 +19,7 @@ pub mod downloads;
 pub mod exact;
 pub mod fetch;
 pub mod link;
+mod pacing;
 pub mod schedule;
 pub mod serve;
 pub mod sources;
@@ -32,6 +33,23 @@ mod tests;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    use crate::{downloads::Downloads, uploads::Uploads};
+
+    /// Paces downloads of the lowest priority while this node serves calls or stages, or the mesh `has_requests`.
+    pub fn paced(
+        mut downloads: Downloads,
+        uploads: Uploads,
+        has_requests: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Downloads {
+        downloads.has_requests = Box::new(move || uploads.is_called() || has_requests());
+        downloads
+    }
+
+    /// Suspends that pacing until the result is dropped, for a command that waits for such downloads.
+    pub fn unpaced(fetcher: &crate::fetch::Fetcher) -> impl Send + Sync + use<> {
+        fetcher.pacer.commands.clone()
+    }
+
     /// The blobs that were found damaged and are not repaired yet.
     pub fn damaged_ids(fetcher: &crate::fetch::Fetcher) -> Vec<coel_store::BlobId> {
         fetcher.damaged().keys().copied().collect()

@@ -12,17 +12,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coel_gossip::{FrameStream, Handle, PeerId};
+use coel_gossip::{Frame, FrameStream, Handle, PeerId, StreamError};
 use coel_store::{BlobEntry, BlobId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use tokio::sync::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
+use super::pacing::{PIECE_BYTES, Pacer};
 use super::sources::{Place, Source, SourceFault};
-use super::wire::{Ask, ChunkReply, PROTOCOL, decode, request, shortened};
+use super::wire::{Ask, ChunkReply, PROTOCOL, ask_piece, decode, request, shortened};
 
 /// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,19 +95,26 @@ pub(super) struct Link {
 
 impl Link {
     /// Creates a link to a peer. Streams are opened lazily.
-    pub fn to_peer(number: u64, gossip: &Handle, peer: PeerId, answers: &UnboundedSender<LinkEvent>) -> Self {
+    pub fn to_peer(
+        number: u64,
+        gossip: &Handle,
+        peer: PeerId,
+        answers: &UnboundedSender<LinkEvent>,
+        pacer: &Arc<Pacer>,
+    ) -> Self {
+        let turn = Arc::new(Mutex::new(()));
         let lanes = (0..STREAMS_PER_PEER).map(|_| {
             let (asks, mut asked) = unbounded_channel::<QueuedRequest>();
             let report = EventSender { source: Source::Peer(peer), link: number, answers: answers.clone() };
-            let gossip = gossip.clone();
+            let (gossip, pacer, turn) = (gossip.clone(), pacer.clone(), turn.clone());
             let task = tokio::spawn(async move {
                 let Some(first) = asked.recv().await else { return };
-                let broke = match gossip.open(peer, PROTOCOL).await {
-                    Ok(stream) => run_stream(stream, first, asked, &report).await,
-                    Err(error) => Some((error.to_string(), false)),
+                let ended = match gossip.open(peer, PROTOCOL).await {
+                    Ok(stream) => run_stream(stream, first, asked, &report, &pacer, &turn).await,
+                    Err(error) => Err(broken(error)),
                 };
-                if let Some((why, is_final)) = broke {
-                    report.send(Answer::Broke { why, is_final });
+                if let Err(broke) = ended {
+                    report.send(broke);
                 }
             });
             (asks, task.abort_handle())
@@ -171,51 +180,87 @@ impl EventSender {
     }
 }
 
-/// Exchanges requests and replies until the stream fails, and returns the reason and whether it is final. Returns
-/// `None` if the link was dropped.
+fn broken(why: impl Display) -> Answer {
+    Answer::Broke { why: why.to_string(), is_final: false }
+}
+
+/// Exchanges requests and replies until the link is dropped or the stream fails. While the link is paced, only the
+/// stream that holds its `turn` is active.
 async fn run_stream(
     mut stream: FrameStream,
     first: QueuedRequest,
     mut asked: UnboundedReceiver<QueuedRequest>,
     report: &EventSender,
-) -> Option<(String, bool)> {
-    let broken = |why: &dyn Display| Some((why.to_string(), false));
+    pacer: &Pacer,
+    turn: &Mutex<()>,
+) -> Result<(), Answer> {
     let (mut awaited, mut next) = (VecDeque::new(), Some(first));
     loop {
-        if let Some((ask, _)) = next.take() {
-            if let Ask::Chunk { blob, chunk } = ask {
-                awaited.push_back((blob, chunk));
+        let is_paced = pacer.is_on();
+        match next.take_if(|_| !is_paced || awaited.is_empty()) {
+            Some((Ask::Chunk { chunk, .. }, entry)) if is_paced => {
+                let _turn = turn.lock().await;
+                report.send(fetch_in_pieces(&mut stream, &entry, chunk, pacer).await?);
             }
-            match timeout(SEND_TIMEOUT, stream.send(&request(ask))).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => return broken(&error),
-                Err(_) => return broken(&"it accepts no more requests"),
+            Some((ask, _)) => {
+                if let Ask::Chunk { blob, chunk } = ask {
+                    awaited.push_back((blob, chunk));
+                }
+                send(&mut stream, &request(ask)).await?;
             }
+            None => {}
         }
         tokio::select! {
-            ask = asked.recv() => next = Some(ask?),
-            frame = stream.recv() => {
-                let frame = match frame {
-                    Ok(Some(frame)) => frame,
-                    Ok(None) => return broken(&"the stream ended"),
-                    Err(error) => return broken(&error),
-                };
-                let reply = match decode(&frame) {
-                    Ok(ChunkReply::Refused(reason)) => return Some((shortened(&reason), true)),
-                    Ok(reply) => reply,
-                    Err(reason) => return broken(&reason),
-                };
-                let Some((blob, chunk)) = awaited.pop_front() else { return broken(&"unexpected response") };
-                report.send(match reply {
-                    ChunkReply::Chunk(sent) if sent == chunk => Answer::Chunk { blob, chunk, bytes: frame.payload },
-                    ChunkReply::Chunk(sent) => return broken(&format!("chunk {sent} instead of {chunk}")),
-                    ChunkReply::Held | ChunkReply::Verified => return broken(&"mismatched response"),
-                    ChunkReply::NotHeld | ChunkReply::Refused(_) => {
-                        Answer::Lacks { blob, chunk, fault: SourceFault::NotHeld }
-                    }
-                    ChunkReply::Unreadable(why) => Answer::Lacks { blob, chunk, fault: SourceFault::Unreadable(why) },
-                });
-            }
+            ask = asked.recv(), if next.is_none() => match ask {
+                None => return Ok(()),
+                ask => next = ask,
+            },
+            frame = stream.recv() => report.send(interpret(frame, awaited.pop_front())?),
         }
+    }
+}
+
+/// Fetches a chunk piece by piece, or its remainder at once when pacing ends.
+async fn fetch_in_pieces(
+    stream: &mut FrameStream,
+    entry: &BlobEntry,
+    chunk: u32,
+    pacer: &Pacer,
+) -> Result<Answer, Answer> {
+    let (blob, length) = (entry.id, entry.chunk_bytes(chunk).unwrap_or(0));
+    let mut received = Vec::<u8>::with_capacity(length);
+    loop {
+        let end = if pacer.is_on() { length.min(received.len() + PIECE_BYTES) } else { length };
+        let began = Instant::now();
+        send(stream, &ask_piece(blob, chunk, received.len()..end)).await?;
+        let answer = interpret(stream.recv().await, Some((blob, chunk)))?;
+        let Answer::Chunk { bytes, .. } = &answer else { return Ok(answer) };
+        received.extend_from_slice(bytes);
+        pacer.rest(bytes.len(), began.elapsed()).await;
+        // A reply of another length is the whole chunk from an earlier release, or else fails verification.
+        if end == length || received.len() != end {
+            return Ok(Answer::Chunk { blob, chunk, bytes: received.into() });
+        }
+    }
+}
+
+async fn send(stream: &mut FrameStream, frame: &Frame) -> Result<(), Answer> {
+    timeout(SEND_TIMEOUT, stream.send(frame)).await.map_err(|_| broken("it accepts no more requests"))?.map_err(broken)
+}
+
+/// Decodes the reply to the `awaited` request. An error ends the link.
+fn interpret(frame: Result<Option<Frame>, StreamError>, awaited: Option<(BlobId, u32)>) -> Result<Answer, Answer> {
+    let frame = frame.map_err(broken)?.ok_or_else(|| broken("the stream ended"))?;
+    let reply: ChunkReply = decode(&frame).map_err(broken)?;
+    if let ChunkReply::Refused(reason) = &reply {
+        return Err(Answer::Broke { why: shortened(reason), is_final: true });
+    }
+    let (blob, chunk) = awaited.ok_or_else(|| broken("unexpected response"))?;
+    match reply {
+        ChunkReply::Chunk(sent) if sent == chunk => Ok(Answer::Chunk { blob, chunk, bytes: frame.payload }),
+        ChunkReply::Chunk(sent) => Err(broken(format!("chunk {sent} instead of {chunk}"))),
+        ChunkReply::Held | ChunkReply::Verified => Err(broken("mismatched response")),
+        ChunkReply::NotHeld | ChunkReply::Refused(_) => Ok(Answer::Lacks { blob, chunk, fault: SourceFault::NotHeld }),
+        ChunkReply::Unreadable(why) => Ok(Answer::Lacks { blob, chunk, fault: SourceFault::Unreadable(why) }),
     }
 }

@@ -28,6 +28,8 @@ const SOURCE_BYTES_MAX: u64 = 24 << 20;
 const BYTES_MAX: u64 = 48 << 20;
 /// Minimum expected wait that justifies a duplicate request.
 const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
+/// Requests that are expected to complete within this time are not recalled.
+const RECALL_GAIN: Duration = Duration::from_millis(200);
 /// Per-chunk decay factor of the throughput estimate.
 const RATE_DECAY: f64 = 0.8;
 /// A source is late after this multiple of its expected time per chunk.
@@ -282,6 +284,20 @@ impl Schedule {
                 self.effects.push(Effect::HangUp { source: *source });
             }
         }
+    }
+
+    /// Cancels the requests that would keep a peer's link busy for long. The next step assigns their chunks again.
+    pub(super) fn recall(&mut self) {
+        let mut recalled = Vec::new();
+        for (&source, link) in self.links.iter_mut().filter(|(source, _)| matches!(source, Source::Peer(_))) {
+            let soon_bytes = link.bytes_per_s().unwrap_or(0.0) * RECALL_GAIN.as_secs_f64();
+            // A late source keeps its requests, so that its timeout keeps running.
+            if !link.is_reopened && link.in_flight_bytes() > (soon_bytes as u64).max(CHUNK_BYTES as u64) {
+                recalled.extend(link.in_flight.drain(..));
+                self.effects.push(Effect::HangUp { source });
+            }
+        }
+        self.reopen(&recalled);
     }
 
     /// Whether no blob is scheduled.

@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 use super::derive::{DeriveError, Derived, Deriver};
 use super::fetch::Fetcher;
 use super::uploads::Uploads;
-use super::wire::{Ask, ChunkReply, HELD, asked, blobs_asked, encode, shortened};
+use super::wire::{Ask, ChunkReply, HELD, asked, blobs_asked, encode, piece_asked, shortened};
 use coel_base::metrics::Metrics;
 use coel_base::system::{run_blocking, trim_heap};
 
@@ -92,13 +92,21 @@ async fn answer(
     handles: &ServeHandles,
     sent: &watch::Sender<()>,
 ) -> Result<(), String> {
+    // The chunk that is being sent in pieces, so that it is read only once.
+    let mut begun: Option<((BlobId, u32), Frame)> = None;
     loop {
         let asked_in_time =
             timeout(stream_timeout, stream.recv()).await.map_err(|_| "the stream was idle for too long")?;
         let Some(frame) = asked_in_time.map_err(|error| error.to_string())? else { return Ok(()) };
         match asked(&frame) {
             Ok(Ask::Chunk { blob, chunk }) => {
-                let chunk = reply(peer, blob, chunk, handles).await;
+                let (key, whole) = match begun.take().filter(|(key, _)| *key == (blob, chunk)) {
+                    Some(begun) => begun,
+                    None => ((blob, chunk), reply(peer, blob, chunk, handles).await),
+                };
+                let range = piece_asked(&frame, whole.payload.len());
+                let chunk = Frame { header: whole.header.clone(), payload: whole.payload.slice(range.clone()) };
+                begun = (range.end < whole.payload.len()).then_some((key, whole));
                 let _turn = handles.uploads.turn(chunk.payload.len()).await;
                 handles.metrics.bytes_sent.inc_by(chunk.payload.len() as u64);
                 send(&mut stream, &chunk, stream_timeout).await?;
@@ -167,6 +175,8 @@ async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option
     match read {
         Ok(bytes) => return Ok(Some(bytes.into())),
         Err(BlobError::Missing { .. }) => {}
+        // The request is at fault, not the blob.
+        Err(BlobError::NoSuchChunk { .. }) => return Ok(None),
         Err(error) => return Err((blob, error.to_string())),
     }
     let Some(wanted) = (handles.find)(&blob) else { return Ok(None) };
@@ -174,7 +184,9 @@ async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option
     handles.uploads.give_way().await;
     match handles.deriver.chunk(wanted, chunk).await {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(DeriveError::Blob(BlobError::Missing { .. }) | DeriveError::Ending) => Ok(None),
+        Err(DeriveError::Blob(BlobError::Missing { .. } | BlobError::NoSuchChunk { .. }) | DeriveError::Ending) => {
+            Ok(None)
+        }
         Err(error) => Err((exact, error.to_string())),
     }
 }

@@ -16,11 +16,13 @@ use tokio::time::{sleep, timeout};
 
 use super::derive::{Derived, Deriver, tests as derive_tests};
 use super::fetch::{FetchError, Fetcher};
+use super::internal::{paced, unpaced};
 use super::link::NoCloud;
+use super::pacing::PIECE_BYTES;
 use super::serve::{FindSlice, STREAM_TIMEOUT, STREAMS_MAX, ServeHandles, serve_with_timeout};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::uploads::Uploads;
-use super::wire::{Ask, ChunkReply, PROTOCOL, asked, encode, request};
+use super::wire::{Ask, ChunkReply, PROTOCOL, asked, decode, encode, piece_asked, request};
 use coel_base::metrics::Metrics;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -98,6 +100,14 @@ impl Node {
             fetcher
         };
         self.fetcher.get_or_init(start).clone()
+    }
+
+    /// A fetcher in a mesh whose requests never end.
+    fn busy_fetcher(&self) -> Fetcher {
+        let (fetcher, downloads) =
+            Fetcher::new(self.gossip.clone(), self.blobs.clone(), self.metrics.clone(), Arc::new(NoCloud));
+        tokio::spawn(paced(downloads, Uploads::new(None), || true).run());
+        fetcher
     }
 
     fn source(&self, name: &str) -> BlobSource {
@@ -420,4 +430,55 @@ async fn a_manifest_fetch_succeeds_while_another_stores_it() {
     let _other = home.blobs.receive(&entry).unwrap();
     let fetched = home.fetcher().fetch_manifest(entry.id, entry.bytes, &[holder.source("holder")]).await;
     assert!(fetched.unwrap() == content);
+}
+
+#[tokio::test]
+async fn a_background_download_finishes_during_requests_and_sends_each_byte_once() {
+    let (mut holder, home) = (Node::new().await, Node::new().await);
+    connect_all(&[&holder, &home]);
+    let (entry, sources) = (holder.blobs.put(&content(9)).unwrap(), [holder.source("holder")]);
+    holder.serve(None);
+    timeout(LIMIT, home.busy_fetcher().replace("a blob", &entry, &sources, Priority::Finer)).await.unwrap().unwrap();
+    assert_eq!(home.blobs.read_verified(&entry).unwrap(), content(9));
+    assert_eq!(holder.metrics.bytes_sent.get(), entry.bytes);
+}
+
+/// The holder ignores ranges, as earlier releases do.
+#[tokio::test]
+async fn only_background_downloads_ask_for_pieces_and_they_accept_a_whole_chunk() {
+    let cases = [
+        (Priority::Finer, false, PIECE_BYTES),
+        (Priority::Finer, true, CHUNK_BYTES),
+        (Priority::Placed, false, CHUNK_BYTES),
+    ];
+    for (priority, has_command, expected) in cases {
+        let (holder, home) = (Node::new().await, Node::new().await);
+        connect_all(&[&holder, &home]);
+        let (chunk, fetcher) = (vec![7u8; CHUNK_BYTES], home.busy_fetcher());
+        let (entry, sources) = (BlobEntry::of(&chunk), [holder.source("holder")]);
+        let mut incoming = holder.gossip.serve(PROTOCOL, Access::Members).unwrap();
+        let serve = async {
+            let (_, mut stream) = incoming.next().await.unwrap();
+            assert_eq!(piece_asked(&stream.recv().await.unwrap().unwrap(), CHUNK_BYTES), 0..expected);
+            stream.send(&encode(&ChunkReply::Chunk(0), chunk.into())).await.unwrap();
+            stream
+        };
+        let _command = has_command.then(|| unpaced(&fetcher));
+        let both = futures::future::join(fetcher.replace("a blob", &entry, &sources, priority), serve);
+        timeout(LIMIT, both).await.unwrap().0.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_request_past_the_end_of_a_blob_causes_no_verification() {
+    let (mut holder, home) = (Node::new().await, Node::new().await);
+    connect_all(&[&holder, &home]);
+    let blob = holder.blobs.put(&content(0)).unwrap().id;
+    holder.serve(None);
+    let mut stream = home.gossip.open(holder.gossip.local_peer_id(), PROTOCOL).await.unwrap();
+    for (chunk, expected) in [(1, ChunkReply::NotHeld), (u32::MAX, ChunkReply::NotHeld), (0, ChunkReply::Chunk(0))] {
+        stream.send(&request(Ask::Chunk { blob, chunk })).await.unwrap();
+        assert_eq!(decode::<ChunkReply>(&stream.recv().await.unwrap().unwrap()), Ok(expected));
+    }
+    assert!(holder.damaged.as_mut().unwrap().try_recv().is_err());
 }

@@ -55,13 +55,17 @@ impl Uploads {
             let wait = limiter.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now(), bytes);
             sleep(wait).await;
         }
-        let is_called = self.0.calls.borrow().last.is_some_and(|last| last.elapsed() < CALL_ACTIVE_PERIOD);
-        if !is_called {
+        if !self.is_called() {
             return None;
         }
         let turn = timeout(TURN_MAX, self.0.one.acquire()).await.ok().and_then(Result::ok);
         self.give_way().await;
         turn
+    }
+
+    /// Whether this node has recently answered an expert call or sent a stage message.
+    pub(super) fn is_called(&self) -> bool {
+        self.0.calls.borrow().last.is_some_and(|last| last.elapsed() < CALL_ACTIVE_PERIOD)
     }
 
     /// Waits for running calls to finish, with a timeout.

@@ -1,5 +1,7 @@
 //! Wire format of the weight protocol. Requests may be pipelined, and each chunk request gets one reply, in order.
 
+use std::ops::Range;
+
 pub use crate::compat::in_wire::*;
 use bytes::Bytes;
 use coel_gossip::{Frame, Protocol};
@@ -31,7 +33,7 @@ pub struct Request {
 /// The operation that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// Requests one chunk.
+    /// Requests one chunk or, if the payload is two little-endian `u32`, that byte range of it.
     Chunk { blob: BlobId, chunk: u32 },
     /// Reports that a received chunk does not match the manifest, so that the sender verifies its copy. Has no reply.
     Damaged { blob: BlobId, chunk: u32 },
@@ -80,6 +82,19 @@ pub fn request(ask: Ask) -> Frame {
     encode(&Request { version: VERSION, ask }, Bytes::new())
 }
 
+/// Encodes a request for a range of a chunk. Earlier releases ignore the range and send the whole chunk.
+pub(super) fn ask_piece(blob: BlobId, chunk: u32, range: Range<usize>) -> Frame {
+    let bounds = [range.start, range.end].map(|at| (at as u32).to_le_bytes());
+    encode(&Request { version: VERSION, ask: Ask::Chunk { blob, chunk } }, bounds.concat().into())
+}
+
+/// The range that a request asks for, clamped to a chunk of `bytes`.
+pub(super) fn piece_asked(frame: &Frame, bytes: usize) -> Range<usize> {
+    let &[start, end] = frame.payload.as_chunks::<4>().0 else { return 0..bytes };
+    let [start, end] = [start, end].map(|at| bytes.min(u32::from_le_bytes(at) as usize));
+    start.min(end)..end
+}
+
 /// Maximum number of blobs in one status query.
 pub const BLOBS_MAX: usize = CHUNK_BYTES / size_of::<BlobId>();
 
@@ -120,6 +135,14 @@ mod tests {
     use proptest::sample::Index;
 
     use super::*;
+
+    #[test]
+    fn a_piece_is_clamped_to_its_chunk() {
+        let blob = BlobId([1; 32]);
+        let piece = |(start, end)| piece_asked(&ask_piece(blob, 0, start..end), 10);
+        assert_eq!([(2, 5), (8, 99), (50, 99), (7, 3)].map(piece), [2..5, 8..10, 10..10, 3..3]);
+        assert_eq!(piece_asked(&request(Ask::Chunk { blob, chunk: 0 }), 10), 0..10);
+    }
 
     #[test]
     fn another_version_is_refused_by_its_number() {

@@ -1,6 +1,7 @@
 //! Fetches the disk replicas of a model's blobs that the [census](crate::mesh::weights::census) assigns to this node.
 //!
-//! Copying reads only from peers, evicts nothing, and yields to loads, imports and requests.
+//! Copying reads only from peers, evicts nothing, and yields to loads and imports. The download task paces it while
+//! requests run.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use coel_store::internal::spare_room_bytes;
 use coel_store::{BlobEntry, ModelId, Slice};
 use coel_transfer::sources::Priority;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::HostingHandles;
@@ -28,10 +29,6 @@ const BATCH_BYTES: u64 = 32 << 20;
 const BATCH_BLOBS: usize = 32;
 /// The number of failed batches after which the rest is postponed. Each failure leaves partial files.
 const FAILURES_MAX: usize = 3;
-/// While requests run, copying pauses for this multiple of the previous batch's duration.
-const REST_FACTOR: u32 = 19;
-const REST_MAX: Duration = Duration::from_secs(300);
-const REST_STEP: Duration = Duration::from_secs(1);
 
 fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
     census.plan.models.get(&model).map(|plan| plan.fetch.as_slice()).unwrap_or_default()
@@ -80,12 +77,6 @@ impl HostingHandles {
         })
     }
 
-    fn has_requests(&self) -> bool {
-        let state = self.view.unscoped().mesh();
-        let mut members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
-        members.any(|member| member.is_in_use)
-    }
-
     /// Fetches the share until it is complete or the [loads](Self::loads) change.
     async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), String> {
         let (census, parts) = (self.view.take_census().await, ModelPart::all(&meta.manifest));
@@ -94,16 +85,8 @@ impl HostingHandles {
             let part = &parts[index];
             open.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
         }
-        // A large blob cannot be fetched in short bursts, so it comes last and waits up to `REST_MAX` for an idle mesh.
-        let is_large = |blob: &BlobEntry| blob.bytes > BATCH_BYTES;
-        open.sort_by_key(|(.., blob)| !is_large(blob));
-        let (mut faults, mut copied_bytes, mut rest) = (Vec::new(), 0, Duration::ZERO);
+        let (mut faults, mut copied_bytes) = (Vec::new(), 0);
         while !open.is_empty() && faults.len() < FAILURES_MAX {
-            let rested =
-                Instant::now() + if open.last().is_some_and(|next| is_large(next.2)) { REST_MAX } else { rest };
-            while Instant::now() < rested && self.has_requests() {
-                sleep(REST_STEP.min(rested - Instant::now())).await;
-            }
             let now = self.view.take_census().await;
             let is_wanted = now.facts.replicas == census.facts.replicas
                 && now.facts.models == census.facts.models
@@ -114,7 +97,7 @@ impl HostingHandles {
             let (mut batch, mut bytes) = (Vec::new(), 0);
             while bytes < BATCH_BYTES
                 && batch.len() < BATCH_BLOBS
-                && let Some(next) = open.pop_if(|next| bytes == 0 || !is_large(next.2))
+                && let Some(next) = open.pop_if(|next| bytes == 0 || next.2.bytes <= BATCH_BYTES)
             {
                 bytes += next.2.bytes;
                 batch.push(self.copy_blob(meta.id, next.0, next.1, next.2));
@@ -123,10 +106,8 @@ impl HostingHandles {
             if run_blocking(move || spare_room_bytes(&blobs)).await < bytes {
                 return Err("the disk has no room to spare".into());
             }
-            let began = Instant::now();
             faults.extend(join_all(batch).await.into_iter().find_map(Result::err));
             copied_bytes += bytes;
-            rest = REST_MAX.min(began.elapsed() * REST_FACTOR);
         }
         if faults.is_empty() && copied_bytes > 0 {
             let model = self.view.mesh().record(meta.id).registration.name.clone();

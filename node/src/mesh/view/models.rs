@@ -153,6 +153,12 @@ impl MeshView {
         })
     }
 
+    /// Whether any member has requests for any model, or may have some that it has not advertised yet.
+    pub(crate) fn has_requests(&self) -> bool {
+        let state = self.unscoped().mesh();
+        state.models.keys().any(|model| self.members_of(*model).values().any(|member| member.is_in_use))
+    }
+
     /// The inputs for deciding which models are loaded.
     pub(crate) fn model_inputs(&self) -> ResidencyFacts {
         let state = self.unscoped().mesh();

@@ -458,3 +458,19 @@ fn a_cancelled_fetch_does_not_delay_the_next() {
     assert!(only.run() < 10.1);
     assert_eq!(only.complete, [blob(2), blob(4)], "{:?}", only.failed);
 }
+
+#[test]
+fn only_a_long_queue_is_recalled_and_its_chunks_are_requested_again() {
+    for (chunk_ms, is_recalled) in [(170, true), (9, false)] {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let (source, blob, now) = (Source::Peer(PeerId::random()), BlobId([1; 32]), start + chunk_ms * MS);
+        let (missing, sources) = (vec![0, 1, 2, 3], vec![(source, Likelihood::Serves)]);
+        schedule.want(start, blob, Want { bytes: 4 * CHUNK, missing, sources, priority: Priority::Finer });
+        let mut again = schedule.step(start);
+        again[0] = Effect::HangUp { source };
+        assert!(schedule.arrived(now, source, blob, 0));
+        schedule.stored(blob, 0);
+        schedule.recall();
+        assert_eq!(schedule.step(now), if is_recalled { again } else { Vec::new() });
+    }
+}
