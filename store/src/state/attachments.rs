@@ -68,6 +68,9 @@ pub struct Provenance {
     pub version: Option<BlobId>,
     /// The id of the previous version. Registering this model replaces that version if both have the same name.
     pub replaces: Option<ModelId>,
+    /// Whether the pulled files matched their published SHA-256.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_checked: bool,
 }
 
 /// An addition to a registered model. It does not change the model's id.
