@@ -13,6 +13,7 @@ use super::Importer;
 use super::files::{self, Files};
 use super::ollama::OllamaModel;
 use crate::budget::{ModelSizes, Unmet};
+use crate::catalog::inventory::succession::Origin;
 use crate::catalog::registry::{ModelMeta, RegistryError};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::placement::models::Unloadable;
@@ -57,6 +58,9 @@ pub(super) struct ImportContext {
     pub ollama: Option<OllamaModel>,
     /// The checkpoint's location, and the registered model that came from there.
     pub provenance: Provenance,
+    pub origin: Origin,
+    /// Whether the predecessor is a damaged download of the same version.
+    pub is_repair: bool,
 }
 
 impl ImportContext {
@@ -80,7 +84,9 @@ impl ImportContext {
         }
         known.sort_by_key(|model| model.name != called);
         Self {
-            asked,
+ origin: Origin { called: called.clone(), is_named: asked.is_some(), ..Origin::default() },
+ is_repair: false,
+           asked,
             called,
             known,
             lost,

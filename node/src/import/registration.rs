@@ -13,6 +13,7 @@ use coel_store::{
     AttachedManifest, BlobEntry, BlobId, Blobs, FileEntry, Manifest, Model, ModelDetails, ModelId, PartEntry,
     Preparation, Slices, Update,
 };
+use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -21,6 +22,7 @@ use super::admission::ImportContext;
 use super::calibration::{calibrate, unmeasured};
 use super::files::{self, Files};
 use super::slices::{self, SliceBytes, check_room};
+use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
 use super::{Importer, Progress, Until};
@@ -44,6 +46,7 @@ pub(super) struct Hashed {
 /// A model that is ready to be registered.
 pub(super) struct Assembled {
     meta: ModelMeta,
+    context: ImportContext,
     pub model: Model,
     pub details: ModelDetails,
 }
@@ -147,14 +150,22 @@ impl Hashed {
         if old.is_some() {
             context.check_replacement(importer, &meta.sizes)?;
         }
-        Ok(Assembled { meta, model, details })
+        Ok(Assembled { meta, context: context.clone(), model, details })
     }
 }
 
 pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &Turn) -> Result<ModelInfo, String> {
     run_blocking(trim_heap).await;
-    let Assembled { meta, model, mut details } = assembled;
+    let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
+    let mut _staged = Vec::new();
+    if let Some(old) = details.replaces() {
+        let staged = stage(importer, old, &meta.manifest, turn).boxed().await;
+        _staged = staged.map_err(|why| format!("model '{name}' was not updated: {why}"))?;
+        // The mesh may have changed during the copy.
+        let (importer, sizes) = (importer.clone(), meta.sizes.clone());
+        run_blocking(move || context.check_replacement(&importer, &sizes)).await?;
+    }
     // A registered model keeps its rungs, and its slices may have been attached meanwhile.
     let has_more =
         importer.view.mesh().models.get(&id).is_some_and(|it| details.awaits_slices() || it.details.ladder.is_some());

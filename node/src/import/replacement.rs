@@ -1,4 +1,4 @@
-//! Finds the registered model that a checkpoint is a new version of, and checks that it may be replaced.
+//! Describes a checkpoint's origin for the [`predecessor`] rule, and checks that the model found may be replaced.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,14 +6,16 @@ use std::sync::Arc;
 use coel_adapters::BaseModel;
 use coel_cloud::Location;
 use coel_model::weights::hub_cache;
-use coel_store::internal::{ModelRecord, Provenance};
-use coel_store::{BlobId, Bounds, ModelId, Segment, Wish};
+use coel_store::internal::Provenance;
+use coel_store::{BlobId, Bounds, ModelId, Segment};
 
 use super::Importer;
 use super::admission::{ImportContext, KnownModel};
+use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
 use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::inventory::succession::{predecessor, revision};
 use crate::placement::models::Unloadable;
 
 /// The prefix that ties a local path to this node, since other nodes may have different files at the same path.
@@ -27,22 +29,6 @@ fn on_cached_branch(path: &Path) -> Option<String> {
     let commit = std::fs::read_to_string(repository.join("refs/main")).ok()?;
     let file = path.strip_prefix(repository.join("snapshots").join(commit.trim())).ok()?;
     Some(format!("main/{} in {}", file.display(), repository.display()))
-}
-
-/// The Hub revision that `location` names, unless that is the default branch.
-fn revision(location: &Location) -> Option<String> {
-    let text = location.to_string();
-    let (_, revision) = text.strip_prefix("hf://")?.split(':').next()?.split_once('@')?;
-    (revision != "main").then(|| revision.to_owned())
-}
-
-/// Whether a model that was pulled from `place` tracks the same Hub revision as `asked`. Earlier releases recorded only
-/// the commit, and not whether the user had pinned it, so their Hub models are updated only if the user gives `--name`.
-fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
-    match place {
-        Some(place) => place.parse().is_ok_and(|place| revision(&place) == revision(asked)),
-        None => !asked.is_on_hub() || (is_named && revision(asked).is_none()),
-    }
 }
 
 /// The files on this node that hold the exact weights of `model`, with one item per segment.
@@ -76,7 +62,7 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
 }
 
 impl ImportContext {
-    /// Records that the checkpoint is at `path`, and looks for the model that was imported from there.
+    /// Records that the checkpoint or a rung is at `path`, and looks for the model that was imported from there.
     pub fn locate_path(&mut self, importer: &Importer, path: &Path) {
         // In Ollama's store and the Hugging Face cache, each version's weights have a different path, so use a stable
         // one.
@@ -85,16 +71,21 @@ impl ImportContext {
         let path = canonical(&path).unwrap_or(path);
         let place = on_cached_branch(&path).unwrap_or_else(|| path.display().to_string());
         self.provenance.place = node_prefix(importer) + &place;
-        let has_default_name = |model: &KnownModel| match &ollama {
-            Some(ollama) => ollama.has_name(&model.name),
-            // A ladder keeps its name when rungs are added.
-            None => model.name.split("..").next() == default_name(&path).as_deref(),
-        };
-        // Earlier releases recorded no source path, so compare the files that the blobs refer to.
-        self.find_predecessor(importer, has_default_name, |model, record| {
+        self.origin.places.insert(self.provenance.place.clone());
+        self.origin.default_names.extend(default_name(&path).filter(|_| ollama.is_none()));
+        let state = importer.view.mesh();
+        for model @ KnownModel { meta, name } in &self.known {
+            self.origin.default_names.extend(ollama.iter().filter(|it| it.has_name(name)).map(|_| name.clone()));
+            // Earlier releases recorded no source path, so compare the files that the blobs refer to.
             let mut files = files_of(importer, model).map(|file| file == path || file.parent() == Some(&path));
-            record.details.provenance.is_none() && files.next() == Some(true) && files.all(|is_there| is_there)
-        });
+            let is_unrecorded = state.record(meta.id).details.provenance.is_none();
+            if (is_unrecorded && files.next() == Some(true) && files.all(|is_there| is_there))
+                || is_changed_rung(&importer.data, meta.id, &path)
+            {
+                self.origin.read_by.insert(meta.id);
+            }
+        }
+        self.find_predecessor(importer);
     }
 
     /// Like [`Self::locate_path`], for a pull of `asked` that resolved to `opened`.
@@ -110,42 +101,23 @@ impl ImportContext {
         }
         // Several tags may resolve to one file. The first tag pulled is the model's name, and the others are aliases.
         let state = importer.view.mesh();
-        let aliased = state.find(self.provenance.place.trim_start_matches("hf://"));
-        let has_default_name = |model: &KnownModel| {
-            let first = state
-                .record(model.meta.id)
-                .details
-                .provenance
-                .as_ref()
-                .and_then(|it| it.place.parse::<Location>().ok());
+        if let Some(aliased) = state.find(self.provenance.place.trim_start_matches("hf://")) {
+            let (record, name) = (state.record(aliased), &state.record(aliased).registration.name);
+            let first = record.details.provenance.as_ref().and_then(|it| it.place.parse::<Location>().ok());
             let mut defaults = first.iter().chain([opened.location()]).map(Location::model_name);
-            aliased == Some(model.meta.id) && (model.name == asked.name() || defaults.any(|name| name == model.name))
-        };
-        let (file, is_named) = (opened.location().without_revision(), self.asked.is_some());
-        self.find_predecessor(importer, has_default_name, |_, record| {
-            let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| &rung.location);
-            let mut files = rungs.chain([&record.registration.source]).flatten();
-            follows(record.details.provenance.as_ref().map(|it| it.place.as_str()), asked, is_named)
-                && files.any(|it| it.parse().is_ok_and(|it: Location| it.without_revision() == file))
-        });
+            if *name == asked.name() || defaults.any(|default| default == *name) {
+                self.origin.default_names.insert(name.clone());
+            }
+        }
+        self.origin.places.insert(self.provenance.place.clone());
+        self.origin.remote.push((asked.clone(), opened.location().clone()));
+        self.find_predecessor(importer);
     }
 
-    /// Looks for a registered model with the same source. A model with a custom name matches only if the user gives
-    /// that name again.
-    fn find_predecessor(
-        &mut self,
-        importer: &Importer,
-        has_default_name: impl Fn(&KnownModel) -> bool,
-        has_same_files: impl Fn(&KnownModel, &ModelRecord) -> bool,
-    ) {
-        let state = importer.view.mesh();
-        let found = self.known.iter().find(|model| {
-            let record = state.record(model.meta.id);
-            let is_meant = model.name == self.called || (self.asked.is_none() && has_default_name(model));
-            let is_from_here = record.details.provenance.as_ref().is_some_and(|it| it.place == self.provenance.place);
-            is_meant && record.wish != Some(Wish::Remove) && (is_from_here || has_same_files(model, record))
-        });
-        self.provenance.replaces = self.provenance.replaces.or(found.map(|model| model.meta.id));
+    /// Applies the rule to everything that has been located so far.
+    pub fn find_predecessor(&mut self, importer: &Importer) {
+        let found = predecessor(&importer.view.mesh(), &self.origin);
+        self.provenance.replaces = found.filter(|id| self.known.iter().any(|model| model.meta.id == *id));
     }
 
     /// Whether an alias of `old` pins that version: another Hub revision, or a tag that Ollama has not updated.
@@ -199,7 +171,7 @@ impl ImportContext {
         let file_bounds = if self.has_rungs { Bounds::AUTO } else { bounds };
         let (why, remedy) = if let Some(why) = importer.view.quorum_lost() {
             (why, "Repeat the command when the quorum is back")
-        } else if let Some(alias) = aliases.find(|alias| self.pins_version(importer, known, alias)) {
+        } else if let Some(alias) = aliases.find(|alias| !self.is_repair && self.pins_version(importer, known, alias)) {
             (format!("its alias '{alias}' names the current version"), "Remove that with `coel model alias --rm`")
         } else if let Some(why) = misfit {
             let names = Vec::from_iter(adapters.keys().map(String::as_str)).join(", ");
@@ -216,27 +188,5 @@ impl ImportContext {
             return Ok(());
         };
         Err(format!("model '{name}' was not updated: {why}. {remedy}, or give the new version a --name of its own"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pull_updates_only_a_model_that_is_known_to_follow_its_revision() {
-        for (place, asked, is_named, expected) in [
-            (Some("hf://org/m:Q8_0"), "org/m", false, true),
-            (Some("hf://org/m@main:a@b.gguf"), "org/m", false, true),
-            (Some("hf://org/m@v1"), "org/m", true, false),
-            (Some("hf://org/m"), "org/m:Q8_0@v1", true, false),
-            (Some("node 1: /models/m"), "org/m", false, false),
-            (None, "org/m", false, false),
-            (None, "org/m", true, true),
-            (None, "org/m@v1", true, false),
-            (None, "s3://bucket/m", false, true),
-        ] {
-            assert_eq!(follows(place, &asked.parse().unwrap(), is_named), expected, "{place:?} {asked}");
-        }
     }
 }

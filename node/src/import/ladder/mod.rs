@@ -70,7 +70,7 @@ pub(super) async fn pull(
     importer: &Importer,
     location: &Location,
     first: Arc<CloudCheckpoint>,
-    context: ImportContext,
+    mut context: ImportContext,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
@@ -81,6 +81,7 @@ pub(super) async fn pull(
         turn.note(&format!("no other quantization is worth a rung, so {file} is pulled alone"));
         return Box::pin(pull_checkpoint(importer, location, only, context, until, turn)).await;
     }
+    opened.iter().for_each(|file| context.locate(importer, location, file));
     add(importer, compare(opened, turn).await?, anchor, context, until, turn).await
 }
 
@@ -106,6 +107,14 @@ async fn add(
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
     let name = anchor.as_ref().map_or(&context.called, |it| &it.model.name);
     turn.note(&format!("the rungs of {name} are {}", rungs.join(", ")));
+    for file in files.iter().filter(|file| !file.rung.is_registered) {
+        for model in &context.known {
+            if is_file_of(importer, &file.checkpoint, model).await? {
+                context.origin.unchanged.insert(model.meta.id);
+            }
+        }
+    }
+    context.find_predecessor(importer);
     context.has_rungs = true;
     context.ladder = anchor.is_none().then(|| Arc::new(ladder));
 
@@ -186,6 +195,9 @@ async fn extend(
         } else if is_lowest && rung.pending().next().is_some() {
             let (blobs, helpers) = pull_rung(importer, &file.checkpoint, model, &rung.name, turn).await?;
             whole.push((rung, blobs, Some(helpers)));
+        } else if !is_lowest {
+            let why = "only parts of its file are downloaded, and a published SHA-256 covers the whole";
+            turn.note(&format!("rung {} is unchecked: {why}", rung.name));
         }
     }
     // `Attachment::Ladder` replaces the whole rung list, so check that no other node has changed it.

@@ -64,6 +64,11 @@ impl Note {
     }
 }
 
+/// Whether a further rung of `model` was imported from `path`, and that file has changed since.
+pub fn is_changed_rung(data: &Path, model: ModelId, path: &Path) -> bool {
+    Note::read(data, model).files.values().any(|file| file.path == path && file.reopen().is_err())
+}
+
 /// The ladder of a model whose log is lost, without the rungs whose files are gone. Blocks.
 pub fn restored(data: &Path, model: ModelId, manifest: &Manifest) -> Option<Ladder> {
     let Note { mut rungs, files } = Note::read(data, model);

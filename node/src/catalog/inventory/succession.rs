@@ -1,0 +1,151 @@
+//! Decides which model an import replaces, and which has replaced a given one. Pure.
+
+use std::collections::BTreeSet;
+
+use coel_cloud::Location;
+use coel_store::internal::{MeshState, ModelRecord};
+use coel_store::{ModelId, Wish};
+
+/// What an import or a pull names. For a ladder, this covers all of its files.
+#[derive(Clone, Default)]
+pub struct Origin {
+    /// The name of the model if it is new, and whether the user gave that name.
+    pub called: String,
+    pub is_named: bool,
+    /// The sources, in the form that a model's provenance records.
+    pub places: BTreeSet<String>,
+    /// The names that a model from these sources has unless the user chose one.
+    pub default_names: BTreeSet<String>,
+    /// For a pull, the requested location with each file that it resolved to.
+    pub remote: Vec<(Location, Location)>,
+    /// The models that this node's own records tie to one of the paths. The log has no paths of further rungs, or of
+    /// models from earlier releases.
+    pub read_by: BTreeSet<ModelId>,
+    /// The models whose own file is unchanged, and is named only as a further rung.
+    pub unchanged: BTreeSet<ModelId>,
+}
+
+/// The Hub revision that `location` names, unless that is the default branch.
+pub(crate) fn revision(location: &Location) -> Option<String> {
+    let text = location.to_string();
+    let (_, revision) = text.strip_prefix("hf://")?.split(':').next()?.split_once('@')?;
+    (revision != "main").then(|| revision.to_owned())
+}
+
+/// Whether a model that was pulled from `place` tracks the same Hub revision as `asked`. Earlier releases recorded only
+/// the commit, and not whether the user had pinned it, so their Hub models are updated only if the user gives `--name`.
+fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
+    match place {
+        Some(place) => place.parse().is_ok_and(|place| revision(&place) == revision(asked)),
+        None => !asked.is_on_hub() || (is_named && revision(asked).is_none()),
+    }
+}
+
+impl Origin {
+    /// A model with a custom name is meant only if the user gives that name again.
+    fn means(&self, name: &str) -> bool {
+        // A local ladder is named after its lowest file and its highest rung.
+        let file = name.split("..").next().filter(|_| self.remote.is_empty()).unwrap_or(name);
+        name == self.called || (!self.is_named && [name, file].iter().any(|it| self.default_names.contains(*it)))
+    }
+
+    fn shares_source(&self, record: &ModelRecord) -> bool {
+        let place = record.details.provenance.as_ref().map(|it| it.place.as_str());
+        let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| &rung.location);
+        let mut files = rungs.chain([&record.registration.source]).flatten().filter_map(|it| it.parse::<Location>().ok());
+        let is_pulled = |known: Location| {
+            self.remote.iter().any(|(asked, file)| {
+                follows(place, asked, self.is_named) && file.without_revision() == known.without_revision()
+            })
+        };
+        place.is_some_and(|place| self.places.contains(place)) || files.any(is_pulled)
+    }
+}
+
+/// The model that an import replaces if the weights differ: it has the name that is meant, and one of the sources.
+pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
+    let found = state.models.iter().filter(|(id, record)| {
+        record.wish != Some(Wish::Remove)
+            && origin.means(&record.registration.name)
+            && (origin.shares_source(record) || origin.read_by.contains(id))
+            && !origin.unchanged.contains(id)
+    });
+    found.min_by_key(|(_, record)| record.registration.name != origin.called).map(|(id, _)| *id)
+}
+
+/// The current version of `old`, which was called `name`. The log links only the last two versions, so after several
+/// updates the name decides.
+pub fn successor(state: &MeshState, old: ModelId, name: &str) -> Option<ModelId> {
+    let stays = |id: &ModelId| state.models.get(id).is_some_and(|record| record.wish != Some(Wish::Remove));
+    let is_update = |id: &ModelId| !stays(&old) && stays(id) && state.record(*id).details.replaces().is_some();
+    state.successor(old).or_else(|| state.named(name).filter(is_update))
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::internal::Provenance;
+    use coel_store::{Model, ModelDetails, Update};
+
+    use super::*;
+
+    const A: ModelId = ModelId([1; 32]);
+
+    fn register(state: &mut MeshState, id: ModelId, name: &str, place: &str, replaces: Option<ModelId>) {
+        let (model, mut details) = (Model { name: name.into(), ..Model::default() }, ModelDetails::default());
+        details.provenance = Some(Provenance { place: place.into(), replaces, ..Provenance::default() }.into());
+        state.apply_update(&Update::RegisterModel { id, model, details }, None).unwrap();
+    }
+
+    #[test]
+    fn an_import_replaces_the_changed_model_with_its_name_and_one_of_its_sources() {
+        let ladder = Origin {
+            called: "m-Q4..Q8".into(),
+            places: ["/q4".into(), "/q8".into()].into(),
+            default_names: ["m-Q4".into(), "m-Q8".into()].into(),
+            ..Origin::default()
+        };
+        let named = Origin { called: "mine".into(), is_named: true, ..ladder.clone() };
+        for (name, place, origin, expected) in [
+            ("m-Q8", "/q8", &ladder, true),
+            ("m-Q8", "/q4", &ladder, true),
+            ("m-Q4..Q6", "/q4", &ladder, true),
+            ("m-Q8", "/q8", &Origin { unchanged: [A].into(), ..ladder.clone() }, false),
+            ("m-Q8", "/q2", &ladder, false),
+            ("m-Q8", "/q2", &Origin { read_by: [A].into(), ..ladder.clone() }, true),
+            ("mine", "/q4", &ladder, false),
+            ("mine", "/q4", &named, true),
+            ("m-Q4", "/q4", &named, false),
+        ] {
+            let mut state = MeshState::default();
+            register(&mut state, A, name, place, None);
+            assert_eq!(predecessor(&state, origin).is_some(), expected, "{name} from {place}");
+        }
+    }
+
+    #[test]
+    fn the_successor_is_found_across_several_updates() {
+        let (mut state, [b, c]) = (MeshState::default(), [2, 3].map(|byte| ModelId([byte; 32])));
+        register(&mut state, A, "m", "/m", None);
+        assert_eq!([A, b].map(|id| successor(&state, id, "m")), [None, None]);
+        register(&mut state, b, "m", "/m", Some(A));
+        register(&mut state, c, "m", "/m", Some(b));
+        assert_eq!([A, b, c].map(|id| successor(&state, id, "m")), [Some(c), Some(c), None]);
+    }
+
+    #[test]
+    fn a_pull_updates_only_a_model_that_is_known_to_follow_its_revision() {
+        for (place, asked, is_named, expected) in [
+            (Some("hf://org/m:Q8_0"), "org/m", false, true),
+            (Some("hf://org/m@main:a@b.gguf"), "org/m", false, true),
+            (Some("hf://org/m@v1"), "org/m", true, false),
+            (Some("hf://org/m"), "org/m:Q8_0@v1", true, false),
+            (Some("node 1: /models/m"), "org/m", false, false),
+            (None, "org/m", false, false),
+            (None, "org/m", true, true),
+            (None, "org/m@v1", true, false),
+            (None, "s3://bucket/m", false, true),
+        ] {
+            assert_eq!(follows(place, &asked.parse().unwrap(), is_named), expected, "{place:?} {asked}");
+        }
+    }
+}

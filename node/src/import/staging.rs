@@ -1,0 +1,218 @@
+//! Copies a model's new version to the live members before it replaces the old one, by the rules of
+//! [`staging`](crate::catalog::inventory::staging).
+//!
+//! The importer opens a stream with the old version's id and the new manifest, and then polls with empty frames. Each
+//! reply is a [`Stager`], and only the first lists parts. A member fetches nothing before the first poll, and keeps its
+//! share pinned until the stream closes. Nothing here writes to the log, so an interruption leaves the old version in
+//! place.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coel_base::text::{abridged, single_line};
+use coel_gossip::{Frame, FrameStream, Incoming, OpenError, Protocol};
+use coel_store::blobs::{Pinned, Tracker};
+use coel_store::manifest::MANIFEST_BYTES_MAX;
+use coel_store::{BlobEntry, Manifest, ModelId, NodeId};
+use coel_transfer::fetch::FETCHES_MAX;
+use coel_transfer::sources::Priority;
+use futures::future::join_all;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::Importer;
+use super::pull::wire::{decode, encode};
+use super::turn::Turn;
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of};
+use crate::mesh::rpc::fan_out::{model_header, model_of};
+
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/staging/1", MANIFEST_BYTES_MAX as u32 + 64);
+/// Maximum number of updates that a member takes part in at once: one for each model.
+const STREAMS_MAX: usize = coel_store::state::apply::MODELS_MAX;
+/// The time that a member fetches before it replies to a poll.
+const POLL: Duration = Duration::from_millis(500);
+/// Timeout for a live member's reply, which may include receiving the manifest.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for a member that has just started to register the protocol, or for one that has vanished to be found down.
+const GREETING_RETRY: Duration = Duration::from_secs(10);
+const FAULT_CHARS_MAX: usize = 1000;
+
+/// This node's share of a new version.
+pub(super) struct Share {
+    progress: Stager,
+    /// Yields the size of each blob that has arrived.
+    fetches: BoxStream<'static, Result<u64, String>>,
+    _kept: (Tracker, Pinned),
+}
+
+impl Share {
+    async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), String> {
+        let old = model_of(&greeting).ok_or("no model was named")?;
+        // A node that has just started may not have read the old manifest yet. One that lacks it has no weights either.
+        let before = match node.view.mesh().registration(old) {
+            Some(registered) => node.registry.obtain(old, registered, &[]).await.ok(),
+            None => None,
+        };
+        let (blobs, fetcher) = (node.blobs.clone(), node.fetcher.clone());
+        let surveyed = run_blocking(move || {
+            let new = Manifest::decode(&greeting.payload).map_err(|error| error.to_string())?;
+            let (manifest, tracker) = (BlobEntry::of(&greeting.payload), blobs.track());
+            let all = Vec::from_iter(new.blobs().chain([&manifest]).map(|blob| blob.id));
+            blobs.mark_used(all.iter().copied());
+            let (kept, id) = ((tracker, blobs.pin(all)), ModelId(manifest.id.0));
+            let has = |blob: &BlobEntry| blobs.has(&blob.id) && fetcher.has(blob);
+            let (stager, mut missing) = share_of(before.as_ref().map_or(&new, |it| &*it.manifest), &new, has);
+            missing.push(manifest);
+            missing.retain(|blob| !has(blob));
+            // The partial files of an interrupted update are already charged to the quota.
+            let files = BTreeMap::from_iter(blobs.files().unwrap_or_default());
+            let begun_bytes: u64 = missing.iter().filter_map(|blob| files.get(&blob.id)).sum();
+            Ok::<_, String>((id, stager, missing, begun_bytes, kept))
+        });
+        let (id, mut stager, missing, begun_bytes, kept) = surveyed.await?;
+        let missing_bytes: u64 = missing.iter().map(|blob| blob.bytes).sum();
+        stager.missing_bytes = missing_bytes;
+        stager.check_space(node.disk().space_for(Some(old)).await.saturating_add(begun_bytes));
+        let fetches = async move {
+            node.disk().make_room(Some(old), missing_bytes.saturating_sub(begun_bytes)).await;
+            stream::iter(missing).map(move |blob| fetch(node.clone(), id, blob)).buffer_unordered(FETCHES_MAX)
+        };
+        let progress = Stager { missing_bytes, ..Stager::default() };
+        Ok((Self { progress, fetches: fetches.flatten_stream().fuse().boxed(), _kept: kept }, stager))
+    }
+
+    async fn advance(&mut self) -> Stager {
+        let deadline = Instant::now() + POLL;
+        while self.progress.fault.is_none()
+            && let Ok(Some(fetched)) = timeout_at(deadline, self.fetches.next()).await
+        {
+            match fetched {
+                Ok(bytes) => self.progress.missing_bytes -= bytes,
+                Err(why) => self.progress.fault = Some(why),
+            }
+        }
+        self.progress.clone()
+    }
+}
+
+async fn fetch(node: Importer, model: ModelId, blob: BlobEntry) -> Result<u64, String> {
+    let peers = node.view.blob_peers(&node.view.mesh(), model, None);
+    let fetched = node.fetcher.replace("a part of the new version", &blob, &peers, Priority::Finer).await;
+    fetched.map(|()| blob.bytes).map_err(|error| error.to_string())
+}
+
+/// Takes part in other members' updates until the swarm stops.
+pub(crate) async fn serve(incoming: Incoming, node: Importer) {
+    let streams = stream::unfold(incoming, |mut incoming| async move { Some((incoming.next().await?.1, incoming)) });
+    streams.for_each_concurrent(STREAMS_MAX, |stream| take_part(stream, node.clone())).await;
+}
+
+async fn take_part(mut stream: FrameStream, node: Importer) {
+    let Ok(Ok(Some(greeting))) = timeout(REPLY_TIMEOUT, stream.recv()).await else { return };
+    let Ok((mut share, mut reply)) = Share::open(node.clone(), greeting).await else { return };
+    while stream.send(&encode(&reply)).await.is_ok() && matches!(stream.recv().await, Ok(Some(_))) {
+        reply = share.advance().await;
+    }
+    // Until this node's log lists the new version, its blobs look like garbage.
+    node.disk().catch_up().await;
+}
+
+/// Keeps a member's share on its disk until it is dropped.
+pub(super) enum Link {
+    Here(Box<Share>),
+    Member(Box<FrameStream>),
+}
+
+async fn exchange(stream: &mut FrameStream, frame: &Frame) -> Result<Stager, String> {
+    let reply = async {
+        stream.send(frame).await?;
+        stream.recv().await
+    };
+    let reply = timeout(REPLY_TIMEOUT, reply).await.map_err(|_| "it does not respond")?;
+    let mut stager: Stager = decode(&reply.ok().flatten().ok_or("the connection to it was lost")?)?;
+    stager.fault = stager.fault.map(|why| single_line(&abridged(&why, FAULT_CHARS_MAX)).into_owned());
+    Ok(stager)
+}
+
+/// Asks a member for its share. There is no link to one that turns out to be down or runs an earlier release.
+async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(Option<Link>, Stager), String> {
+    let (view, began) = (&importer.view, Instant::now());
+    if node == view.node() {
+        let (share, stager) = Share::open(importer.clone(), greeting.clone()).await?;
+        return Ok((Some(Link::Here(share.into())), stager));
+    }
+    let absent = |why: &str| Ok((None, Stager { fault: Some(why.into()), ..Stager::default() }));
+    loop {
+        let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
+        let Some(peer) = peer.filter(|_| !view.down().contains(&node)) else { return absent("it is down") };
+        let is_last = began.elapsed() > GREETING_RETRY;
+        let why = match view.gossip().open(peer, PROTOCOL).await {
+            Ok(mut stream) => match exchange(&mut stream, greeting).await {
+                Ok(stager) => return Ok((Some(Link::Member(stream.into())), stager)),
+                Err(why) => why,
+            },
+            Err(OpenError::Unsupported { .. }) if is_last => return absent("it runs an earlier release"),
+            Err(error) => error.to_string(),
+        };
+        if is_last && !view.down().contains(&node) {
+            return Err(format!("node {} could not be asked: {why}", view.mesh().labels().of(node)));
+        }
+        sleep(POLL).await;
+    }
+}
+
+async fn poll(link: Option<&mut Link>, stager: &mut Stager) {
+    let reply = match link.filter(|_| stager.fault.is_none()) {
+        Some(Link::Here(share)) => Ok(share.advance().await),
+        Some(Link::Member(stream)) => exchange(stream, &Frame::default()).await,
+        None => return,
+    };
+    match reply {
+        Ok(now) => (stager.missing_bytes, stager.fault) = (now.missing_bytes, now.fault),
+        Err(why) => (stager.held, stager.fault) = ([].into(), Some(why)),
+    }
+}
+
+/// Returns once `new` may replace `old`. Keep the result until it is registered.
+pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, turn: &Turn) -> Result<Vec<Link>, String> {
+    let greeting = Frame::new(model_header(Some(old)), new.encode().map_err(|error| error.to_string())?.0);
+    let (mut links, mut members, mut total) = (BTreeMap::<NodeId, Option<Link>>::new(), BTreeMap::<NodeId, Stager>::new(), 0);
+    loop {
+        let (state, down) = (importer.view.mesh(), importer.view.down());
+        // A member that was down when it was asked is asked again if it returns in time.
+        links.retain(|node, link| link.is_some() || !down.contains(node));
+        members.retain(|node, _| links.contains_key(node));
+        let unasked = Vec::from_iter(state.members.keys().filter(|it| !down.contains(it) && !members.contains_key(it)));
+        let greetings = Vec::from_iter(unasked.iter().map(|node| greet(importer, **node, &greeting)));
+        for (greeted, node) in join_all(greetings).await.into_iter().zip(unasked) {
+            let (link, stager) = greeted?;
+            links.insert(*node, link);
+            members.insert(*node, stager);
+        }
+        let explain = |node: &NodeId| {
+            let why = members[node].fault.as_ref()?;
+            Some(format!("node {} cannot take the new version now, because {why}", state.labels().of(*node)))
+        };
+        match next_step(&members, state.settings.replicas()) {
+            StagingStep::Fetch => {}
+            StagingStep::Refuse(node) => {
+                return Err(format!(
+                    "{}. Repeat the command when that is fixed, or accept fewer copies with `coel model replicas`",
+                    explain(&node).unwrap_or_default()
+                ));
+            }
+            StagingStep::Register => {
+                members.keys().filter_map(explain).for_each(|why| turn.note(&why));
+                return Ok(links.into_values().flatten().collect());
+            }
+        }
+        let missing = members.values().filter(|it| it.fault.is_none()).map(|it| it.missing_bytes).fold(0, u64::saturating_add);
+        total = missing.max(total);
+        turn.set("copying the new version to the nodes that have the old one, bytes", total - missing, total);
+        let polls = Vec::from_iter(links.values_mut().zip(members.values_mut()).map(|(link, it)| poll(link.as_mut(), it)));
+        join_all(polls).await;
+    }
+}
