@@ -63,6 +63,6 @@ pub fn stranded_by_leaving(log: &Log, up: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let Some(witness) = staying.clone().find(|node| up.contains(node)).filter(|node| *node > own) else {
         return Vec::new();
     };
-    let admitted_by = local.admitted_by.borrow().get(&witness).copied().unwrap_or(u64::MAX);
+    let admitted_by = local.rollback.note_admission(local, witness);
     staying.filter(|node| *node < witness && local.rollback.of(local, *node).index < admitted_by).collect()
 }

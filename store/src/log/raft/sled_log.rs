@@ -38,6 +38,7 @@ const OTHERS: &[u8] = b"Mo";
 /// The key of the digests shared with other members. The obsolete key `Mh` holds digests of entry format 1, which
 /// cannot be compared with current ones.
 const SHARED: &[u8] = b"Mg";
+const ADMITTED: &[u8] = b"Mj";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
 const INITIAL_MEMBERS: &[u8] = b"Mw";
@@ -127,7 +128,7 @@ impl SledLog {
 
     /// Loads the other members' recorded progress.
     pub fn known(&self) -> Result<StoredRecords, StoreError> {
-        Ok(StoredRecords { durable: self.of_members(OTHERS)?, shared: self.of_members(SHARED)? })
+        Ok(StoredRecords { durable: self.of_members(OTHERS)?, shared: self.of_members(SHARED)?, admitted_by: self.of_members(ADMITTED)? })
     }
 
     /// Saves the other members' progress without waiting for the sync.
@@ -135,6 +136,7 @@ impl SledLog {
         let mut batch = WriteBatch::default();
         batch.put(OTHERS, &cbor::to_vec(&known.durable)?);
         batch.put(SHARED, &cbor::to_vec(&known.shared)?);
+        batch.put(ADMITTED, &cbor::to_vec(&known.admitted_by)?);
         Ok(self.disk.write_then(batch, Box::new(|_| ())).await?)
     }
 

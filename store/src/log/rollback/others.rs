@@ -30,6 +30,8 @@ pub(crate) struct StoredRecords {
     /// The last digests that each member's log has in common with this node's. They are used to validate that member's
     /// log after an absence of any length.
     pub shared: BTreeMap<NodeId, History>,
+    /// The earliest log index at which this node saw each member.
+    pub admitted_by: BTreeMap<NodeId, u64>,
 }
 
 impl PeerRecords {
@@ -50,6 +52,11 @@ impl PeerRecords {
         self.reported.insert(node, progress.applied);
         self.share(history);
         history.compare(progress.applied) == Comparison::Other && self.mark_diverged(node, progress.applied.index)
+    }
+
+    /// Records that `node` was a member at log index `index`, and returns the earliest such index.
+    pub fn saw_member(&mut self, node: NodeId, index: u64) -> u64 {
+        *self.known.admitted_by.entry(node).and_modify(|known| *known = index.min(*known)).or_insert(index)
     }
 
     /// Updates the shared digests after this node has applied more entries.
@@ -99,6 +106,7 @@ impl PeerRecords {
     pub fn retain(&mut self, members: impl Fn(&NodeId) -> bool) {
         self.known.durable.retain(|node, _| members(node));
         self.known.shared.retain(|node, _| members(node));
+        self.known.admitted_by.retain(|node, _| members(node));
         self.reported.retain(|node, _| members(node));
         self.diverged.retain(|node, _| members(node));
     }
@@ -168,6 +176,7 @@ mod tests {
         for node in 0..MEMBERS_MAX as u64 {
             others.heard(NodeId(node), Progress { applied: applied(500, 1), ..Progress::default() }, &history);
         }
+        assert_eq!([7, 9, 5].map(|index| others.saw_member(NodeId(2), index)), [7, 7, 5]);
         let dir = tempfile::tempdir().unwrap();
         let log = SledLog::open(Disk::open(&dir.path().join("log"), None).unwrap()).await.unwrap();
         log.save_known(others.known()).await.unwrap();

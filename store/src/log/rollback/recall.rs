@@ -182,6 +182,12 @@ impl RollbackDetector {
         remembered.max(Durable { term: 0, index })
     }
 
+    /// Records and returns the earliest log index at which this node, in any of its runs, saw `node` as a member.
+    pub fn note_admission(&self, local: &LocalMember, node: NodeId) -> u64 {
+        let seen = local.admitted_by.borrow().get(&node).copied().unwrap_or(u64::MAX);
+        lock(&self.others).saw_member(node, seen)
+    }
+
     /// The latest term that this node has voted in.
     pub fn term(&self) -> u64 {
         lock(&self.durable).term
@@ -248,6 +254,8 @@ pub(in crate::log) async fn persist_records(member: Weak<LocalMember>) {
         if local.has_ended() {
             return;
         }
+        let state = Arc::clone(&local.state.borrow());
+        state.members.keys().for_each(|node| _ = local.rollback.note_admission(&local, *node));
         let known = {
             let (mut others, history) = (lock(&local.rollback.others), lock(&local.rollback.history));
             others.share(&history);
