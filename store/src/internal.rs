@@ -1,6 +1,8 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::blobs::background::{blob_changes, partial_bytes, spare_room_bytes};
+pub use crate::blobs::draft::import_note;
+pub use crate::blobs::stamps::{FileStamp, Hashed, Standing, standing};
 pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};

@@ -11,6 +11,7 @@ use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::source::{SourceError, SourceFiles};
 use coel_model::weights::slicing::writer::PartError;
+use coel_store::internal::FileStamp;
 use coel_store::{BlobEntry, BlobError, Blobs, CHUNK_BYTES, Manifest, NewPart, NewSlices, PartKey, Segment, Slices};
 
 use super::Progress;
@@ -124,6 +125,7 @@ impl<'a> Cut<'a> {
         progress: Progress<'_>,
         stopped: &dyn Fn() -> bool,
     ) -> Result<Vec<Slices>, CutError> {
+        let stamps: Vec<_> = self.paths.iter().map(|path| (path, FileStamp::of(path))).collect();
         let mut cut = self.keys.iter().map(|key| self.blobs.noted(key)).collect::<Result<Vec<_>, _>>()?;
         let mut open: Vec<_> = (0..cut.len()).filter(|index| cut[*index].is_none()).collect();
         let total: u64 = self.parts.iter().map(Part::data_bytes).sum();
@@ -136,6 +138,10 @@ impl<'a> Cut<'a> {
             (done, left) = (done + self.parts[index].data_bytes(), left - 1);
             if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS || left == 0 {
                 let (indices, parts): (Vec<usize>, Vec<_>) = batch.drain(..).unzip();
+                // The store stamps the files that have these paths now, which must be the ones that were hashed.
+                if let Some((path, _)) = stamps.iter().find(|(path, stamp)| FileStamp::of(path) != *stamp) {
+                    return Err(CutError::from(SourceError::Changed { path: path.to_path_buf() }));
+                }
                 let blobs = self.blobs.keep(parts)?;
                 ahead.announce(indices.iter().copied().zip(blobs.iter().map(|slices| &slices.exact)));
                 indices.into_iter().zip(blobs).for_each(|(index, slices)| cut[index] = Some(slices));

@@ -178,6 +178,11 @@ fn note_key(key: &PartKey) -> Vec<u8> {
     [[NOTE_PREFIX].as_slice(), key].concat()
 }
 
+/// The blobs of a previously imported part, whatever has become of their files.
+pub fn import_note(blobs: &Blobs, key: &PartKey) -> Result<Option<Slices>, BlobError> {
+    Ok(blobs.0.index.get(&note_key(key))?.map(|bytes| cbor::from_slice(&bytes, NOTE_BYTES_MAX)).transpose()?)
+}
+
 impl Blobs {
     /// Creates an empty draft.
     pub fn draft(&self) -> Result<Draft, BlobError> {
@@ -220,13 +225,9 @@ impl Blobs {
     pub fn discard_drafts(&self) -> Result<(), BlobError> {
         for (name, _) in quota::files(&self.0.partial)? {
             let key = name.strip_suffix(CHUNKS_SUFFIX).and_then(|name| name.strip_suffix('.')?.parse::<BlobId>().ok());
-            match key.map(|key| (key, self.discard(&key))) {
-                None | Some((_, Err(BlobError::Busy { .. }))) => {}
-                Some((key, discarded)) => {
-                    discarded?;
-                    let notes = chunks_path(&self.partial_path(&key));
-                    fs::remove_file(&notes).map_err(io(&notes))?;
-                }
+            match key.map(|key| self.discard(&key)) {
+                None | Some(Err(BlobError::Busy { .. })) => {}
+                Some(discarded) => discarded?,
             }
         }
         Ok(())
@@ -256,6 +257,8 @@ impl Blobs {
             // Keep an intact fetched copy, because open readers refer to its path.
             if !self.has_file(&exact) {
                 verified::note(&mut batch, &exact.id);
+                // The caller has just hashed it.
+                self.stamped(&exact.id, &segments, || Ok(()))?;
                 self.refer(&mut batch, &exact, segments)?;
                 replaced.push(exact.id);
             }
@@ -281,7 +284,7 @@ impl Blobs {
             kept.push(slices);
         }
         self.sync(renames)?;
-        self.write_index(batch)?;
+        self.write_with_stamps(batch)?;
         for id in replaced {
             // Delete damaged or incomplete copies, which the reference replaces.
             self.delete(&self.path(&id))?;
@@ -313,23 +316,33 @@ impl Blobs {
         if !made.same_content(wanted) {
             return Err(BlobError::MadeOther { id: wanted.id, got: made.id });
         }
-        self.keep_finished(&draft, &made)
+        self.keep_finished(&[draft], &[made])
     }
 
     /// Stores a draft under the hash of its content.
-    pub fn keep_draft(&self, mut draft: Draft) -> Result<BlobEntry, BlobError> {
-        let made = draft.finish(sync_ordered)?;
-        self.mark_used([made.id]);
-        self.keep_finished(&draft, &made)?;
+    pub fn keep_draft(&self, draft: Draft) -> Result<BlobEntry, BlobError> {
+        Ok(self.keep_drafts(vec![draft])?.remove(0))
+    }
+
+    /// Like [`Self::keep_draft`] for several drafts, with a single index write.
+    #[doc(hidden)]
+    pub fn keep_drafts(&self, mut drafts: Vec<Draft>) -> Result<Vec<BlobEntry>, BlobError> {
+        for draft in &mut drafts {
+            draft.flush().map_err(io(&draft.path))?;
+            begin_writing(&draft.file.get_ref().file);
+        }
+        let made = drafts.iter_mut().map(|draft| draft.finish(sync_ordered)).collect::<Result<Vec<_>, _>>()?;
+        self.mark_used(made.iter().map(|entry| entry.id));
+        self.keep_finished(&drafts, &made)?;
         Ok(made)
     }
 
-    fn keep_finished(&self, draft: &Draft, entry: &BlobEntry) -> Result<(), BlobError> {
+    fn keep_finished(&self, drafts: &[Draft], made: &[BlobEntry]) -> Result<(), BlobError> {
         let (mut batch, mut renames) = (WriteBatch::default(), Renames::default());
-        self.name(draft, entry, &mut batch, &mut renames)?;
+        drafts.iter().zip(made).try_for_each(|(draft, entry)| self.name(draft, entry, &mut batch, &mut renames))?;
         self.sync(renames)?;
         self.write_index(batch)?;
-        self.delete_partial(&entry.id)
+        made.iter().try_for_each(|entry| self.delete_partial(&entry.id))
     }
 
     /// Renames a finished draft to its hash and adds its record to `batch`.
@@ -345,12 +358,9 @@ impl Blobs {
         put_record(batch, &index_key(&entry.id), &Record { bytes: entry.bytes, keep: Keep::File }, RECORD_BYTES_MAX)
     }
 
-    /// The blobs of a previously imported part, if all their files still exist. Contents are not verified.
+    /// The blobs of a previously imported part, if the store [has](Self::has) them all. Contents are not verified.
     pub fn noted(&self, key: &PartKey) -> Result<Option<Slices>, BlobError> {
-        let Some(bytes) = self.0.index.get(&note_key(key))? else {
-            return Ok(None);
-        };
-        let slices: Slices = cbor::from_slice(&bytes, NOTE_BYTES_MAX)?;
+        let Some(slices) = import_note(self, key)? else { return Ok(None) };
         self.mark_used(slices.blobs().map(|blob| blob.id));
         // `check` rejects the chunk hashes of an earlier manifest format.
         let is_whole = |blob: &BlobEntry| {

@@ -21,11 +21,11 @@
 //!
 //! [`store`] holds the index and reads blobs, [`partial`] receives them, and [`draft`] writes new ones. [`segment`]
 //! locates a blob's bytes, [`quota`] enforces the budget, [`verified`] records verification times, and [`error`]
-//! defines the errors. `references` handles blobs that several checkpoints contain, and `purge` deletes those of a
-//! removed model.
+//! defines the errors. `references` handles blobs that several checkpoints contain, `stamps` detects changed
+//! checkpoints, and `purge` deletes the blobs of a removed model.
 
 pub(crate) mod background;
-mod draft;
+pub(crate) mod draft;
 mod error;
 mod outline;
 mod partial;
@@ -34,6 +34,7 @@ mod purge;
 mod quota;
 mod references;
 mod segment;
+pub(crate) mod stamps;
 mod store;
 mod verified;
 

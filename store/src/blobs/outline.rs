@@ -1,13 +1,13 @@
 //! Caches a summary of each index record in memory, because inventories and loads look up every blob repeatedly.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_os::sync::lock;
 
 use super::error::BlobError;
-use super::segment::{Keep, Record, Segment};
+use super::segment::{Keep, Record};
+use super::stamps::InPlace;
 use super::store::Blobs;
 use crate::disk::{DiskError, WriteBatch};
 use crate::ids::BlobId;
@@ -21,21 +21,7 @@ pub(super) type Outlines = BTreeMap<BlobId, Option<Outline>>;
 #[derive(Clone)]
 pub(super) struct Outline {
     pub bytes: u64,
-    /// The files that a reference points into, with their minimum lengths.
-    pub reference: Option<Arc<[(PathBuf, u64)]>>,
-}
-
-impl From<Record> for Outline {
-    fn from(Record { bytes, keep }: Record) -> Self {
-        let Keep::Reference(segments) = keep else { return Self { bytes, reference: None } };
-        let mut files: Vec<(PathBuf, u64)> = Vec::new();
-        for segment in segments {
-            let Segment::File { path, offset, bytes } = segment else { continue };
-            let before = files.pop_if(|(last, _)| *last == path).map_or(0, |(_, end)| end);
-            files.push((path, offset.saturating_add(bytes).max(before)));
-        }
-        Self { bytes, reference: Some(files.into()) }
-    }
+    pub reference: Option<Arc<InPlace>>,
 }
 
 impl Blobs {
@@ -48,7 +34,10 @@ impl Blobs {
         if outlines.len() >= OUTLINES_MAX {
             outlines.clear();
         }
-        let found = self.read_record(id).map(Outline::from);
+        let found = self.read_record(id).map(|Record { bytes, keep }| match keep {
+            Keep::File => Outline { bytes, reference: None },
+            Keep::Reference(segments) => Outline { bytes, reference: Some(Arc::new(self.in_place(id, &segments))) },
+        });
         if let Ok(_) | Err(BlobError::Missing { .. }) = found {
             outlines.insert(*id, found.as_ref().ok().cloned());
         }

@@ -6,6 +6,7 @@
 
 use super::error::BlobError;
 use super::segment::{self, Keep, Record, Segment};
+use super::stamps::Standing;
 use super::store::{Blobs, RECORD_BYTES_MAX, index_key, put_record};
 use crate::cbor;
 use crate::disk::WriteBatch;
@@ -13,7 +14,7 @@ use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
 
 /// Maximum number of fallback references per blob.
-const EARLIER_MAX: usize = 15;
+pub(super) const EARLIER_MAX: usize = 15;
 const EARLIER_BYTES_MAX: usize = EARLIER_MAX * RECORD_BYTES_MAX;
 
 pub(super) fn key(id: &BlobId) -> Vec<u8> {
@@ -45,18 +46,24 @@ impl Blobs {
         put_record(batch, &index_key(&entry.id), &record, RECORD_BYTES_MAX)
     }
 
-    /// Returns `record`, or a fallback reference if the record's files are gone.
-    pub(super) fn with_present_files(&self, id: &BlobId, record: Record) -> Record {
+    pub(super) fn best_fallback(&self, id: &BlobId) -> Option<(Standing, Vec<Segment>)> {
+        let earlier = self.earlier_references(id).into_iter();
+        earlier.map(|segments| (self.in_place(id, &segments).standing(|| None), segments)).min_by_key(|(it, _)| *it)
+    }
+
+    /// Returns `record`, or a fallback reference that has a better standing.
+    pub(super) fn with_best_files(&self, id: &BlobId, record: Record) -> Record {
         let Keep::Reference(newest) = &record.keep else { return record };
-        let is_present = |segments: &Vec<Segment>| segment::check(id, record.bytes, segments).is_ok();
-        let earlier = self.earlier_references(id);
-        if earlier.is_empty() || is_present(newest) {
-            return record;
+        match self.best_fallback(id) {
+            Some((other, segments)) if other < self.in_place(id, newest).standing(|| self.verified_ms(id)) => {
+                Record { bytes: record.bytes, keep: Keep::Reference(segments) }
+            }
+            _ => record,
         }
-        match earlier.into_iter().find(is_present) {
-            Some(segments) => Record { bytes: record.bytes, keep: Keep::Reference(segments) },
-            None => record,
-        }
+    }
+
+    pub(super) fn is_own_file(&self, id: &BlobId, segments: &[Segment]) -> bool {
+        matches!(segments, [Segment::File { path, .. }] if *path == self.path(id))
     }
 
     /// Reads the blob into `buffer` and verifies it. If its checkpoint has changed, switches the blob to an intact
@@ -67,18 +74,21 @@ impl Blobs {
         segments: Vec<Segment>,
         buffer: &mut [u8],
     ) -> Result<(), BlobError> {
-        let is_own = matches!(&segments[..], [Segment::File { path, .. }] if *path == self.path(&entry.id));
-        let Err(fault) = self.check_chunks(entry, segments, buffer) else { return Ok(()) };
+        let is_own = self.is_own_file(&entry.id, &segments);
+        let mut check = |segments: &[Segment]| {
+            self.stamped(&entry.id, segments, || self.check_chunks(entry, segments.to_vec(), buffer))
+        };
+        let Err(fault) = check(&segments) else { return Ok(()) };
         let fault = if is_own { fault } else { Keep::Reference(Vec::new()).fault()(fault) };
         let earlier = if fault.is_source_changed() { self.earlier_references(&entry.id) } else { Vec::new() };
         let mut intact =
             earlier.into_iter().filter(|segments| segment::check(&entry.id, entry.bytes, segments).is_ok());
-        let Some(segments) = intact.find(|segments| self.check_chunks(entry, segments.clone(), buffer).is_ok()) else {
+        let Some(segments) = intact.find(|segments| check(segments).is_ok()) else {
             return Err(fault);
         };
         let mut batch = WriteBatch::default();
         self.refer(&mut batch, entry, segments)?;
-        Ok(self.write_index(batch)?)
+        self.write_with_stamps(batch)
     }
 
     /// Checks every chunk without keeping the content.
@@ -88,16 +98,16 @@ impl Blobs {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
     use std::path::Path;
 
     use super::*;
     use crate::{NewPart, NewSlices};
 
-    const WEIGHTS: &[u8] = b"shared weights";
+    pub const WEIGHTS: &[u8] = b"shared weights";
 
-    fn import(blobs: &Blobs, path: &Path) -> BlobEntry {
+    pub fn import(blobs: &Blobs, path: &Path) -> BlobEntry {
         fs::write(path, WEIGHTS).unwrap();
         let entry = BlobEntry::of(WEIGHTS);
         let segments = vec![Segment::File { path: path.into(), offset: 0, bytes: entry.bytes }];

@@ -5,7 +5,7 @@ use super::outline::{Outline, Outlines};
 use super::purge::Marks;
 use super::quota::{self, Quota, Usage};
 use super::segment::{self, Keep, Record, Segment};
-use super::{references, verified};
+use super::{references, stamps, verified};
 use crate::cbor::{self, CborError};
 use crate::disk::{
     Disk, DiskError, FullDisk, OpenError, Renames, Room, WEIGHTS_RESERVE_BYTES, WriteBatch, free_disk_bytes,
@@ -38,6 +38,8 @@ pub struct Blobs(pub(super) Arc<Inner>);
 pub(super) struct Inner {
     pub index: Disk,
     pub outlines: Mutex<Outlines>,
+    /// The results of hashing references that the index does not have yet.
+    pub unsaved: Mutex<BTreeMap<BlobId, stamps::Results>>,
     files: PathBuf,
     pub partial: PathBuf,
     /// The blobs that have a receiver.
@@ -163,7 +165,7 @@ impl Blobs {
         sweep(&partial)?;
         let receiving = Mutex::default();
         let room = Room::of(dir, WEIGHTS_RESERVE_BYTES);
-        let (promised, pinned, marks, outlines, read, deletions, changes, quota) = Default::default();
+        let (promised, pinned, marks, outlines, unsaved, read, deletions, changes, quota) = Default::default();
         let mut blobs = Inner {
             index,
             files,
@@ -173,6 +175,7 @@ impl Blobs {
             pinned,
             marks,
             outlines,
+            unsaved,
             read,
             deletions,
             changes,
@@ -254,8 +257,8 @@ impl Blobs {
         self.0.partial.join(id.to_string())
     }
 
-    fn record(&self, id: &BlobId) -> Result<Record, BlobError> {
-        Ok(self.with_present_files(id, self.stored_record(id)?))
+    pub(super) fn record(&self, id: &BlobId) -> Result<Record, BlobError> {
+        Ok(self.with_best_files(id, self.stored_record(id)?))
     }
 
     pub(super) fn stored_record(&self, id: &BlobId) -> Result<Record, BlobError> {
@@ -280,7 +283,7 @@ impl Blobs {
         Ok(record)
     }
 
-    fn segments(&self, id: &BlobId, record: &Record) -> Vec<Segment> {
+    pub(super) fn segments(&self, id: &BlobId, record: &Record) -> Vec<Segment> {
         match &record.keep {
             Keep::File => vec![Segment::File { path: self.path(id), offset: 0, bytes: record.bytes }],
             Keep::Reference(segments) => segments.clone(),
@@ -310,12 +313,10 @@ impl Blobs {
         self.record(id).is_ok_and(|record| matches!(record.keep, Keep::File)) && self.has(id)
     }
 
-    /// Whether the blob is indexed and its files are long enough. The content is not verified.
+    /// Whether the blob is indexed, its files are long enough, and those that it refers to have not changed since it
+    /// was hashed. The content is not verified.
     pub fn has(&self, id: &BlobId) -> bool {
-        let Ok(Outline { reference, .. }) = self.outline(id) else { return false };
-        let is_long_enough = |(path, end): &(PathBuf, u64)| fs::metadata(path).is_ok_and(|file| file.len() >= *end);
-        reference.is_some_and(|files| files.iter().all(is_long_enough))
-            || self.record(id).is_ok_and(|record| segment::check(id, record.bytes, &self.segments(id, &record)).is_ok())
+        stamps::standing(self, id).counts()
     }
 
     /// The length of a held blob in bytes.
@@ -353,6 +354,7 @@ impl Blobs {
     pub(super) fn forget(batch: &mut WriteBatch, id: &BlobId) {
         erase(batch, &index_key(id));
         erase(batch, &references::key(id));
+        erase(batch, &stamps::key(id));
         verified::forget(batch, id);
     }
 
@@ -404,6 +406,8 @@ impl Blobs {
             return Err(BlobError::Busy { id: *id });
         }
         self.remove(id)?;
+        // Only a resumable draft has this file. If it stays, the next start deletes it.
+        let _ = fs::remove_file(self.partial_path(id).with_extension(CHUNKS_SUFFIX));
         self.delete(&self.partial_path(id)).map(drop)
     }
 

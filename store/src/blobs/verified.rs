@@ -32,7 +32,7 @@ impl Blobs {
         for (id, is_whole) in checked {
             if *is_whole { note(&mut batch, id) } else { forget(&mut batch, id) }
         }
-        Ok(self.0.index.write_blocking(batch)?)
+        self.write_with_stamps(batch)
     }
 
     /// Hashes the whole blob, records the result, and returns whether it matches its id.
@@ -40,14 +40,24 @@ impl Blobs {
     /// # Errors
     /// [`BlobError`], also if the blob is not stored.
     pub fn check(&self, id: &BlobId) -> Result<bool, BlobError> {
-        let (mut hasher, mut chunk) = (blake3::Hasher::new(), 0);
-        for _ in 0..self.bytes(id)?.div_ceil(CHUNK_BYTES as u64) {
-            hasher.update(&self.read_chunk(id, chunk)?);
-            chunk += 1;
+        let record = self.record(id)?;
+        let hashed = self.stamped(id, &self.segments(id, &record), || {
+            let mut hasher = blake3::Hasher::new();
+            for chunk in 0..record.bytes.div_ceil(CHUNK_BYTES as u64) {
+                hasher.update(&self.read_chunk(id, chunk as u32)?);
+            }
+            let got = BlobId(*hasher.finalize().as_bytes());
+            if got == *id { Ok(()) } else { Err(BlobError::OtherContent { id: *id, got }) }
+        });
+        let is_whole = match hashed {
+            Err(BlobError::OtherContent { .. }) => false,
+            hashed => hashed.map(|()| true)?,
+        };
+        match self.note_checked(&[(*id, is_whole)]) {
+            // A full disk still holds a valid copy.
+            Err(error) if !error.is_full_disk() => Err(error),
+            _ => Ok(is_whole),
         }
-        let is_whole = BlobId(*hasher.finalize().as_bytes()) == *id;
-        self.note_checked(&[(*id, is_whole)])?;
-        Ok(is_whole)
     }
 
     /// The time of the last successful verification, in Unix milliseconds.

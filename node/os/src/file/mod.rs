@@ -17,7 +17,10 @@ pub use system::{
 pub struct Stamp {
     pub device: u64,
     pub inode: u64,
+    pub bytes: u64,
     pub allocated_bytes: u64,
+    /// The modification time since the Unix epoch.
+    pub modified_ns: i128,
     /// The change time since the Unix epoch. Every write updates it, and copying does not preserve it.
     pub changed_ns: i128,
 }

@@ -55,7 +55,9 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
     fs::metadata(path).map(|found| Stamp {
         device: found.dev(),
         inode: found.ino(),
+        bytes: found.len(),
         allocated_bytes: found.blocks() * 512,
+        modified_ns: i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec()),
         changed_ns: i128::from(found.ctime()) * 1_000_000_000 + i128::from(found.ctime_nsec()),
     })
 }

@@ -151,7 +151,9 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
     Ok(Stamp {
         device: ids.dwVolumeSerialNumber.into(),
         inode: u64::from(ids.nFileIndexHigh) << 32 | u64::from(ids.nFileIndexLow),
+        bytes: sizes.EndOfFile.cast_unsigned(),
         allocated_bytes: sizes.AllocationSize.cast_unsigned(),
+        modified_ns: (i128::from(times.LastWriteTime) - UNIX_EPOCH) * 100,
         changed_ns: (i128::from(changed) - UNIX_EPOCH) * 100,
     })
 }

@@ -128,7 +128,11 @@ impl SledLog {
 
     /// Loads the other members' recorded progress.
     pub fn known(&self) -> Result<StoredRecords, StoreError> {
-        Ok(StoredRecords { durable: self.of_members(OTHERS)?, shared: self.of_members(SHARED)?, admitted_by: self.of_members(ADMITTED)? })
+        Ok(StoredRecords {
+            durable: self.of_members(OTHERS)?,
+            shared: self.of_members(SHARED)?,
+            admitted_by: self.of_members(ADMITTED)?,
+        })
     }
 
     /// Saves the other members' progress without waiting for the sync.
