@@ -22,14 +22,14 @@ const SMALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/tests/gguf/gr
 
 /// The bundled model as a GGUF file. Versions differ in one weight of one expert or, if `is_retrained`, in one weight
 /// of every matrix.
-fn version(number: u8, is_retrained: bool) -> Vec<u8> {
+pub fn version(number: u8, is_retrained: bool) -> Vec<u8> {
     let mut file = Checkpoint::open(&fixture()).unwrap().to_gguf(|_, _| Some(Encoding::Q8_0)).unwrap();
     let changed = file.tensors.iter_mut().filter(|tensor| tensor.shape.len() == if is_retrained { 2 } else { 3 });
     changed.take(if is_retrained { usize::MAX } else { 1 }).for_each(|tensor| tensor.bytes[4] ^= number);
     file.to_bytes()
 }
 
-fn write(path: &Path, bytes: impl AsRef<[u8]>) {
+pub fn write(path: &Path, bytes: impl AsRef<[u8]>) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, bytes).unwrap();
 }
@@ -42,7 +42,7 @@ async fn add_adapter(mesh: &Mesh) {
     coel_at(&mesh.nodes()[0].data(), ["adapter", "import", folder.to_str().unwrap()]).await.printed();
 }
 
-async fn ask(api: &str, model: &str) {
+pub async fn ask(api: &str, model: &str) {
     let body = json!({"model": model, "messages": [{"role": "user", "content": QUESTION}], "max_tokens": 4});
     let (code, reply) = post(&format!("{api}/v1/chat/completions"), body.to_string()).await;
     assert_eq!(code, 200, "{model}: {reply}");

@@ -130,7 +130,7 @@ impl Service for Generator {
         request: GenerateRequest,
         options: SubmitOptions,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        async move { self.requests.submit(request, options).await }.boxed()
+        async move { self.requests.submit(request, options, None).await }.boxed()
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {

@@ -48,7 +48,8 @@ pub(crate) enum ModelRequest {
     /// Sets the chat template, if given; an empty one resets it. Replies with a [`template::ModelTemplate`].
     #[serde(rename = "model_template")]
     Template { source: Option<String> },
-    /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, if any.
+    /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, unless this node has
+    /// lost weights that importing it would restore.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
     /// Replies with a [`Q8Gain`], if there is one worth reporting.
@@ -112,7 +113,13 @@ pub(super) async fn handle(
         Ok::<_, String>((id, deployment))
     };
     Ok(match request {
-        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir.into()).await?),
+        ModelRequest::Identify { dir } => {
+            let model = registered_as(importer, &dir.into()).await?;
+            match model.as_ref().and_then(|model| model.id.parse().ok()) {
+                Some(id) if importer.has_lost_weights(id).await => Value::Null,
+                _ => json!(model),
+            }
+        }
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
         ModelRequest::Await => {
             let _waiter = view.waiters().wait_for_load(find()?.0);
@@ -120,10 +127,15 @@ pub(super) async fn handle(
             Value::Null
         }
         ModelRequest::Load { pin } => {
-            let (id, deployment) = find()?;
-            let _waiter = view.waiters().wait_for_load(id);
-            load(conversation, deployments, id, &deployment, pin).await?;
-            json!(deployment.summary())
+            let (mut id, mut deployment) = find()?;
+            loop {
+                let _waiter = view.waiters().wait_for_load(id);
+                let Err(why) = load(conversation, deployments, id, &deployment, pin).await else {
+                    break json!(deployment.summary());
+                };
+                let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
+                (id, deployment) = next.ok_or_else(|| deployments.why_gone(id).unwrap_or(why))?;
+            }
         }
         ModelRequest::Unload => {
             let (id, deployment) = find()?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::internal::check_all_used;
 use coel_store::internal::{Ladder, Provenance};
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
@@ -84,9 +85,9 @@ impl ImportContext {
         }
         known.sort_by_key(|model| model.name != called);
         Self {
- origin: Origin { called: called.clone(), is_named: asked.is_some(), ..Origin::default() },
- is_repair: false,
-           asked,
+            origin: Origin { called: called.clone(), is_named: asked.is_some(), ..Origin::default() },
+            is_repair: false,
+            asked,
             called,
             known,
             lost,
@@ -156,6 +157,7 @@ impl ImportContext {
     /// Refuses a new model that the mesh could not run. `is_in_place` is set if this node reads it without keeping a
     /// copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
+        check_all_used(checkpoint)?;
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();

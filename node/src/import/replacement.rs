@@ -72,6 +72,8 @@ impl ImportContext {
         let place = on_cached_branch(&path).unwrap_or_else(|| path.display().to_string());
         self.provenance.place = node_prefix(importer) + &place;
         self.origin.places.insert(self.provenance.place.clone());
+        let former = ollama.as_ref().and_then(|model| model.former_manifest());
+        self.origin.places.extend(former.map(|path| format!("{}{}", node_prefix(importer), path.display())));
         self.origin.default_names.extend(default_name(&path).filter(|_| ollama.is_none()));
         let state = importer.view.mesh();
         for model @ KnownModel { meta, name } in &self.known {

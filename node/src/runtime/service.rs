@@ -14,7 +14,7 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, watch};
 
 use super::api_pull::ApiPuller;
-use crate::deployment::generation::Requests;
+use crate::deployment::generation::{Requests, Resubmit};
 use crate::deployment::{self, Deployment, Deployments};
 use crate::mesh::advert::api_address;
 use crate::mesh::foreground::Need;
@@ -22,6 +22,7 @@ use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::update_node_metrics;
 
 /// A node's [`Service`].
+#[derive(Clone)]
 pub(super) struct NodeService {
     /// The placeholder deployment's request handler, which refuses requests that match no model.
     requests: Arc<Requests>,
@@ -30,7 +31,7 @@ pub(super) struct NodeService {
     /// The configured memory budget, reported until `hosting` has determined the effective one.
     memory_bytes: u64,
     /// Present with `--api-pull`.
-    puller: Option<ApiPuller>,
+    puller: Option<Arc<ApiPuller>>,
 }
 
 impl NodeService {
@@ -41,7 +42,7 @@ impl NodeService {
         puller: Option<ApiPuller>,
     ) -> Self {
         let requests = deployments.placeholder().requests.clone();
-        Self { requests, deployments, dashboard, memory_bytes, puller }
+        Self { requests, deployments, dashboard, memory_bytes, puller: puller.map(Arc::new) }
     }
 
     /// The deployment of a model or an adapter.
@@ -61,7 +62,7 @@ impl NodeService {
     /// Rewrites `ID[:ADAPTER]` to the id of the model's new version. `None` if the model has not been replaced.
     fn redirected(&self, asked: &str) -> Option<String> {
         let (id, adapter) = asked.split_at(asked.find(':').unwrap_or(asked.len()));
-        Some(format!("{}{adapter}", self.deployments.view().mesh().successor(id.parse().ok()?)?))
+        Some(format!("{}{adapter}", self.deployments.successor(id.parse().ok()?)?))
     }
 
     /// Calls the model named `asked`. If that is replaced before the call has succeeded, retries on its new version.
@@ -77,6 +78,16 @@ impl NodeService {
                 result => return result,
             }
         }
+    }
+
+    fn resubmitter(&self, request: GenerateRequest, options: SubmitOptions) -> Resubmit {
+        let service = self.clone();
+        Arc::new(move |index: usize| {
+            let (model, service) = (service.redirected(&request.model)?, service.clone());
+            let mut request = GenerateRequest { model, answers: 1, ..request.clone() };
+            request.params.sampling.seed = request.params.sampling.seed.wrapping_add(index as u64);
+            Some(async move { service.submit_with(request, options).await }.boxed())
+        })
     }
 
     fn registered(&self, asked: &str) -> Result<Deployment, ServiceError> {
@@ -203,7 +214,8 @@ impl Service for NodeService {
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
         self.call_current(request.model.clone(), move |model| {
             let request = GenerateRequest { model, ..request.clone() };
-            async move { self.requests(&request.model).submit(request, options).await }
+            let resubmit = self.resubmitter(request.clone(), options);
+            async move { self.requests(&request.model).submit(request, options, Some(resubmit)).await }
         })
         .boxed()
     }

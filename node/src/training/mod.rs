@@ -93,8 +93,9 @@ impl Training {
 
     fn of(&self, model: ModelId) -> Result<ModelTraining<'_>, Fault> {
         let Some(deployment) = self.deployments.get(model) else {
-            // Retryable, because this node's log may be behind.
-            return Err(Fault::Lost("the model is not registered there, or has been removed".into()));
+            // A model that this node has never seen is retryable, because its log may be behind.
+            let unknown = Fault::Lost("the model is not registered there, or has been removed".into());
+            return Err(self.deployments.why_gone(model).map_or(unknown, Fault::Failed));
         };
         Ok(ModelTraining { all: self, model, node: deployment.hosting(), deployment })
     }

@@ -153,7 +153,7 @@ impl Completion {
         tokens: usize,
     ) -> Result<Option<StageReply>, ServiceError> {
         let outdone = staged.client.outdone.clone();
-        let reply = match outdone.run_until_cancelled(staged.client.receive()).await {
+        let reply = match self.node.admitter.unless_gone(outdone.run_until_cancelled(staged.client.receive())).await? {
             None => return Ok(None),
             Some(Err(StageFailure::DraftsRefused)) => {
                 self.failovers += 1;
@@ -226,8 +226,8 @@ impl Completion {
             };
             info!(why, "waiting for experts");
             let _waiting = Counted::new(&self.node.metrics.answers_waiting);
-            let waited = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts).await;
-            waited.map_err(|waited| {
+            let waited = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
+            self.node.admitter.unless_gone(waited).await?.map_err(|waited| {
                 ServiceError::MissingExperts(format!("timed out after {} s: {why}", waited.as_secs()))
             })?;
             info!("the experts are available again");

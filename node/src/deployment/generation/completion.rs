@@ -20,7 +20,7 @@ use super::adapter::RequestAdapter;
 use super::driver::NodeDriver;
 use super::form::Guide;
 use super::holds::Holds;
-use super::{Queue, RequestHandles, internal, usage};
+use super::{Queue, RequestHandles, Resubmit, Submission, internal, usage};
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::experts::wait::ExpertWait;
@@ -51,6 +51,8 @@ pub(super) struct Completion {
     pub prompt_alone: bool,
     /// Whether a request that generates no tokens still prefills its prompt, to warm the prefix cache.
     pub warms_cache: bool,
+    /// With this completion's index. `None` once the client may have seen an event.
+    pub resubmit: Option<(Resubmit, usize)>,
     pub has_emitted: bool,
     /// Whether the prompt has already run once, to choose between a call and an answer.
     pub has_probed: bool,
@@ -89,6 +91,20 @@ impl From<SequenceError> for End {
     }
 }
 
+/// Passes on the events of a completion that was submitted again.
+async fn relay(again: Submission, events: &mpsc::Sender<Event>, route: &OnceLock<RouteUsage>) {
+    let mut answer = match again.await {
+        Ok(mut answers) => answers.remove(0),
+        Err(error) => return drop(events.send(Event::Failed(error)).await),
+    };
+    while let Some(event) = answer.events.recv().await {
+        if let Some(taken) = answer.route.get() {
+            route.get_or_init(|| taken.clone());
+        }
+        let _ = events.send(event).await;
+    }
+}
+
 impl Completion {
     pub async fn run(mut self, queue: &Queue, admitted: OwnedSemaphorePermit, sequence: Sequence, guide: Guide) {
         let stopping = self.node.lifecycle.stopping().clone();
@@ -103,6 +119,18 @@ impl Completion {
             routing::record_request(&self.node.view, &self.node.traffic, &model.engine);
         }
         self.holds = None;
+        if matches!(ended, Err(End::Failed(_)))
+            && let Some(again) = self.resubmit.take().and_then(|(resubmit, index)| resubmit(index))
+        {
+            info!("the model was replaced; continuing on its new version");
+            let route = self.route.clone();
+            // Release the old version's adapter, whose blobs and memory are about to be freed.
+            drop(self);
+            return tokio::select! {
+                () = relay(again, &events, &route) => {}
+                () = events.closed() => {}
+            };
+        }
         match ended {
             Ok(()) => {}
             Err(End::Cancelled) => info!("cancelled by the client"),

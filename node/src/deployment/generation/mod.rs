@@ -33,6 +33,7 @@ use coel_model::internal::{DraftCounts, DraftModel, chat_reply_within, lenient_s
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
 use coel_store::Precision;
+use futures::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{Instrument, info_span};
@@ -67,6 +68,10 @@ const WAITING_MAX: usize = 64;
 const UNREAD_EVENTS_MAX: usize = 4096;
 /// How long a request waits for the tokenizer of a model that was just registered.
 const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Starts the completion with this index again on the model's new version. `None` if the model has not been replaced.
+pub(crate) type Resubmit = Arc<dyn Fn(usize) -> Option<Submission> + Send + Sync>;
+pub(crate) type Submission = BoxFuture<'static, Result<Vec<TracedAnswer>, ServiceError>>;
 
 /// Admits the requests for one model, and runs them.
 pub(crate) struct Requests {
@@ -216,7 +221,7 @@ impl Requests {
         let (mut changes, is_coming) =
             (view.changes(), || view.model_meta(model).is_none() && view.why_not_loadable(model).is_none());
         let known = async { while is_coming() && changes.changed().await {} };
-        let known = self.node.lifecycle.stopping().run_until_cancelled(known);
+        let known = self.node.lifecycle.stopping().run_until_cancelled(self.node.admitter.unless_gone(known));
         // If the files have not arrived, the caller refuses the request.
         let _ = tokio::time::timeout(FILES_WAIT_MAX, known).await;
     }
@@ -273,6 +278,7 @@ impl Requests {
         &self,
         mut request: GenerateRequest,
         options: SubmitOptions,
+        resubmit: Option<Resubmit>,
     ) -> Result<Vec<TracedAnswer>, ServiceError> {
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
@@ -351,7 +357,7 @@ impl Requests {
         // The gate's KL bound was measured on the base model only.
         let gate = self.node.gate.current().filter(|_| adapter.is_none());
         let mut answers = Vec::new();
-        for sequence in sequences {
+        for (index, sequence) in sequences.into_iter().enumerate() {
             let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
             let mut answer = TracedAnswer::from(receiver);
             answer.prompt = Arc::new(PromptUsage::new(prompt.len()));
@@ -369,6 +375,7 @@ impl Requests {
                 scores,
                 prompt_alone,
                 warms_cache: prompt_alone && is_chat,
+                resubmit: resubmit.clone().map(|resubmit| (resubmit, index)),
                 has_emitted: false,
                 has_probed: false,
                 waits: ExpertWait::default(),

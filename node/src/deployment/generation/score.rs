@@ -43,7 +43,8 @@ impl Completion {
         Ok(())
     }
 
-    async fn send_scores(&self, scores: Vec<ScoredToken>) -> Result<(), End> {
+    async fn send_scores(&mut self, scores: Vec<ScoredToken>) -> Result<(), End> {
+        self.resubmit = None;
         self.events.send(Event::Prompt(scores)).await.map_err(|_| End::Cancelled)
     }
 }

@@ -231,9 +231,25 @@ impl Admitter {
         }
     }
 
-    /// The error for a request whose model is removed.
+    /// Awaits something that the mesh has to supply. Fails once the model is removed or replaced and no longer serves.
+    pub async fn unless_gone<T>(&self, waiting: impl Future<Output = T>) -> Result<T, ServiceError> {
+        let Some(model) = self.0.model else { return Ok(waiting.await) };
+        let mut changes = self.changes();
+        let gone = async { changes.wait_for(|state| state.is_removing && !state.is_ready()).await.is_ok() };
+        tokio::select! {
+            biased;
+            done = waiting => Ok(done),
+            true = gone => Err(self.unknown(model)),
+        }
+    }
+
+    /// The error for a request whose model is removed or replaced.
     fn unknown(&self, model: ModelId) -> ServiceError {
         let state = self.0.whole_mesh.mesh();
+        if let Some(new) = state.successor(model) {
+            let name = &state.record(new).registration.name;
+            return ServiceError::NotReady(format!("the model '{name}' has been replaced by a new version; try again"));
+        }
         let asked = state.registration(model).map_or_else(|| model.to_string(), |it| it.name.clone());
         let others = state.registrations().filter(|(id, _)| *id != model);
         ServiceError::UnknownModel { asked, known: others.map(|(_, other)| other.name.clone()).collect() }

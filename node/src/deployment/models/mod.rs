@@ -20,11 +20,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
-use coel_store::ModelId;
 use coel_store::internal::MeshState;
+use coel_store::{ModelId, Wish};
 use tokio::sync::{mpsc, watch};
 
 use super::{Deployment, DeploymentHandles};
+use crate::catalog::inventory::succession::successor;
 use crate::config::Limits;
 use crate::mesh::MeshView;
 pub(crate) use admitter::{Admitter, Hold};
@@ -47,6 +48,8 @@ struct Inner {
     registered: watch::Sender<BTreeMap<ModelId, Deployment>>,
     /// Deployments of removed models whose tasks have not ended yet.
     retired: watch::Sender<Vec<Deployment>>,
+    /// The name of every model that this process has seen registered. The log drops it when the model is replaced.
+    names: watch::Sender<BTreeMap<ModelId, String>>,
     /// New deployments, for the supervisor. The log limits the number of models.
     created: mpsc::UnboundedSender<Deployment>,
 }
@@ -56,8 +59,8 @@ impl Deployments {
     pub fn new(node: DeploymentHandles) -> (Self, Supervisor) {
         let (created, unsupervised) = mpsc::unbounded_channel();
         let placeholder = Deployment::new(&node, None);
-        let (registered, retired) = Default::default();
-        let deployments = Self(Arc::new(Inner { node, placeholder, registered, retired, created }));
+        let (registered, retired, names) = Default::default();
+        let deployments = Self(Arc::new(Inner { node, placeholder, registered, retired, names, created }));
         deployments.follow_log();
         (deployments.clone(), Supervisor::new(deployments, unsupervised))
     }
@@ -82,6 +85,9 @@ impl Deployments {
         let Some(asked) = asked else { return Ok(self.default()) };
         let log = self.view().mesh();
         resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| {
+            if let Some(why) = asked.parse().ok().and_then(|id| self.why_gone(id)) {
+                return why;
+            }
             if let Some(importing) = self.view().import_progress(Some(asked)) {
                 return format!("unknown model '{asked}' (not registered yet); {importing}");
             }
@@ -92,6 +98,19 @@ impl Deployments {
                 names => format!("unknown model '{asked}'; the mesh has: {names}"),
             }
         })
+    }
+
+    /// The current version of a model that has been replaced.
+    pub fn successor(&self, old: ModelId) -> Option<ModelId> {
+        successor(&self.view().mesh(), old, self.0.names.borrow().get(&old).map_or("", String::as_str))
+    }
+
+    /// What has become of a model, if this node has seen it removed or replaced.
+    pub fn why_gone(&self, id: ModelId) -> Option<String> {
+        let name = self.0.names.borrow().get(&id)?.clone();
+        let fate = if self.successor(id).is_some() { "replaced by a new version" } else { "removed" };
+        let is_gone = self.view().mesh().models.get(&id).is_none_or(|record| record.wish == Some(Wish::Remove));
+        is_gone.then(|| format!("the model '{name}' has been {fate}"))
     }
 
     /// The default model, or the placeholder.
@@ -146,6 +165,9 @@ impl Deployments {
             }
             for &id in state.models.keys() {
                 registered.entry(id).or_insert_with(|| {
+                    self.0
+                        .names
+                        .send_modify(|names| drop(names.insert(id, state.record(id).registration.name.clone())));
                     let deployment = Deployment::new(&self.0.node, Some(id));
                     // The supervisor is gone only when the node stops.
                     let _ = self.0.created.send(deployment.clone());
