@@ -3,6 +3,7 @@
 //! A machine is a network namespace and one core. Both meshes run throughout, and each round measures every setup once,
 //! in the reverse order of the round before. A figure is the median of its rounds.
 
+mod copy;
 mod llama;
 pub(super) mod machines;
 mod pause;
@@ -89,6 +90,8 @@ enum Row {
     Pause,
     /// The same, only with a warm standby.
     Standby,
+    /// Decode at 12 ms and 50 Mbit/s during a background copy. It cannot be combined with other rows.
+    Copy,
 }
 
 impl Pipeline {
@@ -96,16 +99,15 @@ impl Pipeline {
         let mut progress = Progress::new();
         let results = self.measure(launcher.clone().with_split(self.split), &mut progress).await;
         progress.clear();
-        let results = results?;
-        let text = if self.json { results.to_json().to_string() } else { results.to_string() };
-        Ok(writeln!(std::io::stdout(), "{text}")?)
+        Ok(writeln!(std::io::stdout(), "{}", results?)?)
     }
 
     fn has(&self, row: Row) -> bool {
         self.rows.contains(&row)
     }
 
-    async fn measure(&self, launcher: Launcher, progress: &mut Progress) -> Result<Results> {
+    async fn measure(&self, launcher: Launcher, progress: &mut Progress) -> Result<String> {
+        ensure!(!self.has(Row::Copy) || self.rows.len() == 1, "--rows copy cannot be combined with other rows");
         let is_pause = |row: &Row| matches!(row, Row::Pause | Row::Standby);
         let has_pause = self.rows.iter().any(is_pause) && self.split == Split::Layers;
         ensure!(has_pause || !self.rows.iter().all(is_pause), "--rows pause needs --split layers");
@@ -115,6 +117,9 @@ impl Pipeline {
         let model = remote::folder(self.model.as_deref(), progress).await?;
         let mut machines =
             Machines::start(launcher, &model, self.keep.as_deref(), &self.priority, KV_TOKENS, progress).await?;
+        if self.has(Row::Copy) {
+            return copy::measure(machines, self.json).await;
+        }
         let mut results = Results::new(&model, self.split, &self.priority, machines.long_tokens);
         for round in 0..self.rounds {
             let mut order: Vec<_> = (0..SETUPS.len()).collect();
@@ -146,7 +151,7 @@ impl Pipeline {
             let standbys: &[bool] = if self.has(Row::Pause) { &[false, true] } else { &[true] };
             pause::measure(machines, self.rounds, standbys, &mut results, progress).await?;
         }
-        Ok(results)
+        Ok(if self.json { results.to_json().to_string() } else { results.to_string() })
     }
 
     /// Measures llama.cpp for one round, on the setups in this order.
@@ -194,7 +199,7 @@ async fn measure_row(machines: &mut Machines, row: Row, setup: usize, results: &
 async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize, results: &mut Results) -> Result<()> {
     let link = SETUPS[setup];
     let (requests, prompt_tokens, output_tokens) = match row {
-        Row::Decode => (1, SHORT_PROMPT_TOKENS, DECODE_TOKENS),
+        Row::Decode | Row::Copy => (1, SHORT_PROMPT_TOKENS, DECODE_TOKENS),
         Row::Prefill => (1, PROMPT_TOKENS.min(machines.long_tokens), 1),
         Row::LongPrefill | Row::Pause | Row::Standby => (1, machines.long_tokens, 1),
         Row::Batch => (BATCH_REQUESTS, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),
@@ -225,7 +230,7 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
     figures.route = Route::of_usage(&reply.usage);
     let prefill = prompt_tokens as f64 / reply.first_token_s();
     match row {
-        Row::Decode => {
+        Row::Decode | Row::Copy => {
             figures.decode.push((output_tokens - 1) as f64 / (reply.last_token_s() - reply.first_token_s()));
             figures.decode_rtt_ms.0.extend(round_trips);
         }
