@@ -119,8 +119,13 @@ impl Importer {
 
     /// Whether this node has stored weights of a model that it can no longer read, as after their file was moved.
     pub(crate) async fn has_lost_weights(&self, model: ModelId) -> bool {
-        let (Some(meta), Self { blobs, fetcher, .. }) = (self.registry.registered(model), self.clone()) else { return false };
-        run_blocking(move || meta.manifest.slices().any(|it| fetcher.is_expected(&it.exact.id) && !blobs.has(&it.exact.id))).await
+        let (Some(meta), Self { blobs, fetcher, .. }) = (self.registry.registered(model), self.clone()) else {
+            return false;
+        };
+        run_blocking(move || {
+            meta.manifest.slices().any(|it| fetcher.is_expected(&it.exact.id) && !blobs.has(&it.exact.id))
+        })
+        .await
     }
 
     /// Tells the mesh which of a model's weights are on this disk.
@@ -234,7 +239,9 @@ fn cut(
     if candidates.is_empty() {
         context.check_new(importer, checkpoint, true)?;
         // An update copies nothing until every disk is known to have room.
-        if context.predecessor().is_none() { ahead = Ahead::plan(importer, checkpoint, cut.parts()); }
+        if context.predecessor().is_none() {
+            ahead = Ahead::plan(importer, checkpoint, cut.parts());
+        }
     }
     let blobs = cut.run(&ahead, progress, &|| importer.stopping.is_cancelled()).map_err(words)?;
     Ok((Hashed::new(checkpoint.spec(), cut.parts(), blobs, files, text), ahead))

@@ -30,8 +30,8 @@ use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_o
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/staging/1", MANIFEST_BYTES_MAX as u32 + 64);
-/// Maximum number of updates that a member takes part in at once: one for each model.
-const STREAMS_MAX: usize = coel_store::state::apply::MODELS_MAX;
+/// Maximum number of streams that a member serves at once. An update has at most two open.
+const STREAMS_MAX: usize = 2 * coel_store::state::apply::MODELS_MAX;
 /// The time that a member fetches before it replies to a poll.
 const POLL: Duration = Duration::from_millis(500);
 /// Timeout for a live member's reply, which may include receiving the manifest.
@@ -179,7 +179,9 @@ async fn poll(link: Option<&mut Link>, stager: &mut Stager) {
 /// Returns once `new` may replace `old`. Keep the result until it is registered.
 pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, turn: &Turn) -> Result<Vec<Link>, String> {
     let greeting = Frame::new(model_header(Some(old)), new.encode().map_err(|error| error.to_string())?.0);
-    let (mut links, mut members, mut total) = (BTreeMap::<NodeId, Option<Link>>::new(), BTreeMap::<NodeId, Stager>::new(), 0);
+    let (mut links, mut members, mut total) =
+        (BTreeMap::<NodeId, Option<Link>>::new(), BTreeMap::<NodeId, Stager>::new(), 0);
+    let mut _earlier = Vec::new();
     loop {
         let (state, down) = (importer.view.mesh(), importer.view.down());
         // A member that was down when it was asked is asked again if it returns in time.
@@ -204,15 +206,24 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
                     explain(&node).unwrap_or_default()
                 ));
             }
+            // A member may have gained more of the old version during the copy, so ask until none lacks anything.
+            StagingStep::Register if total > 0 => {
+                // The earlier links keep the blobs pinned meanwhile.
+                _earlier = Vec::from_iter(links.extract_if(.., |node, _| members[node].fault.is_none()));
+                total = 0;
+                continue;
+            }
             StagingStep::Register => {
                 members.keys().filter_map(explain).for_each(|why| turn.note(&why));
                 return Ok(links.into_values().flatten().collect());
             }
         }
-        let missing = members.values().filter(|it| it.fault.is_none()).map(|it| it.missing_bytes).fold(0, u64::saturating_add);
+        let missing =
+            members.values().filter(|it| it.fault.is_none()).map(|it| it.missing_bytes).fold(0, u64::saturating_add);
         total = missing.max(total);
         turn.set("copying the new version to the nodes that have the old one, bytes", total - missing, total);
-        let polls = Vec::from_iter(links.values_mut().zip(members.values_mut()).map(|(link, it)| poll(link.as_mut(), it)));
+        let polls =
+            Vec::from_iter(links.values_mut().zip(members.values_mut()).map(|(link, it)| poll(link.as_mut(), it)));
         join_all(polls).await;
     }
 }

@@ -52,7 +52,8 @@ impl Origin {
     fn shares_source(&self, record: &ModelRecord) -> bool {
         let place = record.details.provenance.as_ref().map(|it| it.place.as_str());
         let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| &rung.location);
-        let mut files = rungs.chain([&record.registration.source]).flatten().filter_map(|it| it.parse::<Location>().ok());
+        let mut files =
+            rungs.chain([&record.registration.source]).flatten().filter_map(|it| it.parse::<Location>().ok());
         let is_pulled = |known: Location| {
             self.remote.iter().any(|(asked, file)| {
                 follows(place, asked, self.is_named) && file.without_revision() == known.without_revision()
