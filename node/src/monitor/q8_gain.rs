@@ -71,7 +71,7 @@ impl Q8Gain {
                 .filter_map(|(expert, hosts)| Some((expert.layer, hosts.keys().next()?)))
                 .collect();
             let network_s: f64 = calls.into_values().chain([&hop.node]).map(round_trip_s).sum();
-            let kv_bytes = |tokens| sizes.kv_bytes(tokens, offer.kv.unwrap_or(KvPrecision::F16));
+            let kv_bytes = |tokens| sizes.kv_bytes(tokens, offer.kv.unwrap_or(KvPrecision::F32));
             Some(Cost {
                 trunk_s: seconds(&|at| sizes.trunk_bytes_read(at)),
                 experts_s: seconds(&|at| sizes.pairs_per_token() * sizes.largest_expert_bytes(at)),

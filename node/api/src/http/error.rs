@@ -199,12 +199,11 @@ fn with_progress(message: String, readiness: &Readiness) -> String {
     }
     let waiting = readiness.to_string();
     let waiting = if message.contains(&waiting) { String::new() } else { format!("{waiting}; ") };
-    format!(
-        "{message} ({waiting}{:.0} % of the model ready in the mesh, {} of {} held here)",
-        readiness.coverage * 100.0,
-        Rounded::Nearest(readiness.bytes_held),
-        Rounded::Nearest(readiness.bytes_assigned),
-    )
+    let held = match readiness.bytes_assigned {
+        0 => String::new(),
+        all => format!(", {} of {} held here", Rounded::Nearest(readiness.bytes_held), Rounded::Nearest(all)),
+    };
+    format!("{message} ({waiting}{:.0} % of the model ready in the mesh{held})", readiness.coverage * 100.0)
 }
 
 impl IntoResponse for ApiError {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{Assignment, Cause, Move, NodeId, Stages};
 
+use crate::facts::inputs::PlanFacts;
 use crate::plan::Plan;
 
 /// The cause of a placement change.
@@ -17,6 +18,16 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
+    /// Corrects the cause for members that are up, and have only dropped out of the plan for lack of memory or disk.
+    pub fn given(mut self, facts: &PlanFacts) -> Self {
+        if let Self::Nodes(nodes) = &mut self {
+            let too_small = &facts.trunkless() & &facts.up();
+            let wrong = nodes.iter_mut().filter(|(node, cause)| **cause == Cause::Down && too_small.contains(node));
+            wrong.for_each(|(_, cause)| *cause = Cause::Budget);
+        }
+        self
+    }
+
     /// The records of the change from `before` to `after`, without epoch and time.
     pub fn moves(&self, before: &Plan, after: &Plan) -> Vec<Move> {
         let mut moves = BTreeMap::<NodeId, Move>::new();

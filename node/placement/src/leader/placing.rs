@@ -210,8 +210,8 @@ impl Leader {
             }
         };
         let reason = |full: &Plan| match &previous {
-            Some(target) => target.replaced_because(goal, loads, &facts.state),
-            None => first_reason(goal, loads, &as_plan(placed.as_ref()), full, &facts.state),
+            Some(target) => target.replaced_because(goal, loads, &facts.state).given(facts),
+            None => first_reason(goal, loads, &as_plan(placed.as_ref()), full, &facts.state).given(facts),
         };
         let full = match full {
             Ok(full) => full,

@@ -213,7 +213,7 @@ impl Staging {
                 Some(_) => change.unwrap_or(Reason::Mesh(Cause::Traffic)),
                 None => change.unwrap_or_else(|| first_reason(&goal, &deployment.stages, &facts.state)),
             };
-            self.target = Some(LayoutTarget { goal, seen, aim, reason });
+            self.target = Some(LayoutTarget { goal, seen, aim, reason: reason.given(facts) });
         }
         let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
         self.rollout.step(facts, model, aim, reason, now)

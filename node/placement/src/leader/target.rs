@@ -136,11 +136,17 @@ pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Pla
     let absent = holding.difference(&present).map(|&node| (node, why_absent(node, state)));
     let short = loads.rooms.iter().filter(|(node, room)| placed.bytes_on(&goal.experts, **node) > **room);
     let joined = &holders(&full.replicas) - &holding;
-    let candidates: [BTreeMap<_, _>; 4] = [
+    // Traffic rearranges replicas within a budget. It neither overfills a node nor finds much unused memory on it.
+    let resized = goal.candidates.iter().filter(|candidate| {
+        let [before, after] = [placed, full].map(|plan| plan.bytes_on(&goal.experts, candidate.node));
+        before > after.max(candidate.expert_bytes_max) || after > before + before / 8
+    });
+    let candidates: [BTreeMap<_, _>; 5] = [
         absent.collect(),
         short.map(|(&node, _)| (node, Cause::MemoryPressure)).collect(),
         loads.busy.iter().map(|&node| (node, Cause::Busy)).collect(),
         joined.into_iter().map(|node| (node, Cause::Joined)).collect(),
+        resized.map(|candidate| (candidate.node, Cause::Budget)).collect(),
     ];
     candidates.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Traffic), Reason::Nodes)
 }

@@ -59,7 +59,9 @@ fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
                 (share.prompt_tokens_s, share.remote_rounds) = (there.prompt_tokens_s, 0.0);
             }
         }
-        home.waits_for = Some((host.name.clone(), 1.0));
+        let is_unique = own.iter().filter(|other| other.name == host.name).count() == 1;
+        let name = if is_unique { host.name.clone() } else { format!("{}#{}", host.name, host.node) };
+        home.waits_for = Some((name, 1.0));
     }
     let speeds = proposal.homes.iter().filter_map(|home| home.planned.tokens_s);
     proposal.outlook.tokens_s = speeds.sum::<f64>() / own.len().max(1) as f64;

@@ -48,6 +48,8 @@ pub(super) fn warnings(
             }
         ));
     }
+    // A removed member keeps its vote for a moment.
+    let absent: BTreeSet<_> = quorum.voters.difference(&quorum.up).copied().filter(|node| state.members.contains_key(node)).collect();
     match (voters, members) {
         // The quorum is already lost, which is reported above.
         _ if quorum.why_missing(&labels).is_some() => {}
@@ -57,10 +59,10 @@ pub(super) fn warnings(
              come back",
             names(quorum.voters.clone())
         )),
-        _ if voters > 1 && quorum.spare() == Some(0) => warnings.push(format!(
+        _ if !absent.is_empty() && quorum.spare() == Some(0) => warnings.push(format!(
             "changes to the mesh now need all of {}. Bring back {}; or if it is lost for good, `coel forget` it",
             names(quorum.up.clone()),
-            names(quorum.voters.difference(&quorum.up).copied().collect())
+            names(absent)
         )),
         _ => {}
     }
@@ -181,6 +183,13 @@ mod tests {
         check(&mesh(3), &quorum(3, &[1, 3]), &["Bring back node-2"]);
         check(&mesh(2), &quorum(1, &[]), &["node-1 cannot be reached, and changes to the mesh need it;"]);
         check(&mesh(5), &quorum(5, &[1, 2]), &["node-3, node-4, node-5 cannot be reached"]);
+    }
+
+    #[test]
+    fn a_forgotten_member_is_not_asked_for() {
+        check(&mesh(2), &quorum(3, &[1, 2]), &[]);
+        check(&mesh(2), &quorum(2, &[1, 2]), &[]);
+        check(&mesh(4), &quorum(5, &[1, 2, 3]), &["Bring back node-4;"]);
     }
 
     #[test]
