@@ -1,6 +1,7 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::admission::{adopt_load, requeue};
+pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::trunk_sources::best_trunk;
 pub use crate::facts::inputs::PlanFacts;
 pub use crate::facts::sources::Sources;

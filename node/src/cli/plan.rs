@@ -168,7 +168,7 @@ impl PlanArgs {
         let source_type = rung_names::source_type(&sizes);
         let (source_type, rungs) = (source_type.as_deref(), &RungNames::of(sizes.rungs()));
         let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
-        let settings = MachineSettings { split, context_floor: 0, grows_kv };
+        let settings = MachineSettings { split, grows_kv, ..MachineSettings::default() };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
         if self.client.output.json {

@@ -67,7 +67,9 @@ fn if_loaded_alone(
     }
     let (answers, split) = (answers.unwrap_or(1.0), split.unwrap_or(view.mesh().settings.split));
     let grows_kv = ids.iter().map(|node| inputs.nodes[node].budget.is_some_and(|budget| budget.grows_kv)).collect();
-    let settings = MachineSettings { split, context_floor: facts.context_floor(), grows_kv };
+    let demands = ids.iter().map(|node| inputs.nodes[node].demand.get(&model.id));
+    let space_bytes = demands.map(|it| Some(it?.space_bytes?.saturating_add(it?.space_taken_bytes))).collect();
+    let settings = MachineSettings { split, context_floor: facts.context_floor(), grows_kv, space_bytes };
     let (mut proposal, mut pipeline) = plan_machines(name, &model.sizes, &machines, trace, answers, &settings)?;
     // The plan numbers its machines from 1.
     let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);

@@ -48,6 +48,7 @@ pub(crate) fn start(
     spawn("routing", calls.serve(routing::PROTOCOL, Access::Members, |calls| routing::receive(calls, find)));
     spawn("voters", Box::pin(leader::run_membership(view.clone())));
     spawn("local mode", Box::pin(deployments.clone().follow_quorum()));
+    spawn("disk space", Box::pin(deployments.placeholder().hosting().watch_space()));
     spawn("residency", Box::pin(residency::run(view.clone())));
     let (gossip, offer, log) = (view.gossip().clone(), view.offer().clone(), view.log().clone());
     spawn("offer", Box::pin(advert::publish(gossip, offer, log, announced)));

@@ -14,7 +14,7 @@ mod limits;
 mod offer;
 mod quantized;
 mod rungs;
-mod space;
+pub(crate) mod space;
 pub(crate) mod speed_report;
 mod stage_offer;
 pub(crate) mod trunk_sources;

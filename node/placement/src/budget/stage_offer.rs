@@ -16,7 +16,7 @@ pub struct StageOffer {
     /// Its smallest KV pool, if plans may reserve a larger one. `None` if the pool has the size in its offer.
     #[serde(default)]
     pub kv_tokens_min: Option<u32>,
-    /// The disk space available to the model without `--disk`, including what it already uses. `None` sets no limit.
+    /// The space that the file system has for the model, including what it already uses. `None` sets no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space_bytes: Option<u64>,
 }

@@ -35,9 +35,11 @@ impl PlanFacts {
         frozen::restrict(experts, settings.frozen.as_ref(), settings.bounds)
     }
 
-    /// Appends a hint to the shortfall message `why` if the model is quantized or the assignment is frozen.
+    /// Appends a hint to the shortfall message `why` if disks are short, the model is quantized or the
+    /// assignment is frozen.
     pub(crate) fn explain(&self, model: &ModelFacts, why: String) -> String {
-        let why = why + &model.sizes.quantized_remedy();
+        let disks = self.small_disks().map(|disks| format!("; {disks}")).unwrap_or_default();
+        let why = why + &disks + &model.sizes.quantized_remedy();
         if self.state.record(model.id).precision.frozen.is_some() { why + frozen::REMEDY } else { why }
     }
 

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_kernels::kv::KvPrecision;
+use coel_store::internal::Rounded;
 use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
 
-use super::inputs::{Liveness, MemberFacts, ModelFacts, PlanFacts, candidate};
+use super::inputs::{Liveness, MemberFacts, ModelFacts, PlanFacts};
 use crate::budget::trunk_sources::best_trunk;
 use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
 use crate::cost::device::DeviceSpeed;
@@ -37,12 +38,12 @@ pub(crate) fn devices_of(
     // on a full disk it is only just enough for the stored stage.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
-    let (disk_bytes, pages) = (offer.disk_bytes.or(space_bytes), offer.disk_bytes.is_some());
+    let disk_bytes = offer.disk_bytes.filter(|_| !has_all).into_iter().chain(space_bytes).min();
+    let pages = offer.disk_bytes.is_some();
     // Space that no stage could fill counts as unlimited, so that its changes do not trigger replanning.
     let limits =
         |bytes: &u64| pages || u128::from(bytes.saturating_sub(sizes.disk_fixed_bytes(Precision::Exact))) < memory;
-    let disk =
-        sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(|bytes| !has_all && limits(bytes));
+    let disk = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(limits);
     let each = (0..).zip(devices).map(|(index, device)| Device {
         slot: Slot::new(node, index),
         memory_bytes: device.memory_bytes,
@@ -71,12 +72,13 @@ pub(crate) fn sole_device(
     (node, limits): (NodeId, &Limits),
     trunk: Option<Precision>,
     has_all: bool,
+    space_bytes: Option<u64>,
     precisions: Bounds,
 ) -> Device {
     let offer = Offer { trunk, ..sizes.offer(limits, Precision::Exact) };
     let (memory_bytes, fixed_bytes_max) = (offer.memory_bytes, limits.fixed_budget().1);
     let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
-    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), ..StageOffer::default() };
+    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), space_bytes, ..StageOffer::default() };
     devices_of(sizes, node, (&offer, &stage_offer), has_all, precisions).remove(0)
 }
 
@@ -111,7 +113,23 @@ impl PlanFacts {
         }
         let resources = self.resources(model, &self.down(), self.state.precision().bounds)?;
         let why = self.stage_input(model, &resources, &self.expected_loss(), &self.reports).decide().err()?;
-        matches!(why, NoChain::Space { .. }).then(|| why.to_string())
+        matches!(why, NoChain::Space { .. }).then(|| self.explain(model, why.to_string()))
+    }
+
+    /// Names the live members that can store less of the model than their budgets allow, with the remedy.
+    pub fn small_disks(&self) -> Option<String> {
+        let ((registered, model), labels) = (self.served()?, self.state.labels());
+        let each = self.up().into_iter().filter_map(|node| {
+            let offer = self.stage_offers.get(&node)?;
+            let (space, memory) = (offer.space_bytes?, offer.devices.iter().map(|device| device.memory_bytes));
+            let unpaged = memory.fold(model.sizes.table_bytes(Precision::Exact), u64::saturating_add);
+            let budget = self.offer(node)?.disk_bytes.unwrap_or(unpaged);
+            (space < budget).then(|| format!("{} on {}", Rounded::Down(space), labels.of(node)))
+        });
+        let (name, each) = (&registered.name, each.reduce(|all, next| format!("{all}, {next}"))?);
+        Some(format!(
+            "free disk space limits model '{name}' to {each}; free some space, or use --data on a larger disk"
+        ))
     }
 
     /// Members that are too small for the whole trunk, or have no memory share for the model.
@@ -235,7 +253,7 @@ impl PlanFacts {
     pub(crate) fn is_whole_sound(&self, model: &ModelFacts) -> bool {
         self.state.placement_of(model.id).is_some_and(|placed| {
             let fits = |(&node, offer): (&NodeId, &Offer)| {
-                let room = candidate(&model.sizes, node, offer, offer.has_all_of(model.id), Bounds::AUTO);
+                let room = self.candidate(model, node, offer, Bounds::AUTO);
                 let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
                 held.sum::<u64>() <= room.expert_bytes_max.max(room.page_bytes_max)
             };

@@ -153,7 +153,7 @@ impl PlanFacts {
             match self.members.get(&node) {
                 Some(MemberFacts { offer: Some(offer), .. }) if offer.store_only => {}
                 Some(MemberFacts { offer: Some(offer), .. }) if offer.trunk.is_some() => {
-                    candidates.push(candidate(&model.sizes, node, offer, offer.has_all_of(model.id), precisions));
+                    candidates.push(self.candidate(model, node, offer, precisions));
                 }
                 Some(MemberFacts { liveness: Liveness::Up, .. }) => return None,
                 // A holder that has just gone down: wait until it returns or is given up.
@@ -162,6 +162,20 @@ impl PlanFacts {
             }
         }
         Some(candidates)
+    }
+
+    /// A member's capacity for experts, within its budgets and its disk space.
+    pub(super) fn candidate(&self, model: &ModelFacts, node: NodeId, offer: &Offer, precisions: Bounds) -> Candidate {
+        let sizes = &model.sizes;
+        let full = candidate(sizes, node, offer, offer.has_all_of(model.id), precisions);
+        let Some(space) = self.stage_offers.get(&node).and_then(|offer| offer.space_bytes) else { return full };
+        let left = space.saturating_sub(offer.trunk.map_or(0, |trunk| sizes.disk_fixed_bytes(trunk)));
+        // A disk that fills never costs a node the experts that it serves.
+        let placed = self.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(node));
+        let served: u64 = placed.filter_map(|(expert, replica)| Some(sizes.expert_bytes(expert, replica.ready?))).sum();
+        let most = sizes.assignable_bytes(left, sizes.experts_bytes(Precision::Q4)).max(served);
+        let [expert_bytes_max, page_bytes_max] = [full.expert_bytes_max, full.page_bytes_max].map(|it| it.min(most));
+        Candidate { expert_bytes_max, page_bytes_max, ..full }
     }
 
     /// The experts at the precisions that the members other than `gone` can provide. A leaving member counts as a

@@ -24,7 +24,8 @@ impl PlanFacts {
         let model = self.model.as_ref().filter(|it| it.sizes.context_wanted(context_floor) > limits.kv_tokens);
         let Some(model) = model else { return limits.kv_tokens };
         let has_all = |node| self.offer(node).is_some_and(|offer| offer.has_all_of(model.id));
-        let own = sole_device(&model.sizes, (self.node, limits), Some(Precision::Exact), has_all(self.node), bounds);
+        let own =
+            sole_device(&model.sizes, (self.node, limits), Some(Precision::Exact), has_all(self.node), None, bounds);
         let peers = self.members_with_trunks(&(gone | &self.without_share())).into_iter();
         let peers = peers.filter(|node| split == Split::Experts && *node != self.node).filter_map(|node| {
             let offers = (self.offer(node)?, self.stage_offers.get(&node)?.as_ref());

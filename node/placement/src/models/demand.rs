@@ -31,6 +31,11 @@ pub struct Demand {
     pub disk_kept_bytes: u64,
     /// The additional part of the disk quota that the model takes while it is loaded.
     pub disk_used_bytes: u64,
+    /// The space that the file system has for the model, including what it already uses. `None` sets no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub space_bytes: Option<u64>,
+    /// What unloading the other models would add to `space_bytes`.
+    pub space_taken_bytes: u64,
 }
 
 impl Demand {

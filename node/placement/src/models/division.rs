@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use coel_store::NodeId;
 
-use super::needs::{BEST, FLOOR, Level, Room, Rooms};
+use super::needs::{BEST, FLOOR, Level, Room, Rooms, Space, with_space};
 use super::packing::{Packing, Shares, Tenant, pack};
 
 /// The quality of service that a model gets from its shares. Fields are in order of priority.
@@ -48,6 +48,7 @@ pub(super) fn within(shares: &Shares, rooms: &Rooms) -> Rooms {
 
 /// Whether `tenants` can be loaded together.
 pub(super) fn fit(tenants: &[&Tenant<'_>], rooms: &Rooms) -> bool {
+    let rooms = &with_space(rooms, if tenants.len() == 1 { Space::Alone } else { Space::BesideLoaded });
     pack(tenants, &vec![FLOOR; tenants.len()], rooms).is_some() || with_paging(tenants, rooms).is_some()
 }
 
@@ -223,6 +224,6 @@ impl Division<'_> {
     }
 
     fn free(&self, node: NodeId) -> Room {
-        self.packing.free.get(&node).copied().unwrap_or(Room { memory_bytes: 0, disk_bytes: None })
+        self.packing.free.get(&node).copied().unwrap_or(Room::of_memory(0))
     }
 }

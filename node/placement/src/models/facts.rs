@@ -8,7 +8,7 @@ use coel_store::{Bounds, Deployment, ExpertId, Manifest, ModelId, NodeId, Placem
 
 use super::demand::Demand;
 use super::division::within;
-use super::needs::{BEST, FLOOR, Host, Needs, Room, Rooms};
+use super::needs::{BEST, FLOOR, Host, Needs, Room, Rooms, Space};
 use super::node_budget::NodeBudget;
 use super::packing::{Shares, Tenant};
 use crate::budget::{ModelSizes, Offer};
@@ -88,7 +88,7 @@ impl ResidencyFacts {
             let NodeBudget { memory_bytes, disk_bytes, .. } = facts.budget?;
             let kept = facts.demand.values().map(|demand| demand.disk_kept_bytes);
             let disk_bytes = disk_bytes.map(|bytes| kept.fold(bytes, u64::saturating_sub));
-            (memory_bytes > 0).then_some((node, Room { memory_bytes, disk_bytes }))
+            (memory_bytes > 0).then_some((node, Room { memory_bytes, disk_bytes, space: Space::BesideLoaded }))
         };
         staying.filter_map(room).collect()
     }
@@ -150,10 +150,21 @@ impl ResidencyFacts {
     pub(super) fn hosts(&self, model: Option<ModelId>, rooms: &Rooms) -> BTreeMap<NodeId, Host> {
         let host = |node: &NodeId| {
             let facts = self.nodes.get(node)?;
-            let Demand { scratch_bytes, disk_kept_bytes, disk_used_bytes, .. } =
+            let Demand { scratch_bytes, disk_kept_bytes, disk_used_bytes, space_bytes, space_taken_bytes, .. } =
                 model.and_then(|id| facts.demand.get(&id)).copied().unwrap_or_default();
             let is_complete = model.is_some_and(|id| facts.complete.contains(&id));
-            Some((*node, Host { budget: facts.budget?, scratch_bytes, is_complete, disk_kept_bytes, disk_used_bytes }))
+            let budget = facts.budget?;
+            let space_bytes = if model.is_some() { space_bytes } else { budget.space_bytes };
+            let host = Host {
+                budget,
+                scratch_bytes,
+                is_complete,
+                disk_kept_bytes,
+                disk_used_bytes,
+                space_bytes,
+                space_taken_bytes,
+            };
+            Some((*node, host))
         };
         rooms.keys().filter_map(host).collect()
     }

@@ -19,9 +19,13 @@ impl ResidencyFacts {
         for (node, host) in self.hosts(None, &self.rooms()) {
             let (limits, grows_kv) = (host.budget.limits(u64::MAX), host.budget.grows_kv);
             let trunk = sizes.check_memory("", &limits).is_ok().then(|| sizes.trunk_bounds(&limits).lowest());
+            let space = host.space_bytes.filter(|_| node != self.node);
+            let split = self.state.settings.split;
+            let trunk = trunk.filter(|at| space.is_none_or(|it| sizes.check_space(it, &limits, *at, split).is_ok()));
+            let space = space.map(|bytes| bytes / host.budget.device_count() as u64);
             for index in 0..host.budget.device_count() as u8 {
                 let trunk = trunk.filter(|_| index == 0);
-                let device = sole_device(sizes, (node, &limits), trunk, node == self.node, settings.bounds);
+                let device = sole_device(sizes, (node, &limits), trunk, node == self.node, space, settings.bounds);
                 devices.push(Device { slot: Slot::new(node, index), grows_kv, ..device });
             }
         }

@@ -38,6 +38,25 @@ pub(super) struct Room {
     pub memory_bytes: u64,
     /// `None` if the node has no quota.
     pub disk_bytes: Option<u64>,
+    pub space: Space,
+}
+
+impl Room {
+    pub fn of_memory(memory_bytes: u64) -> Self {
+        Self { memory_bytes, disk_bytes: None, space: Space::Unlimited }
+    }
+}
+
+/// How much of a node's file system a model can count on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Space {
+    BesideLoaded,
+    Alone,
+    Unlimited,
+}
+
+pub(super) fn with_space(rooms: &Rooms, space: Space) -> Rooms {
+    rooms.iter().map(|(&node, &room)| (node, Room { space, ..room })).collect()
 }
 
 /// Memory and disk by node.
@@ -54,6 +73,8 @@ pub(super) struct Host {
     /// also excludes the tenants' `disk_used_bytes`.
     pub disk_kept_bytes: u64,
     pub disk_used_bytes: u64,
+    pub space_bytes: Option<u64>,
+    pub space_taken_bytes: u64,
 }
 
 impl Host {
@@ -196,7 +217,7 @@ impl<'a> Needs<'a> {
         let fixed =
             if layers.is_empty() { self.layers.buffer_bytes } else { self.fixed_bytes(sized, layers, trunk, level) };
         least(sized.host.budget.memory_bytes, |memory_bytes| {
-            self.device(node, Room { memory_bytes, disk_bytes: None }).is_some_and(|device| {
+            self.device(node, Room::of_memory(memory_bytes)).is_some_and(|device| {
                 fixed <= device.fixed_bytes_max && fixed + expert_bytes + self.largest_bytes <= device.memory_bytes
             })
         })
@@ -230,6 +251,12 @@ impl<'a> Needs<'a> {
         bytes.saturating_sub(sized.host.disk_kept_bytes).saturating_sub(sized.host.disk_used_bytes)
     }
 
+    /// The model's limit on the file system of `node`.
+    pub fn space_bytes(&self, node: NodeId, room: Room) -> Option<u64> {
+        let host = self.nodes.get(&node).filter(|_| room.space != Space::Unlimited)?.host;
+        Some(host.space_bytes?.saturating_add(if room.space == Space::Alone { host.space_taken_bytes } else { 0 }))
+    }
+
     /// The part of the quota of `node` that the model would free if it were unloaded.
     pub fn disk_used_bytes(&self, node: NodeId) -> u64 {
         self.nodes.get(&node).map_or(0, |sized| sized.host.disk_used_bytes)
@@ -250,14 +277,17 @@ impl<'a> Needs<'a> {
             let Host { budget, is_complete, .. } = sized.host;
             let room = Room { disk_bytes: sized.host.disk_bytes(*room), ..*room };
             let (limits, trunk) = (budget.limits(room.memory_bytes), sized.trunk[0]);
+            let space_bytes = self.space_bytes(node, room);
             let is_whole = self.fixed_bytes(sized, &self.all(), trunk, FLOOR) <= device.fixed_bytes_max
+                && space_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes)
                 && (is_complete || room.disk_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes));
             let offer =
                 Offer { disk_bytes: room.disk_bytes, trunk: is_whole.then_some(trunk), ..sizes.offer(&limits, trunk) };
             let DeviceShare { memory_bytes, fixed_bytes_max, .. } = device;
             let devices =
                 vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }; budget.device_count()];
-            let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits), ..StageOffer::default() };
+            let stage_offer =
+                StageOffer { devices, trunk: sizes.trunk_bounds(&limits), space_bytes, ..StageOffer::default() };
             Some(devices_of(sizes, node, (&offer, &stage_offer), is_complete, self.precisions))
         });
         let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
@@ -304,8 +334,9 @@ impl<'a> Needs<'a> {
             let left = bytes.saturating_sub(self.sizes.files_bytes() + self.largest_bytes);
             self.sizes.assignable_bytes(left, self.fallback_bytes)
         };
-        let disk_bytes = sized.host.disk_bytes(room).filter(|_| !is_complete).map_or(u64::MAX, weights)
-            / budget.device_count() as u64;
+        let space = self.space_bytes(node, room).map(|bytes| bytes.saturating_add(self.largest_bytes));
+        let quota = sized.host.disk_bytes(room).filter(|_| !is_complete);
+        let disk_bytes = quota.into_iter().chain(space).min().map_or(u64::MAX, weights) / budget.device_count() as u64;
         Some(DeviceShare { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
     }
 

@@ -22,6 +22,8 @@ pub struct NodeBudget {
     pub devices: u8,
     /// Its disk quota.
     pub disk_bytes: Option<u64>,
+    /// An upper bound on the space that its file system has for a new model, if known.
+    pub space_bytes: Option<u64>,
     /// The smallest KV cache that it gives a model.
     pub kv_tokens: u64,
     /// Whether plans may reserve a KV cache larger than `kv_tokens`.
@@ -46,6 +48,7 @@ impl NodeBudget {
             devices,
             disk_bytes,
             kv_tokens,
+            space_bytes: None,
             grows_kv: false,
             kv,
             experts,

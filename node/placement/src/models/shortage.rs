@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use coel_store::internal::Rounded;
-use coel_store::{Bounds, ModelId, NodeId, Split};
+use coel_store::{Bounds, ModelId, NodeId, Precision, Split};
 
 use super::division::fit;
 use super::facts::ResidencyFacts;
-use super::needs::{FLOOR, Needs, Room, Rooms, least};
+use super::needs::{FLOOR, Needs, Room, Rooms, Space, least, with_space};
 use super::packing::{Tenant, pack};
 use crate::budget::ModelSizes;
 
@@ -44,6 +44,8 @@ pub struct Shortage {
     pub pinned: Vec<String>,
     /// The names of the members that were not counted because they are down.
     pub down: Vec<String>,
+    /// The members that lack free disk space, if more of it would make the model fit.
+    small_disks: Option<String>,
     nodes: usize,
     is_dense: bool,
     split: Split,
@@ -69,6 +71,10 @@ impl fmt::Display for Shortage {
         }
         if !self.down.is_empty() {
             write!(f, " while {} cannot be reached", self.down.join(", "))?;
+        }
+        if let Some(names) = &self.small_disks {
+            let unload = if self.pinned.is_empty() { "" } else { ", unload a pinned model" };
+            return write!(f, "; there is too little free disk space on {names}: free some{unload} or add a node");
         }
         let remedies = [
             (!self.pinned.is_empty(), "unload a pinned model"),
@@ -119,7 +125,9 @@ impl ResidencyFacts {
     fn check_new(&self, name: &str, sizes: &ModelSizes, source: Option<NodeId>) -> Result<(), Unloadable> {
         let rooms = self.rooms();
         let mut hosts = self.hosts(None, &rooms);
-        hosts.iter_mut().for_each(|(node, host)| host.is_complete = Some(*node) == source);
+        if let Some(host) = source.and_then(|node| hosts.get_mut(&node)) {
+            (host.is_complete, host.space_bytes) = (true, None);
+        }
         let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.state.settings.split, 0, hosts);
         self.check_beside(name, &Tenant::new(needs), &[], &rooms)
     }
@@ -150,7 +158,9 @@ impl ResidencyFacts {
         let pinned = if !pinned.is_empty() && fit(&[tenant], rooms) { pinned } else { &[] };
         let others = &others[..pinned.len()];
         let free = pack(others, &vec![FLOOR; others.len()], rooms).map(|packing| packing.free).unwrap_or_default();
-        let on_disk = short_of_disk(&tenant.needs, &free);
+        let free = with_space(&free, if pinned.is_empty() { Space::Alone } else { Space::BesideLoaded });
+        let (on_disk, small_disks) = short_of_space(&tenant.needs, &free).unzip();
+        let on_disk = on_disk.or_else(|| short_of_disk(&tenant.needs, &free));
         let (needed_bytes, available_bytes) = on_disk.unwrap_or_else(|| short_of_memory(&tenant.needs, &free));
         let (labels, sizes) = (self.state.labels(), tenant.needs.sizes());
         Err(Unloadable::Short(Box::new(Shortage {
@@ -160,12 +170,25 @@ impl ResidencyFacts {
             is_disk: on_disk.is_some(),
             pinned: pinned.iter().map(|(id, _)| self.name(*id).to_owned()).collect(),
             down: self.down().into_iter().filter_map(|node| labels.get(node).map(str::to_owned)).collect(),
+            small_disks: small_disks.map(|nodes| labels.list(nodes)),
             nodes: rooms.len(),
             is_dense: sizes.is_dense(),
             split: self.state.settings.split,
             quantized_remedy: sizes.quantized_remedy(),
         })))
     }
+}
+
+/// The required and usable space on the file systems, and the nodes that are short; `None` unless freeing space would
+/// make the model fit.
+fn short_of_space(needs: &Needs<'_>, free: &Rooms) -> Option<((u64, u64), Vec<NodeId>)> {
+    let needed = needs.sizes().disk_fixed_bytes(Precision::Q4) + needs.sizes().experts_bytes(Precision::Q4);
+    let needed = free.keys().map(|node| needs.disk_bytes(*node, FLOOR)).fold(needed, u64::max);
+    let space = |node: &NodeId| needs.space_bytes(*node, free[node]).filter(|bytes| *bytes < needed);
+    let short: Vec<_> = free.keys().copied().filter(|node| space(node).is_some()).collect();
+    let usable = free.iter().map(|(node, room)| space(node).unwrap_or(room.memory_bytes)).fold(0, u64::saturating_add);
+    (!short.is_empty() && !needs.is_servable(free) && needs.is_servable(&with_space(free, Space::Unlimited)))
+        .then_some(((needed, usable), short))
 }
 
 /// The required and available disk space; `None` unless larger quotas would make the model fit.

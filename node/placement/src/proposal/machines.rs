@@ -37,6 +37,8 @@ pub struct MachineSettings {
     pub context_floor: usize,
     /// For each machine, whether a plan may reserve a larger KV pool than its limits give.
     pub grows_kv: Vec<bool>,
+    /// Each machine's disk space for the model, where that is a limit.
+    pub space_bytes: Vec<Option<u64>>,
 }
 
 /// A hypothetical machine, as described by the user.
@@ -104,10 +106,13 @@ pub fn plan_machines(
     let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
     let (loss, nodes, split) =
         (ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs()), numbered(machines), settings.split);
+    let space = |node: NodeId| settings.space_bytes.get(node.0 as usize - 1).copied().flatten();
     let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
         let trunk = Some(sizes.trunk_bounds(&machine.limits).lowest());
         let trunk = trunk.filter(|trunk| machine.check(model, sizes, *trunk).is_ok());
-        let device = sole_device(sizes, (node, &machine.limits), trunk, false, Bounds::AUTO);
+        let has_space = |at| space(node).is_none_or(|it| sizes.check_space(it, &machine.limits, at, split).is_ok());
+        let trunk = trunk.filter(|trunk| has_space(*trunk));
+        let device = sole_device(sizes, (node, &machine.limits), trunk, false, space(node), Bounds::AUTO);
         Device { grows_kv: settings.grows_kv.get(index) == Some(&true), ..device }
     });
     let mut input = StageInput {
@@ -134,6 +139,12 @@ pub fn plan_machines(
     let without_stages = |copies: &BTreeSet<NodeId>| {
         let mut homes = nodes.clone();
         (0..).zip(homes.values_mut()).for_each(|(index, home)| home.limits.kv_tokens = input.home_kv_tokens(index));
+        // Space below the memory budget acts as a quota, without making room for paging.
+        homes.retain(|&node, Machine { limits, .. }| {
+            let small = space(node).filter(|bytes| *bytes < limits.disk_bytes.unwrap_or(limits.memory_bytes));
+            limits.disk_bytes = small.or(limits.disk_bytes);
+            small.is_none_or(|bytes| sizes.check_disk(model, bytes, sizes.trunk_bounds(limits).lowest()).is_ok())
+        });
         homes.retain(|node, _| split == Split::Experts || input.devices[node.0 as usize - 1].whole_trunk.is_some());
         let trunks = trunks(sizes, &loss, &homes, copies);
         let pipeline = PipelinePlan { trunks, ..PipelinePlan::whole(split) };

@@ -58,11 +58,10 @@ pub(crate) enum NoChain {
     )]
     Budgets { devices: usize, needed_bytes: u64, memory_bytes: u64, layers_held: usize, layers: usize, is_dense: bool },
     #[error(
-        "the nodes have too little free disk space: the model needs {}, and one node must hold its n-gram table ({}) beside \
-         its layers; the nodes that are short have at most {}; free some space, use --data on a larger disk, or add a node",
-        Size(*.needed_bytes), Size(*.table_bytes), Size(*.space_bytes)
+        "the nodes have too little free disk space: the model needs {}{}",
+        Size(*.needed_bytes), if *.has_table { ", and one node must hold its whole n-gram table" } else { "" }
     )]
-    Space { needed_bytes: u64, table_bytes: u64, space_bytes: u64 },
+    Space { needed_bytes: u64, has_table: bool },
 }
 
 impl StageInput<'_> {
@@ -109,12 +108,10 @@ impl StageInput<'_> {
     /// The error to give if the model would fit with more free disk space.
     fn lack_of_space(&self) -> Option<NoChain> {
         let mut ample = self.clone();
-        let space_bytes =
-            ample.devices.iter_mut().filter(|it| !it.pages).filter_map(|it| it.disk_bytes.take()).max()?;
+        ample.devices.iter_mut().filter(|it| !it.pages).filter_map(|it| it.disk_bytes.take()).max()?;
         ample.decide().is_ok().then(|| NoChain::Space {
             needed_bytes: self.sizes.stored_trunk_bytes(Precision::Q4) + self.sizes.experts_bytes(Precision::Q4),
-            table_bytes: self.sizes.table_bytes(Precision::Q4),
-            space_bytes,
+            has_table: self.sizes.table_bytes(Precision::Q4) > 0,
         })
     }
 

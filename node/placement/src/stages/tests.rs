@@ -6,6 +6,7 @@ mod forecast;
 mod ladders;
 mod monotonic;
 mod rollout;
+mod space;
 mod worlds;
 
 use std::ops::Range;

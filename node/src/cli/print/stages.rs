@@ -22,7 +22,7 @@ pub(super) fn summary<'a>(
     match stages.len() {
         0 if route.is_empty() => line("split", split.to_string())?,
         0 if entry_only.is_empty() => line("split", format!("{split}: every node runs all {layers} layers"))?,
-        0 => line("split", format!("{split}: nodes with enough memory run all {layers} layers"))?,
+        0 => line("split", format!("{split}: nodes with enough memory and disk run all {layers} layers"))?,
         count => line("split", format!("{split}: {layers} layers in {count} stage(s)"))?,
     }
     if !stages.is_empty() || route.iter().any(|hop| hop.node != own) {

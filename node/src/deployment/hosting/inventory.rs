@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use coel_store::internal::blob_changes;
-use coel_store::{BlobId, Blobs, Holdings, Manifest, Slices};
+use coel_store::{BlobId, Blobs, Holdings, Manifest};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::internal::damaged_ids;
 use tokio::sync::watch;
@@ -43,12 +43,11 @@ impl Found {
         Self { is_complete, holds, lost, expected, gone, damaged, manifest: Version::of(manifest), changes }
     }
 
-    /// The bytes of the scanned model's weights that are here, and of those that are not.
-    pub fn held_and_missing_bytes(&self, manifest: &Manifest) -> (u64, u64) {
-        let here: BTreeSet<_> = self.expected.iter().filter(|id| !self.gone.contains(id)).collect();
-        let weights = || manifest.slices().flat_map(Slices::blobs);
-        let bytes = |is_here| weights().filter(|it| here.contains(&it.id) == is_here).map(|it| it.bytes).sum();
-        (bytes(true), bytes(false))
+    /// The blobs that are stored or read in place.
+    pub fn here(&self, blobs: &Blobs) -> BTreeSet<BlobId> {
+        // A complete model lists its slices too, which may not have been made.
+        let is_here = |id: &BlobId| !self.gone.contains(id) && (!self.is_complete || blobs.has(id));
+        self.expected.iter().copied().filter(is_here).collect()
     }
 
     /// Whether the store has announced no change since the scan began.
@@ -67,8 +66,6 @@ pub(super) struct Inventory {
     /// The latest scan, and the number of samples so far.
     latest: Mutex<(Option<Arc<Found>>, usize)>,
     changes: AtomicU64,
-    /// The disk space to offer, once measured, and whether it is enough for the whole model.
-    space: Mutex<Option<(u64, bool)>>,
 }
 
 impl Inventory {
@@ -87,15 +84,6 @@ impl Inventory {
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
         latest.insert(current.unwrap_or_else(|| Arc::new(Found::scan(meta, blobs, fetcher)))).clone()
-    }
-
-    /// The disk space to offer, if it limits the model.
-    pub fn space_bytes(&self) -> Option<u64> {
-        self.space().and_then(|(bytes, is_ample)| (!is_ample).then_some(bytes))
-    }
-
-    pub fn space(&self) -> MutexGuard<'_, Option<(u64, bool)>> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A counter that increases whenever the disk is found changed or over its quota.

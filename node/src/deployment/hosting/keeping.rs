@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, blob_changes, partial_bytes, spare_room_bytes};
-use coel_store::{Blobs, ModelId, Precision};
+use coel_store::internal::{MeshState, blob_changes, spare_room_bytes};
+use coel_store::{Blobs, ModelId};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -89,35 +89,14 @@ impl HostingHandles {
             if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes },
             found.lost.clone(),
         );
-        if self.limits.disk_bytes.is_none() && seen.sizes.table_bytes(Precision::Exact) > 0 {
-            self.measure_space(&seen, &found).await;
-        }
+        self.measure_space(&seen, &found).await;
         found
-    }
-
-    /// Measures the disk space to offer: the free space plus the model's own files, so that its downloads do not change
-    /// the offer.
-    async fn measure_space(&self, meta: &ModelMeta, found: &Arc<Found>) {
-        let (blobs, scan, manifest) = (self.blobs.clone(), found.clone(), meta.manifest.clone());
-        let (held, missing) = run_blocking(move || scan.held_and_missing_bytes(&manifest)).await;
-        // Count the evictable blobs of other models only if space is tight, because that queries every peer.
-        let free = match blobs.space_bytes(0) {
-            free if free / 2 >= missing => free,
-            _ => self.disk().space_for(Some(meta.id)).await,
-        };
-        let taken = held + run_blocking(move || partial_bytes(&blobs)).await;
-        let mut space = self.loaded.inventory().space();
-        // Skip a stale scan: blobs that were completed after it would count as neither held nor free.
-        if found.is_current() || space.is_none() {
-            let bytes = meta.sizes.space_to_offer(free, taken, space.map(|(bytes, _)| bytes));
-            let whole_bytes = meta.sizes.space_to_offer(0, held + missing, None);
-            *space = Some((bytes, found.is_complete || bytes >= whole_bytes));
-        }
     }
 
     /// Keeps the inventory current between hosting passes, while downloads, handovers and evictions change the disk.
     async fn keep_inventory(&self, model: ModelId) {
         let (mut changes, mut models) = (blob_changes(&self.blobs), self.registry.subscribe());
+        let mut space = self.offer.node_space();
         let is_loading = || {
             let progress = self.loaded.progress();
             progress.bytes_held < progress.bytes_assigned && progress.problem.is_none()
@@ -139,6 +118,7 @@ impl HostingHandles {
             tokio::select! {
                 () = due => {}
                 Ok(()) = models.changed() => {}
+                Ok(()) = space.changed() => {}
             }
         }
     }

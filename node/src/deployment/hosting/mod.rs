@@ -33,6 +33,7 @@ mod ranges;
 pub mod repair;
 pub(crate) mod reservations;
 mod slicing;
+mod space;
 pub mod steps;
 mod storing;
 mod tasks;

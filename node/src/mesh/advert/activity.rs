@@ -46,6 +46,8 @@ pub(super) struct Activity {
     pub scratch_bytes: u64,
     /// Disk quota that the model always keeps, and the additional quota that it uses while loaded.
     pub disk_bytes: (u64, u64),
+    /// The model's limit on the file system, and what unloading the other models would add to it.
+    pub space_bytes: (Option<u64>, u64),
     waiting: u32,
     running: u32,
     is_ready: bool,
@@ -80,12 +82,13 @@ impl Activity {
         demand.ready = load.filter(|_| self.is_ready);
         (demand.kept, demand.scratch_bytes) = (self.keepers > 0, self.scratch_bytes);
         (demand.disk_kept_bytes, demand.disk_used_bytes) = self.disk_bytes;
+        (demand.space_bytes, demand.space_taken_bytes) = self.space_bytes;
         demand
     }
 
     /// Whether this differs from the advertised state `said` in a way that a load or an eviction may be waiting for.
     pub fn is_urgent_after(&self, said: &Self) -> bool {
-        let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes);
+        let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes, it.space_bytes.0);
         key(self) != key(said)
     }
 

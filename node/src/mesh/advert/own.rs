@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use coel_base::text::abridged;
 use coel_os::sync::lock;
+use coel_placement::internal::{SpaceOffer, SpaceReading};
 use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
@@ -16,7 +17,7 @@ use super::activity::{Activity, Progress};
 use super::api_address::ApiAddress;
 use super::models::{Basis, DiskAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
-use crate::budget::{Holdings, Offer, StageOffer};
+use crate::budget::{Holdings, ModelSizes, Offer, StageOffer};
 use crate::catalog::work::Work;
 use crate::config::Limits;
 use crate::placement::models::NodeBudget;
@@ -46,6 +47,8 @@ struct Node {
     /// This node's model adverts, as of the last publication that changed them.
     said: watch::Sender<Arc<ModelAdverts>>,
     work: Work,
+    /// See [`NodeBudget::space_bytes`].
+    space: watch::Sender<Option<u64>>,
 }
 
 /// Marks a model as held by a training run, until it is dropped.
@@ -82,6 +85,7 @@ struct Details {
     stage_loads: Vec<StageLoad>,
     basis: Option<Basis>,
     disk: Option<DiskAdvert>,
+    space: SpaceOffer,
     activity: Activity,
 }
 
@@ -108,8 +112,9 @@ impl OwnOffer {
             ..Offer::default()
         };
         let part = ModelOffer::new(offer, limits.vram_bytes, Allowance::default());
-        let (models, devices, api, offers, activity, said, work) = Default::default();
-        let node = Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said, work };
+        let (models, devices, api, offers, activity, said, work, space) = Default::default();
+        let node =
+            Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said, work, space };
         Self { node: Arc::new(node), part }
     }
 
@@ -194,8 +199,34 @@ impl OwnOffer {
         }
         let (devices, grows_kv) = self.node.devices.get().copied().unwrap_or((1, false));
         let mut budget = NodeBudget::new(&self.node.limits, devices);
-        budget.grows_kv = grows_kv;
+        (budget.grows_kv, budget.space_bytes) = (grows_kv, *self.node.space.borrow());
         budget
+    }
+
+    /// Sets the file system's space for all models. It is rounded up, so that small writes trigger no advert.
+    pub(crate) fn set_node_space(&self, bytes: u64) {
+        let close = bytes..=bytes.saturating_add(bytes / 8);
+        if !self.node.space.borrow().is_some_and(|said| close.contains(&said)) {
+            self.node.space.send_replace(Some(bytes.saturating_add(bytes / 16)));
+            self.notify(true);
+        }
+    }
+
+    pub(crate) fn node_space(&self) -> watch::Receiver<Option<u64>> {
+        self.node.space.subscribe()
+    }
+
+    /// The model's limit on the file system, if there is one.
+    pub(crate) fn space_bytes(&self) -> Option<u64> {
+        self.details().space.bytes()
+    }
+
+    /// Updates that limit. Unloading the other models would free another `taken_bytes`.
+    pub(crate) fn observe_space(&self, sizes: &ModelSizes, reading: SpaceReading, taken_bytes: u64) {
+        let mut details = self.details();
+        details.space.observe(sizes, &self.node.limits, reading, Instant::now());
+        let space = details.space.bytes().map_or((None, 0), |bytes| (Some(bytes), taken_bytes));
+        self.notify(std::mem::replace(&mut details.activity.space_bytes, space) != space);
     }
 
     /// Subscribes to the part of the offer that other programs leave available.

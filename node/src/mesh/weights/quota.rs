@@ -155,6 +155,12 @@ impl Disk {
         self.blobs.space_bytes(spare_bytes(&spare))
     }
 
+    /// The bytes that `own` could evict from the other models now, and the further bytes once those are unloaded.
+    pub async fn reclaimable_bytes(&self, own: ModelId) -> (u64, u64) {
+        let Occupied { kept_bytes, last_bytes, spare } = self.occupied_by_others(Some(own)).await;
+        (spare_bytes(&spare), kept_bytes.saturating_sub(last_bytes))
+    }
+
     /// Whether the budget or the file system has no room for `bytes`.
     pub fn lacks(&self, bytes: u64) -> bool {
         let usage = self.blobs.usage();

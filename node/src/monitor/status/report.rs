@@ -193,6 +193,7 @@ impl StatusView {
             .chain(blocked)
             .chain(releases)
             .chain(full)
+            .chain(self.view.plan_facts().small_disks())
             .chain(standing.filter(|_| exclusion.is_none()))
             .chain(exclusion)
             .chain(self.view.local_warnings())

@@ -49,7 +49,8 @@ pub(super) fn warnings(
         ));
     }
     // A removed member keeps its vote for a moment.
-    let absent: BTreeSet<_> = quorum.voters.difference(&quorum.up).copied().filter(|node| state.members.contains_key(node)).collect();
+    let absent: BTreeSet<_> =
+        quorum.voters.difference(&quorum.up).copied().filter(|node| state.members.contains_key(node)).collect();
     match (voters, members) {
         // The quorum is already lost, which is reported above.
         _ if quorum.why_missing(&labels).is_some() => {}

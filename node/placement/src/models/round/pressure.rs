@@ -140,7 +140,7 @@ impl Round<'_> {
     /// Whether the allowance of `node` covers everything that the models may load within their shares of it.
     fn has_room(&self, node: NodeId, division: &Division) -> bool {
         let most = |(id, shares): (&ModelId, &Shares)| {
-            let room = Room { memory_bytes: *shares.get(&node)?, disk_bytes: None };
+            let room = Room::of_memory(*shares.get(&node)?);
             Some(self.tenants.get(id)?.needs.share_alone(node, room, BEST).unwrap_or(room.memory_bytes))
         };
         self.covers(node, division.iter().filter_map(most))

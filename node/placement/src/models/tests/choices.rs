@@ -126,6 +126,28 @@ fn model_is_evicted_to_free_disk_quota() {
 }
 
 #[test]
+fn models_are_divided_and_admitted_by_free_disk_space() {
+    let (roomy, sizes) = (holding(9.0, DENSE, Exact), DENSE.model().sizes);
+    for full in [1, 2] {
+        let mut mesh = Mesh::new([roomy; 2]);
+        (0..2).for_each(|_| mesh.register(DENSE));
+        mesh.demand(full, B).space_bytes = Some(0);
+        mesh.request(full, B);
+        assert_eq!(mesh.nodes_of(B), [3 - full]);
+    }
+    let mut mesh = Mesh::new([NodeBudget { space_bytes: Some(1 << 20), ..roomy }]);
+    let short = shortage(mesh.facts.can_add("big", &sizes));
+    assert!(short.is_disk && short.to_string().contains("too little free disk space on node-1"), "{short}");
+    assert_eq!(mesh.facts.can_import("big", &sizes), Ok(()));
+
+    (0..2).for_each(|_| mesh.register(DENSE));
+    mesh.demand(1, B).space_bytes = Some(0);
+    assert!(shortage(mesh.facts.can_load(B)).is_disk);
+    mesh.demand(1, B).space_taken_bytes = sizes.disk_fixed_bytes(Exact);
+    assert_eq!(mesh.request(1, B).last().unwrap(), "unloaded a; loading b");
+}
+
+#[test]
 fn busy_models_take_turns_of_twice_their_load_time_in_the_order_of_their_requests() {
     let mut mesh = equals(1.0);
     mesh.after(1.0);

@@ -9,17 +9,19 @@ use crate::models::{NodeBudget, NodeFacts};
 
 #[test]
 fn peers_are_sent_the_exact_layers_that_the_first_token_needs() {
-    let expected = |shares: [f64; 2]| {
+    let within = |shares: [f64; 2], space_bytes| {
         let mesh = Mesh::new(GRANITE, shares.map(|share| holding(GRANITE, share)));
         let mut facts = ResidencyFacts { node: NodeId(1), ..ResidencyFacts::default() };
         Arc::make_mut(&mut facts.state).members = mesh.facts.state.members.clone();
         for (id, node) in &mesh.nodes {
             let (memory_bytes, kv_tokens) = (node.devices[0], KV_TOKENS as u64);
-            let budget = NodeBudget { memory_bytes, kv_tokens, ..NodeBudget::default() };
+            let budget = NodeBudget { memory_bytes, kv_tokens, space_bytes, ..NodeBudget::default() };
             facts.nodes.insert(*id, NodeFacts::new(Liveness::Up, Some(budget)));
         }
         Vec::from_iter(facts.expected_layers(&mesh.sizes()).into_iter().map(|(node, layers)| (node.0, layers.len())))
     };
+    let expected = |shares| within(shares, None);
+    assert_eq!(within([0.1, 1.2], Some(1 << 20)), [], "the peer has no disk space");
     assert!(matches!(expected([0.6, 0.6])[..], [(2, 10..=14)]));
     assert_eq!(expected([0.1, 1.2]), [(2, 24)]);
     assert_eq!(expected([1.2, 1.2]), [], "the importer serves alone");

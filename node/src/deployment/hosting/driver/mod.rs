@@ -145,7 +145,7 @@ impl Driver {
             facts: view.localized(view.plan_facts()),
             log_changes,
             disk_changes: self.node.loaded.inventory().changes(),
-            space_bytes: self.node.loaded.inventory().space_bytes(),
+            space_bytes: self.node.offer.space_bytes(),
             leased_bytes: self.lease.bytes(),
             unleased_bytes: self.lease.unleased_bytes(),
             adapter_bytes: *adapters.reserved().borrow(),

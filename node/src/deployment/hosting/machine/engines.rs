@@ -20,8 +20,7 @@ use crate::placement::ModelFacts;
 impl Machine {
     fn situation<'a>(&'a self, model: &'a ModelFacts, survey: &Survey) -> Situation<'a> {
         let Surroundings { facts, .. } = &self.around;
-        let own = self.own_offer().filter(|offer| offer.holds.is_some() || offer.has_all_of(model.id));
-        let kept = own.and_then(|own| self.trunk_among(&Role::Whole, &[Some(own)]));
+        let kept = self.kept_trunk(model);
         Situation {
             node: facts.node,
             model: model.id,
@@ -78,8 +77,9 @@ impl Machine {
         self.goal.is_restart_due = false;
         let Some(survey) = self.survey.as_ref() else { return };
         // Give up only before the first offer. A node that is already serving stays up, since its vote may be needed to
-        // change the split back.
+        // change the split back. So does one that only lacks disk space, which may be freed.
         if let (Err(why), false) = (&survey.whole, survey.is_offered)
+            && (survey.space_bytes.is_none() || model.sizes.check_memory("", &self.budget(0).net()).is_err())
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
             return self.give_up(why.clone(), false);

@@ -88,6 +88,7 @@ struct Goal {
     mesh: (u64, BTreeSet<NodeId>, Vec<Option<u64>>),
     /// Whether a ladder's placement is expected to change with its calibration.
     is_provisional: bool,
+    space_bytes: Option<u64>,
 }
 
 /// The state of hosting.
@@ -210,6 +211,7 @@ impl Machine {
             placement: (facts.state.epoch(), limit),
             mesh: (self.around.log_changes, gone, memories.collect()),
             is_provisional: self.calibration.observe(facts, now),
+            space_bytes: self.around.space_bytes,
         };
         let (latest, goal) = (&self.latest, &self.goal);
         match self.running {
@@ -396,6 +398,8 @@ impl Machine {
         if fault != Fault::Passing || count + 1 >= FAILURES_MAX {
             self.actions.push_back(Action::SetProblem(Some(why.clone())));
         }
+        // The disk may have filled.
+        self.actions.extend(self.survey.is_some().then_some(Action::Recheck));
         self.failures = (count + 1, Some(why));
     }
 

@@ -72,10 +72,16 @@ impl Machine {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
         // If only some engines serve, a new survey would stop them, which a change of free space does not justify.
         let some_serve = !all_serve && engines.iter().any(|engine| engine.is_serving);
+        if let Some((survey, model)) = self.survey.as_mut().filter(|_| some_serve).zip(self.around.facts.model.clone())
+            && survey.space_bytes != self.around.space_bytes
+        {
+            (survey.space_bytes, survey.is_offered) = (self.around.space_bytes, false);
+            self.offer(&model);
+        }
         match &self.survey {
             Some(survey)
                 if survey.allotment == self.allotment
-                    && (some_serve || survey.space_bytes == self.around.space_bytes)
+                    && survey.space_bytes == self.around.space_bytes
                     && self.is_context_current(survey) =>
             {
                 self.do_first([Step::Shrink])

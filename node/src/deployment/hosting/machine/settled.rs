@@ -29,7 +29,6 @@ impl Settled {
     pub fn holds(&self, around: &Surroundings, engines: &[EngineState], is_shedding: bool) -> bool {
         let counts = |it: &Surroundings| [it.disk_changes, it.leased_bytes, it.unleased_bytes, it.adapter_bytes_loaded];
         (counts(&self.around), self.is_shedding) == (counts(around), is_shedding)
-            && self.around.space_bytes == around.space_bytes
             && self.around.facts.has_same_offers(&around.facts)
             && self.engines.iter().copied().eq(engines.iter().map(summary))
     }

@@ -226,6 +226,7 @@ impl Machine {
         let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.own_trunk(&limits, self.split(), self.gone()));
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
+        let trunk = trunk.min(self.storable_trunk(model, &limits, 0));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
         // A serving engine already has its weights, so free disk space no longer matters.
         let is_served = engines.iter().any(|engine| engine.is_serving && engine.role == Role::Whole);
@@ -290,7 +291,7 @@ impl Machine {
             trunk: survey.whole.clone().ok(),
             // The trunk cannot be swapped under a disk limit, which has no space for a second trunk, or on a GPU, whose
             // memory is partitioned once.
-            is_trunk_fixed: is_gpu(survey.devices[0]) || self.disk_bytes(model).or(survey.space_bytes).is_some(),
+            is_trunk_fixed: is_gpu(survey.devices[0]) || self.disk_bytes(model).is_some(),
             stages,
         }))
     }

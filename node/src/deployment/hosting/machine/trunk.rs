@@ -9,7 +9,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use coel_placement::internal::best_trunk;
+use coel_placement::internal::{best_trunk, trunk_in_space};
 use coel_store::{NodeId, Precision, Slot};
 
 use super::{Action, DeviceView, EngineState, Machine, Offering, Role, Surroundings};
@@ -44,6 +44,19 @@ impl Machine {
         }
         let present = facts.members.iter().filter(|(node, _)| !absent.contains(node));
         self.trunk_among(role, &present.map(|(_, member)| member.offer.as_deref()).collect::<Vec<_>>())
+    }
+
+    /// The best precision at which the whole trunk is on this disk.
+    pub(super) fn kept_trunk(&self, model: &ModelFacts) -> Option<Precision> {
+        let own = self.own_offer().filter(|offer| offer.holds.is_some() || offer.has_all_of(model.id))?;
+        self.trunk_among(&Role::Whole, &[Some(own)])
+    }
+
+    /// The best whole trunk that this disk has, or can store beside `other_bytes`.
+    pub(super) fn storable_trunk(&self, model: &ModelFacts, limits: &Limits, other_bytes: u64) -> Precision {
+        let Some(bytes) = self.around.space_bytes else { return Precision::Exact };
+        let fitting = trunk_in_space(&model.sizes, limits, bytes.saturating_sub(other_bytes));
+        self.kept_trunk(model).map_or(fitting, |kept| kept.max(fitting))
     }
 
     /// Like [`Self::obtainable_trunk`], but for a ladder it is the best rung that can be loaded at once.
@@ -107,6 +120,10 @@ impl DeviceView<'_> {
         let limits = Limits { kv_tokens: granted.kv_tokens, ..self.limits };
         let suited =
             if is_trunk_fixed { offered } else { facts.own_trunk(&limits, machine.split(), machine.gone())? };
+        // The loaded trunk stays on disk until a larger one has replaced it. A ladder's sizes already allow for that.
+        let is_swap = is_whole && direction.is_gt() && !machine.is_ladder();
+        let beside = if is_swap { self.engine.ledger.trunk_bytes } else { 0 };
+        let suited = suited.min(machine.storable_trunk(self.model, &limits, beside));
         let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
         let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
         let fetch = (is_whole && !machine.is_ladder()).then_some(Action::FetchTrunk(0, wanted));

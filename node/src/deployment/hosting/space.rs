@@ -1,0 +1,95 @@
+//! Measures the file system for the planners. [`SpaceOffer`](coel_placement::internal::SpaceOffer) decides what to
+//! offer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_placement::internal::{SpaceReading, ample_space_bytes};
+use coel_store::internal::partial_bytes;
+use coel_store::{BlobId, Slices};
+
+use super::blobs::{WantedPart, trunk_parts};
+use super::inventory::Found;
+use super::roles::Role;
+use super::{HostingHandles, steps};
+use crate::base::beat;
+use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelMeta;
+
+/// The interval between two readings of the free space, each of which is one system call.
+const PERIOD: Duration = Duration::from_secs(5);
+
+impl HostingHandles {
+    /// What the file system lets the blob store write; `u64::MAX` if the quota is the tighter limit.
+    fn free_bytes(&self) -> u64 {
+        // Assuming that everything is deleted takes the store's current use out of the comparison.
+        let used_bytes = self.blobs.usage().used_bytes;
+        match self.blobs.space_bytes(used_bytes) {
+            bytes if Some(bytes) == self.limits.disk_bytes => u64::MAX,
+            bytes => bytes.saturating_sub(used_bytes),
+        }
+    }
+
+    /// Advertises the space for all models until the node stops.
+    pub(crate) async fn watch_space(self) {
+        loop {
+            self.offer.set_node_space(self.free_bytes().saturating_add(self.blobs.usage().used_bytes));
+            beat::sleep(PERIOD).await;
+        }
+    }
+
+    /// Updates the space that is offered to the model.
+    pub(super) async fn measure_space(&self, meta: &Arc<ModelMeta>, found: &Arc<Found>) {
+        let (state, members) = (self.view.mesh(), self.view.members_of(meta.id));
+        let is_under_way =
+            members.values().any(|it| it.is_ready || (it.bytes_held < it.bytes_assigned && it.problem.is_none()));
+        let mut reading = SpaceReading {
+            free_bytes: self.free_bytes(),
+            is_complete: found.is_complete,
+            is_changing: state.deployment(meta.id).pending.is_some(),
+            is_needed: !is_under_way,
+            members_up: members.len(),
+            precisions: state.record(meta.id).precision.bounds,
+            ..SpaceReading::default()
+        };
+        // The rest visits every blob and may query every peer, so it runs only if space can be short.
+        let has_problem = self.loaded.progress().problem.is_some();
+        let needs_none = found.is_complete && !has_problem && self.offer.space_bytes().is_none();
+        if needs_none || reading.free_bytes >= ample_space_bytes(&meta.sizes, &self.limits) {
+            return self.offer.observe_space(&meta.sizes, reading, 0);
+        }
+        let (node, model, scan) = (self.clone(), meta.clone(), found.clone());
+        reading = run_blocking(move || {
+            let here = scan.here(&node.blobs);
+            let held = model.manifest.slices().flat_map(Slices::blobs).filter(|blob| here.contains(&blob.id));
+            reading.held_bytes = held.map(|blob| blob.bytes).sum::<u64>() + partial_bytes(&node.blobs);
+            for (id, bytes) in node.deployed_blobs(&model) {
+                *if here.contains(&id) { &mut reading.stored_bytes } else { &mut reading.missing_bytes } += bytes;
+                reading.is_failing |= has_problem && bytes > reading.free_bytes && !here.contains(&id);
+            }
+            reading
+        })
+        .await;
+        let (spare_bytes, taken_bytes) = self.disk().reclaimable_bytes(meta.id).await;
+        // A download fails only after it has evicted all that it can.
+        reading.free_bytes += if reading.is_failing { 0 } else { spare_bytes };
+        // Skip a stale scan: blobs that were completed after it would count as neither held nor free.
+        if found.is_current() || self.offer.stage_offer().is_none() {
+            self.offer.observe_space(&meta.sizes, reading, taken_bytes);
+        }
+    }
+
+    /// The sizes of the blobs that the deployed layout assigns to this node.
+    fn deployed_blobs(&self, meta: &ModelMeta) -> BTreeMap<BlobId, u64> {
+        let (state, node) = (self.view.mesh(), self.view.node());
+        let deployment = state.deployment(meta.id);
+        let stages = deployment.stages_of(node).map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
+        let whole = self.offer.trunk().filter(|_| !deployment.is_staged()).map(|trunk| (Role::Whole, trunk));
+        let trunk = stages.chain(whole).flat_map(|(role, at)| trunk_parts(meta, &role, at));
+        let experts = steps::assigned_to(&state, meta.id, node).unwrap_or_default();
+        let experts = experts.iter().filter_map(|(expert, at)| WantedPart::expert(meta, *expert, *at).ok());
+        let blobs = trunk.chain(experts).flat_map(|part| part.blobs().unwrap_or_default());
+        blobs.map(|(_, blob)| (blob.id, blob.bytes)).collect()
+    }
+}
