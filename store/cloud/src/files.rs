@@ -19,11 +19,17 @@ pub struct File {
     pub bytes: u64,
 }
 
-/// Validates a listing, sorts it by name and removes duplicates.
-pub(crate) fn checked(mut files: Vec<File>) -> Result<Vec<File>, Problem> {
-    if files.len() > FILES_MAX {
+/// Refuses a listing of more than [`FILES_MAX`] files.
+pub(crate) fn check_count(files: usize) -> Result<(), Problem> {
+    if files > FILES_MAX {
         return Err(Problem::Malformed(format!("there are more than {FILES_MAX} files; name the folder of one model")));
     }
+    Ok(())
+}
+
+/// Validates a listing, sorts it by name and removes duplicates.
+pub(crate) fn checked(mut files: Vec<File>) -> Result<Vec<File>, Problem> {
+    check_count(files.len())?;
     if let Some(file) = files.iter().find(|file| !is_inside(&file.name)) {
         return Err(Problem::UnsafeName(file.name.clone()));
     }

@@ -5,7 +5,7 @@
 
 use crate::environment::Environment;
 use crate::error::{Error, Problem};
-use crate::files::{FILES_MAX, File, checked, shards};
+use crate::files::{File, check_count, checked, shards};
 use crate::gguf::{self, Choice};
 use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
@@ -270,10 +270,18 @@ impl Repository {
         Ok(whole.into())
     }
 
-    /// Reads a whole file of at most `most` bytes.
+    /// Reads a whole file of at most `most` bytes. A download that differs from the hash in the Hub's listing is
+    /// repeated once.
     pub async fn read_whole(&self, name: &str, most: u64) -> Result<Bytes, Error> {
-        let whole = self.whole(name, most).await;
-        whole.map(Into::into).map_err(|problem| self.error(Some(name), problem))
+        let hash = if let Source::Hub(hub) = &self.0.source { hub.listed_hash(name) } else { None };
+        for _ in 0..download::ATTEMPTS {
+            let whole = self.whole(name, most).await.map_err(|problem| self.error(Some(name), problem))?;
+            // Users edit cached configurations on purpose.
+            if hash.as_ref().is_none_or(|hash| download::has_hash(&whole, hash)) || self.cached(name).await?.is_some() {
+                return Ok(whole.into());
+            }
+        }
+        Err(self.error(Some(name), download::mismatch(&hash.unwrap_or_default())))
     }
 
     /// A range of any length, piece by piece.
@@ -389,9 +397,7 @@ impl Repository {
 
     /// Fetches the sizes that a description omits.
     async fn with_sizes(&self, files: Vec<Sibling>) -> Result<Vec<File>, Problem> {
-        if files.len() > FILES_MAX {
-            return Err(Problem::TooLong { bytes: files.len() as u64, most: FILES_MAX as u64 });
-        }
+        check_count(files.len())?;
         if let Source::Hub(hub) = &self.0.source {
             hub.note_hashes(&files);
         }

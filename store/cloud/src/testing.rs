@@ -6,6 +6,7 @@
 use crate::files::files_below;
 use crate::http::asked_range;
 use crate::location::is_inside;
+use coel_os::file::FileExt;
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
-use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt, SeekFrom};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
@@ -26,6 +27,8 @@ pub const COMMIT: &str = "5eed5eed5eed5eed5eed5eed5eed5eed5eed5eed";
 /// Maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64 << 10;
+/// How far a sender may catch up under the rate limit, since timers are too coarse to pace single blocks.
+const BURST: Duration = Duration::from_millis(10);
 
 /// An injected fault, which applies to the next response with a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +82,11 @@ struct State {
     /// Signed URLs of earlier generations have expired.
     generation: u64,
     sends_hashes: bool,
+    /// The SHA-256 in the description, by file name.
+    listed: BTreeMap<String, String>,
+    /// A file, the offset of a byte in it, and how many more times that byte is sent wrong.
+    damage: (PathBuf, u64, u32),
+    delay: Duration,
     /// All requests so far.
     requests: Vec<Request>,
     /// The earliest time for the next send under the rate limit.
@@ -114,6 +122,9 @@ impl Hub {
             token: None,
             generation: 0,
             sends_hashes: false,
+listed: BTreeMap::new(),
+damage: Default::default(),
+delay: Duration::ZERO,
             requests: Vec::new(),
             free: Instant::now(),
         };
@@ -170,6 +181,28 @@ impl Hub {
     /// Sends the SHA-256 of a file when it is resolved. The file is read each time, so this is off by default.
     pub fn send_hashes(&self) {
         self.shared.state().sends_hashes = true;
+    }
+
+    /// Lists the SHA-256 that each file has now in the repository's description. Blocks.
+    #[doc(hidden)]
+    pub fn list_hashes(&self) -> io::Result<()> {
+        for name in files_below(&self.shared.folder).into_keys() {
+            let hash = sha256(&self.shared.folder.join(&name))?;
+            self.shared.state().listed.insert(name, hash);
+        }
+        Ok(())
+    }
+
+    /// Flips a bit of a file's byte at `offset`, the next `times` that it is sent.
+    #[doc(hidden)]
+    pub fn damage(&self, name: &str, offset: u64, times: u32) {
+        self.shared.state().damage = (self.shared.folder.join(name), offset, times);
+    }
+
+    /// Delays the start of every response.
+    #[doc(hidden)]
+    pub fn delay(&self, delay: Duration) {
+        self.shared.state().delay = delay;
     }
 
     /// Queues faults for the next responses, one each.
@@ -266,8 +299,7 @@ impl Shared {
         let Body::File { path, bytes, .. } = &answer.body else { return answer };
         let mut headers = vec![("x-linked-size", bytes.to_string())];
         if self.state().sends_hashes {
-            let hash = ring::digest::digest(&ring::digest::SHA256, &std::fs::read(path).unwrap_or_default());
-            let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+            let hash = sha256(path).unwrap_or_default();
             headers.push(("x-linked-etag", format!("\"{hash}\"")));
         }
         if name.ends_with(".safetensors") || name.ends_with(".gguf") {
@@ -291,8 +323,10 @@ impl Shared {
     }
 
     fn description(&self) -> Answer {
-        let files =
-            files_below(&self.folder).into_iter().map(|(name, bytes)| json!({"rfilename": name, "size": bytes}));
+        let files = files_below(&self.folder).into_iter().map(|(name, bytes)| match self.state().listed.get(&name) {
+            Some(hash) => json!({"rfilename": name, "size": bytes, "lfs": {"sha256": hash}}),
+            None => json!({"rfilename": name, "size": bytes}),
+        });
         let description = json!({"id": self.name, "sha": COMMIT, "siblings": files.collect::<Vec<_>>()});
         Answer::text("application/json", description.to_string())
     }
@@ -326,13 +360,22 @@ impl Shared {
         if rate > 0 {
             let free = {
                 let mut state = self.state();
-                let free = state.free.max(Instant::now());
+                let free = state.free.max(Instant::now() - BURST);
                 state.free = free + Duration::from_secs_f64(bytes as f64 / rate as f64);
                 free
             };
             tokio::time::sleep_until(free).await;
         }
     }
+}
+
+fn sha256(path: &Path) -> io::Result<String> {
+    let (mut file, mut block) = (std::fs::File::open(path)?, vec![0; BLOCK_BYTES]);
+    let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
+    while let read @ 1.. = io::Read::read(&mut file, &mut block)? {
+        hasher.update(&block[..read]);
+    }
+    Ok(hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 fn unescaped(path: &str) -> String {
@@ -345,6 +388,10 @@ async fn serve(mut stream: TcpStream, is_for_weights: bool, shared: &Shared) -> 
     stream.set_nodelay(true)?;
     while let Some(request) = receive(&mut stream, is_for_weights).await? {
         shared.state().requests.push(request.clone());
+        let delay = shared.state().delay;
+        if !delay.is_zero() {
+ tokio::time::sleep(delay).await;
+}
         let answer = shared.answer(&request);
         let fault = if answer.status == 200 && !request.is_head() { shared.fault() } else { None };
         if !send(&mut stream, &request, answer, fault, shared).await? {
@@ -437,13 +484,22 @@ async fn send(
 }
 
 async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, shared: &Shared) -> io::Result<()> {
-    let mut file = tokio::fs::File::open(path).await?;
-    file.seek(SeekFrom::Start(range.start)).await?;
+    // Reads block, because a thread switch for each would take CPU time from the client under test.
+    let file = std::fs::File::open(path)?;
     let mut block = vec![0; BLOCK_BYTES];
     let mut left = range.end - range.start;
     while left > 0 {
         let bytes = left.min(BLOCK_BYTES as u64) as usize;
-        file.read_exact(&mut block[..bytes]).await?;
+        let start = range.end - left;
+        file.read_exact_at(&mut block[..bytes], start)?;
+        if let (damaged, offset, times) = &mut shared.state().damage
+            && *times > 0
+            && damaged.as_path() == path
+            && (start..start + bytes as u64).contains(&*offset)
+        {
+            block[(*offset - start) as usize] ^= 1;
+            *times -= 1;
+        }
         shared.pace(bytes).await;
         stream.write_all(&block[..bytes]).await?;
         shared.bytes.fetch_add(bytes as u64, Ordering::Relaxed);

@@ -20,6 +20,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 
 /// Files that are downloaded at once.
 const FILES_AT_ONCE: usize = 4;
+/// Downloads of a file before a wrong hash is blamed on its source.
+pub(super) const ATTEMPTS: u32 = 2;
 const BUFFER_BYTES: usize = 1 << 20;
 /// Polling interval for a lock that another process holds.
 const LOCK_POLL: Duration = Duration::from_millis(200);
@@ -90,15 +92,13 @@ impl Download<'_> {
         let _lock = lock(&lock_file).await.map_err(self.io(&lock_file))?;
         if usable(&blob, Some(self.bytes)).is_none() {
             let partial = cache.blob(&format!("{id}.incomplete"));
-            // If a resumed download fails verification, the old part may be at fault, so try once more from the start.
-            let attempts = if partial.exists() { 2 } else { 1 };
-            for attempt in 1..=attempts {
+            for attempt in 1..=ATTEMPTS {
                 if self.fetch(&partial, hash.as_deref()).await? {
                     break;
                 }
                 fs::remove_file(&partial).await.map_err(self.io(&partial))?;
-                if attempt == attempts {
-                    return Err(self.error(Problem::Malformed(format!("the download does not have the hash {id}"))));
+                if attempt == ATTEMPTS {
+                    return Err(self.error(mismatch(&id)));
                 }
             }
             let (from, to) = (partial, blob.clone());
@@ -189,6 +189,16 @@ fn hasher(hash: &str, bytes: u64) -> Context {
     let mut git = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     git.update(format!("blob {bytes}\0").as_bytes());
     git
+}
+
+pub(super) fn has_hash(content: &[u8], hash: &str) -> bool {
+    let mut hasher = hasher(hash, content.len() as u64);
+    hasher.update(content);
+    hex(hasher) == hash
+}
+
+pub(super) fn mismatch(hash: &str) -> Problem {
+    Problem::Malformed(format!("the second download does not have the hash {hash} either; check HF_ENDPOINT and any proxy"))
 }
 
 fn hex(hasher: Context) -> String {

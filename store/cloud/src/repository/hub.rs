@@ -4,16 +4,17 @@
 //! mode no request is made.
 
 use super::{Cloud, Repository, Source};
-use crate::cache::{Cache, usable};
+use crate::cache::{Cache, is_hash, usable};
 use crate::environment::Secret;
 use crate::error::{Error, Problem};
 use crate::gguf::Choice;
 use crate::http::{Target, below};
 use crate::hugging_face::{DESCRIPTION_BYTES_MAX, Description, Sibling, description_url, files_url};
 use crate::location::{is_commit, is_inside};
-use std::collections::HashMap;
+use coel_os::sync::lock;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 use url::Url;
 
 /// A Hub repository at one commit.
@@ -28,6 +29,8 @@ pub(super) struct HubSource {
     is_offline: bool,
     /// Content hashes by file name, as far as the listing has them.
     hashes: OnceLock<HashMap<String, String>>,
+    /// Files whose cached copy is not used.
+    bypassed: Mutex<HashSet<String>>,
 }
 
 impl HubSource {
@@ -78,6 +81,7 @@ impl Cloud {
             cache: Cache::of(environment, name),
             is_offline: environment.is_offline(),
             hashes: OnceLock::new(),
+            bypassed: Mutex::default(),
         };
         Ok((source, files))
     }
@@ -134,9 +138,34 @@ impl Repository {
         found.map_err(|problem| self.error(Some(name), problem))
     }
 
+    /// The SHA-256 that the Hub publishes for a file, in hexadecimal.
+    #[doc(hidden)]
+    pub async fn published_sha256(&self, name: &str) -> Result<Option<String>, Error> {
+        let Source::Hub(hub) = &self.0.source else { return Ok(None) };
+        let hash = match (self.cached(name).await?, hub.listed_hash(name)) {
+            (_, Some(listed)) => Some(listed),
+            // The Hub may be unreachable, and the cache names a blob after its published hash.
+            (Some(blob), None) => blob.file_name().map(|hash| hash.to_string_lossy().into_owned()),
+            (None, None) => {
+                let target = self.limiter().with_retries(async |_| self.resolve_hub(hub, name).await).await;
+                target.map_err(|problem| self.error(Some(name), problem))?.hash
+            }
+        };
+        Ok(hash.filter(|hash| hash.len() == 64 && is_hash(hash)))
+    }
+
+    /// Reads this file from the Hub from now on, even if the Hugging Face cache has it.
+    #[doc(hidden)]
+    pub fn bypass_cache(&self, name: &str) {
+        if let Source::Hub(hub) = &self.0.source {
+            lock(&hub.bypassed).insert(name.to_owned());
+        }
+    }
+
     pub(super) async fn find_cached(&self, name: &str) -> Result<Option<PathBuf>, Problem> {
         let Source::Hub(hub) = &self.0.source else { return Ok(None) };
-        let Some(cache) = hub.cache.as_ref().filter(|cache| is_inside(name) && cache.folder().is_dir()) else {
+        let is_allowed = is_inside(name) && !lock(&hub.bypassed).contains(name);
+        let Some(cache) = hub.cache.as_ref().filter(|cache| is_allowed && cache.folder().is_dir()) else {
             return Ok(None);
         };
         let bytes = self.listed_bytes(name);

@@ -203,3 +203,46 @@ async fn only_a_complete_snapshot_is_used_when_the_hub_fails() {
     fs::remove_file(snapshot.join(OTHER_SHARD)).unwrap();
     assert_eq!(setup.open(&[]).await.unwrap_err().problem(), &Problem::Denied { status: 401 });
 }
+
+#[tokio::test]
+async fn a_damaged_file_is_fetched_once_more_and_then_refused() {
+    let setup = Setup::new().await;
+    setup.hub.list_hashes().unwrap();
+    let repository = setup.open(&[]).await.unwrap();
+    setup.hub.damage(WEIGHTS, 70_000, 4);
+    let whole = repository.read_whole(WEIGHTS, WEIGHTS_BYTES).await.unwrap_err();
+    for error in [whole, setup.download(&[WEIGHTS]).await.unwrap_err()].map(|error| error.to_string()) {
+        assert!([WEIGHTS, "org/name", "does not have the hash"].iter().all(|word| error.contains(word)), "{error}");
+    }
+    setup.hub.damage(WEIGHTS, 70_000, 1);
+    assert_eq!(repository.read_whole(WEIGHTS, WEIGHTS_BYTES).await.unwrap(), weights());
+    setup.hub.damage(WEIGHTS, 70_000, 1);
+    assert_eq!(fs::read(setup.download(&[WEIGHTS]).await.unwrap().join(WEIGHTS)).unwrap(), weights());
+}
+
+#[tokio::test]
+async fn an_oversized_listing_is_refused_by_its_number_of_files() {
+    let setup = Setup::new().await;
+    let files = (0..20_001).map(|number| (number.to_string(), 1)).collect();
+    let files = crate::hugging_face::Description::of(files, COMMIT.into()).siblings;
+    let problem = setup.open(&[]).await.unwrap().with_sizes(files).await.unwrap_err();
+    assert!(problem.to_string().contains("more than 20000 files"), "{problem}");
+}
+
+#[test]
+fn an_outage_is_recognized_by_its_message() {
+    let second = std::time::Duration::from_secs(1);
+    for problem in [
+        Problem::Unreachable("reset".into()),
+        Problem::Stalled(second),
+        Problem::BrokenOff { missing: 1 },
+        Problem::Busy { status: 429, wait: Some(second) },
+        Problem::Missing,
+        Problem::Gated,
+        Problem::Changed,
+        download::mismatch("00"),
+    ] {
+        let error = Error::new(&"org/name".parse().unwrap(), None, problem);
+        assert_eq!(Error::is_outage(&error.to_string()), error.kind() == crate::Kind::Retryable, "{error}");
+    }
+}
