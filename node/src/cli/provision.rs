@@ -29,6 +29,9 @@ const POLL_PERIOD: Duration = Duration::from_millis(100);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed load.
 const LOAD_RETRY: Duration = Duration::from_secs(5);
+/// Delay before a pull is resumed after an outage. It doubles each time.
+const PULL_RETRY: Duration = Duration::from_secs(5);
+const PULL_RETRY_MAX: Duration = Duration::from_secs(600);
 /// Time without progress after which the reason is shown.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 /// Timeout without progress while the node reports a problem. It gives the leader time to replan.
@@ -155,14 +158,22 @@ async fn find_or_add(
             until_leader().await?;
             // A pull compares files and samples of the weights, and skips anything that the mesh already has.
             note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
-            return match (client::pull_model(location.clone(), data, None).await, matching(Match::Unknown).next()) {
-                // An unreachable source must not stop a long-running node, since the mesh may already have the model.
-                (Err(failure), Some(model)) if !gives_up => {
-                    note(format_args!("Cannot pull {wanted}: {}", failure.message));
-                    Ok(status.selected_model().unwrap_or(model).clone())
+            let may_have_it = matching(Match::Unknown).next();
+            let mut pause = PULL_RETRY;
+            // A failed download must not stop a long-running node that has other models.
+            loop {
+                let why = match client::pull_model(location.clone(), data, None).await {
+                    Err(failure) if !gives_up => failure.message,
+                    pulled => return pulled,
+                };
+                note(format_args!("Cannot pull {wanted}: {why}"));
+                if may_have_it.is_some() || !coel_cloud::Error::is_outage(&why) {
+                    return Ok(status.selected_model().or(may_have_it).unwrap_or(&status.models[0]).clone());
                 }
-                (pulled, _) => pulled,
-            };
+                note(format_args!("The node keeps serving, and resumes the pull in {} s.", pause.as_secs()));
+                sleep(pause).await;
+                pause = PULL_RETRY_MAX.min(2 * pause);
+            }
         }
     };
     let identify = async { Ok(models::ask::<Option<ModelInfo>>(data.into(), ModelRequest::Identify { dir }).await?) };
