@@ -40,7 +40,7 @@ use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
 use crate::deployment::hosting::{Broker, repair};
 use crate::deployment::{purge, served};
-use crate::import::ahead;
+use crate::import::{ahead, staging};
 use crate::import::background::Background;
 use crate::import::pull::{helper, wire as pull_wire};
 use crate::mesh;
@@ -446,6 +446,8 @@ async fn serve(
     task("raft", calls.serve(raft_network::PROTOCOL, Access::Members, |calls| raft_network::serve(calls, raft_log)));
     let (helper, importer) = (parts.helper, parts.commands.importer.clone());
     task("ahead", calls.serve(ahead::PROTOCOL, Access::Members, |calls| ahead::serve(calls, importer)));
+    let importer = parts.commands.importer.clone();
+    task("staging", calls.serve(staging::PROTOCOL, Access::Members, |calls| staging::serve(calls, importer)));
     task("pull", calls.serve(pull_wire::PROTOCOL, Access::Members, |calls| helper::serve(calls, helper)));
     task("admission", calls.serve(protocol::PROTOCOL, Access::Anyone, move |calls| protocol::serve(calls, join_view)));
     let uploads = Uploads::new(config.upload_limit.map(|rate| rate.0));
