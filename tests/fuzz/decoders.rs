@@ -26,6 +26,7 @@ use coel_node::dashboard::stats::NodeStats;
 use coel_node::experts::wire as experts;
 use coel_node::http::{anthropic, openai, responses};
 use coel_node::import::pull::wire as pull;
+use coel_node::internal::updates::Stager;
 use coel_node::mesh::admission::handshake;
 use coel_node::mesh::admission::invite::Invite;
 use coel_node::mesh::advert::Facts;
@@ -101,7 +102,8 @@ pub const DECODERS: &[Decoder] = &[
         accepts: |bytes| coel_node::internal::decode_ahead(bytes).is_some(),
         samples: || vec![cbor_of(&vec![BlobEntry::of(b"part")])],
     },
-    Decoder { name: "pull-request", accepts: is_cbor::<pull::Ask>, samples: || vec![cbor_of(&pull::Ask::Part(3))] },
+    Decoder { name: "pull-request", accepts: |bytes| pull::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes), samples: pull_requests },
+    Decoder { name: "staging-reply", accepts: is_cbor::<Stager>, samples: || vec![cbor_of(&Stager::default())] },
     Decoder { name: "pull-reply", accepts: is_cbor::<pull::Answer>, samples: pull_replies },
     Decoder { name: "push-selection", accepts: is_cbor::<Selection>, samples: selections },
     Decoder { name: "facts", accepts: is_cbor::<Facts>, samples: || vec![cbor_of(&Facts::default())] },
@@ -341,6 +343,12 @@ fn weight_replies() -> Vec<Vec<u8>> {
     [weights::ChunkReply::Chunk(3), weights::ChunkReply::Unreadable("why".into())]
         .map(|reply| bytes_of(&weights::encode(&reply, Bytes::from_static(b"chunk"))))
         .into()
+}
+
+fn pull_requests() -> Vec<Vec<u8>> {
+    let parts = serde_json::json!({"Parts": {"indices": [3, 4], "damaged": [0]}});
+    let hash = serde_json::json!({"Hash": {"state": [1, 2], "ranges": []}});
+    vec![cbor_of(&pull::Ask::Part(3)), cbor_of(&parts), cbor_of(&hash)]
 }
 
 fn pull_replies() -> Vec<Vec<u8>> {

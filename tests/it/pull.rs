@@ -12,9 +12,9 @@ use crate::support::{
     Copy, QUESTION, coel_at, fixture, guarded, interrupt, launcher, lone_node, run, spec, start, turn, until,
 };
 
-const REPOSITORY: &str = "coel/tiny";
+pub const REPOSITORY: &str = "coel/tiny";
 
-async fn hub() -> Hub {
+pub async fn hub() -> Hub {
     Hub::start(REPOSITORY, fixture()).await.unwrap()
 }
 
@@ -23,7 +23,7 @@ fn on(hub: &Hub, name: &str) -> NodeSpec {
 }
 
 /// A mesh of these nodes, without a model.
-async fn mesh(hub: &Hub, names: &[&str]) -> Mesh {
+pub async fn mesh(hub: &Hub, names: &[&str]) -> Mesh {
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(on(hub, names[0])).await.unwrap();
     let invite = mesh.invite(names.len() as u32).await.unwrap();
@@ -38,12 +38,12 @@ fn are_there(status: &Status) -> bool {
     status.nodes.iter().all(|node| ["self", "up"].contains(&node.liveness.as_str()))
 }
 
-fn pull() -> Request {
+pub fn pull() -> Request {
     Request::Pull { location: REPOSITORY.parse().unwrap(), name: None }
 }
 
 /// Bytes of the weights, and of the metadata that every node reads.
-fn bytes() -> (u64, u64) {
+pub fn bytes() -> (u64, u64) {
     let all: u64 = std::fs::read_dir(fixture()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
     let weights = fixture().join("model.safetensors").metadata().unwrap().len();
     (weights, all - weights + (512 << 10))
@@ -88,7 +88,7 @@ async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     until(&mut mesh, 0, "both are there", |status| status.leader.is_some() && are_there(status)).await;
     let model: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     assert_eq!(model.name, REPOSITORY);
-    // The kill loses less than one chunk of each part in flight, and each node downloads three parts at a time.
+    // The kill loses the batches in flight, which are an eighth of the model.
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
     until(&mut mesh, 0, "serving", is_settled).await;
@@ -142,7 +142,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     };
     let (one, two) = tokio::join!(again, other);
     assert_eq!(one.printed(), two.printed());
-    // The interruption loses less than one chunk of each part in flight, and each node downloads three parts at a time.
+    // The interruption loses the batches in flight, which are an eighth of the model.
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
 }
@@ -212,7 +212,7 @@ async fn web_pull_resumes_and_detects_a_changed_file() {
     hub.limit(weights / 3);
     kill_at(&mut mesh, &request, 70).await;
     kill_at(&mut mesh, &request, 90).await;
-    // Each kill loses less than one chunk of each of the three parts in flight.
+    // Each kill loses the batches in flight, which are an eighth of the model.
     let sent = hub.bytes_sent();
     assert!(sent <= weights * 5 / 4 + 3 * described, "{sent} bytes for 90 % of {weights}");
 

@@ -1,1 +1,142 @@
 //! Pulls are checked against published hashes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use coel_cloud::testing::{COMMIT, Fault, Hub};
+use coel_node::service::ModelInfo;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use crate::pull::{REPOSITORY, bytes, hub, mesh, pull};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, run, turn, unloaded};
+
+const WEIGHTS: &str = "model.safetensors";
+const PULL: [&str; 3] = ["model", "pull", REPOSITORY];
+/// The low byte of a weight, so that damage leaves a finite number.
+const OFFSET: u64 = 20_000_000;
+
+#[track_caller]
+fn id(ended: &Ended) -> &str {
+    ended.printed().split_whitespace().last().unwrap()
+}
+
+/// Asserts that a pull repaired its download, and gave the id that an import of `source` gives.
+async fn assert_repaired(pulled: &Ended, data: &Path, source: PathBuf) {
+    assert!(pulled.stderr.contains("is downloaded again") && !pulled.stderr.contains("unchecked"), "{pulled:?}");
+    assert_eq!(id(pulled), id(&coel_at(data, ["model", "import", source.to_str().unwrap()]).await));
+}
+
+#[tokio::test]
+async fn a_shared_pull_fetches_a_damaged_file_once_more_and_then_refuses_it() {
+    let _turn = turn().await;
+    let hub = hub().await;
+    hub.list_hashes().unwrap();
+    let mesh = mesh(&hub, &["a", "b", "c"]).await;
+    let (data, (weights, described)) = (mesh.nodes()[0].data(), bytes());
+    hub.damage(WEIGHTS, OFFSET, 2);
+    coel_at(&data, PULL).await.refused(1, &[REPOSITORY, WEIGHTS, "is refused", "SHA-256"]);
+    assert!(mesh.nodes()[0].status().await.unwrap().models.is_empty());
+    let sent = hub.bytes_sent();
+    assert!((2 * weights..2 * weights + 4 * described).contains(&sent), "{sent} bytes for twice {weights}");
+    assert_repaired(&coel_at(&data, PULL).await, &data, fixture()).await;
+}
+
+#[tokio::test]
+async fn pulling_again_checks_an_unchecked_model_and_repairs_it() {
+    let _turn = turn().await;
+    for is_damaged in [false, true] {
+        let hub = hub().await;
+        let mesh = mesh(&hub, &["a", "b"]).await;
+        let data = mesh.nodes()[0].data();
+        // A spot check would see the same damage.
+        hub.damage(WEIGHTS, OFFSET, if is_damaged { u32::MAX } else { 0 });
+        let first = coel_at(&data, ["model", "pull", REPOSITORY, "--name", "mine"]).await;
+        assert!(first.stderr.contains("model.safetensors is unchecked"), "{first:?}");
+        hub.damage(WEIGHTS, OFFSET, 0);
+        hub.list_hashes().unwrap();
+        let (before, second) = (hub.bytes_sent(), coel_at(&data, PULL).await);
+        assert!(second.printed().starts_with("mine ") && (id(&first) != id(&second)) == is_damaged, "{second:?}");
+        if is_damaged {
+            assert_repaired(&second, &data, fixture()).await;
+        } else {
+            assert!(second.stderr.contains("mine matches its published SHA-256"), "{second:?}");
+            assert!(hub.bytes_sent() - before < 2 * bytes().1, "only headers are downloaded");
+        }
+        let third = coel_at(&data, PULL).await;
+        assert!(id(&third) == id(&second) && !third.stderr.contains("SHA-256"), "{third:?}");
+    }
+}
+
+#[tokio::test]
+async fn damage_in_a_gguf_header_or_in_the_cache_is_repaired() {
+    let _turn = turn().await;
+    let (served, cache) = (Copy::new(), tempfile::tempdir().unwrap());
+    let gguf = served.dir().join("tiny.gguf");
+    fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf/granite-moe.gguf"), &gguf).unwrap();
+    let hub = Hub::start(REPOSITORY, served.dir()).await.unwrap();
+    hub.list_hashes().unwrap();
+    let mesh = mesh(&hub, &["a"]).await;
+    let (data, key) = (mesh.nodes()[0].data(), b"rope.freq_base");
+    let at = fs::read(&gguf).unwrap().windows(key.len()).position(|it| it == key).unwrap();
+    // The value follows the key and its type.
+    hub.damage("tiny.gguf", (at + key.len() + 5) as u64, 1);
+    assert_repaired(&coel_at(&data, ["model", "pull", "coel/tiny:tiny.gguf", "--name", "gguf"]).await, &data, gguf).await;
+
+    let snapshot = cache.path().join("models--coel--tiny/snapshots").join(COMMIT);
+    let mut weights = fs::read(served.weights()).unwrap();
+    weights[OFFSET as usize] ^= 1;
+    fs::create_dir_all(&snapshot).unwrap();
+    fs::write(snapshot.join(WEIGHTS), weights).unwrap();
+    let (mut command, before) = (unloaded(PULL), hub.requests().len());
+    command.arg("--data").arg(&data).env("HF_HUB_CACHE", cache.path());
+    let pulled = run(command).await;
+    assert!(pulled.stderr.contains("delete the cached"), "{pulled:?}");
+    let requests = hub.requests().len() - before;
+    assert!(requests < 144, "{requests} requests for 144 experts");
+    assert_repaired(&pulled, &data, fixture()).await;
+}
+
+#[tokio::test]
+async fn a_checked_pull_survives_the_loss_of_a_helper() {
+    let _turn = turn().await;
+    let hub = hub().await;
+    hub.list_hashes().unwrap();
+    let mut mesh = mesh(&hub, &["a", "b", "c"]).await;
+    hub.limit(bytes().0 / 4);
+    let (data, request) = (mesh.nodes()[0].data(), pull());
+    let mut is_killed = false;
+    // The first parts of the file are its largest, so the helper has later ones that are not hashed yet.
+    let mut kill = |_: &str, done: u64, total: u64| {
+        if done > total / 4 && !std::mem::replace(&mut is_killed, true) {
+            mesh.node(2).kill();
+            hub.limit(0);
+        }
+    };
+    let model: ModelInfo = guarded(coel_node::internal::add_model(&data, &request, true, &mut kill)).await.unwrap();
+    assert!(is_killed);
+    assert_eq!(model.id, id(&coel_at(&data, ["model", "import", fixture().to_str().unwrap()]).await));
+}
+
+#[tokio::test]
+async fn a_node_keeps_serving_through_an_outage_and_resumes_its_pull() {
+    let _turn = turn().await;
+    let (hub, other) = (hub().await, Copy::new());
+    let mut mesh = mesh(&hub, &["a"]).await;
+    let data = mesh.nodes()[0].data();
+    coel_at(&data, PULL).await.printed();
+    mesh.node(0).stop().await;
+    other.edit_weights(|_, data| data.fill(0));
+    let hub = Hub::start("coel/other", other.dir()).await.unwrap();
+    // A request gives up at once on a delay this long.
+    hub.misbehave([Fault::Status(503, vec![("retry-after", "9999".into())])]);
+    let flags = "up --model coel/other --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --data";
+    let mut up = tokio::process::Command::from(unloaded(flags.split(' ')));
+    up.arg(&data).env("HF_ENDPOINT", hub.endpoint()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut up = up.spawn().unwrap();
+    let mut lines = BufReader::new(up.stderr.take().unwrap()).lines();
+    for expected in ["resumes the pull", "Serving coel/other"] {
+        while !guarded(lines.next_line()).await.unwrap().expect("the node has ended").contains(expected) {}
+    }
+    assert!(coel_at(&data, ["chat", QUESTION]).await.printed().contains("Paris"));
+}

@@ -1,16 +1,18 @@
 //! Adds a checkpoint's MTP layer to its model, as one blob outside the manifest. A failure never fails the import.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::internal::mtp_part;
 use coel_model::weights::parts::Part;
-use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId};
+use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId, Slices};
 use tracing::warn;
 
 use super::Importer;
 use super::ahead::Ahead;
 use super::cut::Cut;
+use super::pull::part::PartPuller;
 use super::registration::promised_bytes;
 use super::slices::check_room;
 use super::turn::Turn;
@@ -23,7 +25,7 @@ fn blob_bytes(part: &Part) -> u64 {
     part.header().len() as u64 + part.data_bytes()
 }
 
-fn part_of(checkpoint: &Checkpoint) -> Option<Part> {
+pub(super) fn part_of(checkpoint: &Checkpoint) -> Option<Part> {
     let part = mtp_part(checkpoint)?;
     if blob_bytes(&part) > ModelDetails::MTP_BYTES_MAX {
         warn!("{LEFT_OUT}: it is larger than {}", Size(ModelDetails::MTP_BYTES_MAX));
@@ -43,26 +45,33 @@ pub(super) fn hash(importer: &Importer, checkpoint: &Checkpoint) -> Option<Arc<B
 pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, model: ModelId, turn: &Turn) {
     let Some(part) = part_of(checkpoint.headers()) else { return };
     let known = importer.view.mesh().record(model).details.mtp.as_ref().map(|blob| blob.id);
-    if let Some(id) = known
+    let noted = importer.blobs.noted(&checkpoint.part_key(&part)).ok().flatten().map(|slices| slices.exact.id);
+    // If they differ, this pull has repaired the layer.
+    if let Some(id) = known.filter(|id| noted.is_none_or(|noted| noted == *id))
         && (importer.blobs.has(&id) || importer.disk().held_by_peers(&[id]).await.values().any(|it| it.contains(&id)))
     {
         return;
     }
-    let (mut puller, mut done, total) = (importer.pulled.clone(), 0, blob_bytes(&part));
-    puller.makes_slices = false;
     let pulled = async {
-        if checkpoint.cached_files(&part).is_none() {
-            check_room(&importer.blobs, &importer.data, total + promised_bytes(importer, None))
-                .map_err(|_| format!("it needs {} of disk", Size(total)))?;
+        let blobs = download(importer, importer.pulled.clone(), checkpoint, &part, 0, turn).await?;
+        if noted.is_none() && checkpoint.location().is_on_hub() && checkpoint.cached_files(&part).is_none() {
+            turn.note("the multi-token prediction layer is unchecked, because it was downloaded on its own");
         }
-        let came = |bytes| {
-            done += bytes;
-            turn.set("pulling the multi-token prediction layer, bytes", done, total);
-        };
-        let blobs = puller.pull_part(checkpoint, &part, came).await.map_err(|error| error.to_string())?;
         importer.attach(model, Attachment::Mtp(blobs.exact.into())).await
     };
     if let Err(why) = pulled.await {
         turn.note(&format!("{LEFT_OUT}: {why}"));
     }
+}
+
+/// Downloads the layer to this node, if that leaves `reserved_bytes` of disk.
+pub(super) async fn download(importer: &Importer, mut puller: PartPuller, checkpoint: &CloudCheckpoint, part: &Part, reserved_bytes: u64, turn: &Turn) -> Result<Slices, String> {
+    let (done, total) = (AtomicU64::new(0), blob_bytes(part));
+    puller.makes_slices = false;
+    if checkpoint.cached_files(part).is_none() && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_))) {
+        check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
+            .map_err(|_| format!("it needs {} of disk", Size(total)))?;
+    }
+    let came = |bytes: u64| turn.set("pulling the multi-token prediction layer, bytes", done.fetch_add(bytes, Relaxed) + bytes, total);
+    Ok(puller.pull_parts(checkpoint, &[part], &came).await.map_err(|error| error.to_string())?.remove(0))
 }

@@ -76,9 +76,24 @@ pub struct CloudCheckpoint {
     states: Vec<String>,
     /// The path of each weight file in the Hugging Face cache, if it was cached when the checkpoint was opened.
     cached: Vec<Option<PathBuf>>,
+    /// The ranges of each weight file that its sparse copy holds.
+    header_ranges: Vec<Vec<Range<u64>>>,
     /// The files that belong to the model, weights included.
     files: Vec<File>,
     _folder: Option<TemporaryFolder>,
+}
+
+/// A weight file of a remote checkpoint.
+pub(crate) struct WeightFile {
+    pub name: String,
+    pub bytes: u64,
+    /// The published hash, in hexadecimal.
+    pub sha256: Option<String>,
+    pub is_cached: bool,
+    /// The file in the Hugging Face cache, or else its sparse copy.
+    pub local: PathBuf,
+    /// The ranges that `local` holds.
+    pub local_ranges: Vec<Range<u64>>,
 }
 
 /// A folder that is removed when this is dropped.
@@ -93,6 +108,14 @@ impl Drop for TemporaryFolder {
 /// Whether a file other than weights belongs to a model.
 pub(crate) fn is_model_file(name: &str) -> bool {
     FILES.contains(&name) || [INDEX, TIKTOKEN].contains(&name) || is_extra(name)
+}
+
+/// The notice for those of `files` that have no published hash.
+pub(crate) fn unchecked_notice(files: &[WeightFile]) -> Option<String> {
+    let mut unchecked = files.iter().filter(|file| file.sha256.is_none());
+    let (first, more) = (&unchecked.next()?.name, unchecked.count());
+    let subject = if more == 0 { format!("{first} is") } else { format!("{first} and {more} more are") };
+    Some(format!("{subject} unchecked, because the source publishes no SHA-256"))
 }
 
 pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_ {
@@ -149,6 +172,7 @@ impl CloudCheckpoint {
         }
         let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
         let weight_files = weight_files.map_err(malformed)?;
+        let mut header_ranges = Vec::new();
         for name in &weight_files {
             // A missing shard is reported below.
             if let Some(&bytes) = bytes.get(name.as_str()) {
@@ -156,6 +180,7 @@ impl CloudCheckpoint {
                     Some(_) => read_gguf_header(&repository, name, bytes, how).await?,
                     None => vec![(0, read_header(&repository, name, bytes).await?)],
                 };
+                header_ranges.push(pieces.iter().map(|(at, piece)| *at..at + piece.len() as u64).collect());
                 let (path, shown) = (folder.join(name), folder.join(name));
                 run_blocking(move || write_sparse(&path, &pieces, bytes)).await.map_err(io_error(&shown))?;
             }
@@ -183,6 +208,7 @@ impl CloudCheckpoint {
             weight_files,
             states,
             cached,
+            header_ranges,
             files,
             _folder: None,
         })
@@ -205,6 +231,28 @@ impl CloudCheckpoint {
     /// The paths of the weight files in the Hugging Face cache. `None` unless all are cached.
     pub(crate) fn cached_paths(&self) -> Option<Vec<PathBuf>> {
         self.cached.iter().cloned().collect()
+    }
+
+    /// The weight files, in the order of their indices.
+    pub(crate) async fn weight_files(&self) -> Result<Vec<WeightFile>, CloudError> {
+        let mut files = Vec::new();
+        for (index, name) in self.weight_files.iter().enumerate() {
+            let bytes = self.files.iter().find(|file| file.name == *name).map_or(0, |file| file.bytes);
+            let (local, local_ranges) = match &self.cached[index] {
+                Some(path) => (path.clone(), std::iter::once(0..bytes).collect()),
+                None => (self.checkpoint.weight_files()[index].clone(), self.header_ranges[index].clone()),
+            };
+            let (sha256, is_cached) = (self.repository.published_sha256(name).await?, self.cached[index].is_some());
+            files.push(WeightFile { name: name.clone(), bytes, sha256, is_cached, local, local_ranges });
+        }
+        Ok(files)
+    }
+
+    /// Stops reading the weight files with these indices from the Hugging Face cache.
+    pub(crate) fn bypass_cache(&self, files: &[usize]) {
+        for name in files.iter().filter_map(|file| self.weight_files.get(*file)) {
+            self.repository.bypass_cache(name);
+        }
     }
 
     /// The version tag of each weight file, by name.

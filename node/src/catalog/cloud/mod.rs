@@ -6,7 +6,7 @@
 
 pub mod checkpoint;
 mod copy;
-mod ranges;
+pub(crate) mod ranges;
 mod rungs;
 mod seen;
 pub mod standalone;
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Waits};
+use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Repository, Waits};
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::{Ladder, Rung};
@@ -136,13 +136,21 @@ impl CloudModels {
             // A repository folder in the Hugging Face cache resolves to its snapshot.
             let snapshot = location.folder().map(|folder| Location::from(hub_cache::checkpoint(folder)));
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
-            // A fresh folder, because an earlier instance of the checkpoint may still have readers.
-            let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
-            Ok::<_, CloudError>(Arc::new(
-                CloudCheckpoint::open_temporary(repository, folder, is_model_file, how).await?,
-            ))
+            self.read_headers(repository, how).await
         });
         opened.await.cloned()
+    }
+
+    /// Reads the headers of the same revision again, because those of `stale` may be damaged.
+    pub(crate) async fn reopen(&self, stale: &Arc<CloudCheckpoint>) -> Result<Arc<CloudCheckpoint>, CloudError> {
+        self.opened().retain(|_, cell| cell.get().is_none_or(|opened| !Arc::ptr_eq(opened, stale)));
+        self.read_headers(stale.repository().clone(), HeaderRead::Ahead).await
+    }
+
+    async fn read_headers(&self, repository: Repository, how: HeaderRead) -> Result<Arc<CloudCheckpoint>, CloudError> {
+        // A fresh folder, because an earlier instance of the checkpoint may still have readers.
+        let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
+        Ok(Arc::new(CloudCheckpoint::open_temporary(repository, folder, is_model_file, how).await?))
     }
 
     /// Drops the cached checkpoint of an unpinned location, whose content may have changed.

@@ -1,16 +1,19 @@
-//! Downloads parts whose hashes are not known yet.
+//! Downloads several parts at once, with one request for each run of neighboring ranges.
 //!
-//! A GGUF file stacks a layer's experts in each tensor, so neighboring experts share one request per tensor. Only the
-//! bytes of the requested parts are read.
+//! A GGUF file stacks a layer's experts in each tensor, so neighboring experts share one request per tensor. A
+//! safetensors file keeps each expert together, but in another order than its blob. A draft can only be appended to, so
+//! a range that arrives early waits in memory.
 
-use std::collections::VecDeque;
-use std::io::Write;
+use std::collections::HashMap;
+use std::io::{self, Write};
+use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context, Error};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use coel_base::system::run_blocking;
-use coel_model::weights::parts::PartKind;
+use coel_cloud::Reader;
+use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slicing::part_slices::check_part;
 use coel_store::{BlobEntry, Blobs, Draft, NewPart, NewSlices, PartKey};
 use coel_transfer::exact::ExactBlob;
@@ -20,90 +23,167 @@ use super::checkpoint::{CloudCheckpoint, Piece, pieces};
 
 /// Maximum concurrent requests, the same as for chunks.
 const READS_MAX: usize = 8;
+/// Bytes that may wait in memory for earlier ones of their blob. A tensor beyond that is worth its own request.
+const EARLY_BYTES_MAX: u64 = 4 << 20;
+/// A request spans gaps up to this size, such as alignment padding and unused scales.
+const GAP_BYTES_MAX: u64 = 64;
+/// Bytes per write, which is enough to bypass a draft's buffer.
+const WRITE_BYTES: u64 = 256 << 10;
 
-struct Download {
-    kind: PartKind,
-    key: PartKey,
-    draft: Draft,
-    /// The pieces that are still to be appended to the draft.
-    pieces: VecDeque<Piece>,
+/// Receives the size of each downloaded piece.
+pub(crate) type Came<'a> = &'a (dyn Fn(u64) + Sync);
+
+/// A range of a weight file, which belongs at offset `at` of a part's exact blob.
+struct Placed {
+    file: usize,
+    bytes: Range<u64>,
+    part: usize,
+    at: u64,
 }
 
-impl Download {
-    /// Whether each of its ranges begins where the corresponding range of `before` ends.
-    fn continues(&self, before: &Self) -> bool {
-        self.pieces.len() == before.pieces.len()
-            && before.pieces.iter().zip(&self.pieces).all(|pair| match pair {
-                (Piece::File { file, bytes }, Piece::File { file: same, bytes: next }) => {
-                    (file, bytes.end) == (same, next.start)
-                }
-                pair => matches!(pair, (Piece::Header(_), Piece::Header(_))),
-            })
+impl Placed {
+    fn is_followed_by(&self, next: &Self) -> bool {
+        self.file == next.file && (self.bytes.end..=self.bytes.end + GAP_BYTES_MAX).contains(&next.bytes.start)
     }
+}
 
-    async fn append(mut self, bytes: Bytes) -> std::io::Result<Self> {
-        run_blocking(move || self.draft.write_all(&bytes).map(|()| self)).await
+/// Orders the ranges so that neighbors follow each other, as far as [`EARLY_BYTES_MAX`] allows. `due` has the offset of
+/// each part's first range.
+fn order(mut pending: Vec<Placed>, mut due: Vec<u64>) -> Vec<Placed> {
+    pending.sort_by_key(|range| (range.file, range.bytes.start));
+    let (mut ordered, mut early) = (Vec::new(), HashMap::<(usize, u64), u64>::new());
+    while let Some(first) = pending.iter().position(|range| range.at == due[range.part]) {
+        let begins_run = |index: &usize| !pending[index - 1].is_followed_by(&pending[*index]);
+        let start = (1..=first).rfind(begins_run).unwrap_or(0);
+        let end = (first + 1..pending.len()).find(begins_run).unwrap_or(pending.len());
+        ordered.extend(pending.extract_if(start..end, |range| {
+            let (bytes, due) = (range.bytes.end - range.bytes.start, &mut due[range.part]);
+            if range.at != *due && early.values().sum::<u64>() + bytes > EARLY_BYTES_MAX {
+                return false;
+            }
+            early.insert((range.part, range.at), bytes);
+            while let Some(bytes) = early.remove(&(range.part, *due)) {
+                *due += bytes;
+            }
+            true
+        }));
     }
+    ordered
+}
 
-    fn finish(self, blobs: &Blobs) -> Result<NewPart, Error> {
-        let entry = blobs.keep_draft(self.draft)?;
-        let source = ExactBlob::open(blobs, &entry)?;
-        check_part(&source.part(self.kind)?, &source)?;
-        let segments = blobs.lies_in(&entry)?;
-        Ok(NewPart { key: self.key, exact: (entry, segments), slices: NewSlices::None })
+/// One range request, from which ascending ranges are taken.
+pub(crate) struct Response {
+    reader: Reader,
+    /// The file offset of `received`.
+    at: u64,
+    received: Bytes,
+}
+
+impl Response {
+    /// Reads `range`, and skips what comes before it.
+    pub async fn take(&mut self, range: Range<u64>, came: Came<'_>) -> Result<Vec<u8>, coel_cloud::Error> {
+        let mut taken = Vec::with_capacity((range.end - range.start) as usize);
+        while self.at < range.end {
+            if self.received.is_empty() {
+                self.received = self.reader.next().await?.expect("the range is within the request");
+            }
+            let [from, to] =
+                [range.start, range.end].map(|at| at.saturating_sub(self.at).min(self.received.len() as u64));
+            taken.extend_from_slice(&self.received[from as usize..to as usize]);
+            self.received.advance(to as usize);
+            self.at += to;
+            came(to - from);
+        }
+        Ok(taken)
     }
+}
+
+/// An error in [`CloudCheckpoint::fill`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FillError {
+    #[error(transparent)]
+    Cloud(#[from] Box<coel_cloud::Error>),
+    #[error("cannot write {part}: {source}")]
+    Write { part: PartKind, source: io::Error },
 }
 
 impl CloudCheckpoint {
+    /// Prepares a request for a range of the weight file with this index.
+    pub(crate) fn request(&self, file: usize, range: Range<u64>) -> Response {
+        Response { at: range.start, reader: self.stream(file, range), received: Bytes::new() }
+    }
+
+    /// Completes the exact blob of each part in its draft, with one request open at a time.
+    pub(crate) async fn fill(&self, parts: &[&Part], mut drafts: Vec<Draft>, came: Came<'_>) -> Result<Vec<Draft>, FillError> {
+        let mut written = Vec::from_iter(drafts.iter().map(Draft::bytes));
+        let (mut ranges, mut due, mut waiting) = (Vec::new(), written.clone(), HashMap::new());
+        for (part, mut at) in written.iter().copied().enumerate() {
+            for piece in pieces(parts[part], at..u64::MAX) {
+                match piece {
+                    Piece::Header(header) => {
+                        waiting.insert((part, at), header.to_vec());
+                        at += header.len() as u64;
+                        due[part] = at;
+                    }
+                    Piece::File { file, bytes } => {
+                        ranges.push(Placed { file, bytes: bytes.clone(), part, at });
+                        at += bytes.end - bytes.start;
+                    }
+                }
+            }
+        }
+        came(due.iter().sum());
+        let ranges = order(ranges, due);
+        let runs = Vec::from_iter(ranges.chunk_by(Placed::is_followed_by));
+        for run in runs {
+            let mut response = self.request(run[0].file, run[0].bytes.start..run[run.len() - 1].bytes.end);
+            for &Placed { ref bytes, part, at, .. } in run {
+                for start in bytes.clone().step_by(WRITE_BYTES as usize) {
+                    let taken = response.take(start..bytes.end.min(start + WRITE_BYTES), came).await;
+                    waiting.insert((part, at + start - bytes.start), taken.map_err(Box::new)?);
+                    while let Some(next) = waiting.remove(&(part, written[part])) {
+                        written[part] += next.len() as u64;
+                        let appended = run_blocking(move || drafts[part].write_all(&next).map(|()| drafts)).await;
+                        drafts = appended.map_err(|source| FillError::Write { part: parts[part].kind.clone(), source })?;
+                    }
+                }
+            }
+        }
+        Ok(drafts)
+    }
+
     /// Downloads `parts`, given in the manifest's order with their pending entries. Each is then [noted](Blobs::noted)
     /// under its placeholder id. A later call continues where a failed one stopped.
     pub(crate) async fn download(&self, blobs: &Arc<Blobs>, parts: Vec<(PartKind, BlobEntry)>) -> Result<(), Error> {
-        let mut runs: Vec<Vec<Download>> = Vec::new();
+        let mut wanted = Vec::new();
         for (kind, BlobEntry { id, bytes, .. }) in parts {
             let part = self.part(&kind).filter(|part| part.header().len() as u64 + part.data_bytes() == bytes);
-            let part = part.with_context(|| format!("its {kind} has changed; pull the model again"))?;
-            let blobs = blobs.clone();
-            let draft = run_blocking(move || blobs.draft_of(&id.0)).await?;
-            let next = Download { kind, key: id.0, pieces: pieces(part, draft.bytes()..bytes), draft };
-            match runs.last_mut().filter(|run| run.last().is_some_and(|last| next.continues(last))) {
-                Some(run) => run.push(next),
-                None => runs.push(vec![next]),
-            }
+            wanted.push((part.with_context(|| format!("its {kind} has changed; pull the model again"))?, id.0));
         }
-        let reads: Vec<_> = runs.into_iter().map(|run| self.read_run(blobs.clone(), run)).collect();
+        let reads: Vec<_> = wanted
+            .chunk_by(|(a, _), (b, _)| {
+                a.expert().zip(b.expert()).is_some_and(|(a, b)| (a.layer, a.index + 1) == (b.layer, b.index))
+            })
+            .map(|run| self.download_run(blobs.clone(), run))
+            .collect();
         let mut reads = stream::iter(reads).buffer_unordered(READS_MAX);
         while reads.next().await.transpose()?.is_some() {}
         Ok(())
     }
 
-    async fn read_run(&self, blobs: Arc<Blobs>, mut run: Vec<Download>) -> Result<(), Error> {
-        while let Some(last) = run.last().and_then(|last| last.pieces.front()) {
-            let end = if let Piece::File { bytes, .. } = last { bytes.end } else { 0 };
-            let (mut reader, mut received) = (None, Bytes::new());
-            for mut part in std::mem::take(&mut run) {
-                match part.pieces.pop_front().expect("the parts of a run have equally many pieces") {
-                    Piece::Header(header) => part = part.append(header).await?,
-                    Piece::File { file, mut bytes } => {
-                        let reader = reader.get_or_insert_with(|| self.stream(file, bytes.start..end));
-                        while !bytes.is_empty() {
-                            if received.is_empty() {
-                                received = reader.next().await?.context("the response ended early")?;
-                            }
-                            let own = received.split_to(received.len().min((bytes.end - bytes.start) as usize));
-                            bytes.start += own.len() as u64;
-                            part = part.append(own).await?;
-                        }
-                    }
-                }
-                run.push(part);
-            }
-            // A connection is reused only if its response was read to the end.
-            if let Some(reader) = &mut reader {
-                reader.next().await?;
-            }
-        }
+    async fn download_run<'a>(&'a self, blobs: Arc<Blobs>, run: &'a [(&'a Part, PartKey)]) -> Result<(), Error> {
+        let (parts, keys): (Vec<_>, Vec<_>) = run.iter().copied().unzip();
+        let (store, names) = (blobs.clone(), Vec::from_iter(run.iter().map(|(part, key)| (part.kind.clone(), *key))));
+        let drafts = run_blocking(move || keys.iter().map(|key| store.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
+        let drafts = self.fill(&parts, drafts, &|_| ()).await?;
         run_blocking(move || {
-            blobs.keep(run.into_iter().map(|part| part.finish(&blobs)).collect::<Result<_, _>>()?)?;
+            let mut made = Vec::new();
+            for ((kind, key), entry) in names.into_iter().zip(blobs.keep_drafts(drafts)?) {
+                let (source, segments) = (ExactBlob::open(&blobs, &entry)?, blobs.lies_in(&entry)?);
+                check_part(&source.part(kind)?, &source)?;
+                made.push(NewPart { key, exact: (entry, segments), slices: NewSlices::None });
+            }
+            blobs.keep(made)?;
             Ok(())
         })
         .await
@@ -116,11 +196,28 @@ mod tests {
 
     use coel_cloud::testing::Hub;
     use coel_cloud::{Cloud, Environment, Limits};
-    use coel_model::weights::parts::Part;
     use coel_store::BlobId;
 
     use super::super::checkpoint::HeaderRead;
     use super::*;
+
+    #[test]
+    fn ranges_are_merged_as_far_as_memory_allows() {
+        // Eight experts of three tensors. `slot` gives the position of an expert's tensor in the file.
+        let requests = |size: u64, slot: fn(u64, u64) -> u64| {
+            let ranges = (0..24).map(|n| {
+                let start = slot(n / 3, n % 3) * size;
+                Placed { file: 0, bytes: start..start + size, part: (n / 3) as usize, at: n % 3 * size }
+            });
+            let ordered = order(ranges.collect(), vec![0; 8]);
+            assert_eq!(ordered.len(), 24);
+            ordered.chunk_by(Placed::is_followed_by).count()
+        };
+        let stacked = |expert: u64, tensor: u64| (tensor + 1) % 3 * 256 + expert;
+        let alphabetical = |expert: u64, tensor: u64| expert * 3 + (tensor + 1) % 3;
+        assert_eq!([1 << 20, 1 << 30].map(|size| requests(size, stacked)), [3, 3]);
+        assert_eq!([EARLY_BYTES_MAX, EARLY_BYTES_MAX + 1].map(|size| requests(size, alphabetical)), [1, 16]);
+    }
 
     #[tokio::test]
     async fn neighbors_share_requests_and_no_other_byte_is_read() {

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use coel_cloud::{Cloud, Environment, Limits, Location, Wait, Waits};
 use coel_model::weights::checkpoint::INDEX;
 
-use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
+use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, unchecked_notice};
 use super::copy;
+use crate::catalog::work::NOTE;
 
 /// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the
 /// result is dropped.
@@ -44,6 +45,11 @@ pub async fn download(location: &Location, progress: impl FnMut(u64, u64) + Send
     checkpoint.check_ngram_hash().await?;
     let names: Vec<_> = checkpoint.files().iter().map(|file| file.name.clone()).collect();
     let repository = checkpoint.repository();
+    let mut files = checkpoint.weight_files().await?;
+    files.retain(|file| !file.is_cached);
+    if let Some(notice) = unchecked_notice(&files) {
+        let _ = writeln!(std::io::stderr(), "{NOTE}{notice}.");
+    }
     if checkpoint.gguf_file().is_some() && !location.is_on_hub() {
         let downloads =
             copy::folder().ok_or(CloudError::Settings("there is no cache folder; set XDG_CACHE_HOME".into()))?;

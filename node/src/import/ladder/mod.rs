@@ -22,7 +22,7 @@ use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
-use super::pull::{is_file_of, present, pull_checkpoint, pull_rung};
+use super::pull::{is_file_of, pull_checkpoint, pull_rung, recheck};
 use super::turn::Turn;
 use super::{Importer, Until, default_name, import_checkpoint};
 use crate::base::system::run_blocking;
@@ -122,7 +122,7 @@ async fn add(
     let model = match (location.folder(), &anchor) {
         // Import even a registered file again, since it may have moved.
         (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
-        (None, Some(anchor)) if until != Until::Complete => present(importer, &anchor.model)?,
+        (None, Some(anchor)) if until != Until::Complete => Box::pin(recheck(importer, &anchor.model, &checkpoint, context, until, turn)).await?,
         (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;

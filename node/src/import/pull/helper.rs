@@ -9,20 +9,23 @@ use std::time::Duration;
 use coel_cloud::Location;
 use coel_gossip::{FrameStream, Incoming};
 use coel_model::weights::parts::Part;
+use coel_store::Slices;
 use futures::FutureExt;
 use tokio::sync::{Semaphore, watch};
 use tracing::{debug, info, warn};
 
-use super::PARTS_AT_ONCE;
+use super::batches::{BATCH_PARTS_MAX, LANES, WINDOW_BYTES};
+use super::sha256::Sha256;
+use super::member::send;
 use super::part::{PartPuller, stored_bytes};
-use super::wire::{Answer, Ask, VERSION, decode, encode, encode_came, encode_kept, wants_slices};
+use super::wire::{Answer, Ask, HashReply, Job, VERSION, decode, encode, encode_came, encode_kept, wants_slices};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::imports::HelpGuard;
 use crate::catalog::imports::Imports;
 
-/// Maximum concurrent streams. A puller opens a few to each member.
-const STREAMS_MAX: usize = 16;
+/// Maximum concurrent streams. A puller opens one for each lane, and one for hashing.
+const STREAMS_MAX: usize = 5 * (LANES + 1);
 /// Interval between progress reports to the puller.
 const REPORT_PERIOD: Duration = Duration::from_millis(500);
 
@@ -81,47 +84,63 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
         .await
         .map_err(|error| error.to_string())?;
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
-        let Ask::Part(index) = decode(&frame)? else { return Err("a stream may name only one checkpoint".into()) };
+        let indices = match decode(&frame)? {
+            Job::Part(index) => vec![index as usize],
+            Job::Parts { indices, damaged } => {
+                helper.parts.damaged = damaged;
+                indices
+            }
+            Job::Held(ids) => {
+                send(stream, encode(&Answer::Kept(helper.parts.held(ids).await))).await?;
+                continue;
+            }
+            Job::Hash { state, ranges } => {
+                let hash = Sha256::resume(&state)?.over_blobs(helper.parts.blobs.clone(), ranges).await?;
+                send(stream, encode(&HashReply::State(hash.state()))).await?;
+                continue;
+            }
+        };
         // After a failure, reopen the checkpoint, since the remote files may have changed.
-        let pulled = pull(stream, helper, helping, &checkpoint, index as usize).await;
-        let pulled = pulled.inspect_err(|_| helper.cloud.forget(&location))?;
-        stream.send(&pulled).await.map_err(|error| error.to_string())?;
+        let pulled = pull(stream, helper, helping, &checkpoint, &indices).await;
+        for slices in pulled.inspect_err(|_| helper.cloud.forget(&location))? {
+            send(stream, encode(&Answer::Pulled(slices))).await?;
+        }
     }
     Ok(())
 }
 
-/// Pulls a part and reports its progress. Stops if the puller disconnects.
+/// Pulls parts and reports their progress. Stops if the puller disconnects.
 async fn pull(
     stream: &mut FrameStream,
     helper: &HelperHandles,
     helping: &HelpGuard,
     checkpoint: &Arc<CloudCheckpoint>,
-    index: usize,
-) -> Result<coel_gossip::Frame, String> {
-    if index >= checkpoint.parts().len() {
-        return Err(format!("the checkpoint has no part {index}"));
-    }
+    indices: &[usize],
+) -> Result<Vec<Slices>, String> {
+    let parts: Option<Vec<_>> = indices.iter().take(BATCH_PARTS_MAX).map(|index| checkpoint.parts().get(*index)).collect();
+    let parts = parts.filter(|parts| parts.len() == indices.len()).ok_or("the checkpoint has no such batch of parts")?;
+    let bytes: u64 = parts.iter().map(|part| stored_bytes(checkpoint, part)).sum();
     let came = watch::Sender::new(0u64);
     let pulling = async {
         if let Some(disk) = helper.parts.shared_disk() {
-            disk.make_room(None, PARTS_AT_ONCE as u64 * stored_bytes(checkpoint, &checkpoint.parts()[index])).await;
+            // The other lanes need room too.
+            disk.make_room(None, (LANES as u64 * bytes).min(2 * (bytes + WINDOW_BYTES))).await;
         }
-        let count = |bytes| {
+        let count = |bytes: u64| {
             came.send_modify(|all| *all += bytes);
             helping.came(bytes);
         };
-        helper.parts.pull(checkpoint, index, count).await
+        helper.parts.pull_parts(checkpoint, &parts, &count).await
     };
     tokio::pin!(pulling);
     let (mut told, mut waits) = (0, checkpoint.repository().waits());
     loop {
         tokio::select! {
             pulled = &mut pulling => {
-                let slices = pulled.map_err(|error| {
+                return pulled.map_err(|error| {
                     warn!(%error, "a part could not be pulled");
                     error.to_string()
-                })?;
-                return Ok(encode(&Answer::Pulled(slices)));
+                });
             }
             () = tokio::time::sleep(REPORT_PERIOD) => {
                 let now = *came.borrow();

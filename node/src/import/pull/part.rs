@@ -1,11 +1,11 @@
-//! Downloads one part of a checkpoint into this node's blob store.
+//! Downloads parts of a checkpoint into this node's blob store.
 //!
 //! The exact blob is downloaded first, each byte once, and slices are derived from the local copy. Exact weights in the
 //! Hugging Face cache are referenced in place, as in an import. Invariant: a part is recorded only after all its blobs
 //! are on disk, and is not pulled again while they stay there.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,15 @@ use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::part_slices::{check_part, part_bytes, write_part};
 use coel_store::blobs::Tracker;
-use coel_store::{BlobEntry, BlobError, BlobHasher, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices};
+use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices};
 use tokio::sync::Semaphore;
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::cloud::ranges::{Came, FillError};
 use crate::mesh::weights::quota::Disk;
 use coel_transfer::exact::ExactBlob;
 
@@ -56,16 +58,18 @@ pub enum PullError {
 /// Pulls parts into one node's blobs. Cloning is cheap.
 #[derive(Clone)]
 pub struct PartPuller {
-    blobs: Arc<Blobs>,
+    pub(super) blobs: Arc<Blobs>,
     slicing: Arc<Semaphore>,
     disk: Option<Arc<Disk>>,
     pub(in crate::import) makes_slices: bool,
+    /// The weight files that failed their check, by index. Their parts are downloaded even if this node has them.
+    pub(super) damaged: Vec<usize>,
 }
 
 impl PartPuller {
     /// A puller into `blobs`.
     pub fn new(blobs: Arc<Blobs>) -> Self {
-        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None, makes_slices: true }
+        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None, makes_slices: true, damaged: Vec::new() }
     }
 
     /// Allows the puller to evict spare weights of the mesh's models.
@@ -126,6 +130,17 @@ impl PartPuller {
         .await
     }
 
+    /// The positions of those of `ids` that this node has.
+    pub(super) async fn held(&self, ids: Vec<BlobId>) -> Vec<u32> {
+        let blobs = self.blobs.clone();
+        blobs.mark_used(ids.iter().copied());
+        run_blocking(move || (0..).zip(&ids).filter(|(_, id)| blobs.has(id)).map(|(index, _)| index).collect()).await
+    }
+
+    pub(super) fn is_damaged(&self, part: &Part) -> bool {
+        part.tensors.iter().any(|tensor| self.damaged.contains(&tensor.file))
+    }
+
     /// Pulls a part and returns its blobs. `came` is called with the size of each piece received.
     ///
     /// # Errors
@@ -134,53 +149,86 @@ impl PartPuller {
         &self,
         checkpoint: &Arc<CloudCheckpoint>,
         index: usize,
-        came: impl FnMut(u64),
-    ) -> Result<Slices, PullError> {
-        self.pull_part(checkpoint, &checkpoint.parts()[index], came).await
-    }
-
-    pub(in crate::import) async fn pull_part(
-        &self,
-        checkpoint: &Arc<CloudCheckpoint>,
-        part: &Part,
         mut came: impl FnMut(u64),
     ) -> Result<Slices, PullError> {
-        let (key, bytes) = (checkpoint.part_key(part), part.header().len() as u64 + part.data_bytes());
-        let (blobs, is_sliced) = (self.blobs.clone(), self.makes_slices && !checkpoint.exact_only().includes(part));
+        let (sender, mut sizes) = unbounded_channel();
+        let pulling = async move {
+            self.pull_parts(checkpoint, &[&checkpoint.parts()[index]], &move |bytes| _ = sender.send(bytes)).await
+        };
+        let reporting = async {
+            while let Some(bytes) = sizes.recv().await {
+                came(bytes);
+            }
+        };
+        Ok(tokio::join!(pulling, reporting).0?.remove(0))
+    }
+
+    /// Like [`Self::pull`] for several parts, whose neighboring ranges share requests.
+    pub(in crate::import) async fn pull_parts(
+        &self,
+        checkpoint: &CloudCheckpoint,
+        parts: &[&Part],
+        came: Came<'_>,
+    ) -> Result<Vec<Slices>, PullError> {
+        let (mut found, mut missing) = (Vec::new(), Vec::new());
+        for &part in parts {
+            let slices = if self.is_damaged(part) { None } else { self.find(checkpoint, part).await? };
+            match &slices {
+                Some(slices) => came(slices.exact.bytes),
+                None => missing.push(part),
+            }
+            found.push(slices);
+        }
+        let made = if missing.is_empty() { Vec::new() } else { self.download(checkpoint, &missing, came).await? };
+        let mut made = made.into_iter();
+        Ok(found.into_iter().filter_map(|slices| slices.or_else(|| made.next())).collect())
+    }
+
+    fn is_sliced(&self, checkpoint: &CloudCheckpoint, part: &Part) -> bool {
+        self.makes_slices && !checkpoint.exact_only().includes(part)
+    }
+
+    /// The blobs of a part that was pulled before, or is in the Hugging Face cache.
+    async fn find(&self, checkpoint: &CloudCheckpoint, part: &Part) -> Result<Option<Slices>, PullError> {
+        let (blobs, key, is_sliced) = (self.blobs.clone(), checkpoint.part_key(part), self.is_sliced(checkpoint, part));
         if let Some(slices) = run_blocking(move || blobs.noted(&key)).await? {
-            came(bytes);
-            return Ok(slices);
+            return Ok(Some(slices));
         }
         // If the cache was cleared meanwhile, the part is downloaded.
-        if let Some(cached) = checkpoint.cached_files(part).and_then(|paths| CachedPart::open(part, &paths).ok()) {
-            let (_turn, blobs) = (self.slicing.acquire().await, self.blobs.clone());
-            let slices = run_blocking(move || cached.keep(&blobs, key, is_sliced)).await?;
-            came(bytes);
-            return Ok(slices);
-        }
+        let Some(cached) = checkpoint.cached_files(part).and_then(|paths| CachedPart::open(part, &paths).ok()) else {
+            return Ok(None);
+        };
+        let (_turn, blobs) = (self.slicing.acquire().await, self.blobs.clone());
+        run_blocking(move || cached.keep(&blobs, key, is_sliced)).await.map(Some)
+    }
+
+    async fn download(&self, checkpoint: &CloudCheckpoint, parts: &[&Part], came: Came<'_>) -> Result<Vec<Slices>, PullError> {
+        checkpoint.bypass_cache(&self.damaged);
+        let keys = Vec::from_iter(parts.iter().map(|part| checkpoint.part_key(part)));
         // A cancelled attempt may still be writing its last piece.
         let last_write = async {
-            while self.blobs.is_written(&key) {
+            while keys.iter().any(|key| self.blobs.is_written(key)) {
                 sleep(LAST_WRITE_POLL).await;
             }
         };
         let _ = timeout(LAST_WRITE_TIMEOUT, last_write).await;
-        let blobs = self.blobs.clone();
-        let mut draft = run_blocking(move || blobs.draft_of(&key)).await?;
-        let begun = draft.bytes();
-        came(begun);
-        let mut reader = checkpoint.read(part, begun..bytes);
-        while let Some(piece) = reader.next().await.map_err(Box::new)? {
-            came(piece.len() as u64);
-            let written = run_blocking(move || draft.write_all(&piece).map(|()| draft)).await;
-            draft = written.map_err(|source| PullError::Write { part: part.kind.clone(), source })?;
-        }
-        drop(reader);
-        let _turn = self.slicing.acquire().await;
-        let (blobs, kind) = (self.blobs.clone(), part.kind.clone());
+        let (blobs, opened) = (self.blobs.clone(), keys.clone());
+        let drafts = run_blocking(move || opened.iter().map(|key| blobs.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
+        let drafts = checkpoint.fill(parts, drafts, came).await.map_err(|error| match error {
+            FillError::Cloud(error) => PullError::Cloud(error),
+            FillError::Write { part, source } => PullError::Write { part, source },
+        })?;
+        let kinds = Vec::from_iter(parts.iter().map(|part| (part.kind.clone(), self.is_sliced(checkpoint, part))));
+        let slices_any = kinds.iter().any(|(_, is_sliced)| *is_sliced);
+        let (_turn, blobs) = (self.slicing.acquire_many(slices_any.into()).await, self.blobs.clone());
         run_blocking(move || {
-            let exact = blobs.keep_draft(draft)?;
-            keep_sliced(&blobs, kind, key, exact, is_sliced)
+            let mut made = Vec::new();
+            for (((kind, is_sliced), key), exact) in kinds.into_iter().zip(keys).zip(blobs.keep_drafts(drafts)?) {
+                let (source, segments) = (ExactBlob::open(&blobs, &exact)?, blobs.lies_in(&exact)?);
+                let slices = slice(&blobs, &source.part(kind)?, &source, is_sliced)?;
+                made.push(NewPart { key, exact: (exact, segments), slices });
+            }
+            Ok(blobs.keep(made)?)
         })
         .await
     }
@@ -235,22 +283,6 @@ impl CachedPart {
         }
         Ok(hasher.finish())
     }
-}
-
-/// Slices a part whose exact blob is local, and records its blobs.
-fn keep_sliced(
-    blobs: &Blobs,
-    kind: PartKind,
-    key: PartKey,
-    exact: BlobEntry,
-    is_sliced: bool,
-) -> Result<Slices, PullError> {
-    let source = ExactBlob::open(blobs, &exact)?;
-    let part = source.part(kind)?;
-    let slices = slice(blobs, &part, &source, is_sliced)?;
-    let lies_in = blobs.lies_in(&exact)?;
-    let mut kept = blobs.keep(vec![NewPart { key, exact: (exact, lies_in), slices }])?;
-    Ok(kept.pop().expect("one part was kept"))
 }
 
 /// Slices a part. Returns no slices if it can only be held at exact precision.

@@ -1,14 +1,17 @@
 //! The protocol between the node that pulls a model and its helpers. Pure.
 //!
-//! The puller requests one part at a time on each stream. The helper reports progress, and then the part's blobs. Both
-//! derive the same parts from the checkpoint's headers, so a part is identified by its index.
+//! The puller sends one request at a time on each stream. For parts, the helper reports progress, and then each part's
+//! blobs. Both derive the same parts from the checkpoint's headers, so a part is identified by its index.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use coel_cloud::Wait;
 use coel_gossip::{Frame, Protocol};
-use coel_store::{Slices, cbor};
+use coel_store::{BlobEntry, BlobId, Slices, cbor};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_bytes::ByteBuf;
 
 /// The protocol version. Other versions are refused.
 pub const VERSION: u32 = 1;
@@ -25,6 +28,32 @@ pub enum Ask {
     Kept { version: u32, location: String },
     /// Pull this part.
     Part(u32),
+}
+
+/// A request that follows [`Ask::Kept`]. Earlier releases know only `Part`, and refuse the others.
+#[derive(Debug, Serialize, serde::Deserialize)]
+pub(super) enum Job {
+    /// [`Ask::Part`].
+    Part(u32),
+    /// Pull these parts, and send an [`Answer::Pulled`] for each. Those in the `damaged` files are downloaded again.
+    Parts { indices: Vec<usize>, damaged: Vec<usize> },
+    /// Asks which of these blobs the helper has. [`Answer::Kept`] lists their positions.
+    Held(Vec<BlobId>),
+    /// Continue a SHA-256 over these ranges of blobs. The reply is a [`HashReply`].
+    Hash { state: ByteBuf, ranges: Vec<(BlobEntry, Range<u64>)> },
+}
+
+#[derive(Debug, Serialize, serde::Deserialize)]
+pub(super) enum HashReply {
+    State(ByteBuf),
+    /// [`Answer::Refused`].
+    Refused(String),
+}
+
+/// Whether `bytes` decode as a request to a helper or as its reply with a hash state. For the fuzzer.
+#[doc(hidden)]
+pub fn is_job_message(bytes: &[u8]) -> bool {
+    cbor::from_slice::<Job>(bytes, MESSAGE_BYTES_MAX).is_ok() || cbor::from_slice::<HashReply>(bytes, MESSAGE_BYTES_MAX).is_ok()
 }
 
 /// A reply from the helper.
@@ -89,8 +118,6 @@ pub fn decode<T: DeserializeOwned>(frame: &Frame) -> Result<T, String> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::BlobEntry;
-
     use super::*;
 
     #[test]
@@ -116,6 +143,7 @@ mod tests {
         }
         let ask = Ask::Kept { version: VERSION, location: "hf://a/b".into() };
         assert_eq!(decode::<Ask>(&encode(&ask)), Ok(ask));
+        assert!(matches!(decode(&encode(&Ask::Part(3))), Ok(Job::Part(3))), "an earlier release is still helped");
         assert!(decode::<Ask>(&encode(&Answer::Came(3))).is_err());
     }
 }

@@ -1,0 +1,63 @@
+//! Decides which parts a node downloads next, and how much it has in flight. Pure.
+
+use std::cmp::Reverse;
+
+use coel_model::weights::parts::Part;
+
+/// Concurrent batches per node: enough to fill its link while some wait for a response or for the disk. The cloud
+/// client allows eight requests, which leaves two for the checks.
+pub(super) const LANES: usize = 6;
+/// Each part in flight has two open files and a write buffer.
+pub(super) const BATCH_PARTS_MAX: usize = 16;
+/// Bytes in flight per node.
+pub(super) const WINDOW_BYTES: u64 = 192 << 20;
+
+/// The sort key that puts parts in file order, so that neighbors share requests and the hash can follow the download.
+/// The largest tensor counts, since a file may keep norms and scales elsewhere.
+pub(super) fn position(part: &Part) -> Option<(usize, u64)> {
+    part.tensors.iter().min_by_key(|tensor| Reverse(tensor.bytes)).map(|tensor| (tensor.file, tensor.offset))
+}
+
+/// Whether a node with these batches in flight starts another. Large parts get the link for themselves, because the
+/// hash cannot pass them until they are complete.
+pub(super) fn may_start(batches: usize, bytes: u64) -> bool {
+    batches < 2 || bytes < WINDOW_BYTES
+}
+
+/// The size of a batch. At most an eighth of the model is in flight, which an interruption loses. Batches shrink near
+/// the end, so that a slow node does not hold up the others.
+pub(super) fn batch_bytes(total_bytes: u64, open_bytes: u64, nodes: usize) -> u64 {
+    (open_bytes.clamp(total_bytes / 32, total_bytes / 8) / nodes.max(1) as u64).min(WINDOW_BYTES) / LANES as u64
+}
+
+/// The first `candidates` that fit in `wanted_bytes`, or else the first alone. They never exceed `room_bytes`.
+pub(super) fn take(candidates: impl Iterator<Item = usize>, sizes: &[u64], wanted_bytes: u64, room_bytes: u64) -> Vec<usize> {
+    let mut bytes = 0;
+    let fits = |index: &usize| {
+        let is_first = bytes == 0;
+        bytes += sizes[*index];
+        bytes <= room_bytes && (is_first || bytes <= wanted_bytes)
+    };
+    candidates.take_while(fits).take(BATCH_PARTS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_bounded_by_bytes_parts_and_room() {
+        let sizes = [&[100][..], &[2; 40]].concat();
+        assert_eq!(take(0..41, &sizes, 7, 1000), [0]);
+        assert_eq!(take(1..41, &sizes, 7, 1000), [1, 2, 3]);
+        assert_eq!(take(1..41, &sizes, 7, 5), [1, 2]);
+        assert_eq!(take(1..41, &sizes, 1000, 1000).len(), BATCH_PARTS_MAX);
+        assert!(take(0..41, &sizes, 1000, 99).is_empty());
+    }
+
+    #[test]
+    fn batches_shrink_for_a_small_model_and_near_the_end() {
+        let mib = |total: u64, open: u64, nodes| batch_bytes(total << 20, open << 20, nodes) >> 20;
+        assert_eq!([mib(20_000, 20_000, 3), mib(960, 960, 1), mib(960, 960, 2), mib(960, 1, 1)], [32, 20, 10, 5]);
+    }
+}

@@ -1,0 +1,143 @@
+//! Gets a checkpoint's weights onto the mesh's disks. A file that fails its check is fetched once more.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use coel_store::{BlobEntry, ModelId, Slices};
+use futures::TryFutureExt;
+use tracing::warn;
+
+use super::lanes::Lanes;
+use super::verify::{Arrived, Check, checked_bytes};
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
+use crate::import::turn::Turn;
+use crate::import::{Ahead, Cut, Importer, mtp};
+
+/// When the parts are sliced.
+#[derive(Default, PartialEq)]
+pub(super) enum Slicing {
+    #[default]
+    Later,
+    /// As they arrive if members help, and otherwise later.
+    IfShared,
+    Now,
+}
+
+/// The download of one checkpoint.
+#[derive(Default)]
+pub(super) struct Download {
+    /// The model's name, for errors.
+    pub name: String,
+    /// The phase to report.
+    pub what: String,
+    pub slicing: Slicing,
+    /// The registered model that the weights are for.
+    pub model: Option<ModelId>,
+    /// The exact blob of each part, if that model has them already.
+    pub known: Vec<BlobEntry>,
+    /// Whether it resembles a registered model, and so may need no further disk space.
+    pub is_familiar: bool,
+    /// Whether peers may fetch cached weights while they are hashed.
+    pub sends_ahead: bool,
+    /// A rung has no MTP layer of its own.
+    pub is_rung: bool,
+    /// The weight files that have failed their check, by index.
+    pub damaged: Vec<usize>,
+}
+
+/// Weights on the mesh's disks. Members keep them while this exists, so drop it only after the registration.
+pub(in crate::import) struct Downloaded {
+    /// The checkpoint whose headers were checked.
+    pub(super) checkpoint: Arc<CloudCheckpoint>,
+    pub(super) blobs: Vec<Slices>,
+    /// Whether every weight file has a published hash.
+    pub(super) is_checked: bool,
+    _held: (Lanes, Ahead),
+}
+
+impl Download {
+    pub async fn run(&mut self, importer: &Importer, mut checkpoint: Arc<CloudCheckpoint>, turn: &Turn) -> Result<Downloaded, String> {
+        loop {
+            let files = checkpoint.weight_files().await.map_err(|error| error.to_string())?;
+            let (downloaded, damaged) = Box::pin(self.attempt(importer, &checkpoint, &files, turn)).await?;
+            let Some(&first) = damaged.first() else {
+                if let Some(notice) = unchecked_notice(&files).filter(|_| checkpoint.location().folder().is_none()) {
+                    turn.note(&notice);
+                }
+                return Ok(downloaded);
+            };
+            if !self.damaged.is_empty() {
+                return Err(format!(
+                    "{} is refused: {} does not match its published SHA-256 after a second download. Check \
+                     HF_ENDPOINT and any proxy on each node, or choose another source",
+                    checkpoint.location(),
+                    files[first].name
+                ));
+            }
+            for WeightFile { name, is_cached, local, .. } in damaged.iter().map(|index| &files[*index]) {
+                let advice = if *is_cached { format!("; delete the cached {}", local.display()) } else { String::new() };
+                warn!(file = name, "a file does not match its published SHA-256");
+                turn.note(&format!("{name} does not match its published SHA-256, and is downloaded again{advice}"));
+            }
+            checkpoint.bypass_cache(&damaged);
+            (self.damaged, self.what) = (damaged, "pulling damaged weights again, bytes".into());
+            checkpoint = importer.cloud.reopen(&checkpoint).await.map_err(|error| error.to_string())?;
+        }
+    }
+
+    /// Also returns the files that fail their check.
+    async fn attempt(&self, importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, files: &[WeightFile], turn: &Turn) -> Result<(Downloaded, Vec<usize>), String> {
+        let mut puller = importer.pulled.clone();
+        (puller.makes_slices, puller.damaged) = (self.slicing != Slicing::Later, self.damaged.clone());
+        let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &self.known).await?;
+        let needed_bytes = lanes.needed_bytes();
+        if !self.is_familiar {
+            lanes.check_space(&self.name, needed_bytes)?;
+        }
+        importer.disk().make_room(self.model, needed_bytes).await;
+        if self.slicing == Slicing::IfShared {
+            lanes.skip_slices_if_alone();
+        }
+        let (blobs, damaged, ahead) = match checkpoint.cached_paths().filter(|_| puller.takes_cached(checkpoint)) {
+            Some(paths) => self.read_cached(importer, checkpoint, files, paths, turn).await?,
+            None => {
+                let mut extra = None;
+                // The hashes cover the MTP layer too. If it fails here, it is tried again after the registration.
+                if !self.is_rung && checked_bytes(files) > 0 && let Some(part) = mtp::part_of(checkpoint.headers()) {
+                    let share = needed_bytes / lanes.count() as u64;
+                    let pulled = mtp::download(importer, puller, checkpoint, &part, share, turn).await;
+                    extra = pulled.ok().map(|slices| (part, slices));
+                }
+                let (blobs, damaged) = lanes.pull(files, extra, &self.what, turn).await?;
+                (blobs, damaged, Ahead::default())
+            }
+        };
+        let is_checked = files.iter().all(|file| file.sha256.is_some());
+        Ok((Downloaded { checkpoint: checkpoint.clone(), blobs, is_checked, _held: (lanes, ahead) }, damaged))
+    }
+
+    /// Hashes a fully cached checkpoint in place, as an import does, and checks it meanwhile.
+    async fn read_cached(&self, importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, files: &[WeightFile], paths: Vec<PathBuf>, turn: &Turn) -> Result<(Vec<Slices>, Vec<usize>, Ahead), String> {
+        let (importing, opened, what, shown) = (importer.clone(), checkpoint.clone(), self.what.clone(), turn.clone());
+        let (sends_ahead, total, done) = (self.sends_ahead, checked_bytes(files), AtomicU64::new(0));
+        let cut = run_blocking(move || {
+            let ahead = if sends_ahead { Ahead::plan(&importing, opened.headers(), opened.parts()) } else { Ahead::default() };
+            // The check is the slower of the two, so its progress is shown if there is one.
+            let progress = &mut |_: &str, done: u64, all: u64| {
+                if total == 0 {
+                    shown.set(&what, done, all);
+                }
+            };
+            let blobs = Cut::of_files(&paths, opened.parts().to_vec(), &importing.blobs)
+                .and_then(|cut| cut.run(&ahead, progress, &|| importing.stopping.is_cancelled()));
+            blobs.map(|blobs| (blobs, ahead)).map_err(|error| format!("{}: {error}", opened.location()))
+        });
+        let hashed = &|bytes: u64| turn.set(&self.what, done.fetch_add(bytes, Relaxed) + bytes, total);
+        let (blobs, arrived) = (importer.blobs.clone(), &Arrived::new(Vec::new()));
+        let check = Check { checkpoint, files, blobs, parts: &[], arrived, is_shared: false, hashed };
+        let ((blobs, ahead), damaged) = tokio::try_join!(cut, check.damaged().map_err(|(_, why)| why))?;
+        Ok((blobs, damaged, ahead))
+    }
+}

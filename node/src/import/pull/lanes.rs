@@ -1,0 +1,386 @@
+//! Hands out a checkpoint's parts to this node and to helping members, and runs the check alongside.
+//!
+//! Each node has several lanes, and a lane takes the next batch when it is done, so faster links take more. A failed
+//! batch is reassigned. So are all parts of a member that cannot hash them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_gossip::FrameStream;
+use coel_model::weights::parts::Part;
+use coel_store::internal::Rounded;
+use coel_store::{BlobEntry, Slices};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, timeout_at};
+use tracing::{info, warn};
+
+use super::batches::{self, LANES};
+use super::likeness::has_chunk_of;
+use super::member::{Member, Offer, ask_for, greet};
+use super::part::{PartPuller, stored_bytes};
+use super::spot_checks::SpotChecks;
+use super::verify::{Arrived, CHECKING, Check, Pulled, checked_bytes};
+use super::wire::Job;
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
+use crate::import::Importer;
+use crate::import::turn::Turn;
+
+const RESUMES: &str = "Fix that and pull again; the pull resumes";
+/// Failed batches after which a node gets no more.
+const FAILURES_MAX: usize = 3;
+/// Retry delays that one member reports within this time are shown once.
+const SAME_WAIT: Duration = Duration::from_secs(1);
+/// Time to wait for members before the pull starts, since they may have parts from an earlier pull. Slower members join
+/// later.
+const START_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// The nodes of a pull. Members keep their parts until this is dropped.
+pub(in crate::import) struct Lanes {
+    checkpoint: Arc<CloudCheckpoint>,
+    puller: PartPuller,
+    /// This node, then the members in the order in which they joined.
+    nodes: Vec<Node>,
+    /// Pending handshakes with members.
+    greetings: FuturesUnordered<BoxFuture<'static, (String, Result<Offer, String>)>>,
+    /// The exact blob of each part, if the model is registered.
+    known: Vec<BlobEntry>,
+    /// The parts that have yet to be assigned, in file order.
+    open: Vec<usize>,
+    arrived: Arrived,
+    /// The errors of nodes that refused or failed.
+    faults: Vec<String>,
+}
+
+/// A stream to a member, or `None` on this node.
+type Lane = Option<FrameStream>;
+
+#[derive(Default)]
+struct Node {
+    name: String,
+    member: Option<Arc<Member>>,
+    idle: Vec<Lane>,
+    /// The parts that it had before this pull.
+    kept: BTreeSet<usize>,
+    /// Its disk space, less that of the parts that it was given.
+    space_bytes: u64,
+    running: usize,
+    running_bytes: u64,
+    failures: usize,
+    /// Its parts no longer count.
+    is_lost: bool,
+    /// When its last retry notice was shown. All of its lanes report the same.
+    waited: Option<Instant>,
+}
+
+impl Node {
+    fn is_active(&self) -> bool {
+        self.failures < FAILURES_MAX && !self.is_lost
+    }
+}
+
+enum Event {
+    Came(u64),
+    Hashed(u64),
+    /// A member is delaying a retry to the cloud.
+    Waits { node: usize, message: String },
+}
+
+impl Lanes {
+    /// Asks the live members to help. The `known` blobs are used wherever they are, unless their file is damaged.
+    pub(super) async fn open(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, puller: PartPuller, known: &[BlobEntry]) -> Result<Self, String> {
+        let (parts, ids) = (checkpoint.parts(), Vec::from_iter(known.iter().map(|blob| blob.id)));
+        let kept = puller.kept(checkpoint).await.map_err(|error| error.to_string())?;
+        let (held, space_bytes) = (puller.held(ids.clone()).await, puller.space_bytes(checkpoint).await);
+        let is_cached = puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
+        let (nodes, greetings, open, faults) = Default::default();
+        let (known, arrived) = (known.to_vec(), Arrived::new(vec![None; parts.len()]));
+        let mut lanes = Self { checkpoint: checkpoint.clone(), puller, nodes, greetings, known, open, arrived, faults };
+        lanes.reopen(0..parts.len());
+        let idle = (0..LANES).map(|_| None).collect();
+        lanes.add(Node { name: "this node".into(), idle, space_bytes, ..Node::default() }, &kept, &held);
+        // Other machines cannot read this one's folders or cache. In local mode, every part has to be on this disk.
+        let is_private = checkpoint.location().folder().is_some() || is_cached || checkpoint.repository().is_offline();
+        if is_private || importer.view.is_local() || lanes.open.is_empty() {
+            return Ok(lanes);
+        }
+        for (peer, name) in importer.view.members_there() {
+            let (gossip, location) = (importer.view.gossip().clone(), checkpoint.location().to_string());
+            let greeting = greet(gossip, peer, location, lanes.puller.makes_slices, ids.clone());
+            lanes.greetings.push(async move { (name, greeting.await) }.boxed());
+        }
+        let begin = Instant::now() + START_DELAY_MAX;
+        while let Ok(Some((name, offer))) = timeout_at(begin, lanes.greetings.next()).await {
+            lanes.greeted(name, offer);
+        }
+        Ok(lanes)
+    }
+
+    /// The nodes that take part or may yet join.
+    pub(super) fn count(&self) -> usize {
+        self.nodes.len() + self.greetings.len()
+    }
+
+    /// Defers slicing unless members help. Helpers slice each part while the next ones arrive, whereas deferred slicing
+    /// would first have to send all parts to one node.
+    pub(super) fn skip_slices_if_alone(&mut self) {
+        self.puller.makes_slices &= self.count() > 1;
+    }
+
+    fn greeted(&mut self, name: String, offer: Result<Offer, String>) {
+        match offer {
+            Ok(Offer { member, lanes, kept, held, space_bytes }) => {
+                info!(member = name, "a member joined the pull");
+                let (member, idle) = (Some(Arc::new(member)), lanes.into_iter().map(Some).collect());
+                self.add(Node { name, member, idle, space_bytes, ..Node::default() }, &kept, &held);
+            }
+            Err(why) => self.note(name, &why),
+        }
+    }
+
+    fn add(&mut self, node: Node, kept: &[u32], held: &[u32]) {
+        self.nodes.push(Node { kept: kept.iter().chain(held).map(|index| *index as usize).collect(), ..node });
+        for index in std::mem::take(&mut self.open) {
+            let is_held = held.binary_search(&(index as u32)).is_ok() && !self.puller.is_damaged(&self.checkpoint.parts()[index]);
+            // `check` rejects the chunk hashes of an earlier manifest format.
+            match self.known.get(index).filter(|blob| is_held && blob.check().is_ok()) {
+                Some(blob) => self.arrive(self.nodes.len() - 1, index, Slices::exact_only(blob.clone())),
+                None => self.open.push(index),
+            }
+        }
+    }
+
+    fn arrive(&self, node: usize, index: usize, slices: Slices) {
+        let member = self.nodes[node].member.clone();
+        self.arrived.send_modify(|arrived| arrived[index] = Some(Pulled { slices, node, member }));
+    }
+
+    fn reopen(&mut self, indices: impl IntoIterator<Item = usize>) {
+        self.open.extend(indices);
+        self.open.sort_by_cached_key(|index| batches::position(&self.checkpoint.parts()[*index]));
+    }
+
+    /// Reassigns the parts of a member that cannot hash them.
+    fn lose(&mut self, node: usize, why: &str) {
+        let mut lost = Vec::new();
+        self.arrived.send_modify(|all| {
+            lost.extend((0..all.len()).filter(|index| all[*index].take_if(|pulled| pulled.node == node).is_some()));
+        });
+        self.reopen(lost);
+        self.nodes[node].is_lost = true;
+        self.note(self.nodes[node].name.clone(), why);
+    }
+
+    fn note(&mut self, name: String, why: &str) {
+        let fault = format!("{name}: {why}");
+        if !self.faults.contains(&fault) {
+            warn!(node = name, why, "a node refused or dropped out of the pull");
+            self.faults.push(fault);
+        }
+    }
+
+    /// The open parts that no participating node has.
+    fn missing(&self) -> impl Iterator<Item = usize> {
+        self.open.iter().copied().filter(|index| !self.nodes.iter().any(|it| it.is_active() && it.kept.contains(index)))
+    }
+
+    /// The disk space for the parts that no node has yet.
+    pub(super) fn needed_bytes(&self) -> u64 {
+        self.missing().map(|index| stored_bytes(&self.checkpoint, &self.checkpoint.parts()[index])).sum()
+    }
+
+    /// Refuses a pull that the disks of its nodes cannot hold together.
+    pub(super) fn check_space(&self, model: &str, needed: u64) -> Result<(), String> {
+        let available = self.nodes.iter().map(|node| node.space_bytes).fold(0, u64::saturating_add);
+        if available >= needed || !self.greetings.is_empty() {
+            return Ok(());
+        }
+        let absent: String = self.faults.iter().map(|fault| format!("; not counting {fault}")).collect();
+        Err(format!(
+            "model '{model}' does not fit: its weights and slices need {} of disk, and {} \
+             is available on {} node(s){absent}. Raise --disk, free some space (`coel model rm`, `coel weights gc`) \
+             or add a node",
+            Rounded::Up(needed),
+            Rounded::Down(available),
+            self.nodes.len()
+        ))
+    }
+
+    /// The exact weights that this node can take on while members help. It reserves space for what it must fetch from
+    /// them: the rest of the trunk, and one expert for calibration.
+    fn own_room_bytes(&self, sizes: &[u64]) -> u64 {
+        let Some(room) = self.puller.room_bytes().filter(|_| self.nodes[1..].iter().any(Node::is_active)) else {
+            return u64::MAX;
+        };
+        let (mut trunk, mut expert) = (0, 0);
+        for ((part, &bytes), pulled) in self.checkpoint.parts().iter().zip(sizes).zip(self.arrived.borrow().iter()) {
+            match (part.expert(), pulled) {
+                (Some(_), _) => expert = bytes.max(expert),
+                (None, Some(Pulled { node: 0, .. })) => {}
+                (None, _) => trunk += bytes,
+            }
+        }
+        // A part takes 1.5 times its size with its slices.
+        (room.saturating_sub(trunk + expert) / 3 * 2).saturating_sub(self.nodes[0].running_bytes)
+    }
+
+    /// Gives a node its next batch: parts that it had before, or else ones that no node has.
+    fn assign(&mut self, number: usize, sizes: &[u64]) -> Option<(Lane, Vec<usize>)> {
+        let node = &self.nodes[number];
+        if !node.is_active() || node.idle.is_empty() || !batches::may_start(node.running, node.running_bytes) {
+            return None;
+        }
+        let wanted = batches::batch_bytes(sizes.iter().sum(), bytes_of(&self.open, sizes), self.nodes.len());
+        let own = self.open.iter().copied().filter(|index| node.kept.contains(index));
+        let mut batch = batches::take(own, sizes, wanted, u64::MAX);
+        if batch.is_empty() {
+            let room = if number == 0 { self.own_room_bytes(sizes) } else { u64::MAX };
+            // A disk that fills up fails all of its batches, so a nearly full one gets single parts.
+            let wanted = wanted.min(node.space_bytes / (2 * LANES as u64));
+            batch = batches::take(self.missing().filter(|index| sizes[*index] <= room), sizes, wanted, room);
+        }
+        let node = &mut self.nodes[number];
+        let lane = node.idle.pop_if(|_| !batch.is_empty())?;
+        self.open.retain(|index| !batch.contains(index));
+        let stored = batch.iter().map(|index| stored_bytes(&self.checkpoint, &self.checkpoint.parts()[*index]));
+        node.space_bytes = node.space_bytes.saturating_sub(stored.sum());
+        (node.running, node.running_bytes) = (node.running + 1, node.running_bytes + bytes_of(&batch, sizes));
+        Some((lane, batch))
+    }
+
+    /// Records the end of a batch. A lane that failed is closed.
+    fn settle(&mut self, number: usize, batch: Vec<usize>, sizes: &[u64], outcome: Result<(Lane, Vec<Slices>), String>) {
+        let node = &mut self.nodes[number];
+        (node.running, node.running_bytes) = (node.running - 1, node.running_bytes - bytes_of(&batch, sizes));
+        match outcome {
+            Ok(_) if node.is_lost => self.reopen(batch),
+            Ok((lane, pulled)) => {
+                node.idle.push(lane);
+                batch.into_iter().zip(pulled).for_each(|(index, slices)| self.arrive(number, index, slices));
+            }
+            Err(why) => {
+                node.failures += 1;
+                self.note(self.nodes[number].name.clone(), &why);
+                self.reopen(batch);
+            }
+        }
+    }
+
+    /// Pulls every part. Returns their blobs, and the indices of the `files` that differ from their published hash.
+    /// `extra` is a part outside the manifest that this node has pulled.
+    ///
+    /// # Errors
+    /// No remaining node can pull the missing parts, or this node cannot check them.
+    pub(super) async fn pull(&mut self, files: &[WeightFile], extra: Option<(Part, Slices)>, what: &str, turn: &Turn) -> Result<(Vec<Slices>, Vec<usize>), String> {
+        let (checkpoint, arrived) = (&self.checkpoint.clone(), &self.arrived.clone());
+        let mut parts = Vec::from_iter(checkpoint.parts());
+        let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
+        if let Some((part, slices)) = &extra {
+            parts.push(part);
+            arrived.send_modify(|all| all.push(Some(Pulled { slices: slices.clone(), node: 0, member: None })));
+        }
+        let (total, (events, mut reports)) = (sizes.iter().sum::<u64>(), unbounded_channel());
+        let work = &Work { checkpoint, files, puller: self.puller.clone(), checks: SpotChecks::of(total), events };
+        let hashed = &|bytes: u64| _ = work.events.send(Event::Hashed(bytes));
+        let (blobs, is_shared) = (self.puller.blobs.clone(), self.count() > 1);
+        let check = Check { checkpoint, files, blobs, parts: &parts, arrived, is_shared, hashed };
+        let (mut checking, mut damaged) = (check.damaged().boxed(), None);
+        let (mut running, mut done, mut checked) = (FuturesUnordered::new(), total - bytes_of(&self.open, &sizes), 0);
+        loop {
+            for node in 0..self.nodes.len() {
+                while let Some((lane, batch)) = self.assign(node, &sizes) {
+                    running.push(async move { (work.pull(node, lane, &batch).await, node, batch) }.boxed());
+                }
+            }
+            let is_downloaded = running.is_empty() && self.open.is_empty();
+            if let Some(damaged) = damaged.take_if(|_| is_downloaded) {
+                turn.set(what, total, total);
+                let pulled = arrived.send_replace(Vec::new()).into_iter().flatten().take(sizes.len());
+                return Ok((pulled.map(|pulled| pulled.slices).collect(), damaged));
+            }
+            if running.is_empty() && !is_downloaded && self.greetings.is_empty() {
+                return Err(self.failure());
+            }
+            // Progress reports are frequent, and change no assignment.
+            loop {
+                tokio::select! {
+                    Some(event) = reports.recv() => match event {
+                        Event::Came(bytes) => done = total.min(done + bytes),
+                        Event::Hashed(bytes) => checked = checked_bytes(files).min(checked + bytes),
+                        Event::Waits { node, message } => self.show_wait(node, &message, turn),
+                    },
+                    Some((name, offer)) = self.greetings.next() => break self.greeted(name, offer),
+                    Some((outcome, node, batch)) = running.next() => break self.settle(node, batch, &sizes, outcome),
+                    outcome = &mut checking, if damaged.is_none() => break match outcome {
+                        Ok(found) => damaged = Some(found),
+                        Err((0, why)) => return Err(format!("the download could not be checked: {why}. {RESUMES}")),
+                        Err((node, why)) => {
+                            self.lose(node, &why);
+                            // The ranges that it has hashed are downloaded again too, so the check starts over.
+                            (checking, checked) = (check.damaged().boxed(), 0);
+                            done = done.min(total - bytes_of(&self.open, &sizes));
+                        }
+                    },
+                }
+                match is_downloaded {
+                    true => turn.set(CHECKING, checked, checked_bytes(files)),
+                    false => turn.set(what, done, total),
+                }
+            }
+        }
+    }
+
+    fn show_wait(&mut self, node: usize, message: &str, turn: &Turn) {
+        let Node { name, waited, .. } = &mut self.nodes[node];
+        if waited.is_none_or(|at| at.elapsed() >= SAME_WAIT) {
+            let message = format!("{message}, on node {name}");
+            warn!("{message}");
+            turn.set(&message, 0, 0);
+            *waited = Some(Instant::now());
+        }
+    }
+
+    fn failure(&self) -> String {
+        let (missing, all, why) = (self.open.len(), self.checkpoint.parts().len(), self.faults.join("; "));
+        format!("{missing} of {all} parts were not pulled: {why}. {RESUMES}")
+    }
+}
+
+fn bytes_of(indices: &[usize], sizes: &[u64]) -> u64 {
+    indices.iter().map(|index| sizes[*index]).sum()
+}
+
+/// What the running batches share.
+struct Work<'a> {
+    checkpoint: &'a CloudCheckpoint,
+    files: &'a [WeightFile],
+    puller: PartPuller,
+    checks: SpotChecks,
+    events: UnboundedSender<Event>,
+}
+
+impl Work<'_> {
+    async fn pull(&self, node: usize, lane: Lane, batch: &[usize]) -> Result<(Lane, Vec<Slices>), String> {
+        let parts = Vec::from_iter(batch.iter().map(|index| &self.checkpoint.parts()[*index]));
+        let came = &|bytes: u64| _ = self.events.send(Event::Came(bytes));
+        let Some(mut stream) = lane else {
+            let pulled = self.puller.pull_parts(self.checkpoint, &parts, came).await;
+            return Ok((None, pulled.map_err(|error| error.to_string())?));
+        };
+        let waits = &|message: &str| _ = self.events.send(Event::Waits { node, message: message.to_owned() });
+        let job = Job::Parts { indices: batch.to_vec(), damaged: self.puller.damaged.clone() };
+        let pulled = ask_for(&mut stream, job, &parts, came, waits).await?;
+        // Without a published hash, only samples can reveal a member with a faulty link or memory.
+        for (part, Slices { exact, .. }) in parts.iter().zip(&pulled) {
+            let is_unchecked = part.tensors.iter().any(|tensor| self.files[tensor.file].sha256.is_none());
+            let is_drawn = is_unchecked && self.checks.draw(exact.bytes, &mut rand::rng());
+            if is_drawn && !has_chunk_of(self.checkpoint, part, exact).await? {
+                return Err(format!("its weights of {} differ from the cloud's", part.kind));
+            }
+        }
+        Ok((Some(stream), pulled))
+    }
+}

@@ -1,0 +1,138 @@
+//! The puller's requests to a member that helps, and the checks of its replies.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId};
+use coel_model::weights::parts::Part;
+use coel_model::weights::slicing::part_slices::part_bytes;
+use coel_store::{BlobEntry, BlobId, Slices};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::batches::LANES;
+use super::sha256::Sha256;
+use super::wire::{Answer, HashReply, Job, PROTOCOL, decode, encode, encode_greeting, space_in, wait_in};
+use crate::catalog::cloud::ranges::Came;
+
+/// Timeout for a helper's next message. It reports twice a second.
+const HELPER_DEADLINE: Duration = Duration::from_secs(30);
+/// A batch's timeout is this plus its transfer time at the minimum rate below.
+const BATCH_DEADLINE: Duration = Duration::from_secs(600);
+const PULL_BYTES_S_MIN: u64 = 125_000;
+/// Timeout for a member to read the checkpoint's headers.
+const GREETING_DEADLINE: Duration = Duration::from_secs(120);
+/// Timeout and retry delay for a newly joined member to register the protocol.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const STARTUP_RETRY: Duration = Duration::from_millis(50);
+
+/// A helper's stream for hashing. The helper keeps its parts while this is open.
+pub(super) struct Member(Mutex<FrameStream>);
+
+/// What a member brings to a pull.
+pub(super) struct Offer {
+    pub member: Member,
+    pub lanes: Vec<FrameStream>,
+    /// The parts that it has from an earlier pull.
+    pub kept: Vec<u32>,
+    /// The positions of the known blobs that it has.
+    pub held: Vec<u32>,
+    pub space_bytes: u64,
+}
+
+/// Asks a member to help, and which of the `known` blobs it has.
+pub(super) async fn greet(gossip: Handle, peer: PeerId, location: String, makes_slices: bool, known: Vec<BlobId>) -> Result<Offer, String> {
+    let (mut lanes, mut kept, mut space_bytes) = (Vec::new(), Vec::new(), 0);
+    for _ in 0..=LANES {
+        let mut stream = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
+        send(&mut stream, encode_greeting(location.clone(), makes_slices)).await?;
+        let frame = hear(&mut stream, GREETING_DEADLINE).await?;
+        match decode(&frame)? {
+            Answer::Kept(parts) => (kept, space_bytes) = (parts, space_in(&frame).unwrap_or(u64::MAX)),
+            Answer::Refused(why) => return Err(why),
+            _ => return Err("unexpected response".into()),
+        }
+        lanes.push(stream);
+    }
+    let mut stream = lanes.remove(0);
+    send(&mut stream, encode(&Job::Held(known))).await?;
+    let Answer::Kept(held) = decode(&hear(&mut stream, GREETING_DEADLINE).await?)? else {
+        return Err("it runs an earlier release, which cannot check its downloads".into());
+    };
+    Ok(Offer { member: Member(Mutex::new(stream)), lanes, kept, held, space_bytes })
+}
+
+impl Member {
+    /// Has the member continue `hash` over ranges of its blobs.
+    pub async fn hash(&self, hash: Sha256, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Sha256, String> {
+        let mut stream = self.0.lock().await;
+        send(&mut stream, encode(&Job::Hash { state: hash.state(), ranges })).await?;
+        match decode(&hear(&mut stream, HELPER_DEADLINE).await?)? {
+            HashReply::State(state) => Sha256::resume(&state),
+            HashReply::Refused(why) => Err(why),
+        }
+    }
+}
+
+/// Has a member pull the `parts` that `job` names. `waits` gets its retry notices.
+pub(super) async fn ask_for(stream: &mut FrameStream, job: Job, parts: &[&Part], came: Came<'_>, waits: &(dyn Fn(&str) + Sync)) -> Result<Vec<Slices>, String> {
+    send(stream, encode(&job)).await?;
+    let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
+    let (mut pulled, mut untold, began) = (Vec::new(), sizes.iter().sum::<u64>(), Instant::now());
+    let limit = BATCH_DEADLINE + Duration::from_secs(untold / PULL_BYTES_S_MIN);
+    while let Some((part, &bytes)) = parts.get(pulled.len()).zip(sizes.get(pulled.len())) {
+        let frame = hear(stream, HELPER_DEADLINE).await?;
+        if let Some(message) = wait_in(&frame) {
+            waits(message);
+        }
+        match decode(&frame)? {
+            Answer::Came(_) if began.elapsed() > limit => {
+                return Err(format!("{} did not arrive within {} s", part.kind, limit.as_secs()));
+            }
+            Answer::Came(more) => {
+                came(more.min(untold));
+                untold = untold.saturating_sub(more);
+            }
+            Answer::Pulled(slices) if slices.exact.bytes == bytes && has_lengths_of(part, &slices) => pulled.push(slices),
+            Answer::Pulled(slices) => {
+                return Err(format!(
+                    "{} has unexpected lengths on that node: {} bytes instead of {bytes}",
+                    part.kind, slices.exact.bytes
+                ));
+            }
+            Answer::Refused(why) => return Err(why),
+            Answer::Kept(_) => return Err("unexpected response".into()),
+        }
+    }
+    came(untold);
+    Ok(pulled)
+}
+
+pub(super) async fn send(stream: &mut FrameStream, frame: Frame) -> Result<(), String> {
+    timeout(HELPER_DEADLINE, stream.send(&frame)).await.map_err(|_| "timed out")?.map_err(|error| error.to_string())
+}
+
+async fn open_stream(gossip: &Handle, peer: PeerId) -> Result<FrameStream, OpenError> {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    loop {
+        match gossip.open(peer, PROTOCOL).await {
+            Err(OpenError::Unsupported { .. }) if Instant::now() < deadline => sleep(STARTUP_RETRY).await,
+            opened => return opened,
+        }
+    }
+}
+
+async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, String> {
+    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out")?;
+    Ok(frame.map_err(|error| error.to_string())?.ok_or("it closed the stream")?)
+}
+
+/// Whether the slices, if any, have the lengths that the part's header implies.
+fn has_lengths_of(part: &Part, slices: &Slices) -> bool {
+    match (&slices.base, &slices.refine, part_bytes(part)) {
+        (Some(base), Some(refine), Ok(bytes)) => (base.bytes, refine.bytes) == (bytes.base, bytes.refine),
+        (None, None, _) => true,
+        _ => false,
+    }
+}
+

@@ -1,0 +1,212 @@
+//! Checks whole weight files against their published SHA-256, while their parts arrive on several nodes.
+//!
+//! SHA-256 is sequential, so its state travels to the node that holds the next range, and no weights cross the mesh.
+//! Invariant: the hashed bytes are those that the model is made from: the stored blobs, and the header that was parsed.
+//! Only bytes that belong to neither are downloaded here.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::ops::Range;
+use std::sync::Arc;
+
+use coel_model::weights::input::fault;
+use coel_model::weights::parts::Part;
+use coel_os::file::FileExt;
+use coel_store::{Blobs, Slices};
+use tokio::sync::watch;
+
+use super::member::Member;
+use super::sha256::Sha256;
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
+use crate::catalog::cloud::ranges::Came;
+
+pub(super) const CHECKING: &str = "checking the SHA-256, bytes";
+
+/// The longest span, and the length at which a node's turn ends.
+const SPAN_BYTES: u64 = 4 << 20;
+const TURN_BYTES: u64 = 32 << 20;
+/// Unused ranges that are at most this far apart share a request.
+const NEAR_BYTES: u64 = 4 << 10;
+
+/// The blobs of a part, and the node that has them.
+#[derive(Clone)]
+pub(super) struct Pulled {
+    pub slices: Slices,
+    /// The node's number in the pull. This node is 0, and has no `member`.
+    pub node: usize,
+    pub member: Option<Arc<Member>>,
+}
+
+/// The parts that have been pulled so far, by index.
+pub(super) type Arrived = watch::Sender<Vec<Option<Pulled>>>;
+
+/// Where a range of a weight file is read from.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Origin {
+    /// The exact blob of a part, from offset `at`.
+    Part { index: usize, at: u64 },
+    /// [`WeightFile::local`].
+    Local,
+    /// The cloud, in a request that ends at `until`.
+    Cloud { until: u64 },
+}
+
+type Span = (Range<u64>, Origin);
+
+/// Covers a file with consecutive spans: the `tensors`, and between them `local` ranges or else the cloud.
+fn cover(bytes: u64, mut tensors: Vec<Span>, local: &[Range<u64>]) -> VecDeque<Span> {
+    tensors.sort_by_key(|(range, _)| range.start);
+    let (mut tensors, mut spans, mut start) = (tensors.into_iter().peekable(), VecDeque::new(), 0);
+    while start < bytes {
+        while tensors.next_if(|(range, _)| range.end <= start).is_some() {}
+        let next = tensors.peek().map_or(bytes, |(range, _)| range.start);
+        let (end, origin) = match (tensors.peek(), local.iter().find(|range| range.contains(&start))) {
+            (Some((range, Origin::Part { index, at })), _) if next <= start => {
+                (range.end, Origin::Part { index: *index, at: at + start - next })
+            }
+            (_, Some(range)) => (range.end.min(next), Origin::Local),
+            _ => {
+                let later = local.iter().map(|range| range.start).filter(|later| *later > start);
+                (later.fold(next, u64::min), Origin::Cloud { until: 0 })
+            }
+        };
+        let end = end.min(start + SPAN_BYTES);
+        spans.push_back((start..end, origin));
+        start = end;
+    }
+    let (mut request_start, mut request_end) = (u64::MAX, 0);
+    for (range, origin) in spans.iter_mut().rev() {
+        if let Origin::Cloud { until } = origin {
+            *until = if request_start - range.end <= NEAR_BYTES { request_end } else { range.end };
+            (request_start, request_end) = (range.start, *until);
+        }
+    }
+    spans
+}
+
+/// The check of one checkpoint.
+pub(super) struct Check<'a> {
+    pub checkpoint: &'a CloudCheckpoint,
+    pub files: &'a [WeightFile],
+    pub blobs: Arc<Blobs>,
+    /// The parts that are read from blobs, once they have `arrived`.
+    pub parts: &'a [&'a Part],
+    pub arrived: &'a Arrived,
+    /// Whether members may hold some of them.
+    pub is_shared: bool,
+    pub hashed: Came<'a>,
+}
+
+/// The bytes that a check of these files hashes.
+pub(super) fn checked_bytes(files: &[WeightFile]) -> u64 {
+    files.iter().filter(|file| file.sha256.is_some()).map(|file| file.bytes).sum()
+}
+
+impl Check<'_> {
+    /// Returns the indices of the files that differ from their published hash.
+    ///
+    /// # Errors
+    /// The number of a node that could not hash its ranges, and the reason.
+    pub async fn damaged(&self) -> Result<Vec<usize>, (usize, String)> {
+        let mut damaged = Vec::new();
+        for (index, tensors) in self.tensors().into_iter().enumerate() {
+            let WeightFile { sha256: Some(published), bytes, local_ranges, .. } = &self.files[index] else { continue };
+            if self.hash(index, cover(*bytes, tensors, local_ranges)).await? != *published {
+                damaged.push(index);
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// The ranges of each file that the parts hold.
+    fn tensors(&self) -> Vec<Vec<Span>> {
+        let (mut spans, tied) = (vec![Vec::new(); self.files.len()], self.checkpoint.headers().copied_head());
+        for (index, part) in self.parts.iter().enumerate() {
+            let mut at = part.header().len() as u64;
+            for tensor in &part.tensors {
+                let span = |start: u64| (start..start + tensor.bytes, Origin::Part { index, at });
+                spans[tensor.file].push(span(tensor.offset));
+                // A stored copy of tied embeddings was compared with them, and is not downloaded again.
+                if let Some([head, _]) = tied.filter(|[_, it]| (it.source, it.offset) == (tensor.file, tensor.offset)) {
+                    spans[head.source].push(span(head.offset));
+                }
+                at += tensor.bytes;
+            }
+        }
+        spans
+    }
+
+    async fn hash(&self, file: usize, mut spans: VecDeque<Span>) -> Result<String, (usize, String)> {
+        let (mut hash, mut response) = (Sha256::new(self.is_shared), None);
+        while let Some((range, origin)) = spans.pop_front() {
+            let start = range.start;
+            hash = match origin {
+                Origin::Part { index, .. } => {
+                    spans.push_front((range, origin));
+                    self.turn(hash, index, &mut spans).await?
+                }
+                Origin::Local => {
+                    let path = self.files[file].local.clone();
+                    let hashed = run_blocking(move || {
+                        File::open(&path)
+                            .and_then(|opened| hash.over_range(range, |at, into| opened.read_exact_at(into, at)))
+                            .map_err(|error| (0, fault::explain(&path, &error)))
+                    });
+                    hashed.await?
+                }
+                Origin::Cloud { until } => {
+                    let mut open = response.take().unwrap_or_else(|| self.checkpoint.request(file, start..until));
+                    let bytes = open.take(range.clone(), &|_| ()).await.map_err(|error| (0, error.to_string()))?;
+                    response = (range.end < until).then_some(open);
+                    run_blocking(move || hash.over(&bytes)).await
+                }
+            };
+            (self.hashed)(spans.front().map_or(self.files[file].bytes, |(next, _)| next.start) - start);
+        }
+        Ok(hash.finish())
+    }
+
+    /// Waits for the part `first`, and has its node hash the leading spans that it holds.
+    async fn turn(&self, hash: Sha256, first: usize, spans: &mut VecDeque<Span>) -> Result<Sha256, (usize, String)> {
+        drop(self.arrived.subscribe().wait_for(|arrived| arrived[first].is_some()).await);
+        let Pulled { node, member, .. } = self.arrived.borrow()[first].clone().expect("it has arrived");
+        let (mut ranges, mut bytes) = (Vec::new(), 0);
+        while bytes < TURN_BYTES
+            && let Some((range, Origin::Part { index, at })) = spans.front().cloned()
+            && let Some(pulled) = self.arrived.borrow()[index].as_ref().filter(|pulled| pulled.node == node)
+        {
+            ranges.push((pulled.slices.exact.clone(), at..at + range.end - range.start));
+            bytes += range.end - range.start;
+            spans.pop_front();
+        }
+        let hashed = match member {
+            Some(member) => member.hash(hash, ranges).await,
+            None => hash.over_blobs(self.blobs.clone(), ranges).await,
+        };
+        hashed.map_err(|why| (node, why))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_covered_by_blobs_then_its_header_then_the_cloud() {
+        let (part, long) = (|index: usize, at: u64| Origin::Part { index, at }, 100 + SPAN_BYTES);
+        let tensors = vec![(100..long + 5, part(0, 64)), (10..50, part(1, 8))];
+        let expected = [
+            (0..10, Origin::Local),
+            // The header was read ahead into this tensor, but the model is made from the blob.
+            (10..50, part(1, 8)),
+            (50..60, Origin::Cloud { until: 100 }),
+            (60..70, Origin::Local),
+            (70..100, Origin::Cloud { until: 100 }),
+            (100..long, part(0, 64)),
+            (long..long + 5, part(0, 64 + SPAN_BYTES)),
+            (long + 5..long + 9, Origin::Cloud { until: long + 9 }),
+        ];
+        assert_eq!(cover(long + 9, tensors, &[0..30, 60..70]), expected);
+    }
+}
