@@ -102,7 +102,11 @@ pub const DECODERS: &[Decoder] = &[
         accepts: |bytes| coel_node::internal::decode_ahead(bytes).is_some(),
         samples: || vec![cbor_of(&vec![BlobEntry::of(b"part")])],
     },
-    Decoder { name: "pull-request", accepts: |bytes| pull::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes), samples: pull_requests },
+    Decoder {
+        name: "pull-request",
+        accepts: |bytes| pull::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes),
+        samples: pull_requests,
+    },
     Decoder { name: "staging-reply", accepts: is_cbor::<Stager>, samples: || vec![cbor_of(&Stager::default())] },
     Decoder { name: "pull-reply", accepts: is_cbor::<pull::Answer>, samples: pull_replies },
     Decoder { name: "push-selection", accepts: is_cbor::<Selection>, samples: selections },

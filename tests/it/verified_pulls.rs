@@ -81,7 +81,8 @@ async fn damage_in_a_gguf_header_or_in_the_cache_is_repaired() {
     let at = fs::read(&gguf).unwrap().windows(key.len()).position(|it| it == key).unwrap();
     // The value follows the key and its type.
     hub.damage("tiny.gguf", (at + key.len() + 5) as u64, 1);
-    assert_repaired(&coel_at(&data, ["model", "pull", "coel/tiny:tiny.gguf", "--name", "gguf"]).await, &data, gguf).await;
+    assert_repaired(&coel_at(&data, ["model", "pull", "coel/tiny:tiny.gguf", "--name", "gguf"]).await, &data, gguf)
+        .await;
 
     let snapshot = cache.path().join("models--coel--tiny/snapshots").join(COMMIT);
     let mut weights = fs::read(served.weights()).unwrap();
@@ -130,7 +131,8 @@ async fn a_node_keeps_serving_through_an_outage_and_resumes_its_pull() {
     let hub = Hub::start("coel/other", other.dir()).await.unwrap();
     // A request gives up at once on a delay this long.
     hub.misbehave([Fault::Status(503, vec![("retry-after", "9999".into())])]);
-    let flags = "up --model coel/other --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --data";
+    let flags =
+        "up --model coel/other --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --data";
     let mut up = tokio::process::Command::from(unloaded(flags.split(' ')));
     up.arg(&data).env("HF_ENDPOINT", hub.endpoint()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut up = up.spawn().unwrap();

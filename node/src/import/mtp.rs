@@ -65,13 +65,24 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
 }
 
 /// Downloads the layer to this node, if that leaves `reserved_bytes` of disk.
-pub(super) async fn download(importer: &Importer, mut puller: PartPuller, checkpoint: &CloudCheckpoint, part: &Part, reserved_bytes: u64, turn: &Turn) -> Result<Slices, String> {
+pub(super) async fn download(
+    importer: &Importer,
+    mut puller: PartPuller,
+    checkpoint: &CloudCheckpoint,
+    part: &Part,
+    reserved_bytes: u64,
+    turn: &Turn,
+) -> Result<Slices, String> {
     let (done, total) = (AtomicU64::new(0), blob_bytes(part));
     puller.makes_slices = false;
-    if checkpoint.cached_files(part).is_none() && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_))) {
+    if checkpoint.cached_files(part).is_none()
+        && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_)))
+    {
         check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
             .map_err(|_| format!("it needs {} of disk", Size(total)))?;
     }
-    let came = |bytes: u64| turn.set("pulling the multi-token prediction layer, bytes", done.fetch_add(bytes, Relaxed) + bytes, total);
+    let came = |bytes: u64| {
+        turn.set("pulling the multi-token prediction layer, bytes", done.fetch_add(bytes, Relaxed) + bytes, total)
+    };
     Ok(puller.pull_parts(checkpoint, &[part], &came).await.map_err(|error| error.to_string())?.remove(0))
 }

@@ -122,9 +122,9 @@ impl Hub {
             token: None,
             generation: 0,
             sends_hashes: false,
-listed: BTreeMap::new(),
-damage: Default::default(),
-delay: Duration::ZERO,
+            listed: BTreeMap::new(),
+            damage: Default::default(),
+            delay: Duration::ZERO,
             requests: Vec::new(),
             free: Instant::now(),
         };
@@ -390,8 +390,8 @@ async fn serve(mut stream: TcpStream, is_for_weights: bool, shared: &Shared) -> 
         shared.state().requests.push(request.clone());
         let delay = shared.state().delay;
         if !delay.is_zero() {
- tokio::time::sleep(delay).await;
-}
+            tokio::time::sleep(delay).await;
+        }
         let answer = shared.answer(&request);
         let fault = if answer.status == 200 && !request.is_head() { shared.fault() } else { None };
         if !send(&mut stream, &request, answer, fault, shared).await? {

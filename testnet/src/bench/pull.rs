@@ -2,15 +2,17 @@
 //!
 //! A synthetic model is served by one local hub per node, each limited to 200 Mbit/s. One node pulls it alone, then
 //! four cold nodes together. Every mesh starts with empty folders. The time runs until the model is registered,
-//! including calibration.
+//! including calibration. Given a GGUF file, it compares one node's pull with `curl` instead.
 
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use coel_cloud::testing::Hub;
+use coel_model::weights::input::fault;
 use coel_node::control::Request;
+use coel_node::internal::add_model;
 use coel_node::service::ModelInfo;
 
 use crate::bench::weights::synthesize;
@@ -26,6 +28,10 @@ const REPOSITORY: &str = "coel/synthetic";
 const CLOUD_BYTES_S: u64 = 25_000_000;
 /// 1 Gbit/s between nodes.
 const LAN: &str = "125MB/s";
+
+/// The line of the comparison with `curl`: 1 Gbit/s, and the delay of every response.
+const LINE_BYTES_S: u64 = 125_000_000;
+const LINE_DELAY: Duration = Duration::from_millis(100);
 
 /// The cloud bytes and duration of one pull.
 struct Pulled {
@@ -70,11 +76,65 @@ pub async fn measure(mesh: &Mesh, layers: u16) -> Result<()> {
     Ok(())
 }
 
+/// Times one `curl` of `file`, and then a pull until the file is checked and the model is registered.
+pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
+    let file = coel_os::path::canonicalize(file).map_err(fault::at(file))?;
+    ensure!(file.is_file(), "{} is not a GGUF file", file.display());
+    let (bytes, served, copy) = (file.metadata()?.len(), mesh.folder().join("hub"), mesh.folder().join("download"));
+    std::fs::create_dir_all(&served)?;
+    coel_os::file::link_file(file, served.join("model.gguf"))?;
+    let hub = Hub::start(REPOSITORY, served).await?;
+    hub.list_hashes()?;
+    hub.limit(LINE_BYTES_S);
+    hub.delay(LINE_DELAY);
+
+    let (mut curl, since) = (tokio::process::Command::new("curl"), Instant::now());
+    curl.args(["--silent", "--fail", "--location", "--noproxy", "*", "--output"]).arg(&copy).kill_on_drop(true);
+    curl.arg(format!("{}/{REPOSITORY}/resolve/main/model.gguf", hub.endpoint()));
+    ensure!(curl.status().await.context("curl cannot be started")?.success(), "curl failed");
+    let (curl_s, requests) = (since.elapsed().as_secs_f64(), hub.requests().len());
+    std::fs::remove_file(copy)?;
+
+    let (mut mesh, env) = (Mesh::new(mesh.launcher().clone())?, vec![("HF_ENDPOINT".into(), hub.endpoint().into())]);
+    let spec = NodeSpec {
+        name: "node-1".into(),
+        memory_bytes: bytes + (1 << 30),
+        kv_tokens: 4096,
+        env,
+        ..NodeSpec::default()
+    };
+    let data = mesh.create(spec).await?.data();
+    let (request, since) = (Request::Pull { location: REPOSITORY.parse()?, name: None }, Instant::now());
+    let (mut first_s, mut last_s) = (f64::MAX, f64::MAX);
+    add_model(&data, &request, true, &mut |_, done, total| {
+        let mark = if done < total { &mut first_s } else { &mut last_s };
+        if total > 0 {
+            *mark = mark.min(since.elapsed().as_secs_f64());
+        }
+    })
+    .await?;
+    let pull_s = since.elapsed().as_secs_f64();
+    mesh.shut_down().await;
+    writeln!(
+        std::io::stdout(),
+        "{:.2} GB at 100 ms and 1 Gbit/s: curl {curl_s:.1} s, pull {pull_s:.1} s (weights from {:.1} to {:.1} s), \
+         {} requests, {:.3} copies\nrate of the pull over that of curl: {:.2}",
+        bytes as f64 / 1e9,
+        first_s.min(pull_s),
+        last_s.min(pull_s),
+        hub.requests().len() - requests,
+        hub.bytes_sent() as f64 / bytes as f64 - 1.0,
+        curl_s / pull_s
+    )?;
+    Ok(())
+}
+
 async fn pull(launcher: &Launcher, checkpoint: &Path, nodes: usize) -> Result<Pulled> {
     let (mut hubs, mut specs) = (Vec::new(), Vec::new());
     let budget = Budget::for_executor(checkpoint, launcher.executor())?;
     for number in 1..=nodes {
         let hub = Hub::start(REPOSITORY, checkpoint).await?;
+        hub.list_hashes()?;
         hub.limit(CLOUD_BYTES_S);
         specs.push(NodeSpec {
             name: format!("node-{number}"),

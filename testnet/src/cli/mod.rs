@@ -148,6 +148,9 @@ enum Bench {
     },
     /// Bytes downloaded and time taken when four empty nodes pull a model.
     Pull {
+        /// Instead, compare one node's pull of this GGUF file with `curl`, at 100 ms and 1 Gbit/s.
+        #[arg(value_name = "FILE", conflicts_with = "layers")]
+        file: Option<PathBuf>,
         /// Layers of the synthetic model, 150 MB each.
         #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..))]
         layers: u16,
@@ -378,6 +381,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
             let model = remote.as_ref().map_or(model.as_path(), Remote::headers);
             return crossover::measure(model, svg.as_deref(), *run).await;
         }
+        Some(Command::Bench(Bench::Pull { file: Some(file), .. })) => return pull::against_curl(mesh, file).await,
         Some(Command::Bench(Bench::Pull { layers, .. })) => return pull::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Placement { traces: Some(folder) })) => {
             return placement::measure_traces(folder);

@@ -114,7 +114,12 @@ impl CloudCheckpoint {
     }
 
     /// Completes the exact blob of each part in its draft, with one request open at a time.
-    pub(crate) async fn fill(&self, parts: &[&Part], mut drafts: Vec<Draft>, came: Came<'_>) -> Result<Vec<Draft>, FillError> {
+    pub(crate) async fn fill(
+        &self,
+        parts: &[&Part],
+        mut drafts: Vec<Draft>,
+        came: Came<'_>,
+    ) -> Result<Vec<Draft>, FillError> {
         let mut written = Vec::from_iter(drafts.iter().map(Draft::bytes));
         let (mut ranges, mut due, mut waiting) = (Vec::new(), written.clone(), HashMap::new());
         for (part, mut at) in written.iter().copied().enumerate() {
@@ -144,7 +149,8 @@ impl CloudCheckpoint {
                     while let Some(next) = waiting.remove(&(part, written[part])) {
                         written[part] += next.len() as u64;
                         let appended = run_blocking(move || drafts[part].write_all(&next).map(|()| drafts)).await;
-                        drafts = appended.map_err(|source| FillError::Write { part: parts[part].kind.clone(), source })?;
+                        drafts =
+                            appended.map_err(|source| FillError::Write { part: parts[part].kind.clone(), source })?;
                     }
                 }
             }
@@ -174,7 +180,8 @@ impl CloudCheckpoint {
     async fn download_run<'a>(&'a self, blobs: Arc<Blobs>, run: &'a [(&'a Part, PartKey)]) -> Result<(), Error> {
         let (parts, keys): (Vec<_>, Vec<_>) = run.iter().copied().unzip();
         let (store, names) = (blobs.clone(), Vec::from_iter(run.iter().map(|(part, key)| (part.kind.clone(), *key))));
-        let drafts = run_blocking(move || keys.iter().map(|key| store.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
+        let drafts =
+            run_blocking(move || keys.iter().map(|key| store.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
         let drafts = self.fill(&parts, drafts, &|_| ()).await?;
         run_blocking(move || {
             let mut made = Vec::new();

@@ -122,7 +122,9 @@ async fn add(
     let model = match (location.folder(), &anchor) {
         // Import even a registered file again, since it may have moved.
         (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
-        (None, Some(anchor)) if until != Until::Complete => Box::pin(recheck(importer, &anchor.model, &checkpoint, context, until, turn)).await?,
+        (None, Some(anchor)) if until != Until::Complete => {
+            Box::pin(recheck(importer, &anchor.model, &checkpoint, context, until, turn)).await?
+        }
         (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;

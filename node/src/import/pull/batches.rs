@@ -31,7 +31,12 @@ pub(super) fn batch_bytes(total_bytes: u64, open_bytes: u64, nodes: usize) -> u6
 }
 
 /// The first `candidates` that fit in `wanted_bytes`, or else the first alone. They never exceed `room_bytes`.
-pub(super) fn take(candidates: impl Iterator<Item = usize>, sizes: &[u64], wanted_bytes: u64, room_bytes: u64) -> Vec<usize> {
+pub(super) fn take(
+    candidates: impl Iterator<Item = usize>,
+    sizes: &[u64],
+    wanted_bytes: u64,
+    room_bytes: u64,
+) -> Vec<usize> {
     let mut bytes = 0;
     let fits = |index: &usize| {
         let is_first = bytes == 0;

@@ -58,7 +58,12 @@ pub(in crate::import) struct Downloaded {
 }
 
 impl Download {
-    pub async fn run(&mut self, importer: &Importer, mut checkpoint: Arc<CloudCheckpoint>, turn: &Turn) -> Result<Downloaded, String> {
+    pub async fn run(
+        &mut self,
+        importer: &Importer,
+        mut checkpoint: Arc<CloudCheckpoint>,
+        turn: &Turn,
+    ) -> Result<Downloaded, String> {
         loop {
             let files = checkpoint.weight_files().await.map_err(|error| error.to_string())?;
             let (downloaded, damaged) = Box::pin(self.attempt(importer, &checkpoint, &files, turn)).await?;
@@ -77,7 +82,8 @@ impl Download {
                 ));
             }
             for WeightFile { name, is_cached, local, .. } in damaged.iter().map(|index| &files[*index]) {
-                let advice = if *is_cached { format!("; delete the cached {}", local.display()) } else { String::new() };
+                let advice =
+                    if *is_cached { format!("; delete the cached {}", local.display()) } else { String::new() };
                 warn!(file = name, "a file does not match its published SHA-256");
                 turn.note(&format!("{name} does not match its published SHA-256, and is downloaded again{advice}"));
             }
@@ -88,7 +94,13 @@ impl Download {
     }
 
     /// Also returns the files that fail their check.
-    async fn attempt(&self, importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, files: &[WeightFile], turn: &Turn) -> Result<(Downloaded, Vec<usize>), String> {
+    async fn attempt(
+        &self,
+        importer: &Importer,
+        checkpoint: &Arc<CloudCheckpoint>,
+        files: &[WeightFile],
+        turn: &Turn,
+    ) -> Result<(Downloaded, Vec<usize>), String> {
         let mut puller = importer.pulled.clone();
         (puller.makes_slices, puller.damaged) = (self.slicing != Slicing::Later, self.damaged.clone());
         let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &self.known).await?;
@@ -105,7 +117,10 @@ impl Download {
             None => {
                 let mut extra = None;
                 // The hashes cover the MTP layer too. If it fails here, it is tried again after the registration.
-                if !self.is_rung && checked_bytes(files) > 0 && let Some(part) = mtp::part_of(checkpoint.headers()) {
+                if !self.is_rung
+                    && checked_bytes(files) > 0
+                    && let Some(part) = mtp::part_of(checkpoint.headers())
+                {
                     let share = needed_bytes / lanes.count() as u64;
                     let pulled = mtp::download(importer, puller, checkpoint, &part, share, turn).await;
                     extra = pulled.ok().map(|slices| (part, slices));
@@ -119,11 +134,19 @@ impl Download {
     }
 
     /// Hashes a fully cached checkpoint in place, as an import does, and checks it meanwhile.
-    async fn read_cached(&self, importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, files: &[WeightFile], paths: Vec<PathBuf>, turn: &Turn) -> Result<(Vec<Slices>, Vec<usize>, Ahead), String> {
+    async fn read_cached(
+        &self,
+        importer: &Importer,
+        checkpoint: &Arc<CloudCheckpoint>,
+        files: &[WeightFile],
+        paths: Vec<PathBuf>,
+        turn: &Turn,
+    ) -> Result<(Vec<Slices>, Vec<usize>, Ahead), String> {
         let (importing, opened, what, shown) = (importer.clone(), checkpoint.clone(), self.what.clone(), turn.clone());
         let (sends_ahead, total, done) = (self.sends_ahead, checked_bytes(files), AtomicU64::new(0));
         let cut = run_blocking(move || {
-            let ahead = if sends_ahead { Ahead::plan(&importing, opened.headers(), opened.parts()) } else { Ahead::default() };
+            let ahead =
+                if sends_ahead { Ahead::plan(&importing, opened.headers(), opened.parts()) } else { Ahead::default() };
             // The check is the slower of the two, so its progress is shown if there is one.
             let progress = &mut |_: &str, done: u64, all: u64| {
                 if total == 0 {

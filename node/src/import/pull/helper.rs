@@ -15,9 +15,9 @@ use tokio::sync::{Semaphore, watch};
 use tracing::{debug, info, warn};
 
 use super::batches::{BATCH_PARTS_MAX, LANES, WINDOW_BYTES};
-use super::sha256::Sha256;
 use super::member::send;
 use super::part::{PartPuller, stored_bytes};
+use super::sha256::Sha256;
 use super::wire::{Answer, Ask, HashReply, Job, VERSION, decode, encode, encode_came, encode_kept, wants_slices};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
@@ -117,8 +117,10 @@ async fn pull(
     checkpoint: &Arc<CloudCheckpoint>,
     indices: &[usize],
 ) -> Result<Vec<Slices>, String> {
-    let parts: Option<Vec<_>> = indices.iter().take(BATCH_PARTS_MAX).map(|index| checkpoint.parts().get(*index)).collect();
-    let parts = parts.filter(|parts| parts.len() == indices.len()).ok_or("the checkpoint has no such batch of parts")?;
+    let parts: Option<Vec<_>> =
+        indices.iter().take(BATCH_PARTS_MAX).map(|index| checkpoint.parts().get(*index)).collect();
+    let parts =
+        parts.filter(|parts| parts.len() == indices.len()).ok_or("the checkpoint has no such batch of parts")?;
     let bytes: u64 = parts.iter().map(|part| stored_bytes(checkpoint, part)).sum();
     let came = watch::Sender::new(0u64);
     let pulling = async {

@@ -86,16 +86,25 @@ enum Event {
     Came(u64),
     Hashed(u64),
     /// A member is delaying a retry to the cloud.
-    Waits { node: usize, message: String },
+    Waits {
+        node: usize,
+        message: String,
+    },
 }
 
 impl Lanes {
     /// Asks the live members to help. The `known` blobs are used wherever they are, unless their file is damaged.
-    pub(super) async fn open(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, puller: PartPuller, known: &[BlobEntry]) -> Result<Self, String> {
+    pub(super) async fn open(
+        importer: &Importer,
+        checkpoint: &Arc<CloudCheckpoint>,
+        puller: PartPuller,
+        known: &[BlobEntry],
+    ) -> Result<Self, String> {
         let (parts, ids) = (checkpoint.parts(), Vec::from_iter(known.iter().map(|blob| blob.id)));
         let kept = puller.kept(checkpoint).await.map_err(|error| error.to_string())?;
         let (held, space_bytes) = (puller.held(ids.clone()).await, puller.space_bytes(checkpoint).await);
-        let is_cached = puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
+        let is_cached =
+            puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
         let (nodes, greetings, open, faults) = Default::default();
         let (known, arrived) = (known.to_vec(), Arrived::new(vec![None; parts.len()]));
         let mut lanes = Self { checkpoint: checkpoint.clone(), puller, nodes, greetings, known, open, arrived, faults };
@@ -144,7 +153,8 @@ impl Lanes {
     fn add(&mut self, node: Node, kept: &[u32], held: &[u32]) {
         self.nodes.push(Node { kept: kept.iter().chain(held).map(|index| *index as usize).collect(), ..node });
         for index in std::mem::take(&mut self.open) {
-            let is_held = held.binary_search(&(index as u32)).is_ok() && !self.puller.is_damaged(&self.checkpoint.parts()[index]);
+            let is_held =
+                held.binary_search(&(index as u32)).is_ok() && !self.puller.is_damaged(&self.checkpoint.parts()[index]);
             // `check` rejects the chunk hashes of an earlier manifest format.
             match self.known.get(index).filter(|blob| is_held && blob.check().is_ok()) {
                 Some(blob) => self.arrive(self.nodes.len() - 1, index, Slices::exact_only(blob.clone())),
@@ -252,7 +262,13 @@ impl Lanes {
     }
 
     /// Records the end of a batch. A lane that failed is closed.
-    fn settle(&mut self, number: usize, batch: Vec<usize>, sizes: &[u64], outcome: Result<(Lane, Vec<Slices>), String>) {
+    fn settle(
+        &mut self,
+        number: usize,
+        batch: Vec<usize>,
+        sizes: &[u64],
+        outcome: Result<(Lane, Vec<Slices>), String>,
+    ) {
         let node = &mut self.nodes[number];
         (node.running, node.running_bytes) = (node.running - 1, node.running_bytes - bytes_of(&batch, sizes));
         match outcome {
@@ -274,7 +290,13 @@ impl Lanes {
     ///
     /// # Errors
     /// No remaining node can pull the missing parts, or this node cannot check them.
-    pub(super) async fn pull(&mut self, files: &[WeightFile], extra: Option<(Part, Slices)>, what: &str, turn: &Turn) -> Result<(Vec<Slices>, Vec<usize>), String> {
+    pub(super) async fn pull(
+        &mut self,
+        files: &[WeightFile],
+        extra: Option<(Part, Slices)>,
+        what: &str,
+        turn: &Turn,
+    ) -> Result<(Vec<Slices>, Vec<usize>), String> {
         let (checkpoint, arrived) = (&self.checkpoint.clone(), &self.arrived.clone());
         let mut parts = Vec::from_iter(checkpoint.parts());
         let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));

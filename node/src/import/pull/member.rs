@@ -41,7 +41,13 @@ pub(super) struct Offer {
 }
 
 /// Asks a member to help, and which of the `known` blobs it has.
-pub(super) async fn greet(gossip: Handle, peer: PeerId, location: String, makes_slices: bool, known: Vec<BlobId>) -> Result<Offer, String> {
+pub(super) async fn greet(
+    gossip: Handle,
+    peer: PeerId,
+    location: String,
+    makes_slices: bool,
+    known: Vec<BlobId>,
+) -> Result<Offer, String> {
     let (mut lanes, mut kept, mut space_bytes) = (Vec::new(), Vec::new(), 0);
     for _ in 0..=LANES {
         let mut stream = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
@@ -75,7 +81,13 @@ impl Member {
 }
 
 /// Has a member pull the `parts` that `job` names. `waits` gets its retry notices.
-pub(super) async fn ask_for(stream: &mut FrameStream, job: Job, parts: &[&Part], came: Came<'_>, waits: &(dyn Fn(&str) + Sync)) -> Result<Vec<Slices>, String> {
+pub(super) async fn ask_for(
+    stream: &mut FrameStream,
+    job: Job,
+    parts: &[&Part],
+    came: Came<'_>,
+    waits: &(dyn Fn(&str) + Sync),
+) -> Result<Vec<Slices>, String> {
     send(stream, encode(&job)).await?;
     let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
     let (mut pulled, mut untold, began) = (Vec::new(), sizes.iter().sum::<u64>(), Instant::now());
@@ -93,7 +105,9 @@ pub(super) async fn ask_for(stream: &mut FrameStream, job: Job, parts: &[&Part],
                 came(more.min(untold));
                 untold = untold.saturating_sub(more);
             }
-            Answer::Pulled(slices) if slices.exact.bytes == bytes && has_lengths_of(part, &slices) => pulled.push(slices),
+            Answer::Pulled(slices) if slices.exact.bytes == bytes && has_lengths_of(part, &slices) => {
+                pulled.push(slices)
+            }
             Answer::Pulled(slices) => {
                 return Err(format!(
                     "{} has unexpected lengths on that node: {} bytes instead of {bytes}",
@@ -135,4 +149,3 @@ fn has_lengths_of(part: &Part, slices: &Slices) -> bool {
         _ => false,
     }
 }
-

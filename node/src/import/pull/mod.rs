@@ -198,14 +198,26 @@ fn source_of(checkpoint: &CloudCheckpoint) -> Option<String> {
 }
 
 /// Registers downloaded weights.
-async fn finish(importer: &Importer, mut downloaded: Downloaded, text: Option<TextModel>, mut context: ImportContext, until: Until, turn: &Turn) -> Result<ModelInfo, String> {
+async fn finish(
+    importer: &Importer,
+    mut downloaded: Downloaded,
+    text: Option<TextModel>,
+    mut context: ImportContext,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
     context.provenance.is_checked = downloaded.is_checked;
     let (checkpoint, blobs) = (downloaded.checkpoint.clone(), std::mem::take(&mut downloaded.blobs));
     let (importing, mut progress) = (importer.clone(), turn.progress());
     let assembled = run_blocking(move || {
         let (headers, files) = (checkpoint.headers(), read_files(checkpoint.headers())?);
         let text = text.map_or_else(|| load_text(headers.config(), &files, false), Ok)?;
-        Hashed::new(headers.spec(), checkpoint.parts(), blobs, files, text).assemble(&importing, &context, until, &mut progress)
+        Hashed::new(headers.spec(), checkpoint.parts(), blobs, files, text).assemble(
+            &importing,
+            &context,
+            until,
+            &mut progress,
+        )
     });
     let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
     assembled.model.source = source_of(&downloaded.checkpoint);
@@ -214,7 +226,14 @@ async fn finish(importer: &Importer, mut downloaded: Downloaded, text: Option<Te
 
 /// Like [`present`], but first checks a model that was pulled from the source of `opened` without a check. A damaged one
 /// is replaced by the files of its own revision.
-pub(super) async fn recheck(importer: &Importer, model: &KnownModel, opened: &Arc<CloudCheckpoint>, mut context: ImportContext, until: Until, turn: &Turn) -> Result<ModelInfo, String> {
+pub(super) async fn recheck(
+    importer: &Importer,
+    model: &KnownModel,
+    opened: &Arc<CloudCheckpoint>,
+    mut context: ImportContext,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
     let (info, state, id) = (present(importer, model)?, importer.view.mesh(), model.meta.id);
     let (manifest, provenance) = (&model.meta.manifest, state.record(id).details.provenance.as_deref());
     let source = state.record(id).registration.source.as_ref().and_then(|source| source.parse::<Location>().ok());
@@ -250,7 +269,8 @@ pub(super) async fn recheck(importer: &Importer, model: &KnownModel, opened: &Ar
         }
         Err(why) => return Err(format!("model '{}' is damaged, and was not repaired: {why}", model.name)),
     };
-    let provenance = Provenance { is_checked: true, replaces: None, ..provenance.unwrap_or(&context.provenance).clone() };
+    let provenance =
+        Provenance { is_checked: true, replaces: None, ..provenance.unwrap_or(&context.provenance).clone() };
     let is_intact = downloaded.blobs.iter().map(|slices| slices.exact.id).eq(download.known.iter().map(|blob| blob.id));
     if !is_intact || !model.has_files(&read_files(downloaded.checkpoint.headers())?) {
         (context.asked, context.provenance) = (None, Provenance { replaces: Some(id), ..provenance });
@@ -259,7 +279,8 @@ pub(super) async fn recheck(importer: &Importer, model: &KnownModel, opened: &Ar
     }
     // Registering a model that was removed meanwhile would bring it back.
     present(importer, model)?;
-    let (registered, mut details) = (Model::clone(&importer.view.mesh().record(id).registration), ModelDetails::default());
+    let (registered, mut details) =
+        (Model::clone(&importer.view.mesh().record(id).registration), ModelDetails::default());
     details.provenance = Some(provenance.into());
     importer.view.update_or_local(Update::RegisterModel { id, model: registered, details }).await?;
     turn.note(&format!("{} matches its published SHA-256", model.name));
@@ -267,7 +288,13 @@ pub(super) async fn recheck(importer: &Importer, model: &KnownModel, opened: &Ar
 }
 
 /// Pulls a complete additional rung of `model`. Members keep their parts until the second result is dropped.
-pub(super) async fn pull_rung(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, model: ModelId, rung: &str, turn: &Turn) -> Result<(Vec<Slices>, Downloaded), String> {
+pub(super) async fn pull_rung(
+    importer: &Importer,
+    checkpoint: &Arc<CloudCheckpoint>,
+    model: ModelId,
+    rung: &str,
+    turn: &Turn,
+) -> Result<(Vec<Slices>, Downloaded), String> {
     let (name, what) = (checkpoint.location().model_name(), format!("pulling weights of {rung}, bytes"));
     let mut download = Download { name, what, model: Some(model), is_rung: true, ..Download::default() };
     let mut downloaded = download.run(importer, checkpoint.clone(), turn).await?;

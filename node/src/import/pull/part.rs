@@ -16,7 +16,9 @@ use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::part_slices::{check_part, part_bytes, write_part};
 use coel_store::blobs::Tracker;
-use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices};
+use coel_store::{
+    BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices,
+};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
@@ -69,7 +71,13 @@ pub struct PartPuller {
 impl PartPuller {
     /// A puller into `blobs`.
     pub fn new(blobs: Arc<Blobs>) -> Self {
-        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None, makes_slices: true, damaged: Vec::new() }
+        Self {
+            blobs,
+            slicing: Arc::new(Semaphore::new(SLICING_MAX)),
+            disk: None,
+            makes_slices: true,
+            damaged: Vec::new(),
+        }
     }
 
     /// Allows the puller to evict spare weights of the mesh's models.
@@ -202,7 +210,12 @@ impl PartPuller {
         run_blocking(move || cached.keep(&blobs, key, is_sliced)).await.map(Some)
     }
 
-    async fn download(&self, checkpoint: &CloudCheckpoint, parts: &[&Part], came: Came<'_>) -> Result<Vec<Slices>, PullError> {
+    async fn download(
+        &self,
+        checkpoint: &CloudCheckpoint,
+        parts: &[&Part],
+        came: Came<'_>,
+    ) -> Result<Vec<Slices>, PullError> {
         checkpoint.bypass_cache(&self.damaged);
         let keys = Vec::from_iter(parts.iter().map(|part| checkpoint.part_key(part)));
         // A cancelled attempt may still be writing its last piece.
@@ -213,7 +226,8 @@ impl PartPuller {
         };
         let _ = timeout(LAST_WRITE_TIMEOUT, last_write).await;
         let (blobs, opened) = (self.blobs.clone(), keys.clone());
-        let drafts = run_blocking(move || opened.iter().map(|key| blobs.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
+        let drafts =
+            run_blocking(move || opened.iter().map(|key| blobs.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
         let drafts = checkpoint.fill(parts, drafts, came).await.map_err(|error| match error {
             FillError::Cloud(error) => PullError::Cloud(error),
             FillError::Write { part, source } => PullError::Write { part, source },

@@ -47,7 +47,11 @@ impl Sha256 {
     }
 
     /// Continues over a range of whatever `read` fills a buffer from.
-    pub fn over_range<E>(mut self, range: Range<u64>, mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>) -> Result<Self, E> {
+    pub fn over_range<E>(
+        mut self,
+        range: Range<u64>,
+        mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<Self, E> {
         let mut buffer = Vec::new();
         for start in range.clone().step_by(READ_BYTES as usize) {
             buffer.resize((range.end - start).min(READ_BYTES) as usize, 0);

@@ -198,7 +198,9 @@ pub(super) fn has_hash(content: &[u8], hash: &str) -> bool {
 }
 
 pub(super) fn mismatch(hash: &str) -> Problem {
-    Problem::Malformed(format!("the second download does not have the hash {hash} either; check HF_ENDPOINT and any proxy"))
+    Problem::Malformed(format!(
+        "the second download does not have the hash {hash} either; check HF_ENDPOINT and any proxy"
+    ))
 }
 
 fn hex(hasher: Context) -> String {
