@@ -1,8 +1,9 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::base::median::{median, upper_median};
+pub use crate::catalog::inventory::leaving::last_copies;
 pub use crate::cli::print::shell_word;
-pub use crate::control::handover::{Handover, last_copies};
+pub use crate::control::handover::Handover;
 pub use crate::control::models::await_model;
 use crate::import::Until;
 pub use crate::import::ahead::decode_ahead;
@@ -18,6 +19,22 @@ pub async fn add_model(
 ) -> Result<coel_api::service::ModelInfo, crate::control::ControlError> {
     let until = if serve_first { Until::Exact } else { Until::Complete };
     crate::control::ask_to_add(data, request, &[], until, progress).await
+}
+
+/// The owner of weights on disk, for the simulator.
+pub mod inventory {
+    pub use crate::catalog::inventory::checks::Checks;
+    pub use crate::catalog::inventory::ledger::*;
+    pub use crate::catalog::inventory::replicas::*;
+    pub use crate::catalog::inventory::share::DiskShare;
+    pub use crate::catalog::inventory::spare::{Verdict, WeightFile};
+    pub use crate::catalog::inventory::used::UsedBlobs;
+}
+
+/// The rules of model updates, for the simulator.
+pub mod updates {
+    pub use crate::catalog::inventory::staging::*;
+    pub use crate::catalog::inventory::succession::*;
 }
 
 /// The hosting state machine, for the simulator.

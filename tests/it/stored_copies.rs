@@ -1,1 +1,79 @@
-//! Only verified weights count as a copy, and every stored byte can be freed.
+//! What counts as a copy of weights, and how files without a model are freed.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
+
+use coel_store::Blobs;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::Start;
+
+use crate::support::{Copy, POLL, QUESTION, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
+use crate::weights::ls;
+
+#[tokio::test]
+async fn a_touched_checkpoint_counts_again_and_leave_does_not_rely_on_a_damaged_one() {
+    let _turn = turn().await;
+    let (checkpoint, mut mesh) = (Copy::new(), Mesh::new(launcher()).unwrap());
+    checkpoint.edit_weights(|_, _| ());
+    let backdate = || {
+        let file = File::options().write(true).open(checkpoint.weights()).unwrap();
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(1 << 30)).unwrap();
+    };
+    let desk = mesh.create(spec("desk")).await.unwrap().data();
+    coel_at(&desk, ["model", "import", checkpoint.dir().to_str().unwrap(), "--name", "old", "--wait"]).await.printed();
+    coel_at(&desk, ["model", "unload", "old"]).await.printed();
+    assert!(mesh.node(0).stop().await);
+    backdate();
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    guarded(async {
+        while !ls(&desk, &[]).await.slices.iter().all(|row| row.here) {
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await;
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    until(&mut mesh, 1, "it knows the model", |status| !status.models.is_empty()).await;
+    let laptop = mesh.nodes()[1].data();
+    coel_at(&laptop, ["weights", "fetch", "--all"]).await.printed();
+    // Size, time and inode stay the same, so only hashing finds this damage.
+    let mut bytes = fs::read(checkpoint.weights()).unwrap();
+    bytes.iter_mut().rev().take(1 << 20).for_each(|byte| *byte ^= 1);
+    fs::write(checkpoint.weights(), bytes).unwrap();
+    backdate();
+    coel_at(&laptop, ["leave"]).await.printed();
+    coel_at(&desk, ["weights", "verify"]).await.printed();
+    assert!(coel_at(&desk, ["chat", "--model", "old", QUESTION]).await.printed().contains("Paris"));
+}
+
+#[tokio::test]
+async fn leftovers_are_shown_and_freed_with_or_without_a_model() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let data = mesh.nodes()[0].data();
+    for (has_model, is_running) in [(false, false), (false, true), (true, true)] {
+        if has_model {
+            coel_at(&data, ["model", "import", fixture().to_str().unwrap(), "--wait"]).await.printed();
+        }
+        assert!(mesh.node(0).stop().await);
+        {
+            let blobs = Blobs::open(&data).unwrap();
+            blobs.put(&vec![1; 1 << 20]).unwrap();
+            blobs.draft_of(&[7; 32]).unwrap().write_all(&vec![2; 2 << 20]).unwrap();
+        }
+        if is_running {
+            mesh.node(0).start(&Start::Again).await.unwrap();
+        }
+        for (gc, is_left) in [(&["weights", "gc", "--dry-run"][..], true), (&["weights", "gc"][..], false)] {
+            coel_at(&data, gc).await.printed();
+            let said = format!("{:?}", coel_at(&data, ["weights", "ls"]).await);
+            assert_eq!([said.contains("3.0 MiB on this disk"), said.contains("gc` frees")], [is_left; 2], "{said}");
+            assert_eq!(fs::read_dir(data.join("partial")).unwrap().next().is_some(), is_left);
+        }
+        if !is_running {
+            mesh.node(0).start(&Start::Again).await.unwrap();
+        }
+    }
+}

@@ -1,31 +1,22 @@
-//! Maps blobs to the models that use them. Models may share blobs, so every deletion checks here first.
+//! Reads manifests from the disk, to find the blobs that models use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_store::internal::{Ladder, MeshState};
+use coel_store::internal::MeshState;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelDetails, ModelId, PartKey};
+use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelId, PartKey};
 
+use super::inventory::spare::WeightFile;
+pub(crate) use super::inventory::used::{UsedBlobs, manifest_blobs};
 use super::registry::{ModelRegistry, held_manifest};
 
 /// Prefix of every encoded manifest: a CBOR map of five entries, and its first key.
 const MANIFEST_PREFIX: &[u8] = b"\xa5\x66format";
 
-/// The blobs of some models: their manifests, files, weights and adapters.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct UsedBlobs {
-    pub ids: BTreeSet<BlobId>,
-    /// A model whose manifest is missing or damaged on this node, or that has a damaged adapter manifest. If set, any
-    /// blob may be in use.
-    pub unknown: Option<ModelId>,
-    /// Sizes in bytes of the ladder ranges whose hashes are not in the log yet.
-    pending: BTreeSet<u64>,
-}
-
 impl UsedBlobs {
     /// Collects the blobs of `models` and of their adapters in `state`. Reads from the disk.
-    pub fn of(
+    pub(crate) fn of(
         models: impl IntoIterator<Item = ModelId>,
         state: &MeshState,
         blobs: &Blobs,
@@ -53,37 +44,6 @@ impl UsedBlobs {
         }
         used
     }
-
-    pub fn has(&self, id: &BlobId) -> bool {
-        self.ids.contains(id)
-    }
-
-    /// Adds the MTP layer, which no manifest lists.
-    pub fn add_mtp(&mut self, details: &ModelDetails) {
-        self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
-    }
-
-    /// Adds the blobs of a ladder's other rungs, which the registered manifest does not list.
-    pub fn add_ladder(&mut self, ladder: Option<&Ladder>) {
-        for (_, rung) in ladder.into_iter().flat_map(Ladder::iter).filter(|(_, rung)| !rung.is_registered) {
-            for (part, &bytes) in (0..).zip(rung.lengths()) {
-                match rung.recorded(part) {
-                    Some(range) => self.ids.insert(range.id),
-                    None => self.pending.insert(bytes),
-                };
-            }
-        }
-    }
-
-    /// Whether a file is a used blob, or may be a range whose hash is not in the log yet. Any other file is garbage.
-    pub fn may_have(&self, id: &BlobId, bytes: u64) -> bool {
-        self.has(id) || self.pending.contains(&bytes)
-    }
-}
-
-/// The ids of a model's manifests.
-pub(crate) fn manifest_blobs(model: ModelId, attached: Option<AttachedManifest>) -> impl Iterator<Item = BlobId> {
-    attached.map(|attached| attached.id).into_iter().chain([model]).map(|id| BlobId(id.0))
 }
 
 /// A model's attached manifest, falling back to its source manifest. The registry is tried before the disk. Only a
@@ -111,6 +71,11 @@ pub(crate) fn slices_key(exact: &BlobEntry) -> PartKey {
 pub(crate) fn adapter_layers(version: BlobId, blobs: &Blobs) -> Option<Vec<BlobId>> {
     let manifest = coel_adapters::stored::Manifest::decode(&held_manifest(blobs, ModelId(version.0))?).ok()?;
     Some(manifest.layers.iter().map(|layer| BlobId(layer.hash)).collect())
+}
+
+/// The complete and partial files of the blob store.
+pub(crate) fn stored_files(blobs: &Blobs) -> Result<Vec<WeightFile>, BlobError> {
+    Ok(blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) }).collect())
 }
 
 /// A model whose manifest is in the blob store.
@@ -141,18 +106,4 @@ pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
         }
     }
     models.into_values().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::catalog::inventory::ranges::tests::three_rungs;
-
-    #[test]
-    fn pending_and_recorded_ranges_count_as_used() {
-        let mut used = UsedBlobs::default();
-        used.add_ladder(Some(&three_rungs().1));
-        let stays = |content: &str| used.may_have(&BlobId::of(content.as_bytes()), content.len() as u64);
-        assert_eq!(["layer.0 highest", "1.1 highest", "layer.9 highest"].map(stays), [true, true, false]);
-    }
 }

@@ -26,7 +26,8 @@ use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
 use crate::control::weights::{
-    Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, precision_named, run_stopped,
+    Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, leftover_notice, precision_named,
+    run_stopped,
 };
 use crate::control::{ControlError, Reply, Request, Scope};
 use crate::mesh::now_ms;
@@ -178,10 +179,11 @@ impl Weights {
                 if client.output.json {
                     return print::json(&listing);
                 }
-                let single_copies = listing.single_copies.clone();
+                let single_copies = listing.single_copies.iter().map(|single| single.message.clone());
+                let notices = Vec::from_iter(single_copies.chain(leftover_notice(listing.leftover_bytes)));
                 list(&listing.labelled(), each)?;
-                for single in single_copies {
-                    writeln!(std::io::stdout(), "{}", super::console::single_line(&single.message))?;
+                for notice in notices {
+                    writeln!(std::io::stdout(), "{}", super::console::single_line(&notice))?;
                 }
                 return Ok(());
             }

@@ -14,6 +14,7 @@ use crate::catalog::inventory::parts::Selection;
 use crate::catalog::inventory::parts::{Assigned, PartName};
 use crate::control::commands::CommandHandles;
 use crate::control::weights::running::Running;
+use crate::control::weights::stock::NO_MODEL;
 use crate::control::weights::stocks::{Stocks, Wanted};
 use crate::control::weights::{Report, Talk, Task, pushing, run_one, stock};
 use crate::deployment::hosting::HeldExperts;
@@ -62,7 +63,8 @@ impl Stock {
     /// # Errors
     /// A message if the folder has no weights or cannot be read.
     pub async fn open(data: &Path) -> Result<Self, String> {
-        Ok(Self::view(Stocks::open(data, Wanted::Default).await?.any().clone()))
+        let stocks = Stocks::open(data, Wanted::Default).await?;
+        Ok(Self::view(stocks.ok_or_else(|| format!("{}: {NO_MODEL}", data.display()))?.any().clone()))
     }
 
     /// The running node.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{BlobEntry, ExpertId, Manifest, Precision, Slice};
+use coel_store::{BlobEntry, BlobId, ExpertId, Manifest, Precision, Slice};
 
 use crate::catalog::inventory::copies::{Copies, Holders, Way};
+use crate::catalog::inventory::ledger::{Ledger, Tenant};
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, Selection};
 use crate::catalog::inventory::share::DiskShare;
-use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for};
+use crate::catalog::inventory::spare::{Verdict, WeightFile};
 
 /// The inputs for deciding which of a node's files can be deleted.
 pub struct Disk<'a> {
@@ -30,9 +31,27 @@ pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)
     judge_for(disk.manifest, &needed, &disk.copies.into(), disk.importing, files)
 }
 
+pub(crate) fn judge_for(
+    manifest: &Manifest,
+    needed: &DiskShare,
+    others: &Holders<'_>,
+    is_importing: bool,
+    files: &[WeightFile],
+) -> Vec<(WeightFile, Verdict)> {
+    let tenants = vec![Tenant { manifest, ladder: None, needed: needed.clone(), used_at: 0 }];
+    let here = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
+    let mut ledger = Ledger { tenants, is_importing, here, ..Ledger::default() };
+    ledger.reserved.ids.insert(BlobId(others.copies.model.0));
+    others.add_claims(manifest, &mut ledger.claims);
+    let mut judged = ledger.judge(files);
+    judged.iter_mut().for_each(|it| it.keep_replicas(None, 1));
+    judged.sort_by_key(|it| it.verdict);
+    judged.into_iter().map(|it| (it.file, it.verdict)).collect()
+}
+
 impl<'a> From<&Copies<'a>> for Holders<'a> {
     fn from(copies: &Copies<'a>) -> Self {
-        Self { copies: copies.clone(), stages: None }
+        Self { copies: copies.clone(), stages: None, lost: BTreeMap::new() }
     }
 }
 

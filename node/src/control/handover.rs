@@ -2,32 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{BlobId, Deployment, ExpertId, NodeId, Placement, Precision};
-
-use crate::catalog::inventory::parts::{ModelPart, slot_of};
-
-/// The parts whose best precision would be lost without the blobs `here`: each part's index, and the precision to copy.
-/// That copy also covers the lower precisions, which can be derived from it. Each rung of a ladder counts separately.
-pub fn last_copies(
-    parts: &[ModelPart<'_>],
-    here: &BTreeSet<BlobId>,
-    elsewhere: &BTreeSet<BlobId>,
-) -> Vec<(u32, Precision)> {
-    let best = |part: &ModelPart<'_>, blobs: &BTreeSet<BlobId>| {
-        Precision::ALL.into_iter().rfind(|at| part.at(*at).all(|(_, blob)| blobs.contains(&blob.id)))
-    };
-    let both = here | elsewhere;
-    let (mut last, mut only_here) = (Vec::new(), here - elsewhere);
-    for (index, part) in (0..).zip(parts) {
-        if part.has_rungs() {
-            let rungs = part.blobs.iter().filter(|(_, blob)| only_here.remove(&blob.id));
-            last.extend(rungs.map(|(slice, _)| (index, slot_of(*slice))));
-        } else if best(part, &both) > best(part, elsewhere) {
-            last.extend(best(part, here).or(best(part, &both)).map(|at| (index, at)));
-        }
-    }
-    last
-}
+use coel_store::{Deployment, ExpertId, NodeId, Placement};
 
 /// The leaving node's view of the model.
 pub struct Handover<'a> {
@@ -77,7 +52,6 @@ mod tests {
     use coel_store::{Epoch, ModelId, Precision, Replica, RunningStage, Slot, Stage};
 
     use super::*;
-    use crate::catalog::inventory::ranges::tests::three_rungs;
 
     /// Whether node 1 is assigned and covered in a dense model of 8 layers, where node 9 is down.
     fn check(trunk_ready: &[u64], stages: &[(u64, u16, u16, bool)]) -> (bool, bool) {
@@ -114,13 +88,5 @@ mod tests {
         assert_eq!(check(&[], &[(3, 0, 4, true), (2, 4, 8, true)]), (false, true));
         assert_eq!(check(&[1, 9], &[]), (false, false));
         assert_eq!(check(&[2], &[]), (false, true));
-    }
-
-    #[test]
-    fn higher_rung_does_not_cover_a_lower_one() {
-        let ids = |names: &[&str]| names.iter().map(|name| BlobId::of(name.as_bytes())).collect();
-        let here = ids(&["head", "0.0 low", "0.0 middle", "0.0 highest", "0.1 low"]);
-        let last = last_copies(&ModelPart::all(&three_rungs().0), &here, &ids(&["0.0 highest", "0.1 low"]));
-        assert_eq!(last, [(3, Precision::Q4), (4, Precision::Q4), (4, Precision::Q8)]);
     }
 }

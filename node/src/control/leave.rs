@@ -11,6 +11,7 @@ use tracing::warn;
 use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
 use super::handover::Handover;
 use super::weights;
+use crate::catalog::inventory::checks::Checks;
 use crate::deployment::Deployments;
 use crate::mesh::MeshView;
 
@@ -87,12 +88,12 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
 }
 
 /// Copies to other nodes the weights and adapters that only this one has.
-async fn hand_over_last_copies(models: &[CommandHandles]) -> Result<(), String> {
+async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks) -> Result<(), String> {
     for model in models {
         if let Ok(adapters) = model.status.loaded.adapters().registry() {
             adapters.hand_over().await?;
         }
-        weights::hand_over(model).await?;
+        weights::hand_over(model, checks).await?;
     }
     Ok(())
 }
@@ -130,7 +131,8 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
             warn!(why, "leaving before the model is sliced");
         }
     }
-    hand_over_last_copies(&models).await?;
+    let mut checks = Checks::default();
+    hand_over_last_copies(&models, &mut checks).await?;
     let handovers: Vec<_> = models.iter().map(|model| handed_over(&model.view, runs_layers(&model.view))).collect();
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
@@ -146,7 +148,9 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.
     view.catch_up().await;
     check_nobody_stranded(view).inspect_err(|_| handles.answers.open())?;
-    hand_over_last_copies(&handles.of_each_model(deployments)).await.inspect_err(|_| handles.answers.open())?;
+    hand_over_last_copies(&handles.of_each_model(deployments), &mut checks)
+        .await
+        .inspect_err(|_| handles.answers.open())?;
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {
         Err(why) if view.mesh().members.contains_key(&node) => {

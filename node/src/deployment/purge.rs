@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, import_note};
 use coel_store::{BlobId, Blobs, Manifest, ModelId, Removed, Update};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
@@ -94,8 +94,6 @@ impl PurgeHandles {
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
-        // Do this before creating the tracker, because reading a blob note while tracking would mark its blobs as in
-        // use.
         let (node, record) = (self.clone(), removed.clone());
         let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();
@@ -129,11 +127,11 @@ impl PurgeHandles {
         if let Some(ladder) = &removed.ladder {
             let combined = ladder.combine(&manifest);
             let pending = combined.blobs().filter(|blob| blob.is_pending());
-            let unrecorded = pending.filter_map(|blob| Some(self.blobs.noted(&blob.id.0).ok()??.exact.id));
+            let unrecorded = pending.filter_map(|blob| Some(import_note(&self.blobs, &blob.id.0).ok()??.exact.id));
             return Some(combined.blobs().map(|blob| blob.id).chain(unrecorded).collect());
         }
         let unsliced = manifest.slices().filter(|slices| slices.base.is_none());
-        let noted = unsliced.filter_map(|slices| self.blobs.noted(&slices_key(&slices.exact)).ok()?);
+        let noted = unsliced.filter_map(|slices| import_note(&self.blobs, &slices_key(&slices.exact)).ok()?);
         Some(noted.flat_map(|slices| [slices.base, slices.refine]).flatten().map(|blob| blob.id).collect())
     }
 
@@ -152,12 +150,12 @@ impl PurgeHandles {
             removed.adapters.iter().copied().chain(manifest_blobs(model, removed.attached)).collect();
         let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
         let used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
-        if let Some(other) = used.unknown.filter(|_| !contents.is_empty()) {
+        let steps = used.purge_order(contents, manifests).map_err(|other| {
             let name = log.registration(other).map_or_else(|| other.to_string(), |model| model.name.clone());
-            return Err(format!("it may share weights with '{name}', whose manifest has not reached this node"));
-        }
-        for blobs in [contents, manifests] {
-            let (mut busy, unused) = (0, blobs.into_iter().filter(|id| !used.has(id)).collect::<Vec<_>>());
+            format!("it may share weights with '{name}', whose manifest has not reached this node")
+        })?;
+        for unused in steps {
+            let mut busy = 0;
             for some in unused.chunks(BLOBS_PER_CHECK) {
                 check_current()?;
                 let kept = self.blobs.purge(some).map_err(|error| error.to_string())?;

@@ -71,7 +71,8 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
     let is_unchanged =
         |segment| modified_ms(segment).zip(verified_ms).is_some_and(|(modified, verified)| modified <= verified);
     let segments = blobs.lies_in(entry)?;
-    if segments.iter().all(is_unchanged)
+    if blobs.has(&entry.id)
+        && segments.iter().all(is_unchanged)
         && blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk))
     {
         return Ok(());
@@ -109,12 +110,14 @@ mod tests {
             (CHUNK_BYTES, UNIX_EPOCH, true, false),
             (CHUNK_BYTES, UNIX_EPOCH, false, true),
             (CHUNK_BYTES, later, true, true),
+            (CHUNK_BYTES, UNIX_EPOCH + Duration::from_secs(9), true, true),
             (0, UNIX_EPOCH, true, true),
         ] {
             let (dir, mut bytes) = (tempfile::tempdir().unwrap(), vec![7; CHUNK_BYTES + 1]);
             let (blobs, path, entry) =
                 (Blobs::open(dir.path()).unwrap(), dir.path().join("table"), BlobEntry::of(&bytes));
             fs::write(&path, &bytes).unwrap();
+            fs::File::options().write(true).open(&path).unwrap().set_modified(UNIX_EPOCH).unwrap();
             let segments = vec![Segment::File { path: path.clone(), offset: 0, bytes: entry.bytes }];
             blobs
                 .keep(vec![NewPart { key: [0; 32], exact: (entry.clone(), segments), slices: NewSlices::None }])

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{FrameStream, Handle, PeerId};
+use coel_gossip::{Frame, FrameStream, Handle, PeerId};
 use coel_store::internal::Nesting;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, Manifest, ModelId};
@@ -210,18 +210,17 @@ impl Fetcher {
         }
     }
 
-    /// Whether the blob is stored locally and not known to be damaged. A blob marked as damaged is verified again, in
-    /// case its checkpoint was restored. Blocks on file I/O.
+    /// Whether the blob is stored locally and not known to be damaged. A blob that is marked as damaged, or whose
+    /// checkpoint has changed, is verified again. Blocks on file I/O.
     pub fn has(&self, entry: &BlobEntry) -> bool {
         let is_there = self.blobs.bytes(&entry.id).is_ok_and(|bytes| bytes == entry.bytes) && self.blobs.has(&entry.id);
-        match if is_there { Ok(()) } else { self.blobs.lies_in(entry).map(drop) } {
-            Ok(_) if !self.damaged().contains_key(&entry.id) => true,
-            Ok(_) => {
-                let is_whole = self.blobs.verify(entry).is_ok();
-                if is_whole {
-                    self.note_repaired(entry);
-                }
-                is_whole
+        if is_there && !self.damaged().contains_key(&entry.id) {
+            return true;
+        }
+        match self.blobs.verify(entry) {
+            Ok(()) => {
+                self.note_repaired(entry);
+                true
             }
             Err(fault) => {
                 if fault.is_source_changed() {
@@ -322,11 +321,16 @@ impl Fetcher {
 
     /// Asks a peer to hash `blobs` now, and returns those that it confirms. A blob without a reply counts as missing.
     pub async fn verified_by(&self, peer: PeerId, blobs: &[BlobId]) -> BTreeSet<BlobId> {
+        self.checked_by(peer, blobs, true).await
+    }
+
+    pub(crate) async fn checked_by(&self, peer: PeerId, blobs: &[BlobId], is_promised: bool) -> BTreeSet<BlobId> {
         let mut verified = BTreeSet::new();
         let Ok(mut stream) = self.gossip.open(peer, PROTOCOL).await else { return verified };
         for &blob in blobs {
             let asking = async {
-                stream.send(&request(Ask::Verify { blob })).await.ok()?;
+                let payload = if is_promised { Bytes::new() } else { Bytes::from_static(&[1]) };
+                stream.send(&Frame { payload, ..request(Ask::Verify { blob }) }).await.ok()?;
                 decode::<ChunkReply>(&stream.recv().await.ok()??).ok()
             };
             match timeout(VERIFY_TIMEOUT, asking).await {

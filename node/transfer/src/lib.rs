@@ -33,6 +33,16 @@ mod tests;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    /// Like [`verified_by`](crate::fetch::Fetcher::verified_by), but the peer's promise to keep the blobs is optional.
+    pub async fn checked_by(
+        fetcher: &crate::fetch::Fetcher,
+        peer: coel_gossip::PeerId,
+        blobs: &[coel_store::BlobId],
+        is_promised: bool,
+    ) -> std::collections::BTreeSet<coel_store::BlobId> {
+        fetcher.checked_by(peer, blobs, is_promised).await
+    }
+
     use crate::{downloads::Downloads, uploads::Uploads};
 
     /// Paces downloads of the lowest priority while this node serves calls or stages, or the mesh `has_requests`.

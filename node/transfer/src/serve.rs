@@ -123,7 +123,10 @@ async fn answer(
                 handles.uploads.give_way().await;
                 // Promise first, so that the blob is not deleted between the check and the reply. If two nodes want to
                 // drop the same blob, the one with the lower peer id keeps it.
-                blobs.promise(&blob, handles.fetcher.peer() < peer);
+                // A request with a payload asks only for the check.
+                if frame.payload.is_empty() {
+                    blobs.promise(&blob, handles.fetcher.peer() < peer);
+                }
                 let verified = run_blocking(move || blobs.check(&blob)).await;
                 if let Ok(false) = verified {
                     warn!(%peer, %blob, "a blob that a peer relies on is damaged; replacing it");

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{BlobEntry, ModelId, NodeId, Placement, Precision, Slice};
+use coel_store::{BlobEntry, Holdings, Manifest, ModelId, NodeId, Placement, Precision, Slice};
 
+use super::ledger::Claims;
 use super::parts::{ModelPart, PartName};
 use super::share::DiskShare;
 use crate::budget::Offer;
@@ -70,11 +71,29 @@ pub(crate) struct Holders<'a> {
     pub copies: Copies<'a>,
     /// For a model that is split by layers, the parts that each member's running stages have loaded.
     pub stages: Option<BTreeMap<NodeId, DiskShare>>,
+    /// The blobs that members list or serve, but whose files are missing or have changed.
+    pub lost: BTreeMap<NodeId, Holdings>,
 }
 
 impl Holders<'_> {
     /// The other members that have the slice.
     pub fn of(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
+        let is_lost = |node: &NodeId| self.lost.get(node).is_some_and(|lost| part.is_in(lost, slice));
+        self.listed(part, slice)
+            .into_iter()
+            .filter(|node| matches!(part.name, PartName::File(_)) || !is_lost(node))
+            .collect()
+    }
+
+    pub fn add_claims(&self, manifest: &Manifest, claims: &mut Claims) {
+        for part in ModelPart::all(manifest) {
+            for (slice, blob) in &part.blobs {
+                self.of(&part, *slice).into_iter().for_each(|node| _ = claims.entry(node).or_default().insert(blob.id));
+            }
+        }
+    }
+
+    fn listed(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
         let Some(stages) =
             self.stages.as_ref().filter(|_| !matches!(part.name, PartName::Expert(_)) && !part.has_rungs())
         else {
@@ -146,7 +165,6 @@ pub(super) mod tests {
     use super::super::parts::tests::{id, manifest};
     use super::super::ranges::tests::three_rungs;
     use super::*;
-    use crate::budget::Holdings;
 
     pub const MODEL: ModelId = ModelId([9; 32]);
 

@@ -1,13 +1,25 @@
-//! Pure decision logic of `coel weights`.
+//! The owner of weights on disk: decides what counts as a copy, what to fetch and what may be deleted.
 //!
-//! [`parts`] lists and selects a model's parts, [`copies`] finds sources for a slice, `share` describes the parts of
-//! one node, and [`spare`] finds files that can be deleted. Their inputs are manifests, the log's state and offers.
-//! They do no I/O.
+//! Everything here is pure. The drivers gather the facts from manifests, the log, adverts and the blob store, and act.
+//!
+//! | question | modules |
+//! |---|---|
+//! | Which blobs does a model have, and which does a node need? | [`parts`], `used`, `share`, `layouts` |
+//! | Who has a copy? | [`copies`] for claims, `checks` for proof |
+//! | What must be copied? | `replicas`, `leaving`, `staging` |
+//! | What may be deleted? | `ledger`, with the verdicts of [`spare`] and a ladder's `ranges` |
+//! | What does an import replace? | `succession` |
 
+pub(crate) mod checks;
 pub mod copies;
-pub(crate) mod eviction;
+pub(crate) mod layouts;
+pub(crate) mod leaving;
+pub(crate) mod ledger;
 pub mod parts;
 pub(crate) mod ranges;
 pub(crate) mod replicas;
 pub(crate) mod share;
 pub mod spare;
+pub(crate) mod staging;
+pub(crate) mod succession;
+pub(crate) mod used;

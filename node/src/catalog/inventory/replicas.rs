@@ -16,7 +16,7 @@ use super::parts::{ModelPart, PartName};
 
 /// The blobs of one model that a member has advertised.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Contents {
+pub enum Contents {
     Everything,
     /// `holds` has the blobs in the member's index, and `lost` the subset whose files are missing.
     Listed {
@@ -41,7 +41,7 @@ impl Contents {
 
 /// One member's disk.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct MemberDisk {
+pub struct MemberDisk {
     pub is_up: bool,
     /// Space available for further copies.
     pub room_bytes: u64,
@@ -52,7 +52,7 @@ pub(crate) struct MemberDisk {
 
 /// A registered model.
 #[derive(Clone)]
-pub(crate) struct Stored {
+pub struct Stored {
     pub id: ModelId,
     pub manifest: Arc<Manifest>,
     /// The precisions at which its experts may be served.
@@ -67,7 +67,7 @@ impl PartialEq for Stored {
 
 /// The planner's input.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct DiskFacts {
+pub struct DiskFacts {
     pub replicas: usize,
     /// In order of priority for disk space.
     pub models: Vec<Stored>,
@@ -76,7 +76,7 @@ pub(crate) struct DiskFacts {
 
 /// The contribution of a local blob to the replica count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Worth {
+pub enum Worth {
     /// Does not count: other blobs form the node's copy of the part.
     Extra,
     /// Part of a copy that is surplus, because enough other live members have one.
@@ -87,7 +87,7 @@ pub(crate) enum Worth {
 
 /// One node's view of the plan for a model.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct ModelPlan {
+pub struct ModelPlan {
     /// The slices that the node should fetch and live members can supply, each with its index into [`ModelPart::all`].
     pub fetch: Vec<(usize, Slice)>,
     /// The members that have yet to complete their share.
@@ -102,7 +102,7 @@ pub(crate) struct ModelPlan {
 
 /// One node's view of the plan.
 #[derive(Debug, Default)]
-pub(crate) struct ReplicationPlan {
+pub struct ReplicationPlan {
     /// Omits models whose copies cannot be counted.
     pub models: BTreeMap<ModelId, ModelPlan>,
     /// Covers the node's own blobs and all higher rungs.
@@ -111,7 +111,7 @@ pub(crate) struct ReplicationPlan {
 
 /// Computes the plan as seen from node `own`. Space goes first to complete copies of all models, then to copies that
 /// are spread over several disks.
-pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> ReplicationPlan {
+pub fn plan(facts: &DiskFacts, own: NodeId) -> ReplicationPlan {
     let is_listed =
         |model: &&Stored| facts.disks.values().all(|it| it.models.get(&model.id) != Some(&Contents::Unlisted));
     let mut tables: Vec<_> = facts.models.iter().filter(is_listed).map(|model| Table::new(facts, model)).collect();

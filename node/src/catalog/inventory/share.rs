@@ -6,14 +6,14 @@ use std::ops::Range;
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::PartKind;
-use coel_store::{ExpertId, Manifest, Precision, Slice, Stage};
+use coel_store::{BlobId, ExpertId, Manifest, Precision, Slice, Stage};
 
 use super::parts::{Assigned, ModelPart, PartName};
 
 /// Parts with their precisions. A part can have several: two stages may share the embedding table, and a node keeps
 /// what it serves while it downloads its next layout.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct DiskShare(BTreeMap<PartName, BTreeSet<Precision>>);
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DiskShare(BTreeMap<PartName, BTreeSet<Precision>>);
 
 impl DiskShare {
     /// Only the files that describe the model, which every node has.
@@ -61,6 +61,14 @@ impl DiskShare {
     pub fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
         let mut precisions = self.0.get(&part.name).into_iter().flatten();
         precisions.any(|precision| part.at(*precision).any(|(one, _)| one == slice))
+    }
+
+    pub fn blobs(&self, manifest: &Manifest) -> BTreeSet<BlobId> {
+        let mut ids = BTreeSet::new();
+        for part in ModelPart::all(manifest) {
+            ids.extend(part.blobs.iter().filter(|(slice, _)| self.has(&part, *slice)).map(|(_, blob)| blob.id));
+        }
+        ids
     }
 
     /// Whether a node with this share should keep the slice. That includes the lowest rung of its parts, as a fallback.

@@ -1,16 +1,7 @@
-//! Finds the weight files that a node can delete.
-//!
-//! Blobs that the node serves or is assigned are kept, and so is the last copy of a blob in the mesh. Exact weights
-//! count as a copy of their slices. Promises ([`coel_store::Blobs::promise`]) prevent all holders from deleting a blob
-//! at once. To meet a disk budget, `hosting` may delete more than this module allows.
+//! The verdicts on files of weights.
 
-use std::collections::{BTreeMap, BTreeSet};
+use coel_store::BlobId;
 
-use coel_store::{BlobId, Manifest};
-
-use super::copies::Holders;
-use super::parts::ModelPart;
-use super::share::DiskShare;
 pub use crate::compat::inventory::{Disk, judge};
 
 /// A file of weights on this node's disk.
@@ -42,44 +33,6 @@ impl Verdict {
     }
 }
 
-/// The verdict on each file, in deletion order. `needs` has the parts that the node is assigned or serves.
-pub(crate) fn judge_for(
-    manifest: &Manifest,
-    needs: &DiskShare,
-    others: &Holders<'_>,
-    importing: bool,
-    files: &[WeightFile],
-) -> Vec<(WeightFile, Verdict)> {
-    let whole: BTreeSet<BlobId> = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
-    let mut verdicts: BTreeMap<BlobId, Verdict> = BTreeMap::from([(BlobId(others.copies.model.0), Verdict::Needed)]);
-    for part in ModelPart::all(manifest) {
-        for &(slice, blob) in &part.blobs {
-            let (origin, origin_blob) = part.origin(slice);
-            let verdict = if needs.keeps(&part, slice) {
-                Verdict::Needed
-            } else if (slice != origin && whole.contains(&origin_blob.id))
-                || [slice, origin].into_iter().any(|slice| !others.of(&part, slice).is_empty())
-            {
-                Verdict::Elsewhere
-            } else {
-                Verdict::LastCopy
-            };
-            // Several parts may share a blob, so the strongest reason to keep it wins.
-            let known = verdicts.entry(blob.id).or_insert(verdict);
-            *known = verdict.max(*known);
-        }
-    }
-    let of_file = |file: &WeightFile| match verdicts.get(&file.id) {
-        Some(Verdict::LastCopy) if !file.is_whole => Verdict::Useless,
-        Some(verdict) => *verdict,
-        None if importing => Verdict::Needed,
-        None => Verdict::Useless,
-    };
-    let mut judged: Vec<_> = files.iter().map(|file| (*file, of_file(file))).collect();
-    judged.sort_by_key(|(file, verdict)| (*verdict, std::cmp::Reverse(file.bytes), file.id));
-    judged
-}
-
 /// The files to delete so that at most `keep_bytes` remain, or all deletable ones if that is not enough.
 pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFile> {
     let mut left: u64 = judged.iter().map(|(file, _)| file.bytes).sum();
@@ -94,14 +47,18 @@ pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFil
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use coel_store::{NodeId, Precision, Stage};
 
-    use super::super::copies::Copies;
     use super::super::copies::tests::{MODEL, others, placement};
+    use super::super::copies::{Copies, Holders};
     use super::super::parts::tests::{assigned, id, manifest};
     use super::super::ranges::tests::three_rungs;
+    use super::super::share::DiskShare;
     use super::super::share::tests::spec;
     use super::*;
+    use crate::compat::inventory::judge_for;
 
     const FILES: [&str; 9] = [
         "config.json exact",
@@ -179,7 +136,7 @@ mod tests {
         let dropped = |running: Option<DiskShare>| {
             let stages = Some(running.map(|share| (NodeId(2), share)).into_iter().collect());
             let names = ["layer.0 base", "layer.1 base", "layer.1 refine", "head exact"];
-            let others = Holders { copies: copies.clone(), stages };
+            let others = Holders { copies: copies.clone(), stages, lost: BTreeMap::new() };
             let judged = judge_for(&manifest, &share(0..1, Precision::Q4), &others, false, &names.map(file));
             let going = spare(&judged, 0);
             names.into_iter().filter(|name| going.contains(&file(name))).collect::<Vec<_>>()
@@ -213,7 +170,7 @@ mod tests {
         let copies = Copies { model: MODEL, placement: None, others, cloud: true };
         let needs = DiskShare::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
         let files = ["0.0 low", "0.0 highest", "0.1 low", "0.1 highest", "1.0 low"].map(file);
-        let judged = judge_for(&manifest, &needs, &Holders { copies, stages: None }, false, &files);
+        let judged = judge_for(&manifest, &needs, &Holders::from(&copies), false, &files);
         assert_eq!(spare(&judged, 0), ["0.1 highest", "1.0 low"].map(file));
     }
 }

@@ -1,25 +1,28 @@
 //! `coel weights gc`: deletes weights that the placement does not need on this node.
 //!
-//! [`spare`] chooses the files, and a blob that several models share gets the strongest verdict to keep it. A copy is
-//! deleted only after as many other nodes as `coel model replicas` specifies have verified theirs. Unused ranges of a
-//! ladder's higher cloud rungs need no other copy.
+//! The [ledger](crate::catalog::inventory::ledger) chooses the files. A copy is deleted only after as many other nodes
+//! as `coel model replicas` specifies have verified theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use coel_store::{BlobError, BlobId, Blobs, NodeId};
-use futures::future::join_all;
+use coel_store::{BlobError, BlobId, Blobs};
 use tokio::time::Instant;
 
 use super::stock::Stock;
-use super::{Did, Report, Shares, Step, Stocks, Talk};
-use crate::base::ids;
+use super::{Did, Report, Step, Stocks, Talk};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::UsedBlobs;
+use crate::catalog::blob_users::stored_files;
+use crate::catalog::inventory::checks::Checks;
+use crate::catalog::inventory::ledger::{Judged, enough};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::Worth;
-use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for, spare};
+use crate::catalog::inventory::spare::{Verdict, WeightFile};
 use crate::config::Size;
-use crate::mesh::weights::census::Census;
+use crate::mesh::weights::quota::Disk;
+
+/// The bytes that are checked and deleted at once, so that the peers' promises outlast a batch.
+const BATCH_BYTES: u64 = 4 << 30;
 
 /// Deletes files until at most `keep_bytes` remain. With `dry_run`, only reports them.
 ///
@@ -32,22 +35,10 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     let mut judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
     offer_inventories(stocks).await;
     let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
-    let needed_bytes = |judged: &[(WeightFile, Verdict)]| -> u64 {
-        judged.iter().filter(|(_, verdict)| *verdict == Verdict::Needed).map(|(file, _)| file.bytes).sum()
-    };
-    let placed_bytes = needed_bytes(&judged);
-    for (file, verdict) in &mut judged {
-        if *verdict == Verdict::Elsewhere && census.is_replica(&file.id) {
-            *verdict = Verdict::Needed;
-        }
-    }
-    let (judged, going, confirmed) = if dry_run {
-        let going = spare(&judged, keep_bytes);
-        (judged, going, BTreeMap::new())
-    } else {
-        confirm(stocks, &census, judged, keep_bytes).await
-    };
-    let kept = judged.iter().filter(|(_, verdict)| *verdict == Verdict::LastCopy).map(|(file, _)| *file);
+    let worth = |file: WeightFile| census.plan.worth.get(&file.id).copied();
+    let mut excess = judged.iter().map(|it| it.file.bytes).sum::<u64>().saturating_sub(keep_bytes);
+    judged.retain(|it| it.verdict != Verdict::Needed && !it.is_fallback);
+    judged.iter_mut().for_each(|it| it.keep_replicas(worth(it.file), census.facts.replicas));
     let mut names = BTreeMap::new();
     for (stock, _) in &stocks.models {
         for part in ModelPart::all(&stock.manifest) {
@@ -60,43 +51,48 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
         Some((stock, part, slice)) => stocks.labelled(stock, Step::of(did, stock, part, *slice, file.bytes)),
         None => Step { did, part: file.id.to_string(), slice: None, bytes: file.bytes, note: None },
     };
-    let mut replica_bytes = needed_bytes(&judged) - placed_bytes;
-    for file in going {
-        if dry_run {
-            talk.did(step(Did::WouldDrop, file)).await;
-            continue;
+    let (mut open, mut kept): (Vec<_>, Vec<_>) = judged.into_iter().partition(|it| it.verdict.may_go());
+    while excess > 0 && !open.is_empty() {
+        let (mut going, asked) = (enough(&open, excess.min(BATCH_BYTES)), Instant::now());
+        open.drain(..going.len());
+        if !dry_run {
+            confirm(stock, &mut going).await;
         }
-        if confirmed.get(&file.id).is_some_and(|at| at.elapsed() > Blobs::PROMISE / 2) {
-            let why =
-                "the check that another node has a good copy is out of date; run the same command again to resume";
-            talk.did(step(Did::Kept, file).because(why)).await;
-            continue;
-        }
-        if stock.blobs.is_marked(&file.id) {
-            talk.did(step(Did::Kept, file).because("an import is using it")).await;
-            continue;
-        }
-        let blobs = stock.blobs.clone();
-        match run_blocking(move || blobs.discard_copy(&file.id)).await {
-            Ok(()) => {
-                if let Some(running) = &stock.running {
-                    running.fetcher.watch().forget(&file.id);
-                }
-                talk.did(step(Did::Dropped, file)).await;
-            }
+        for mut one in going {
+            let file = one.file;
+            let done = if !one.verdict.may_go() {
+                kept.push(one);
+                continue;
+            } else if dry_run {
+                step(Did::WouldDrop, file)
+            } else if asked.elapsed() > Blobs::PROMISE / 2 {
+                let why =
+                    "the check that another node has a good copy is out of date; run the same command again to resume";
+                step(Did::Kept, file).because(why)
+            } else {
+                delete(&stock.blobs, file.id, step(Did::Dropped, file)).await?
+            };
             // Another node is deleting its copy and relies on this one, so this copy is no longer surplus.
-            Err(BlobError::Busy { .. }) if census.plan.worth.get(&file.id) == Some(&Worth::Surplus) => {
-                replica_bytes += file.bytes;
+            if done.did == Did::Kept && worth(file) == Some(Worth::Surplus) && stock.blobs.is_promised(&file.id) {
+                one.verdict = Verdict::Needed;
+                kept.push(one);
+                continue;
             }
-            Err(BlobError::Busy { .. }) => {
-                let why = "it is being downloaded, or another node is deleting its copy and relies on this one";
-                talk.did(step(Did::Kept, file).because(why)).await;
+            if let Some(running) = stock.running.as_ref().filter(|_| done.did == Did::Dropped) {
+                running.fetcher.forget(&file.id);
             }
-            Err(error) => return Err(error.to_string()),
+            if done.did != Did::Kept {
+                excess = excess.saturating_sub(file.bytes);
+            }
+            talk.did(done).await;
         }
     }
-    for file in kept {
-        talk.did(step(Did::Kept, file)).await;
+    let mut replica_bytes = 0;
+    for one in kept {
+        match one.verdict {
+            Verdict::LastCopy => talk.did(step(Did::Kept, one.file)).await,
+            _ => replica_bytes += one.file.bytes,
+        }
     }
     offer_inventories(stocks).await;
     let used = stock.blobs.usage().used_bytes;
@@ -122,153 +118,45 @@ async fn offer_inventories(stocks: &Stocks) {
     }
 }
 
-/// Verifies the other copies of the files to delete, since a copy may have undetected damage. A file without enough
-/// good copies gets a new verdict. Returns the verdicts, the files to delete, and the time of each confirmation.
-async fn confirm(
-    stocks: &Stocks,
-    census: &Census,
-    mut judged: Vec<(WeightFile, Verdict)>,
-    keep_bytes: u64,
-) -> (Vec<(WeightFile, Verdict)>, Vec<WeightFile>, BTreeMap<BlobId, Instant>) {
-    let mut safe = BTreeMap::new();
-    loop {
-        let going = spare(&judged, keep_bytes);
-        let is_open = |file: &WeightFile, verdict: &Verdict| {
-            *verdict == Verdict::Elsewhere && file.is_whole && !safe.contains_key(&file.id) && going.contains(file)
-        };
-        let open = judged.iter().filter(|(file, verdict)| is_open(file, verdict)).map(|(file, _)| file.id);
-        let open: BTreeSet<BlobId> = open.collect();
-        if open.is_empty() {
-            return (judged, going, safe);
+/// Deletes a file unless it is in use, and returns `step` with the outcome.
+pub(super) async fn delete(blobs: &Arc<Blobs>, id: BlobId, step: Step) -> Result<Step, String> {
+    let blobs = blobs.clone();
+    let why = match run_blocking(move || (!blobs.is_marked(&id)).then(|| blobs.discard_copy(&id))).await {
+        Some(Ok(())) => return Ok(Step { did: Did::Dropped, ..step }),
+        None => "an import is using it",
+        Some(Err(BlobError::Busy { .. })) => {
+            "it is being downloaded, or another node is deleting its copy and relies on this one"
         }
-        let (asked, mut found) = (Instant::now(), BTreeSet::new());
-        let mut holders = BTreeMap::new();
-        for (stock, shares) in &stocks.models {
-            let mut derived = &open - &found;
-            derived.retain(|id| census.plan.worth.get(id) != Some(&Worth::Surplus));
-            found.extend(derivable_locally(stock, &derived).await);
-            found.extend(verified_elsewhere(stock, shares, census, &(&open - &found), &mut holders).await);
-        }
-        for (file, verdict) in &mut judged {
-            if open.contains(&file.id) && !found.contains(&file.id) {
-                *verdict = if holders.contains_key(&file.id) { Verdict::Needed } else { Verdict::LastCopy };
-            }
-        }
-        safe.extend(found.into_iter().map(|id| (id, asked)));
-    }
-}
-
-/// The blobs that can be derived again from local exact weights, which are verified first.
-async fn derivable_locally(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
-    let (stock, wanted) = (stock.clone(), blobs.clone());
-    run_blocking(move || {
-        let mut found = BTreeSet::new();
-        for part in ModelPart::all(&stock.manifest).into_iter().filter(|part| !part.has_rungs()) {
-            let exact = part.exact().id;
-            let slices = part.blobs.iter().map(|(_, blob)| blob.id).filter(|id| *id != exact && wanted.contains(id));
-            let slices: Vec<BlobId> = slices.collect();
-            if !slices.is_empty() && stock.blobs.has(&exact) && stock.blobs.check(&exact).unwrap_or(false) {
-                found.extend(slices);
-            }
-        }
-        found
-    })
-    .await
-}
-
-/// The blobs of which enough other members have just verified a copy. Adds those members to `holders`.
-async fn verified_elsewhere(
-    stock: &Stock,
-    shares: &Shares,
-    census: &Census,
-    blobs: &BTreeSet<BlobId>,
-    holders: &mut BTreeMap<BlobId, BTreeSet<NodeId>>,
-) -> BTreeSet<BlobId> {
-    let Some(running) = &stock.running else { return BTreeSet::new() };
-    // The holders of each blob or of its exact weights. The list is popped from the end, so holders of exact weights
-    // are asked last.
-    let mut keepers: BTreeMap<BlobId, Vec<(NodeId, BlobId)>> = BTreeMap::new();
-    let copies = shares.holders(stock);
-    for part in ModelPart::all(&stock.manifest) {
-        for (slice, blob) in part.blobs.iter().filter(|(_, blob)| blobs.contains(&blob.id)) {
-            let (origin, origin_blob) = part.origin(*slice);
-            let exact = copies.of(&part, origin).into_iter().map(|node| (node, origin_blob.id));
-            let same = if *slice == origin { BTreeSet::new() } else { copies.of(&part, *slice) };
-            let same = same.into_iter().map(|node| (node, blob.id));
-            keepers.entry(blob.id).or_default().extend(exact.chain(same));
-        }
-    }
-    let mut found = BTreeSet::new();
-    // Ask one holder per blob at a time, and the next only while too few have a good copy.
-    while !keepers.is_empty() {
-        let mut asked: BTreeMap<NodeId, BTreeMap<BlobId, Vec<BlobId>>> = BTreeMap::new();
-        keepers.retain(|blob, kept| match kept.pop() {
-            Some((node, read)) if !found.contains(blob) => {
-                asked.entry(node).or_default().entry(read).or_default().push(*blob);
-                true
-            }
-            _ => false,
-        });
-        let answers = asked.iter().filter_map(|(node, read)| {
-            let peer = ids::peer_id(&stock.state.members.get(node)?.peer)?;
-            let blobs: Vec<BlobId> = read.keys().copied().collect();
-            Some(async move {
-                let verified = running.fetcher.verified_by(peer, &blobs).await;
-                verified.into_iter().flat_map(|blob| read[&blob].clone()).map(|blob| (blob, *node)).collect::<Vec<_>>()
-            })
-        });
-        for (blob, node) in join_all(answers).await.into_iter().flatten() {
-            let nodes = holders.entry(blob).or_default();
-            nodes.insert(node);
-            if nodes.len() >= census.facts.replicas || census.plan.worth.get(&blob) == Some(&Worth::Extra) {
-                found.insert(blob);
-            }
-        }
-    }
-    found
-}
-
-fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError> {
-    let Stock { blobs, running, .. } = stocks.any();
-    let files = blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) });
-    let files: Vec<_> = files.collect();
-    // Check for imports before reading the log: an import that has ended by then has already registered its model.
-    let importing =
-        running.as_ref().is_some_and(|running| running.imports.is_running() || running.view.lacks_any_slices());
-    let (others, disposable, mut ranges) = (stocks.others(), stocks.disposable(), UsedBlobs::default());
-    let (mut verdicts, mut has_unknown) = (BTreeMap::new(), importing || others.unknown.is_some());
-    for (stock, shares) in &stocks.models {
-        let (mut holders, adapters) = (shares.holders(stock), shares.adapters(stock));
-        if running.is_none() {
-            // A stopped node cannot confirm that other copies still exist.
-            holders.copies.others.clear();
-        }
-        let listed: BTreeSet<_> = stock.manifest.blobs().map(|blob| blob.id).chain([BlobId(stock.model.0)]).collect();
-        let own: Vec<_> = files.iter().copied().filter(|file| listed.contains(&file.id)).collect();
-        for (file, verdict) in judge_for(&stock.manifest, &shares.needed(stock), &holders, importing, &own) {
-            let known = verdicts.entry(file.id).or_insert(verdict);
-            *known = verdict.max(*known);
-        }
-        verdicts.extend(adapters.names.keys().map(|id| (*id, Verdict::Needed)));
-        let (manifests, details) = (stock.manifests(), &stock.state.record(stock.model).details);
-        verdicts.extend(manifests.keys().map(|id| (*id, Verdict::Needed)));
-        // A rung may have been added since the task began.
-        let now = stock.running.as_ref().map_or_else(|| stock.state.clone(), |running| running.view.mesh());
-        ranges.add_mtp(&now.record(stock.model).details);
-        ranges.add_ladder(now.record(stock.model).details.ladder.as_deref());
-        let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
-        has_unknown |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
-    }
-    let verdict = |file: &WeightFile| match verdicts.get(&file.id) {
-        _ if others.has(&file.id) => Verdict::Needed,
-        Some(_) if disposable.contains(&file.id) => Verdict::Useless,
-        Some(verdict) => *verdict,
-        None if has_unknown || [&others, &ranges].iter().any(|used| used.may_have(&file.id, file.bytes)) => {
-            Verdict::Needed
-        }
-        None => Verdict::Useless,
+        Some(Err(error)) => return Err(error.to_string()),
     };
-    let mut judged: Vec<_> = files.iter().map(|file| (*file, verdict(file))).collect();
-    judged.sort_by_key(|(file, verdict)| (*verdict, std::cmp::Reverse(file.bytes), file.id));
-    Ok(judged)
+    Ok(Step { did: Did::Kept, ..step }.because(why))
+}
+
+/// Has the other copies of the files hashed, local exact weights first, and updates the verdicts.
+async fn confirm(stock: &Stock, going: &mut [Judged]) {
+    let (blobs, exact) = (stock.blobs.clone(), BTreeSet::from_iter(going.iter().filter_map(|it| it.made_from)));
+    let intact =
+        run_blocking(move || BTreeSet::from_iter(exact.into_iter().filter(|id| blobs.check(id).unwrap_or(false))))
+            .await;
+    going
+        .iter_mut()
+        .filter(|it| it.made_from.is_some_and(|id| intact.contains(&id)))
+        .for_each(|it| it.copies_wanted = 0);
+    let mut checks = Checks::default();
+    if let Some(running) = &stock.running {
+        Disk::of(&running.view, stock.blobs.clone(), running.fetcher.clone())
+            .confirm(&mut checks, going, |_| true)
+            .await;
+    }
+    going.iter_mut().for_each(|it| it.verdict = checks.verdict(it));
+}
+
+fn judge_files(stocks: &Stocks) -> Result<Vec<Judged>, BlobError> {
+    let (files, mut ledger) = (stored_files(&stocks.any().blobs)?, stocks.ledger());
+    ledger.here = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
+    // A stopped node cannot confirm that other copies still exist.
+    for (stock, shares) in stocks.models.iter().filter(|(stock, _)| stock.running.is_some()) {
+        shares.holders(stock).add_claims(&stock.manifest, &mut ledger.claims);
+    }
+    Ok(ledger.judge(&files))
 }

@@ -100,7 +100,7 @@ async fn make_room_in_ladder(
     let (model, disposable) = (stock.model, stock.disposable(&shares.needed(stock)));
     let mut wanted = chosen.iter().flat_map(|(part, precision)| part.at(*precision));
     if wanted.all(|(_, blob)| !blob.is_pending() && !disposable.contains(&blob.id)) {
-        disk.evict(move |other| other == model, bytes, |blob| disposable.contains(&blob.id)).await;
+        disk.evict(move |other| other == model, bytes, |blob| disposable.contains(&blob.file.id)).await;
     }
 }
 

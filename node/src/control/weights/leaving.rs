@@ -11,22 +11,26 @@ use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::imports::rungs_path;
+use crate::catalog::inventory::checks::Checks;
+use crate::catalog::inventory::leaving::last_copies;
+use crate::catalog::inventory::ledger::{Ledger, Tenant};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::share::DiskShare;
+use crate::catalog::inventory::spare::WeightFile;
 use crate::config::Size;
 use crate::control::commands::CommandHandles;
-use crate::control::handover::last_copies;
 use crate::mesh::weights::quota::Disk;
 
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;
 
-/// Copies to peers each part of the model whose best precision exists only on this node.
+/// Copies to peers each part of the model whose best precision exists only on this node. A peer's copy counts once
+/// it has passed one of the `checks`.
 ///
 /// # Errors
 /// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a
 /// ladder's disposable ranges may be left behind.
-pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
+pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
     // Weights arrive after the manifest, so without it there is nothing to hand over.
@@ -35,6 +39,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     }
     let stock = Stock::of(node).await?;
     check_hashed(&stock)?;
+    stock.rehash_changed().await;
     let ids = Vec::from_iter(stock.manifest.blobs().map(|blob| blob.id).collect::<BTreeSet<_>>());
     let disk = Disk::new(node.view.clone(), importer.registry.clone(), stock.blobs.clone(), importer.fetcher.clone());
     let (blobs, all, parts, name) =
@@ -43,17 +48,27 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let is_leaving = stock.state.members.get(&node.view.node()).is_some_and(|member| member.leaving);
     let mut optional = &here & &stock.disposable(&DiskShare::files(&stock.manifest));
     let here = &here - &optional;
+    let files = stock.manifest.blobs().filter(|blob| here.contains(&blob.id));
+    let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
+    let tenant = Tenant { manifest: &stock.manifest, ladder: None, needed: DiskShare::default(), used_at: 0 };
     let (mut attempts, mut fault) = (0..ATTEMPTS, None);
     let last = loop {
-        let mut held = disk.held_by_peers(&ids).await;
+        let ledger =
+            Ledger { tenants: vec![tenant.clone()], claims: disk.held_by_peers(&ids).await, ..Ledger::default() };
+        checks.forget_failures();
+        // Ask for no promises: the peers may have to free space in order to take over.
+        disk.confirm(checks, &ledger.judge(&files), |_| false).await;
         // Sync the log first. A peer that starts to leave after this entry will find these copies on its disk, and hand
         // them over in turn.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
-        held.retain(|peer, _| node.view.mesh().members.get(peer).is_some_and(|member| !member.leaving));
+        if !ledger.claims.keys().all(|peer| node.view.is_staying(*peer)) {
+            continue;
+        }
+        let held = &ledger.claims;
         // Prefer peers that already have most of the model.
         let mut peers: Vec<_> = held.keys().copied().collect();
         peers.sort_by_key(|peer| std::cmp::Reverse(held[peer].len()));
-        let elsewhere = held.into_values().flatten().collect();
+        let elsewhere = checks.unrefuted(held);
         let last = last_copies(&parts, &here, &elsewhere);
         // Hand over disposable ranges last, once the peers have taken over, so that they use only leftover space.
         if last.is_empty() && is_leaving && !optional.is_empty() {
@@ -121,30 +136,4 @@ async fn give(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> Re
         }
     }
     Err(why)
-}
-
-#[cfg(test)]
-mod tests {
-    use coel_store::{BlobEntry, BlobId, ExpertId, Slice};
-
-    use super::*;
-    use crate::catalog::inventory::parts::PartName;
-
-    #[test]
-    fn part_is_handed_over_if_its_best_precision_is_only_here() {
-        use Precision::{Exact, Q4, Q8};
-        let entries = [b"exact".as_slice(), b"base", b"refine"].map(BlobEntry::of);
-        let [exact, base, refine] = entries.each_ref().map(|entry| entry.id);
-        let blobs = [Slice::Exact, Slice::Base, Slice::Refine].into_iter().zip(&entries).collect();
-        let parts = [ModelPart { name: PartName::Expert(ExpertId::new(0, 0)), index: 0, blobs }];
-        let last = |here: &[BlobId], elsewhere: &[BlobId]| {
-            let [here, elsewhere] = [here, elsewhere].map(|ids| ids.iter().copied().collect());
-            last_copies(&parts, &here, &elsewhere).first().map(|(_, precision)| *precision)
-        };
-        assert_eq!(last(&[exact], &[base, refine]), Some(Exact));
-        assert_eq!(last(&[base], &[refine]), Some(Q4), "a refine slice alone does not count as a copy");
-        assert_eq!(last(&[refine], &[base]), Some(Q8));
-        assert_eq!(last(&[base, refine], &[base]), Some(Q8));
-        assert_eq!([last(&[base], &[base]), last(&[base, refine], &[exact]), last(&[], &[])], [None; 3]);
-    }
 }

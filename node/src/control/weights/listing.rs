@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::{BlobId, NodeId, Slice};
 use serde::{Deserialize, Serialize};
 
-use super::Shares;
 use super::stock::Stock;
+use super::{Shares, Stocks};
 use crate::base::system::run_blocking;
+use crate::catalog::blob_users::stored_files;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
@@ -63,6 +64,9 @@ pub(crate) struct FullListing {
     /// Covers all models. Empty for a stopped node.
     #[serde(default)]
     pub single_copies: Vec<SingleCopy>,
+    /// The size of this node's files that belong to no model.
+    #[serde(default)]
+    pub leftover_bytes: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,14 +116,13 @@ fn name(stock: &Stock, node: NodeId) -> String {
 /// # Errors
 /// The node, expert or layer does not exist.
 pub(super) async fn list(
-    stock: &Stock,
-    shares: Shares,
+    stocks: Stocks,
     which: Selection,
     missing: bool,
     node: Option<&str>,
 ) -> Result<FullListing, String> {
+    let (stock, shares) = stocks.models[0].clone();
     let node = node.map(|called| stock.member(called)).transpose()?;
-    let stock = stock.clone();
     run_blocking(move || {
         let rows = Rows::new(&stock, &shares, node);
         let chosen = which.choose_for(&stock.manifest, &rows.own, None)?;
@@ -133,7 +136,17 @@ pub(super) async fn list(
         let node = stock.node.map_or_else(|| stock.data.display().to_string(), |node| name(&stock, node));
         let labels = stock.state.labels().into_map();
         let single_copies = stock.running.as_ref().map(|running| SingleCopy::all(&running.view)).unwrap_or_default();
-        Ok(FullListing { model: stock.model.to_string(), node, node_id: stock.node, labels, slices, single_copies })
+        let files = stored_files(&stock.blobs).map_err(|error| error.to_string())?;
+        let leftover_bytes = stocks.ledger().leftover_bytes(&files);
+        Ok(FullListing {
+            model: stock.model.to_string(),
+            node,
+            node_id: stock.node,
+            labels,
+            slices,
+            single_copies,
+            leftover_bytes,
+        })
     })
     .await
 }

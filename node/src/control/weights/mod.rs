@@ -15,12 +15,14 @@
 //! | [`exporting`] | `export` |
 //! | [`pushing`] | `push`, on both the sender and the receiver |
 //! | `leaving` | the push of last copies for `coel leave` |
+//! | `leftovers` | `gc` without a model |
 
 mod checking;
 mod cleaning;
 mod exporting;
 mod fetching;
 mod leaving;
+mod leftovers;
 mod listing;
 pub mod pushing;
 pub(crate) mod running;
@@ -33,13 +35,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use coel_cloud::Location;
-use coel_store::{Bounds, Deployment, Precision, Slice};
+use coel_store::{Blobs, Bounds, Deployment, Precision, Slice};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Reply;
 use super::commands::CommandHandles;
 use crate::base::rung_names::RungNames;
+use crate::base::system::run_blocking;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::deployment::Deployments;
@@ -47,6 +50,7 @@ use crate::mesh::foreground::Need;
 
 pub use crate::compat::in_weights::{Stock, run};
 pub(crate) use leaving::hand_over;
+pub(crate) use leftovers::leftover_notice;
 pub(crate) use listing::FullListing;
 pub use listing::{Group, Listing, SliceRow};
 use shares::Shares;
@@ -298,6 +302,15 @@ pub(crate) async fn run_named(
     task: Task,
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
+    let is_importing = node.importer.imports.is_running();
+    if matches!(task, Task::Gc { .. }) {
+        // A pull that this node helped with may have been registered meanwhile.
+        node.view.catch_up().await;
+    }
+    if asked.is_none() && deployments.all().is_empty() {
+        let is_importing = is_importing || node.importer.imports.is_running();
+        return leftovers::run(node.importer.blobs.clone(), is_importing, task, talk).await;
+    }
     let mut stocks = Vec::new();
     let chosen = match asked {
         Some(_) => vec![deployments.find(asked)?],
@@ -328,7 +341,12 @@ pub(crate) async fn run_stopped(
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
     let wanted = model.map_or(if task.covers_disk() { Wanted::All } else { Wanted::Default }, Wanted::Named);
-    let mut stocks = Stocks::open(folder, wanted).await?;
+    let in_folder = |why: &str| format!("{}: {why}", data.display());
+    let Some(mut stocks) = Stocks::open(folder, wanted).await? else {
+        let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(stock::NO_MODEL))?;
+        let blobs = run_blocking(move || Blobs::open(folder)).await.map_err(|error| error.to_string())?;
+        return leftovers::run(blobs.into(), false, task, talk).await.map_err(|why| in_folder(&why));
+    };
     stocks.models.iter_mut().for_each(|(stock, _)| stock.data = data.to_owned());
     run_on(&stocks, task, talk).await
 }
@@ -358,9 +376,15 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {
         precision_named(&stock.rung_names(), precision.name())?;
     }
+    // A running node hashes changed files by itself, so a listing does not wait for that.
+    if !matches!(task, Task::Verify { .. }) && (stock.running.is_none() || !matches!(task, Task::Ls { .. })) {
+        for (stock, _) in &stocks.models {
+            stock.rehash_changed().await;
+        }
+    }
     let report = match task {
         Task::Ls { which, missing, node } => {
-            let listing = listing::list(stock, shares.clone(), which, missing, node.as_deref()).await?;
+            let listing = listing::list(stocks.clone(), which, missing, node.as_deref()).await?;
             return serde_json::to_value(listing).map_err(|error| error.to_string());
         }
         Task::Fetch { which, precision, from } => {

@@ -8,6 +8,7 @@ use coel_store::{Deployment, NodeId, Precision, Stage, Stages};
 use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Holders;
+use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::share::DiskShare;
 use crate::deployment::adapters::AdapterBlobs;
 
@@ -95,7 +96,12 @@ impl Shares {
                 share.add_stage(&stock.manifest, spec, &running.stage);
             }
         }
-        Holders { copies: stock.copies(), stages: self.deployment.is_staged().then_some(stages) }
+        let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
+        let lost = census.facts.disks.iter().filter_map(|(node, disk)| match disk.models.get(&stock.model)? {
+            Contents::Listed { lost, .. } => Some((*node, lost.clone()?)),
+            Contents::Everything | Contents::Unlisted => None,
+        });
+        Holders { copies: stock.copies(), stages: self.deployment.is_staged().then_some(stages), lost: lost.collect() }
     }
 
     /// Adds a stage to what a node needs. Without the configuration, any part of the trunk could belong to it.

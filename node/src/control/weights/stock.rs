@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
-use coel_store::internal::{Ladder, MeshState, Nesting, Rung};
+use coel_store::internal::{Ladder, MeshState, Nesting, Rung, Standing, standing};
 use coel_store::{BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slice, Slices};
 
 use super::running::Running;
 
 use crate::base::ids;
 use crate::base::rung_names::RungNames;
+use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, stored_precision};
@@ -75,6 +76,18 @@ impl Stock {
             node: Some(view.node()),
             running: Some(running),
         })
+    }
+
+    /// Hashes the blobs whose files have changed, so that the intact ones count again.
+    pub(super) async fn rehash_changed(&self) {
+        let (blobs, manifest) = (self.blobs.clone(), self.manifest.clone());
+        run_blocking(move || {
+            let changed = manifest.blobs().filter(|blob| standing(&blobs, &blob.id) == Standing::Changed);
+            let intact = Vec::from_iter(changed.filter(|blob| blobs.verify(blob).is_ok()).map(|blob| (blob.id, true)));
+            // If this fails, they are hashed again after a restart.
+            let _ = blobs.note_checked(&intact);
+        })
+        .await;
     }
 
     pub(super) fn ladder(&self) -> Option<&Ladder> {
@@ -231,4 +244,4 @@ pub(crate) fn slices_of<'a>(manifest: &'a Manifest, part: &PartName) -> Option<(
     }
 }
 
-pub(super) const NO_MODEL: &str = "no model is known here; import one with `coel model import DIR`";
+pub(crate) const NO_MODEL: &str = "no model is known here; import one with `coel model import DIR`";

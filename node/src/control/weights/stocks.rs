@@ -14,6 +14,7 @@ use super::stock::Stock;
 use super::{Shares, Step};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, UsedBlobs, manifest_of, models_on_disk};
+use crate::catalog::inventory::ledger::{Ledger, Tenant};
 use crate::catalog::unregistered::{self, Unregistered};
 
 /// One or more models on one node's disk.
@@ -57,8 +58,8 @@ impl Stocks {
     }
 
     /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, models are found by their
-    /// manifests, and the default is the one with the most bytes on disk.
-    pub async fn open(data: &Path, wanted: Wanted<'_>) -> Result<Self, String> {
+    /// manifests, and the default is the one with the most bytes on disk. `None` if there is no model.
+    pub async fn open(data: &Path, wanted: Wanted<'_>) -> Result<Option<Self>, String> {
         let (log, node) = match Log::exists(data) {
             false => Default::default(),
             true => match Recovery::open(data).await {
@@ -77,7 +78,7 @@ impl Stocks {
         });
         let (blobs, mut found) = opened.await?;
         if found.is_empty() {
-            return Err(format!("{}: {NO_MODEL}", data.display()));
+            return Ok(None);
         }
         let is_logged = !log.models.is_empty();
         match wanted {
@@ -96,7 +97,7 @@ impl Stocks {
             Ok((Stock { data, blobs, model, manifest, state, node, running: None }, deployment.clone()))
         };
         let stocks = Self::new(found.into_iter().map(stock).collect()).await?;
-        Ok(Self { logged: is_logged.then_some(log), ..stocks })
+        Ok(Some(Self { logged: is_logged.then_some(log), ..stocks }))
     }
 
     /// Any model's stock, for the fields that all share: the disk and the node.
@@ -126,6 +127,27 @@ impl Stocks {
             used.add_mtp(details);
         }
         used
+    }
+
+    /// The facts about the disk, without any copies. Reads files.
+    pub fn ledger(&self) -> Ledger<'_> {
+        // Check for imports before reading the log: an import that has ended by then has already registered its model.
+        let is_importing =
+            self.any().running.as_ref().is_some_and(|it| it.imports.is_running() || it.view.lacks_any_slices());
+        let mut ledger = Ledger { reserved: self.others(), is_importing, ..Ledger::default() };
+        for (stock, shares) in &self.models {
+            let (adapters, manifests) = (shares.adapters(stock), stock.manifests());
+            // A rung may have been added since the task began.
+            let now = stock.running.as_ref().map_or_else(|| stock.state.clone(), |running| running.view.mesh());
+            let details = &now.record(stock.model).details;
+            ledger.reserved.add_unlisted(stock.model, &stock.manifest, details);
+            ledger.reserved.ids.extend(adapters.names.keys().chain(manifests.keys()));
+            let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
+            ledger.is_importing |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
+            let needed = shares.needed(stock);
+            ledger.tenants.push(Tenant { manifest: &stock.manifest, ladder: stock.ladder(), needed, used_at: 0 });
+        }
+        ledger
     }
 
     /// The disposable ranges. A range that several of these models share must be disposable for all of them.

@@ -6,17 +6,19 @@ use std::sync::Arc;
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::Nesting;
-use coel_store::{BlobError, ModelId, Precision};
+use coel_store::{BlobError, ModelId, NodeId, Precision};
 use tracing::{info, warn};
 
 use super::HostingHandles;
 use super::adapters::AdapterBlobs;
-use super::discard::{DiskView, to_discard};
 use super::machine::short_members;
 use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::UsedBlobs;
-use crate::catalog::inventory::eviction::Evictable;
+use crate::catalog::blob_users::stored_files;
+use crate::catalog::inventory::checks::Checks;
+use crate::catalog::inventory::layouts::Layouts;
+use crate::catalog::inventory::ledger::{Claims, Judged, Ledger, Tenant, enough};
+use crate::catalog::inventory::spare::Verdict;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::weights::census::Census;
@@ -64,17 +66,15 @@ impl HostingHandles {
         }
         let (model, census) = (meta.id, self.view.take_census().await);
         self.discard_own(meta, bytes, true, census.clone()).await;
-        let is_protected = |blob: &Evictable| blob.is_fallback || census.is_replica(&blob.id);
-        if meta.sizes.is_ladder() {
+        let is_protected = |blob: &Judged| blob.is_fallback || census.is_replica(&blob.file.id);
+        let fits_budget = || self.blobs.usage().room_bytes().is_none_or(|room| room > bytes);
+        if meta.sizes.is_ladder() || fits_budget() {
             self.evict_own(meta, bytes, |blob| !is_protected(blob)).await;
         }
         disk.evict(move |other| other != model, bytes, |blob| !is_protected(blob)).await;
         // If only the file system is full, discard nothing more for an upgrade to a higher rung. Plans respect --disk
         // but not free space, and a higher rung is not worth losing a copy of the lowest one.
-        if meta.sizes.is_ladder()
-            && self.blobs.usage().room_bytes().is_none_or(|room| room > bytes)
-            && self.only_raises(model)
-        {
+        if meta.sizes.is_ladder() && fits_budget() && self.only_raises(model) {
             return;
         }
         // Spare disk replicas may now be discarded too: both the load and last copies take precedence over them.
@@ -83,6 +83,7 @@ impl HostingHandles {
         self.evict_own(meta, bytes, is_protected).await;
         if !spares_last_copies {
             self.discard_own(meta, bytes, false, Arc::default()).await;
+            self.evict_own(meta, bytes, |_| true).await;
         }
     }
 
@@ -97,7 +98,7 @@ impl HostingHandles {
     }
 
     /// Evicts this model's spare blobs that match `may_go` and are not being served.
-    async fn evict_own(&self, meta: &ModelMeta, bytes: u64, may_go: impl Fn(&Evictable) -> bool) {
+    async fn evict_own(&self, meta: &ModelMeta, bytes: u64, may_go: impl Fn(&Judged) -> bool) {
         let manifest = self.registry.get(meta.id).as_deref().unwrap_or(meta).manifest.clone();
         let (model, nesting, mut served) = (meta.id, Nesting::of(&manifest), BTreeSet::new());
         for (expert, precision) in self.loaded.held().iter() {
@@ -115,83 +116,112 @@ impl HostingHandles {
                 parts.filter_map(|part| nesting.blobs(&part.slices, stage.trunk)).flatten().map(|(_, blob)| blob.id),
             );
         }
-        self.disk().evict(move |other| other == model, bytes, |blob| may_go(blob) && !served.contains(&blob.id)).await;
+        self.disk()
+            .evict(move |other| other == model, bytes, |blob| may_go(blob) && !served.contains(&blob.file.id))
+            .await;
     }
 
     /// Discards blobs that belong to this model or to no model, except for the replicas in `census`.
     async fn discard_own(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool, census: Arc<Census>) {
-        let usage = self.blobs.usage();
-        let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
-            return;
-        };
-        // New slices reach the disk before a manifest lists them, so they seem to belong to no model. Until they are
-        // listed, they can be obtained only from the exact weights.
-        let (is_slicing, is_unsliced) = (self.view.lacks_any_slices(), self.view.lacks_slices(meta.id));
-        let model = meta.id;
-        let manifest = self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
-        // Choosing blobs scans all of them, so a large model frees space for many experts at once.
-        let frees_ahead = spares_last_copies && manifest.experts.len() > FEW_EXPERTS;
-        let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
-        let (view, blobs, imports) = (self.view.clone(), self.blobs.clone(), self.imports.clone());
-        let (held, sizes) = (self.loaded.held(), meta.sizes.clone());
-        // A node that has not made its offer yet may still load the whole trunk.
-        let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
-        let under_pressure = spares_last_copies || !short_members(&self.view.plan_facts()).is_empty();
-        let (adapters, shared) = (self.loaded.adapters().clone(), self.disk());
-        let freed = run_blocking(move || {
-            // Check for imports before reading the log. An import that has ended by then has registered its model in
-            // the log.
-            let (_tracker, mut files, importing) = (blobs.track(), blobs.files()?, imports.is_running());
-            let (others, running) = (shared.used_by_others(Some(model)), shared.used_by_running(model));
-            let state = view.mesh();
-            let (there, complete) = view.others(model);
-            let adapters = AdapterBlobs::of(&blobs, state.deployment(model), Some(&adapters));
-            let disk = DiskView {
-                model,
-                manifest: &manifest,
-                placement: state.placement_of(model),
-                node: view.node(),
-                spec: sizes.spec(),
-                deployment: state.deployment(model),
-                trunk,
-                held: &held,
-                there,
-                complete,
-                importing: importing || is_slicing || adapters.has_unknown || others.unknown.is_some(),
-                under_pressure: under_pressure || is_unsliced || view.is_forked() || others.unknown.is_some(),
-            };
-            // A blob that this model shares with an idle one may be discarded if peers have it. A ladder's blobs are
-            // left to eviction.
-            let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).collect();
-            let (ladder, mut ranges) = (state.record(model).details.ladder.as_deref(), UsedBlobs::default());
-            ranges.add_ladder(ladder);
-            files.retain(|(id, bytes)| match own.contains(id) {
-                true => ladder.is_none() && (!others.has(id) || (disk.under_pressure && !running.has(id))),
-                false => !others.may_have(id, *bytes) && !ranges.may_have(id, *bytes),
-            });
-            files.retain(|(id, _)| !blobs.is_promised(id) && !blobs.is_pinned(id) && !adapters.names.contains_key(id));
-            files.retain(|(id, _)| !census.is_replica(id));
-            files.retain(|(id, _)| state.record(model).details.attached.is_none_or(|it| it.id.0 != id.0));
-            let going = to_discard(&disk, &files, usage.used_bytes + bytes - budget);
-            let mut gone = 0;
-            for id in going.iter().filter(|id| !blobs.is_marked(id)) {
-                match blobs.discard(id) {
-                    // It is being downloaded.
-                    Err(BlobError::Busy { .. }) => {}
-                    discarded => {
-                        discarded?;
-                        gone += 1;
+        let (_tracker, mut checks, mut is_level) = (self.blobs.track(), Checks::default(), false);
+        let is_over = |budget: &u64| self.blobs.usage().used_bytes + bytes > *budget;
+        while let Some((budget, meta)) = self.blobs.usage().budget_bytes.filter(is_over).zip(self.registry.get(meta.id))
+        {
+            // Choosing blobs scans all of them, so a large model frees space for many experts at once.
+            let frees_ahead = spares_last_copies && meta.manifest.experts.len() > FEW_EXPERTS;
+            let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
+            let complete = self.complete_peers(meta.id);
+            let (node, known, census) = (self.clone(), checks.clone(), census.clone());
+            // The layout may change while peers check their copies, so the files are judged again before any is deleted.
+            let unchecked = run_blocking(move || {
+                let mut judged = node.judge_own(&meta, spares_last_copies, &known)?;
+                judged.retain(|it| !census.is_replica(&it.file.id));
+                let going = enough(&judged, (node.blobs.usage().used_bytes + bytes).saturating_sub(budget));
+                // With a stale log, the blobs of a new model look like leftovers.
+                let needs_log = !is_level && going.iter().any(|it| it.verdict == Verdict::Useless);
+                if needs_log || !known.open(&going).is_empty() {
+                    return Ok(Some(going));
+                }
+                let mut blobs = 0;
+                for one in going.iter().filter(|it| known.allows(it) && !node.blobs.is_marked(&it.file.id)) {
+                    match node.blobs.discard(&one.file.id) {
+                        // It is being downloaded.
+                        Err(BlobError::Busy { .. }) => {}
+                        discarded => blobs += discarded.map(|()| 1)?,
                     }
                 }
+                if blobs > 0 {
+                    info!(blobs, budget = %Size(budget), "discarded weights that this node was not assigned, to keep within --disk");
+                }
+                Ok::<_, BlobError>(None)
+            });
+            match unchecked.await {
+                Ok(Some(going)) if checks.open(&going).is_empty() => {
+                    self.view.until_level_with_peers().await;
+                    is_level = true;
+                }
+                // A peer keeps what it serves anyway, and a promise would fill its disk once that part moves on.
+                Ok(Some(going)) => self.disk().confirm(&mut checks, &going, |node| complete.contains(&node)).await,
+                Ok(None) => return,
+                Err(error) => return warn!(%error, "cannot free any disk space"),
             }
-            Ok::<_, BlobError>(gone)
-        });
-        match freed.await {
-            Ok(0) => {}
-            Ok(blobs) => {
-                info!(blobs, budget = %Size(budget), "discarded weights that this node was not assigned, to keep within --disk")
-            }
-            Err(error) => warn!(%error, "cannot free any disk space"),
         }
+    }
+
+    /// The members that advertise every blob of the model.
+    fn complete_peers(&self, model: ModelId) -> BTreeSet<NodeId> {
+        let members = self.view.plan_facts().members.into_iter();
+        members
+            .filter(|(_, it)| it.offer.as_ref().is_some_and(|offer| offer.has_all_of(model)))
+            .map(|(node, _)| node)
+            .collect()
+    }
+
+    /// Judges the files by the copies that peers serve, or hold as part of the whole model. Reads files.
+    fn judge_own(&self, meta: &ModelMeta, spares_last_copies: bool, checks: &Checks) -> Result<Vec<Judged>, BlobError> {
+        let (Self { view, blobs, .. }, model, disk) = (self, meta.id, self.disk());
+        let mut files = stored_files(blobs)?;
+        files.retain(|file| !blobs.is_promised(&file.id) && !blobs.is_pinned(&file.id));
+        // Read in this order: an import that has ended is in the log, and slices that are not lacking are in the manifest.
+        let is_importing = self.imports.is_running() || view.lacks_any_slices();
+        let manifest = &*self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
+        let (mut reserved, state) = (disk.used_by_others(Some(model)), view.mesh());
+        let (placement, deployment) = (state.placement_of(model), state.deployment(model));
+        let layouts = Layouts { manifest, spec: meta.sizes.spec(), placement, deployment };
+        // Under memory pressure, precision is lowered only temporarily.
+        let spares_last_copies = spares_last_copies
+            || !short_members(&view.plan_facts()).is_empty()
+            || view.lacks_slices(model)
+            || view.is_forked()
+            || reserved.unknown.is_some();
+        let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).collect();
+        if meta.sizes.is_ladder() {
+            // A ladder's blobs are left to eviction.
+            reserved.ids.extend(&own);
+        } else if spares_last_copies {
+            // A blob that this model shares with an idle one may be discarded if peers have it.
+            let running = disk.used_by_running(model);
+            reserved.ids.retain(|id| !own.contains(id) || running.has(id));
+        }
+        let adapters = AdapterBlobs::of(blobs, deployment, Some(self.loaded.adapters()));
+        reserved.ids.extend(adapters.names.keys());
+        reserved.add_unlisted(model, manifest, &state.record(model).details);
+        // A node that has not made its offer yet may still load the whole trunk.
+        let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
+        let mut needed = layouts.needed_by(view.node(), trunk);
+        needed.add_experts((*self.loaded.held()).clone());
+        let complete = self.complete_peers(model);
+        let claim = |node| (node, if complete.contains(&node) { own.clone() } else { layouts.served_by(node) });
+        let claims = checks.without_refuted(Claims::from_iter(view.others(model).0.into_iter().map(claim)));
+        let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
+        let is_importing = is_importing || adapters.has_unknown;
+        let mut judged = Ledger { tenants, reserved, is_importing, claims, here: BTreeSet::new() }.judge(&files);
+        if !spares_last_copies {
+            let is_in_cloud = state.registration(model).is_some_and(|it| it.source.is_some());
+            let replaceable = layouts.replaceable(is_in_cloud, |id| blobs.has(id));
+            let last = judged.iter_mut().filter(|it| it.verdict == Verdict::LastCopy);
+            last.filter(|it| replaceable.contains(&it.file.id)).for_each(|it| it.verdict = Verdict::Useless);
+        }
+        Ok(judged)
     }
 }

@@ -1,14 +1,14 @@
 //! Tracks which of a model's blobs are on this disk. A full scan runs only after a change.
 //!
 //! The blob store notifies subscribers of its own changes. Changes by other programs are found by checking a rotating
-//! sample of blobs. Each sample is spread over the whole model, so the next one detects a moved checkpoint or a deleted
-//! folder. Every read verifies its blob in any case.
+//! sample of blobs. Each sample is spread over the whole model, so the next one detects a checkpoint that was moved or
+//! changed. Every read verifies its blob in any case.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coel_store::internal::blob_changes;
+use coel_store::internal::{blob_changes, standing};
 use coel_store::{BlobId, Blobs, Holdings, Manifest};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::internal::damaged_ids;
@@ -24,6 +24,8 @@ pub(super) struct Found {
     pub is_complete: bool,
     pub holds: Option<Holdings>,
     pub lost: Option<Holdings>,
+    /// The blobs whose files have changed since they were hashed, or were never stamped.
+    pub unhashed: BTreeSet<BlobId>,
     /// The blobs that should be here, and those of them whose files are gone.
     expected: Vec<BlobId>,
     gone: BTreeSet<BlobId>,
@@ -40,7 +42,8 @@ impl Found {
             manifest.blobs().map(|blob| blob.id).filter(|id| is_complete || fetcher.is_expected(id)).collect();
         let gone: BTreeSet<_> = expected.iter().copied().filter(|id| !is_complete && !blobs.has(id)).collect();
         let lost = gone.first().and_then(|_| Holdings::of(meta.id, manifest, |id| gone.contains(id)));
-        Self { is_complete, holds, lost, expected, gone, damaged, manifest: Version::of(manifest), changes }
+        let unhashed = expected.iter().copied().filter(|id| standing(blobs, id).needs_hashing()).collect();
+        Self { is_complete, holds, lost, unhashed, expected, gone, damaged, manifest: Version::of(manifest), changes }
     }
 
     /// The blobs that are stored or read in place.
@@ -77,7 +80,10 @@ impl Inventory {
             found.manifest == Version::of(&meta.manifest)
                 && found.is_current()
                 && found.damaged == damaged_ids(fetcher)
-                && sample(&found.expected, *turn).all(|id| blobs.has(id) != found.gone.contains(id))
+                && sample(&found.expected, *turn).all(|id| {
+                    let now = standing(blobs, id);
+                    now.counts() != found.gone.contains(id) && now.needs_hashing() == found.unhashed.contains(id)
+                })
         });
         let usage = blobs.usage();
         if current.is_none() || usage.budget_bytes.is_some_and(|budget| usage.used_bytes > budget) {

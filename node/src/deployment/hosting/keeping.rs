@@ -22,6 +22,8 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The interval between scans when no change is signalled. Checkpoint files and free space can change without a
 /// notification.
 const RECHECK: Duration = Duration::from_secs(30);
+/// The time spent on hashing between two scans.
+const REHASH_MAX: Duration = Duration::from_secs(10);
 /// The first pause after the model's files could not be fetched.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -105,7 +107,11 @@ impl HostingHandles {
             changes.mark_unchanged();
             models.mark_unchanged();
             let (deletions, taken) = (self.blobs.deletions(), Instant::now());
-            self.take_inventory(&meta).await;
+            let found = self.take_inventory(&meta).await;
+            // A load hashes what it reads.
+            if !is_loading() {
+                self.rehash(&meta, &found).await;
+            }
             let due = async {
                 let _ = beat::timeout(RECHECK, changes.changed()).await;
                 if let Some(left) = scale::period(PERIOD, meta.manifest.experts.len()).checked_sub(taken.elapsed()) {
@@ -120,6 +126,23 @@ impl HostingHandles {
                 Ok(()) = models.changed() => {}
                 Ok(()) = space.changed() => {}
             }
+        }
+    }
+
+    /// Hashes the blobs of changed files for a while, and saves the results. Each result triggers the next inventory.
+    async fn rehash(&self, meta: &ModelMeta, found: &Found) {
+        let due = Vec::from_iter(meta.manifest.blobs().filter(|blob| found.unhashed.contains(&blob.id)));
+        let (began, mut intact) = (Instant::now(), Vec::new());
+        for entry in due {
+            let (blobs, entry) = (self.blobs.clone(), entry.clone());
+            intact.extend(run_blocking(move || blobs.verify(&entry).is_ok().then_some((entry.id, true))).await);
+            if began.elapsed() > REHASH_MAX {
+                break;
+            }
+        }
+        let blobs = self.blobs.clone();
+        if let Err(error) = run_blocking(move || blobs.note_checked(&intact)).await {
+            debug!(%error, "cannot record a verification");
         }
     }
 

@@ -17,7 +17,6 @@ pub(crate) mod budget;
 pub mod claims;
 mod copying;
 pub(crate) mod coverage;
-mod discard;
 mod disk_room;
 mod driver;
 pub mod gate_bias;

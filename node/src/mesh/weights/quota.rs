@@ -1,7 +1,7 @@
 //! Divides this node's `--disk` quota among the models of the mesh.
 //!
 //! A model is offered the quota minus what the other models must keep here, and obtains the space by evicting their
-//! [spare blobs](crate::catalog::inventory::eviction). Before a blob is evicted, a peer verifies its own copy and
+//! [spare blobs](crate::catalog::inventory::ledger). Before a blob is evicted, a peer verifies its own copy and
 //! promises to keep it. Copies required by `coel model replicas` are evicted last.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,15 +11,18 @@ use coel_gossip::PeerId;
 use coel_store::internal::{MeshState, Nesting};
 use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
+use coel_transfer::internal::checked_by;
 use futures::future::join_all;
 use tracing::info;
 
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::UsedBlobs;
-use crate::catalog::inventory::eviction::{Evictable, Tenant, evictable};
+use crate::catalog::inventory::checks::Checks;
+use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
 use crate::catalog::inventory::parts::{ModelPart, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
+use crate::catalog::inventory::spare::WeightFile;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 use crate::mesh::MeshView;
@@ -29,6 +32,8 @@ use crate::mesh::MeshView;
 pub(crate) const STEPS: u64 = 64;
 /// The eviction step when there is no budget and the file system is full.
 const STEP_BYTES: u64 = 256 << 20;
+/// Concurrent checks per peer. Each takes a round trip.
+const CHECKS_AT_ONCE: usize = 8;
 
 /// This node's disk, shared by all models. Cloning is cheap.
 #[derive(Clone)]
@@ -47,12 +52,12 @@ struct Occupied {
     /// Size of the files that would have to stay if the models were unloaded.
     last_bytes: u64,
     /// The remaining files, in eviction order.
-    spare: Vec<Evictable>,
+    spare: Vec<Judged>,
 }
 
 /// The space that another model can gain by evicting the blobs in `spare`.
-fn spare_bytes(spare: &[Evictable]) -> u64 {
-    spare.iter().filter(|blob| !blob.is_fallback).map(|blob| blob.bytes).sum()
+fn spare_bytes(spare: &[Judged]) -> u64 {
+    spare.iter().filter(|blob| !blob.is_fallback).map(|blob| blob.file.bytes).sum()
 }
 
 impl Disk {
@@ -177,7 +182,7 @@ impl Disk {
         &self,
         chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static,
         bytes: u64,
-        may_go: impl Fn(&Evictable) -> bool,
+        may_go: impl Fn(&Judged) -> bool,
     ) {
         if !self.lacks(bytes) || !self.log().models.keys().any(|model| chosen(*model)) {
             return;
@@ -185,17 +190,19 @@ impl Disk {
         let step = self.blobs.usage().budget_bytes.map_or(STEP_BYTES, |budget| budget / STEPS);
         let (mut spare, census) = (self.occupied(chosen).await.spare, self.view.take_census().await);
         spare.retain(may_go);
-        spare.sort_by_key(|blob| (blob.is_fallback, census.is_replica(&blob.id)));
-        let (state, mut freed) = (self.view.mesh(), 0);
+        spare.sort_by_key(|blob| (blob.is_fallback, census.is_replica(&blob.file.id)));
+        let mut freed = 0;
         for blob in spare {
             if !self.lacks(bytes.saturating_add(step)) {
                 break;
             }
-            if blob.is_disposable || self.is_promised_by_peer(&state, &blob).await {
-                let (blobs, id) = (self.blobs.clone(), blob.id);
+            let mut checks = Checks::default();
+            self.confirm(&mut checks, std::slice::from_ref(&blob), |_| true).await;
+            if checks.allows(&blob) {
+                let (blobs, id) = (self.blobs.clone(), blob.file.id);
                 if run_blocking(move || !blobs.is_marked(&id) && blobs.discard_copy(&id).is_ok()).await {
                     self.fetcher.forget(&id);
-                    freed += blob.bytes;
+                    freed += blob.file.bytes;
                 }
             }
         }
@@ -204,16 +211,38 @@ impl Disk {
         }
     }
 
-    /// Asks the blob's holders in turn to verify and keep their copy, until one does.
-    async fn is_promised_by_peer(&self, state: &MeshState, blob: &Evictable) -> bool {
-        for (node, copy) in &blob.copies {
-            if let Some(peer) = state.members.get(node).and_then(|member| ids::peer_id(&member.peer))
-                && !self.fetcher.verified_by(peer, &[*copy]).await.is_empty()
-            {
-                return true;
+    /// Has peers hash their copies until every file is confirmed or has no holder left to ask. The peers for which
+    /// `promises` holds also promise to keep them.
+    pub async fn confirm(&self, checks: &mut Checks, judged: &[Judged], promises: impl Fn(NodeId) -> bool) {
+        loop {
+            let (open, mut asked) = (checks.open(judged), Vec::new());
+            if open.is_empty() {
+                return;
+            }
+            for (node, ids) in &open {
+                asked.push(self.ask_to_check(*node, ids.iter().copied().collect(), promises(*node)));
+            }
+            let answers = join_all(asked).await;
+            for ((node, ids), intact) in open.into_iter().zip(answers) {
+                let intact = intact.filter(|_| self.view.is_staying(node)).unwrap_or_default();
+                ids.into_iter().for_each(|id| checks.record(node, id, intact.contains(&id)));
             }
         }
-        false
+    }
+
+    /// The blobs that `node` finds intact. `None` if it goes down or begins to leave.
+    async fn ask_to_check(&self, node: NodeId, ids: Vec<BlobId>, promises: bool) -> Option<BTreeSet<BlobId>> {
+        let (peer, mut changes) = (ids::peer_id(&self.log().members.get(&node)?.peer)?, self.view.changes());
+        let each = ids.chunks(ids.len().div_ceil(CHECKS_AT_ONCE));
+        let asked = Vec::from_iter(each.map(|some| checked_by(&self.fetcher, peer, some, promises)));
+        let gone = async {
+            while self.view.is_staying(node) && !self.view.down().contains(&node) && changes.changed().await {}
+        };
+        tokio::select! {
+            biased;
+            () = gone => None,
+            intact = join_all(asked) => Some(intact.into_iter().flatten().collect()),
+        }
     }
 
     /// Asks each live member that is not leaving which of these blobs it has.
@@ -265,13 +294,16 @@ impl Disk {
         let disk = self.clone();
         run_blocking(move || {
             let log = disk.log();
+            let files = Vec::from_iter(files.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: true }));
             let spare = |keeps_assigned: bool| {
                 let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
-                let mut spare = evictable(&tenants, &files, &held);
-                spare.retain(|blob| !disk.blobs.is_pinned(&blob.id) && !disk.blobs.is_promised(&blob.id));
+                // All of these files are in use, so those that are not parts must not be taken for leftovers.
+                let mut spare =
+                    Ledger { tenants, claims: held.clone(), is_importing: true, ..Ledger::default() }.evictable(&files);
+                spare.retain(|blob| !disk.blobs.is_pinned(&blob.file.id) && !disk.blobs.is_promised(&blob.file.id));
                 spare
             };
-            let rest = |spare: &[Evictable]| all_bytes - spare_bytes(spare);
+            let rest = |spare: &[Judged]| all_bytes - spare_bytes(spare);
             let (once_unloaded, spare) = (spare(false), spare(true));
             Occupied { kept_bytes: rest(&spare), last_bytes: rest(&once_unloaded), spare }
         })
@@ -298,6 +330,11 @@ impl Disk {
 }
 
 impl MeshView {
+    /// Whether `node` is a member that is not leaving.
+    pub(crate) fn is_staying(&self, node: NodeId) -> bool {
+        self.mesh().members.get(&node).is_some_and(|member| !member.leaving)
+    }
+
     /// The blobs that the model's current and pending layouts assign to this node, and those that it still serves.
     pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> DiskShare {
         let (node, model, manifest) = (self.node(), meta.id, &*meta.manifest);

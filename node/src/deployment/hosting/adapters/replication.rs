@@ -196,13 +196,29 @@ impl Registry {
         each.into_iter().map(count).collect()
     }
 
+    async fn is_checked_by_a_peer(&self, version: BlobId) -> bool {
+        let manifest = self.adapters.manifests().get(&version).cloned();
+        let blobs = Vec::from_iter(manifest.iter().flat_map(|manifest| blobs_of(version, manifest)));
+        for (peer, _) in self.node.view.members_there() {
+            let intact = coel_transfer::internal::checked_by(&self.node.fetcher, peer, &blobs, false).await;
+            if blobs.iter().all(|blob| intact.contains(blob)) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Waits up to `wait_max` until each of `versions` that this node has is also on a peer. Returns the versions that
     /// are still only on this node.
     pub(super) async fn until_copied(&self, versions: &[BlobId], wait_max: Duration) -> Vec<BlobId> {
         let deadline = Instant::now() + wait_max;
         loop {
-            let sole = self.copies(versions).await.into_iter().filter(|(_, copies)| *copies == (true, 0));
-            let sole: Vec<_> = sole.map(|(id, _)| id).collect();
+            let mut sole = Vec::new();
+            for (id, (is_here, peers)) in self.copies(versions).await {
+                if is_here && (peers == 0 || !self.is_checked_by_a_peer(id).await) {
+                    sole.push(id);
+                }
+            }
             if sole.is_empty() || Instant::now() > deadline || self.node.view.members_there().is_empty() {
                 return sole;
             }

@@ -1,0 +1,128 @@
+//! Reads from a model's current and pending layouts which blobs each node needs and serves.
+
+use std::collections::BTreeSet;
+
+use coel_model::weights::config::ModelSpec;
+use coel_store::{BlobId, Deployment, Manifest, NodeId, Placement, Precision, Slice};
+
+use super::parts::{ModelPart, PartName};
+use super::share::DiskShare;
+
+/// One model's layouts. Not for ladders, whose placement does not tell which rungs a disk has.
+pub(crate) struct Layouts<'a> {
+    pub manifest: &'a Manifest,
+    pub spec: &'a ModelSpec,
+    pub placement: Option<&'a Placement>,
+    pub deployment: &'a Deployment,
+}
+
+impl Layouts<'_> {
+    /// The stages that `node` runs. The log does not record the precision of a whole trunk.
+    fn running(&self, node: NodeId) -> DiskShare {
+        let mut share = DiskShare::files(self.manifest);
+        let own = self.deployment.running.iter().filter(|(slot, _)| slot.node == node);
+        own.for_each(|(_, running)| share.add_stage(self.manifest, self.spec, &running.stage));
+        share
+    }
+
+    /// The blobs that `node` has loaded, and therefore keeps.
+    pub fn served_by(&self, node: NodeId) -> BTreeSet<BlobId> {
+        let (mut share, placed) = (self.running(node), self.placement.into_iter().flat_map(|it| it.of(node)));
+        share.add_experts(placed.filter_map(|(expert, it)| Some((expert, it.ready.filter(|at| *at == it.precision)?))));
+        share.blobs(self.manifest)
+    }
+
+    /// The parts that `node` runs or is assigned. `trunk` is its precision in a layout without stages.
+    pub fn needed_by(&self, node: NodeId, trunk: Option<Precision>) -> DiskShare {
+        let (mut share, pending) = (self.running(node), self.deployment.pending.as_ref().map(|it| &it.layout));
+        for stages in pending.map(|layout| &layout.stages).into_iter().chain([&self.deployment.stages]) {
+            trunk.into_iter().filter(|_| stages.is_empty()).for_each(|at| share.add_trunk(self.manifest, at));
+            let own = stages.iter().filter(|(slot, _)| slot.node == node);
+            own.for_each(|(_, stage)| share.add_stage(self.manifest, self.spec, stage));
+        }
+        let next = pending.into_iter().flat_map(|layout| &layout.replicas);
+        share.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
+        match self.placement {
+            Some(placement) => share.add_experts(placement.of(node).map(|(expert, it)| (expert, it.precision))),
+            // The first placement may assign any expert.
+            None => share.add_experts(self.manifest.experts.keys().flat_map(|id| Precision::ALL.map(|at| (*id, at)))),
+        }
+        share
+    }
+
+    /// The blobs of experts that may go without a peer's copy: no node is assigned them or has yet to slice them, and
+    /// they can be had again from the cloud or from exact weights that are `here`.
+    pub fn replaceable(&self, is_in_cloud: bool, here: impl Fn(&BlobId) -> bool) -> BTreeSet<BlobId> {
+        let (mut unused, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        for part in ModelPart::all(self.manifest) {
+            let PartName::Expert(expert) = part.name else { continue };
+            let Some(hosts) = self.placement.and_then(|it| it.replicas.get(&expert)) else { continue };
+            let next = self.deployment.pending.iter().filter_map(|it| it.layout.replicas.get(&expert)).flatten();
+            let now = hosts.values().map(|it| (it.precision, it.ready == Some(it.precision)));
+            let wanted = Vec::from_iter(now.chain(next.map(|(_, at)| (*at, false))));
+            for &(slice, blob) in &part.blobs {
+                let is_exact = slice == Slice::Exact;
+                let is_wanted = wanted.iter().any(|&(at, is_ready)| slice.is_part_of(at) || (is_exact && !is_ready));
+                let may_go = !is_wanted && (is_in_cloud || (!is_exact && here(&part.exact().id)));
+                if may_go { &mut unused } else { &mut kept }.insert(blob.id);
+            }
+        }
+        &unused - &kept
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Pending, RunningStage, Slot, Stage};
+
+    use super::super::copies::tests::placement;
+    use super::super::parts::tests::{id, manifest};
+    use super::super::share::tests::spec;
+    use super::*;
+
+    /// Checks the weights that `find` returns for the [`placement`].
+    #[track_caller]
+    fn check(deployment: &Deployment, find: impl Fn(&Layouts<'_>) -> BTreeSet<BlobId>, names: &[&str]) {
+        let mut found =
+            find(&Layouts { manifest: &manifest(), spec: &spec(false), placement: Some(&placement()), deployment });
+        found.remove(&id("config.json exact"));
+        assert_eq!(found, BTreeSet::from_iter(names.iter().map(|name| id(name))));
+    }
+
+    /// A layout without stages that gives node 1 expert 0.0 at Q8.
+    fn pending() -> Option<Pending> {
+        let pending = serde_json::json!({ "revision": 1, "layout": coel_store::Layout::default(), "fetched": [] });
+        let mut pending: Pending = serde_json::from_value(pending).unwrap();
+        pending.layout.replicas.insert("0.0".parse().unwrap(), [(NodeId(1), Precision::Q8)].into());
+        Some(pending)
+    }
+
+    #[test]
+    fn a_node_needs_both_layouts_but_serves_only_what_is_loaded_and_stays() {
+        let (mut deployment, slot, stage) =
+            (Deployment::default(), Slot::new(NodeId(2), 0), Stage::new(0..1, Precision::Q4));
+        let needs = |node| move |it: &Layouts<'_>| it.needed_by(NodeId(node), Some(Precision::Q4)).blobs(it.manifest);
+        deployment.stages.insert(slot, stage.clone());
+        check(&deployment, needs(1), &[]);
+        check(&deployment, needs(2), &["layer.0 base", "0.0 base", "0.1 exact"]);
+        check(&deployment, |it| it.served_by(NodeId(2)), &["0.0 base"]);
+        deployment.running.insert(slot, RunningStage::new(stage, 16));
+        check(&deployment, |it| it.served_by(NodeId(2)), &["layer.0 base", "0.0 base"]);
+        deployment.pending = pending();
+        check(&deployment, needs(1), &["layer.0 base", "layer.1 base", "head exact", "0.0 base", "0.0 refine"]);
+    }
+
+    #[test]
+    fn an_unused_precision_is_replaceable_only_if_it_has_a_source() {
+        let mut deployment = Deployment::default();
+        check(&deployment, |it| it.replaceable(false, |_| false), &[]);
+        check(&deployment, |it| it.replaceable(false, |blob| *blob == id("0.0 exact")), &["0.0 refine"]);
+        check(
+            &deployment,
+            |it| it.replaceable(true, |_| false),
+            &["0.0 exact", "0.0 refine", "0.1 base", "0.1 refine"],
+        );
+        deployment.pending = pending();
+        check(&deployment, |it| it.replaceable(true, |_| false), &["0.1 base", "0.1 refine"]);
+    }
+}

@@ -1,0 +1,100 @@
+//! The blobs that a set of models uses. Models may share blobs, so every deletion checks here first.
+
+use std::collections::BTreeSet;
+
+use coel_store::internal::Ladder;
+use coel_store::{AttachedManifest, BlobId, Manifest, ModelDetails, ModelId};
+
+/// The blobs of some models: their manifests, files, weights and adapters.
+#[derive(Debug, Clone, Default)]
+pub struct UsedBlobs {
+    pub ids: BTreeSet<BlobId>,
+    /// A model whose manifest is missing or damaged on this node, or that has a damaged adapter manifest. If set, any
+    /// blob may be in use.
+    pub unknown: Option<ModelId>,
+    /// Sizes in bytes of the ladder ranges whose hashes are not in the log yet.
+    pub pending: BTreeSet<u64>,
+}
+
+impl UsedBlobs {
+    pub fn has(&self, id: &BlobId) -> bool {
+        self.ids.contains(id)
+    }
+
+    /// Adds the MTP layer, which no manifest lists.
+    pub fn add_mtp(&mut self, details: &ModelDetails) {
+        self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
+    }
+
+    /// Adds the blobs of a ladder's other rungs, which the registered manifest does not list.
+    pub fn add_ladder(&mut self, ladder: Option<&Ladder>) {
+        for (_, rung) in ladder.into_iter().flat_map(Ladder::iter).filter(|(_, rung)| !rung.is_registered) {
+            for (part, &bytes) in (0..).zip(rung.lengths()) {
+                match rung.recorded(part) {
+                    Some(range) => self.ids.insert(range.id),
+                    None => self.pending.insert(bytes),
+                };
+            }
+        }
+    }
+
+    /// Whether a file is a used blob, or may be a range whose hash is not in the log yet. Any other file is garbage.
+    pub fn may_have(&self, id: &BlobId, bytes: u64) -> bool {
+        self.has(id) || self.pending.contains(&bytes)
+    }
+
+    /// Adds the blobs of `model` that are not among the parts of its `manifest`, which may be older than `details`.
+    pub fn add_unlisted(&mut self, model: ModelId, manifest: &Manifest, details: &ModelDetails) {
+        let mut ranges = Self::default();
+        ranges.add_ladder(details.ladder.as_deref());
+        manifest.blobs().for_each(|blob| _ = ranges.ids.remove(&blob.id));
+        self.ids.extend(ranges.ids.into_iter().chain(manifest_blobs(model, details.attached)));
+        self.pending.extend(ranges.pending);
+        self.add_mtp(details);
+    }
+
+    /// The blobs of a removed model to delete, in two steps. Manifests go last, so that an interrupted purge can resume.
+    ///
+    /// # Errors
+    /// A remaining model whose manifest has to arrive first.
+    pub fn purge_order(
+        &self,
+        contents: BTreeSet<BlobId>,
+        manifests: BTreeSet<BlobId>,
+    ) -> Result<[Vec<BlobId>; 2], ModelId> {
+        match self.unknown {
+            Some(model) if !contents.is_empty() => Err(model),
+            _ => Ok([contents, manifests].map(|ids| ids.into_iter().filter(|id| !self.has(id)).collect())),
+        }
+    }
+}
+
+/// The ids of a model's manifests.
+pub(crate) fn manifest_blobs(model: ModelId, attached: Option<AttachedManifest>) -> impl Iterator<Item = BlobId> {
+    attached.map(|attached| attached.id).into_iter().chain([model]).map(|id| BlobId(id.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::inventory::ranges::tests::three_rungs;
+
+    #[test]
+    fn pending_and_recorded_ranges_count_as_used() {
+        let mut used = UsedBlobs::default();
+        used.add_ladder(Some(&three_rungs().1));
+        let stays = |content: &str| used.may_have(&BlobId::of(content.as_bytes()), content.len() as u64);
+        assert_eq!(["layer.0 highest", "1.1 highest", "layer.9 highest"].map(stays), [true, true, false]);
+    }
+
+    #[test]
+    fn a_purge_spares_shared_blobs_and_waits_for_unknown_models() {
+        let [own, shared, manifest] = [1, 2, 3].map(|byte| BlobId([byte; 32]));
+        let order = |unknown| {
+            UsedBlobs { ids: [shared].into(), unknown, ..UsedBlobs::default() }
+                .purge_order([own, shared].into(), [manifest].into())
+        };
+        assert_eq!(order(None), Ok([vec![own], vec![manifest]]));
+        assert_eq!(order(Some(ModelId([4; 32]))), Err(ModelId([4; 32])));
+    }
+}
