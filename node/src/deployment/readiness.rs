@@ -165,15 +165,21 @@ impl ReadinessView {
             return Some(self.view.import_progress(None).or_else(helping).unwrap_or_else(none));
         }
         let (assigned, held) = (Size(progress.bytes_assigned), Size(progress.bytes_held));
+        let here = if assigned.0 == 0 { String::new() } else { format!(" ({held} of {assigned} is here)") };
         if self.is_store_only() {
-            return Some(format!("this node only stores weights ({held} of {assigned} is here); ask another one"));
+            return Some(format!("this node only stores weights{here}; ask another one"));
         }
         if !loaded && self.waits_for_memory() {
             return Some("waiting for running requests of other models to free memory".into());
         }
         if matches!(layers, Layers::Loading) {
             let problem = self.leader_report().problem.filter(|_| state.placement().is_none() && assigned.0 == 0);
-            return problem.or_else(|| Some(format!("loading weights: {held} of {assigned} is here")));
+            let has_files = state.default.is_some_and(|id| self.view.model_meta(id).is_some());
+            return Some(problem.unwrap_or_else(|| match assigned.0 {
+                0 if has_files => "waiting for this node's assignment".into(),
+                0 => "fetching the model's files".into(),
+                _ => format!("loading weights: {held} of {assigned} is here"),
+            }));
         }
         // Requests wait while a trunk is being replaced, but not after that has failed.
         if progress.problem.is_some()
@@ -198,7 +204,7 @@ impl ReadinessView {
             let experts = placement.replicas.len();
             let ready = experts - covered.absent;
             format!(
-                "loading: {ready} of {experts} experts are ready on some node; this node holds {held} of the {assigned} assigned to it"
+                "loading: {ready} of {experts} experts are ready on some node{here}"
             )
         })
     }
