@@ -203,9 +203,7 @@ impl ReadinessView {
         (covered.absent > 0).then(|| {
             let experts = placement.replicas.len();
             let ready = experts - covered.absent;
-            format!(
-                "loading: {ready} of {experts} experts are ready on some node{here}"
-            )
+            format!("loading: {ready} of {experts} experts are ready on some node{here}")
         })
     }
 }

@@ -63,8 +63,10 @@ impl HostingHandles {
                 None => sleep(OFFER_PERIOD).await,
             }
         };
-        let mut logged = None;
-        while let Err(error) = self.fetch_layout(&meta, &pending.layout).await {
+        // A layout that was planned without knowing of a full disk must fail here, so that the present one keeps
+        // serving until the leader has planned again.
+        let (mut logged, is_limited) = (None, self.offer.space_bytes().is_some());
+        while let Err(error) = self.fetch_layout(&meta, &pending.layout, is_limited).await {
             let fault = error.to_string();
             if logged.replace(fault.clone()).as_ref() != Some(&fault) {
                 warn!(error = fault, "cannot fetch the weights of the next layout yet; retrying");
@@ -96,7 +98,7 @@ impl HostingHandles {
         trunk.map(Ok).chain(experts.map(|(expert, precision)| WantedPart::expert(meta, expert, precision))).collect()
     }
 
-    async fn fetch_layout(&self, meta: &ModelMeta, layout: &Layout) -> Result<(), HostingError> {
+    async fn fetch_layout(&self, meta: &ModelMeta, layout: &Layout, is_limited: bool) -> Result<(), HostingError> {
         let whole = self.offer.trunk().filter(|_| layout.stages.is_empty());
         let trunks = layout.stages.values().map(|stage| stage.trunk).chain(whole);
         let lowest = trunks.chain(layout.replicas.values().flat_map(|hosts| hosts.values().copied())).min();
@@ -122,13 +124,15 @@ impl HostingHandles {
             + meta.sizes.largest_expert_bytes(Precision::Exact);
         let all: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
         self.make_disk_room(meta, all + reserved).await;
-        let room = self.blobs.usage().room_bytes().map_or(u64::MAX, |room| room.saturating_sub(reserved));
+        let room = if is_limited { Some(self.blobs.space_bytes(0)) } else { self.blobs.usage().room_bytes() };
+        let room = room.map_or(u64::MAX, |room| room.saturating_sub(reserved));
         // Fail if the trunk does not fit and no peer has the whole model. After the change, last copies could occupy
         // its space forever, because experts move only once the trunks are loaded.
         let trunk_bytes: u64 = missing.iter().filter(|(part, _)| part.expert.is_none()).map(|(_, bytes)| bytes).sum();
         let (_, is_elsewhere) = self.view.others(meta.id);
         if trunk_bytes > room && !is_elsewhere {
-            let why = format!("it needs {} beside the present layout; raise --disk", Size(trunk_bytes));
+            let why =
+                format!("it needs {} beside the present layout; free some space or raise --disk", Size(trunk_bytes));
             return Err(HostingError::load("the next trunk", why));
         }
         let (parts, bytes) = within(missing, room);
