@@ -3,7 +3,7 @@
 //! | Family | Call format |
 //! |---|---|
 //! | Qwen and most others | JSON between `<tool_call>` and `</tool_call>` (Hermes) |
-//! | Qwen's coders | Tags in the same place, sometimes with only the closing marker |
+//! | Qwen's coders | `<function=NAME>` tags between the same markers; `<tool_call>` may be missing |
 //! | Mistral, Granite | A JSON list after `[TOOL_CALLS]`, or after `<\|tool_call\|>` or `<tool_call>` |
 //! | GLM | Keys and values in tags |
 //! | Some others | Bare JSON |
@@ -180,8 +180,8 @@ impl AnswerParser {
         Self { exact: true, ..self }
     }
 
-    /// From now on, streams calls while they are generated, if their format allows it. A call that is cut off in its
-    /// arguments then stays a call.
+    /// From now on, streams calls while they are generated, if their format allows it. A streamed call with truncated
+    /// arguments is still reported as a call, not as text.
     pub fn tell_early(&mut self) {
         self.early = true;
     }

@@ -1,8 +1,8 @@
 //! Admission of steps with drafts.
 //!
 //! Caching a page, sliding a window and committing recurrent state cannot be undone, so they stop at the session's
-//! *floor*: the position below which no draft can be rejected. Each request advances the floor, and these steps catch
-//! up before its first batch.
+//! *floor*: the position below which no draft can be rejected. Each request advances the floor, and the deferred
+//! operations run before its first batch.
 
 use std::ops::Range;
 

@@ -33,7 +33,7 @@ pub(super) trait Machine {
     fn check(&self, device: Device) -> Result<(), String>;
     /// Whether the model is known. Until it is, a discrete GPU is taken to be the faster device.
     fn knows_model(&self) -> bool;
-    /// Times the model on a device, or a typical one if it is not known.
+    /// Times the model on `device`. Uses a typical model if the real one is not known yet.
     fn time(&self, device: Device) -> Result<TokenTimes, String>;
 }
 
@@ -54,8 +54,8 @@ pub(super) enum Cause {
 pub struct Selection {
     /// Never [`Device::Auto`].
     pub device: Device,
-    /// The skipped devices in the order in which they were tried, each with the reason. Device 0 stands for an API that
-    /// lists no GPU.
+    /// The skipped devices in the order in which they were tried, each with the reason. If CUDA or Vulkan is
+    /// unavailable, the reason is listed under its device 0.
     pub skipped: Vec<(Device, String)>,
     /// One for each of `skipped`.
     pub(super) causes: Vec<Cause>,

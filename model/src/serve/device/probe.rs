@@ -88,7 +88,7 @@ impl Machine for ThisMachine<'_> {
 /// takes seconds, but only once per process. [`Device::Auto`] logs the GPUs that it skips, and falls back to the CPU.
 ///
 /// # Errors
-/// Why a GPU that was asked for by its number cannot be used.
+/// An explicitly requested GPU is unusable, or the probe's timeout setting is invalid.
 pub fn select(device: Device, executor: ExecutorKind) -> Result<Selection, DeviceError> {
     select_for(device, executor, None)
 }

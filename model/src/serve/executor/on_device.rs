@@ -1,7 +1,8 @@
 //! Runs layers with on-device routing.
 //!
 //! The host does not wait for routes while the device holds all experts of a layer, so a token can take a single round
-//! trip. Routes are read back and counted within the same turn, so the resident experts cannot change before that.
+//! trip. Routes are read back and counted before the compute thread takes its next job, so the set of resident experts
+//! cannot change in between.
 
 use coel_kernels::DeviceExpert;
 use coel_weights::layout::ExpertId;

@@ -111,8 +111,8 @@ impl Pipeline {
     }
 }
 
-/// Gives `room` rows to whole `prompts`, in order, because the next stage can start only on a finished request. If the
-/// first does not fit, it is split into equal parts.
+/// Schedules up to `room` rows of `prompts`, in order. Prompts are kept whole, because the next stage can start only on
+/// a finished request. Only the first is split, into equal chunks, if it does not fit.
 fn in_order(mut room: usize, prompts: &[QueuedRequest]) -> Vec<ScheduledChunk> {
     let mut chunks = Vec::new();
     for request in prompts {

@@ -1,8 +1,9 @@
-//! llguidance's work limits for a form, and the error messages when they are exceeded.
+//! llguidance's work limits for a grammar or schema, and the error messages when they are exceeded.
 
 use llguidance::api::ParserLimits;
 
-/// Caps the extra items per Earley row that a form is allowed for its size. A row takes time quadratic in its items.
+/// Larger grammars may have more items per Earley row, but at most this many more, because the time per row is
+/// quadratic in its items.
 const MORE_ROW_ITEMS_MAX: usize = 6000;
 
 const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same point of the reply; use fewer alternatives or \
@@ -26,8 +27,8 @@ const CAUSES: [(&str, &str); 11] = [
     ("panic: ", "its compiler has failed"),
 ];
 
-/// The parser limits for a form of `bytes` bytes. They grow with its size, since a list of alternatives needs work in
-/// proportion to its length.
+/// The parser limits for a grammar or schema of `bytes` bytes. They grow with its size, since a list of alternatives
+/// needs work in proportion to its length.
 pub(super) fn for_form(bytes: usize, work_factor: usize) -> ParserLimits {
     let usual = ParserLimits::default();
     ParserLimits {

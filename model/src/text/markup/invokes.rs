@@ -52,7 +52,8 @@ impl Invokes {
         Some(Self { block: block.into(), invoke, parameter, is_typed, state: State::Outside, held: String::new() })
     }
 
-    /// Reads a marker, or else text. Returns the calls that are complete now, as JSON, and the text that follows them.
+    /// Appends the control token `marker` if there is one, and `text` otherwise. Returns the calls that are complete
+    /// now, as JSON, and the text that follows them.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> (Vec<String>, String) {
         self.held.extend(marker.map(|_| BREAK));
         self.held.extend(marker.unwrap_or(text).split(BREAK));
@@ -108,7 +109,7 @@ impl Invokes {
     /// The call that `text` begins with, and what follows it.
     fn call<'a>(&self, text: &'a str) -> Result<(String, &'a str), NoCall> {
         let (name, _, body) = opening(text, &self.invoke.0)?;
-        // A required call has JSON here if tags cannot enforce its schema.
+        // The grammar of a required call falls back to JSON arguments if it cannot express the schema with tags.
         let (key, (arguments, rest)) = match body.trim_start().starts_with('{') {
             true => ("arguments", object(body)?),
             false => (if self.is_typed { "arguments" } else { UNTYPED }, self.parameters(body)?),

@@ -46,7 +46,7 @@ enum State {
     Label(String),
     /// A call's text before its arguments.
     Name(String),
-    /// The body of a Harmony call, until it turns out to be an object.
+    /// The body of a Harmony call so far. The state changes to `Json` if it starts with `{`.
     Body(String),
     Json(JsonObject),
     Gemma(GemmaArguments),
@@ -64,7 +64,7 @@ pub(crate) struct Reader {
     has_output: bool,
     /// Whether the last Harmony message was text.
     follows_text: bool,
-    /// Replaces `state` in formats whose calls are tags.
+    /// Parses calls instead of `state`, for the formats that use `invoke` tags.
     invokes: Option<Invokes>,
     /// The reasoning that the model itself puts between `<think>` tags.
     thinking: Reasoning,
@@ -75,7 +75,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// For the reply that continues `prompt`, if the model has a markup.
+    /// A reader for the reply to `prompt`. `None` if the model has no [`Markup`].
     pub fn after(prompt: &[u32], tokenizer: &Tokenizer) -> Option<Self> {
         let markers = tokenizer.markers()?;
         let new = |state| Self {
@@ -117,7 +117,7 @@ impl Reader {
         }
     }
 
-    /// Reads one token: a marker, or else its text.
+    /// Reads one token. `marker` is its name if it is a control token of the markup.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> Output {
         if self.draft.as_mut().is_some_and(|draft| draft.push(text, marker)) {
             return Output::default();
