@@ -55,7 +55,7 @@ pub(super) async fn run() -> io::Result<()> {
         source.beat();
         let heartbeat = async {
             RAFT_CALL.notified().await;
-            // While entries are being appended, many calls arrive in one period.
+            // Tick about once per period, even if appended entries cause many Raft calls.
             while followed.elapsed() < PERIOD * 3 / 4 {
                 RAFT_CALL.notified().await;
             }

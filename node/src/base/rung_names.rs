@@ -58,7 +58,7 @@ impl RungNames {
     }
 }
 
-/// Replaces those ends of a range for which `rename` has a name.
+/// Applies `rename` to each end of a range. An end for which it returns `None` is unchanged.
 fn map_ends<'a>(range: &str, rename: impl Fn(&str) -> Option<&'a str>) -> String {
     range.split("..").map(|end| rename(end).unwrap_or(end)).collect::<Vec<_>>().join("..")
 }

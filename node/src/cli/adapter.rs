@@ -128,7 +128,7 @@ impl AdapterCommand {
                 if dir.is_dir() && found != std::path::absolute(&dir)? {
                     note(format_args!("Reading {}.", found.display()));
                 }
-                // Not `found`: the argument may name one of several weight files.
+                // Import from `dir` instead of `found`, because the argument may name one of several weight files.
                 let mut adapter = peft::import(&dir, &adapters::model_spec(client.scope()).await?)?;
                 let format = &mut adapter.metadata.chat_format;
                 match given {

@@ -92,7 +92,7 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
     let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
     let mut nodes = Failover::new(api, request, local, args.fallback.clone()).expect("a local node or a fallback");
     if args.prompt.is_none() {
-        // The node may be lost before the first message.
+        // Learn the fallback nodes now, in case the local node fails before the first message.
         nodes.learn_nodes().await;
     }
     let mut conversation = Conversation { nodes, messages: Vec::new(), route: None, busy_nodes: Vec::new() };

@@ -401,7 +401,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         // Windows has no SIGPIPE to end `coel ... | head` quietly.
         Err(failure) if cfg!(windows) && failure.code == 1 && is_stdout_closed() => ExitCode::FAILURE,
         Err(failure) => {
-            // Not `note`, which may drop a message if the reader is slow.
+            // Write directly, because `note` may drop a message if the reader is slow.
             let _ = writeln!(std::io::stderr(), "{ERROR_PREFIX}{}", console::message(&without_errno(&failure.message)));
             ExitCode::from(failure.code)
         }

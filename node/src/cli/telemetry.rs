@@ -81,7 +81,7 @@ pub fn init(format: LogFormat, default_filter: &str) {
 fn with_moved_targets(filter: &str) -> String {
     let aliases = MOVED.iter().flat_map(|(old, new)| {
         let rests = filter.split(',').filter_map(move |directive| directive.trim().strip_prefix(old));
-        // `coel_node::x` is not an alias of `coel_api::x`.
+        // An alias for a whole crate does not cover its modules: `coel_node::x` must not enable `coel_api::x`.
         let rests = rests.filter(|rest| old.contains("::") || !rest.starts_with("::"));
         rests.map(move |rest| format!("{new}{rest},"))
     });

@@ -159,7 +159,7 @@ fn value_cause(line: &str, message: &str) -> String {
         other => other,
     };
     let is_quoted = found.contains("string \"") && (expected.contains("number") || expected.contains("boolean"));
-    // A table's header does not show the value.
+    // If the quoted line is a table header, it does not show the bad value, so add that to the message.
     let value = found.find(['`', '"']).filter(|_| is_header).map(|at| format!(", not {}", &found[at..]));
     let end = value.unwrap_or_else(|| if is_quoted { ", without quotes" } else { "" }.into());
     format!("{}expected {expected}{end}", &message[..start])

@@ -105,7 +105,7 @@ fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     let running = status.and_then(|status| status.device.clone());
     let runs_on = |api| running.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
     if let listed @ [_, _, ..] = config.devices() {
-        // A running node has checked them all.
+        // A running node has already checked every listed GPU.
         let check = |device| if running.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
         return listed.iter().map(|&device| checks::listed_gpu(device, check(device))).collect();
     }

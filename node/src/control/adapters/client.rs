@@ -78,7 +78,7 @@ async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: AdapterRequest) -> 
 /// A request that has been sent.
 struct Call(BufReader<Stream>);
 
-/// A line from the node that is not a failure.
+/// A successful reply line: the announcement of a blob, or the final result.
 enum Line {
     Blob { bytes: u64 },
     Result(Value),
