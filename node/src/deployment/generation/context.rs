@@ -53,8 +53,8 @@ impl RequestHandles {
         members.len() > 1 && members.values().any(|it| it.bytes_held < it.bytes_assigned && it.problem.is_none())
     }
 
-    /// If the prompt fits only a route that is still loading, waits for that route. One with a smaller context is often
-    /// ready first.
+    /// If the prompt fits only a route that is still loading, waits for that route. Without the wait, a smaller route
+    /// that became ready first would reject the prompt as too long.
     pub(super) async fn wait_for_context(&self, meta: &ModelMeta, prompt_tokens: usize) {
         let (began, mut loading_at) = (Instant::now(), Instant::now());
         while self.context(meta).is_some_and(|tokens| tokens <= prompt_tokens)

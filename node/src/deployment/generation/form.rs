@@ -103,7 +103,8 @@ impl Guide {
     }
 
     /// Rules out tool calls if the model's unconstrained `first` token begins neither a call nor an answer in the
-    /// schema. It then means to answer in prose, and masking that would turn the answer into another call.
+    /// schema. Such a token shows that the model was about to answer in prose. If calls stayed allowed, the mask would
+    /// push it into another call.
     pub fn choose_branch(&mut self, first: u32) {
         let answer_only = self.answer_only.take();
         if self.constraint.clone().is_some_and(|mut both| both.accept(first).is_err()) {

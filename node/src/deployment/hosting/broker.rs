@@ -93,9 +93,9 @@ impl Broker {
         });
     }
 
-    /// Records that the node cannot run `model`, and returns whether the node should exit. It should if it can run none
-    /// of the `registered` models, and either it has made no offer since it started or the fault is in its device,
-    /// which needs a new process.
+    /// Records that the node cannot run `model`, and returns whether the node should exit. The node exits only if all
+    /// `registered` models have failed. Once it has made an offer, it exits only for a device fault, which needs a new
+    /// process.
     pub(super) fn note_failure(&self, model: ModelId, is_device_fault: bool, registered: &BTreeSet<ModelId>) -> bool {
         self.outcomes.send_modify(|(_, failed)| _ = failed.insert(model));
         let (has_offered, failed) = &*self.outcomes.borrow();

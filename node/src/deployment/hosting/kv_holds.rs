@@ -1,5 +1,5 @@
-//! Tracks the KV cache capacity that running requests were admitted with, so that a smaller memory share does not take
-//! it away.
+//! Tracks the KV cache capacity that running requests were admitted with, so that they keep it when the model's memory
+//! share shrinks.
 //!
 //! Before a pool shrinks, hosting sets a ceiling for new requests and waits for the holds above it. The wait ends,
 //! because no new hold exceeds the ceiling.

@@ -141,7 +141,7 @@ struct Inner {
     former: watch::Sender<Option<Limits>>,
     /// The peak of each device's ledger since its engine started.
     peaks: watch::Sender<BTreeMap<u8, u64>>,
-    /// `None` until hosting has first had a lease.
+    /// The model's share of the node's memory; `None` before its first lease.
     share_bytes: watch::Sender<Option<u64>>,
     kv_holds: KvHolds,
     remembered: watch::Sender<Remembered>,
@@ -321,7 +321,8 @@ impl Loaded {
         self.0.engines.borrow().values().find(runs_all).map(Hosted::model)
     }
 
-    /// The engine that holds `expert` if this node does: the one that runs its layer, or else the first device's.
+    /// The engine responsible for `expert`, whether or not the expert is loaded: the one that runs its layer, or else
+    /// the first device's.
     pub fn engine_for(&self, expert: ExpertId) -> Option<LoadedModel> {
         let engines = self.0.engines.borrow();
         engines.get(&device_of(&engines, expert.layer)).map(Hosted::model)

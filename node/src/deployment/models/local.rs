@@ -53,7 +53,7 @@ impl Deployments {
     }
 
     /// Leaves local mode, and returns whether that succeeded. Locally loaded models stay held until the leader has
-    /// loaded them, and those holds are the demand that makes it do so.
+    /// loaded them, for at most [`HANDOVER_MAX`]. The leader sees those holds as demand for the models.
     async fn rejoin(&self, handovers: &mut JoinSet<()>) -> bool {
         let kept = match self.view().rejoin(|| self.hold_local_loads()).await {
             Ok(kept) => kept,

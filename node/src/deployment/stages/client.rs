@@ -25,7 +25,7 @@ pub(crate) struct StageClient {
     stages: Stages,
     id: RequestId,
     model: ModelId,
-    /// The route that sent the latest reply, or before that, the one that was chosen.
+    /// The route that sent the latest reply. Until the first reply, it is the initially chosen route.
     pub route: Option<Arc<Route>>,
     /// Cancelled when a much faster route is available, so that the request should be reopened.
     pub outdone: CancellationToken,

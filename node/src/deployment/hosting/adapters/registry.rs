@@ -24,7 +24,7 @@ use crate::mesh::{PROPOSE_DEADLINE, now_ms};
 
 /// The time that peers have to copy an adapter, before the user is warned that none has.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The assumed bandwidth, by which [`COPY_TIMEOUT`] is extended for the adapter's size.
+/// [`COPY_TIMEOUT`] is extended by the time that the adapter takes to transfer at this rate.
 const COPY_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// The longest that a change waits for peers to apply it. It is committed either way.

@@ -19,7 +19,8 @@ pub(super) enum DeviceStep {
     /// before the previous batch.
     PageExcess(usize),
     GrowCache,
-    /// Offers the trunk precision that suits the mesh, if it differs from the offered one in this direction.
+    /// Offers the trunk precision that suits the mesh, if that is an upgrade (`Greater`) or a downgrade (`Less`) of the
+    /// current offer.
     ReconsiderTrunk(Ordering),
     SwapTrunk,
     BeginPaging,

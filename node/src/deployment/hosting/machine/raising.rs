@@ -97,7 +97,7 @@ impl DeviceView<'_> {
             true => sources.final_trunk(&layers, self.wanted_trunk()),
             false => sources.first_trunk(&layers, self.wanted_trunk()),
         };
-        // A download can take long, so the problem of an earlier pass is cleared before it.
+        // Clear an earlier pass's problem now, or it would stay visible throughout a long download.
         let is_solved = self.machine.failures.0 > 0 && self.machine.fault.is_none();
         let mut actions = Vec::from_iter(is_solved.then_some(Action::SetProblem(None)));
         if trunk > self.engine.trunk && self.has_room_for(trunk) {
