@@ -42,8 +42,8 @@ struct Reader<'a> {
     paths: &'a [PathBuf],
     origin: Value,
     open: RefCell<Option<(usize, File)>>,
-    /// The number of slow reads so far, or `None` once a read was fast. Later reads may seem slow only because the
-    /// thread waits for a core.
+    /// The number of slow reads so far, or `None` once a read was fast. One fast read proves that the disk is fast,
+    /// whereas a slow one may only have waited for a core.
     slow_reads: Cell<Option<u32>>,
 }
 

@@ -61,7 +61,7 @@ pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Res
 enum Group {
     Experts,
     Trunk,
-    /// Floats in every file, such as routers.
+    /// Matrices that no file quantizes, such as routers.
     FloatMatrices,
     FloatVectors,
 }

@@ -79,7 +79,7 @@ impl Drop for Latest<'_> {
     }
 }
 
-/// The offer and the activity of each of `models` that has an offer of its own.
+/// The offer and activity of each model. Models without an offer of their own are skipped.
 fn parts(own: &OwnOffer, models: &[ModelId]) -> Vec<(ModelId, OwnOffer, Activity)> {
     let part = |&id: &ModelId| {
         let offer = own.of_model(id)?;

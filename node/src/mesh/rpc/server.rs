@@ -15,7 +15,7 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    /// Serves a protocol until the swarm stops. It starts only once no other process is found with this node's
+    /// Serves a protocol until the swarm stops. It first waits for confirmation that no other process has this node's
     /// identity, so that a copy of the node never answers a call.
     pub fn serve<F: Future<Output = ()> + Send>(
         &self,
