@@ -344,7 +344,7 @@ impl BenchArgs {
             return Err(Failure::usage("--kernels measures the tuned kernels alone; write --executor tuned"));
         }
         if self.local.memory().is_some_and(|budget| budget < 1 << 30) {
-            return Err(Failure::usage("--kernels must read more than caches hold; write --memory 1GiB"));
+            return Err(Failure::usage("--kernels needs a buffer larger than the CPU caches; write --memory 1GiB"));
         }
         let figures = KernelBench::DEFAULT.run(self.local.threads(), self.rounds as usize);
         if self.output.json {
@@ -507,7 +507,7 @@ impl Report {
         )?;
         writeln!(
             out,
-            "first token {:.0} ms after the start; resident {} ({:.2} times packed weights and KV cache), peak {}",
+            "first token {:.0} ms after loading began; resident {} ({:.2} times packed weights and KV cache), peak {}",
             self.first_token_ms,
             Size(self.resident_bytes),
             self.resident_bytes as f64 / self.packed_bytes as f64,

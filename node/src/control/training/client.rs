@@ -263,7 +263,7 @@ impl Connection {
         connection.0.read_line(&mut line).map_err(lost)?;
         match serde_json::from_str(&line) {
             Ok(Reply::Done(_)) => connection.send(wire::encode(ask))?,
-            Ok(_) => bail!("the running node is of a release that cannot train; restart it"),
+            Ok(_) => bail!("the node runs an older release without training; restart it to upgrade"),
             Err(_) => bail!(lost(ErrorKind::UnexpectedEof.into())),
         }
         Ok(connection)
