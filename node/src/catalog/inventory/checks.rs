@@ -7,7 +7,7 @@ use coel_store::{BlobId, NodeId};
 use super::ledger::{Claims, Judged};
 use super::spare::Verdict;
 
-/// The peers' answers during one act. A peer that did not answer has no intact copy.
+/// The results of the checks so far. A peer that did not reply counts as having no intact copy.
 #[derive(Debug, Clone, Default)]
 pub struct Checks(BTreeMap<(NodeId, BlobId), bool>);
 
@@ -26,7 +26,7 @@ impl Checks {
         judged.copies.iter().filter(|copy| self.0.get(*copy) == Some(&true)).map(|(node, _)| *node).collect()
     }
 
-    /// The next checks to ask for: as few as would confirm every file that is said to be elsewhere.
+    /// The fewest further checks that could confirm every file with the verdict `Elsewhere`.
     pub fn open(&self, judged: &[Judged]) -> Claims {
         let mut asked = Claims::new();
         for one in judged.iter().filter(|it| it.verdict == Verdict::Elsewhere) {

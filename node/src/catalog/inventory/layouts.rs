@@ -50,8 +50,8 @@ impl Layouts<'_> {
         share
     }
 
-    /// The blobs of experts that may go without a peer's copy: no node is assigned them or has yet to slice them, and
-    /// they can be had again from the cloud or from exact weights that are `here`.
+    /// Expert blobs that may be deleted even if no peer has a copy. No node needs them for serving or slicing, and they
+    /// can be restored from the cloud or from local exact weights (`here`).
     pub fn replaceable(&self, is_in_cloud: bool, here: impl Fn(&BlobId) -> bool) -> BTreeSet<BlobId> {
         let (mut unused, mut kept) = (BTreeSet::new(), BTreeSet::new());
         for part in ModelPart::all(self.manifest) {

@@ -302,7 +302,7 @@ pub(crate) async fn run_named(
     task: Task,
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
-    let is_importing = node.importer.imports.is_running();
+    let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     if matches!(task, Task::Gc { .. }) {
         // A pull that this node helped with may have been registered meanwhile.
         node.view.catch_up().await;

@@ -133,7 +133,7 @@ impl Stocks {
     pub fn ledger(&self) -> Ledger<'_> {
         // Check for imports before reading the log: an import that has ended by then has already registered its model.
         let is_importing =
-            self.any().running.as_ref().is_some_and(|it| it.imports.is_running() || it.view.lacks_any_slices());
+            self.any().running.as_ref().is_some_and(|it| it.imports.is_running() || it.view.has_unlisted_blobs());
         let mut ledger = Ledger { reserved: self.others(), is_importing, ..Ledger::default() };
         for (stock, shares) in &self.models {
             let (adapters, manifests) = (shares.adapters(stock), stock.manifests());

@@ -183,7 +183,7 @@ impl HostingHandles {
         let mut files = stored_files(blobs)?;
         files.retain(|file| !blobs.is_promised(&file.id) && !blobs.is_pinned(&file.id));
         // Read in this order: an import that has ended is in the log, and slices that are not lacking are in the manifest.
-        let is_importing = self.imports.is_running() || view.lacks_any_slices();
+        let is_importing = self.imports.is_running() || view.has_unlisted_blobs();
         let manifest = &*self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
         let (mut reserved, state) = (disk.used_by_others(Some(model)), view.mesh());
         let (placement, deployment) = (state.placement_of(model), state.deployment(model));

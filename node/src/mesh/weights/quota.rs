@@ -330,6 +330,12 @@ impl Disk {
 }
 
 impl MeshView {
+    /// Whether any member's import or slicing may rely on blobs that no manifest lists yet. A node that restarts during
+    /// a shared pull no longer knows that it holds some.
+    pub(crate) fn has_unlisted_blobs(&self) -> bool {
+        self.import_progress(None).is_some() || self.lacks_any_slices()
+    }
+
     /// Whether `node` is a member that is not leaving.
     pub(crate) fn is_staying(&self, node: NodeId) -> bool {
         self.mesh().members.get(&node).is_some_and(|member| !member.leaving)
