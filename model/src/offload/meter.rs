@@ -143,9 +143,10 @@ impl OffloadStats {
         [mean(|layer| layer.early), mean(|layer| layer.late)]
     }
 
-    /// Adds the counters of another interval, and takes its gauges except `bytes_in_memory` and `embedding_on_disk`.
+    /// Adds the counters of another interval, and takes its gauges.
     pub fn add(&mut self, other: &Self) {
         (self.on_disk, self.budget_bytes, self.in_memory) = (other.on_disk, other.budget_bytes, other.in_memory);
+        (self.bytes_in_memory, self.embedding_on_disk) = (other.bytes_in_memory, other.embedding_on_disk);
         self.hits += other.hits;
         self.misses += other.misses;
         self.prefetched += other.prefetched;
@@ -210,11 +211,13 @@ mod tests {
         let stall = Duration::from_millis(5);
         let recalls = vec![recall((12, 4), (8, 6)), recall((8, 4), (0, 0)), recall((0, 0), (0, 0))];
         let now = OffloadStats { hits: 6, misses: 2, stall, recall: recalls, ..OffloadStats::default() };
+        let now = OffloadStats { bytes_in_memory: 9, embedding_on_disk: true, ..now };
         let since = now.since(&before);
         assert_eq!((since.hit_rate(), since.stall), (0.75, stall));
         assert_eq!(since.mean_recall(), [Some((0.25 + 0.5) / 2.0), Some(0.75)]);
         let mut sum = before;
         sum.add(&since);
+        assert_eq!((sum.bytes_in_memory, sum.embedding_on_disk), (9, true));
         assert_eq!((sum.hits, sum.misses, sum.recall), (now.hits, now.misses, now.recall));
         let device = |hits, on_cpu| DeviceStats { hits, on_cpu, experts: 7, ..DeviceStats::default() };
         let (before, now) = (device(1, 1), device(4, 2));
