@@ -17,6 +17,8 @@ struct World {
     memory: BTreeSet<ExpertId>,
     /// Loads in flight, with their reserved bytes.
     loads: BTreeMap<LoadId, (ExpertId, u64)>,
+    /// Loads whose expert was replaced after they began. Only these may overlap another load of the same expert.
+    outdated: BTreeSet<LoadId>,
     /// The experts that each claim still needs.
     needs: BTreeMap<ClaimId, BTreeSet<ExpertId>>,
     reads: Vec<(ExpertId, bool)>,
@@ -30,6 +32,7 @@ impl World {
             sizes: BTreeMap::new(),
             memory: BTreeSet::new(),
             loads: BTreeMap::new(),
+            outdated: BTreeSet::new(),
             needs: BTreeMap::new(),
             reads: Vec::new(),
             capacity,
@@ -42,6 +45,7 @@ impl World {
 
     fn add(&mut self, id: ExpertId, bytes: u64) {
         assert!(self.cache.add(id, bytes));
+        self.outdate_loads(id);
         self.carry_out();
         self.sizes.insert(id, bytes);
     }
@@ -53,8 +57,8 @@ impl World {
                 Effect::Evict(id) => assert!(self.memory.remove(&id), "evicted {id}, which is not in memory"),
                 Effect::Read { id, load, urgent } => {
                     assert!(!self.memory.contains(&id), "read {id}, which is already in memory");
-                    let mut under_way = self.loads.values().filter(|(other, _)| *other == id);
-                    assert!(under_way.next().is_none() || self.removed_once(id), "{id} is already being loaded");
+                    let mut current = self.loads.iter().filter(|(load, _)| !self.outdated.contains(*load));
+                    assert!(current.all(|(_, (other, _))| *other != id), "{id} is already being loaded");
                     assert!(self.loads.insert(load, (id, self.sizes[&id])).is_none());
                     self.reads.push((id, urgent));
                 }
@@ -71,9 +75,8 @@ impl World {
         }
     }
 
-    /// Whether the expert has a load in flight. A replaced expert may have two.
-    fn removed_once(&self, id: ExpertId) -> bool {
-        self.loads.values().any(|(other, _)| *other == id)
+    fn outdate_loads(&mut self, id: ExpertId) {
+        self.outdated.extend(self.loads.iter().filter(|(_, (other, _))| *other == id).map(|(load, _)| *load));
     }
 
     fn need(&mut self, claim: u64, ids: &[u16]) {
@@ -343,6 +346,7 @@ proptest! {
                     let id = id(index);
                     // Loads of the replaced expert keep their memory until they end.
                     prop_assert!(world.cache.add(id, bytes));
+                    world.outdate_loads(id);
                     let replaced = world.cache.effects();
                     let (evictions, others): (Vec<_>, Vec<_>) =
                         replaced.into_iter().partition(|effect| *effect == Effect::Evict(id));
