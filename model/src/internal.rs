@@ -9,6 +9,7 @@ use serde_json::Value;
 
 pub use crate::generation::rounds::generate_speculating;
 pub use crate::serve::device::{probe::select_for, workload::Workload};
+use crate::serve::session::SessionOptions;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{
@@ -27,12 +28,17 @@ pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
 /// A copy of `text` that uses the chat templates and EOS token of `format`. The error says why they cannot be used.
 pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, String> {
-    let mut replaced = text.clone();
-    replaced.chat = Arc::new(text.chat.replaced(format, &text.tokenizer)?);
+    let mut replaced = text.with_chat(text.chat.replaced(format, &text.tokenizer)?);
     if let Some(name) = format.special_tokens.get("eos_token") {
         replaced.end_with(name);
     }
     Ok(replaced)
+}
+
+/// Adds the message boundaries of `prompt` to `options`, so that the prefix cache keeps resume points there.
+pub fn with_turns(options: SessionOptions, text: &TextModel, prompt: &[u32]) -> SessionOptions {
+    let (system_end, user) = text.user_messages(prompt).unwrap_or_default();
+    options.with_turns(system_end, user)
 }
 
 /// The token with exactly this name, if the model has it.

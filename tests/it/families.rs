@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use coel_model::budget::footprint::Footprint;
 use coel_model::nn::batch::CHUNK_ROWS;
+use coel_model::text::{chat::Message, model::TextModel};
+use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
 use coel_testnet::client::Client;
@@ -105,6 +107,40 @@ async fn a_node_restarts_its_engines_after_a_table_read_error() {
     assert_same(&reply.expect("the node serves again"), &expected);
 }
 
+/// No earlier prompt ended or diverged at these positions, so each stage must find them from the chat template.
+#[tokio::test]
+async fn a_chat_resumes_after_its_system_prompt_and_its_last_user_message() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let model = model(folder.path(), "qwen4-exp");
+    let template = include_str!("../../model/weights/src/gguf/ollama/qwen3_5.jinja");
+    fs::write(model.join("chat_template.jinja"), template).unwrap();
+    let text = TextModel::open(&Checkpoint::open(&model).unwrap()).unwrap();
+    // Each digit is one token.
+    let bodies = [["1", "2"], ["1", "3"], ["4", "2"]].map(|[user, reply]| {
+        let messages = [("system", "0".repeat(340)), ("user", user.repeat(150)), ("assistant", reply.repeat(400))];
+        let messages = Vec::from(messages.map(|(role, content)| Message::new(role, content)));
+        let mut body = request(0, 0, 8);
+        body["prompt"] = json!(text.chat_prompt(&messages.into()).unwrap());
+        body
+    });
+    let shares = Shares::of(&model, Precision::Exact, KV_TOKENS).unwrap();
+    let (_alone, alone) = mesh(&model, &shares, Split::Auto, &[shares.whole()], Goal::SERVING).await;
+    let (_staged, staged) = mesh(&model, &shares, Split::Layers, &[stage_bytes(&shares); 2], Goal::STAGED).await;
+    for (body, cached) in bodies.into_iter().zip([0, 480, 352]) {
+        let (whole, split) = (alone.complete(body.clone()).await.unwrap(), staged.complete(body).await.unwrap());
+        assert_same(&split, &whole);
+        assert_eq!(whole.cached_tokens(), cached);
+        // A stage does not cut a chunk that began one page earlier.
+        assert!(split.cached_tokens() + 32 >= cached, "{}", split.usage);
+    }
+}
+
+/// The memory for one of two stages. The planner gives every stage the buffers of the model's widest layer.
+fn stage_bytes(shares: &Shares) -> u64 {
+    shares.stage(2) + Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry())
+}
+
 async fn check_family(family: &str) {
     let _turn = turn().await;
     println!("checking {family}");
@@ -145,12 +181,10 @@ async fn check_family(family: &str) {
             stages::wait_for(&mut mesh, goal.at_once()).await.unwrap();
         }
     };
-    // The planner gives every stage the buffers of the model's widest layer.
-    let slack = Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry());
     let by_experts = async {
         if shares.sizes.spec().config().experts_total() > 0 {
             check(Split::Experts, shares.percent(70), Goal::SERVING).await;
         }
     };
-    tokio::join!(check(Split::Layers, shares.stage(2) + slack, Goal::STAGED), by_experts);
+    tokio::join!(check(Split::Layers, stage_bytes(&shares), Goal::STAGED), by_experts);
 }

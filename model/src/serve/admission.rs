@@ -35,9 +35,10 @@ use super::{
     lineage::Lineage,
     pages::{Pages, pages_for},
     pools::{Found, Pools, Shortage, Tables},
-    requests::Terms,
+    requests::{Terms, Turns},
     results::Origin,
-    state_pool::{Forks, Pass},
+    retention::Forks,
+    state_pool::Pass,
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
@@ -129,8 +130,10 @@ struct Sequence {
     priority: u64,
     /// The full length of the prompt, if it arrives in several requests.
     expected: usize,
-    /// The longest prefix [match](Found::matching) so far, in tokens.
-    matching: usize,
+    /// The prompt's [match](Found::matched) in the prefix cache.
+    matched: Vec<u64>,
+    /// See [`Terms::turns`].
+    turns: Turns,
     /// Lineage of the latest request's input.
     upstream: Lineage,
     /// See [`Terms::cache_end`].
@@ -189,8 +192,12 @@ impl Sequence {
         }
     }
 
-    fn forks(&self) -> Forks {
-        Forks { cached: self.matching, prompt_end: self.tokens.len().max(self.expected) }
+    fn forks(&self, page_tokens: usize) -> Forks {
+        Forks {
+            cached: self.matched.len() * page_tokens,
+            prompt_end: self.tokens.len().max(self.expected),
+            turns: self.turns,
+        }
     }
 
     fn has_pages(&self) -> bool {
@@ -304,6 +311,7 @@ impl Admission {
                 self.preempt(sequence, &mut stop);
             }
             sequence.arrangements.clear();
+            sequence.matched.clear();
         }
         self.sequences = sequences;
         self.pages = self.pages.resized(kv_tokens);
@@ -375,7 +383,7 @@ impl Admission {
             return rows;
         }
         let (end, length) = (sequence.stored + rows, sequence.tokens.len());
-        self.pages.chunk_end(&sequence.table, end, length, sequence.forks()) - sequence.stored
+        self.pages.chunk_end(&sequence.table, end, length, sequence.forks(self.pages.page_tokens())) - sequence.stored
     }
 
     /// Returns a session's next `rows` rows and marks it as in a batch.
@@ -384,7 +392,7 @@ impl Admission {
         sequence.in_batch = true;
         let (past, end) = (sequence.stored, sequence.stored + rows);
         let has_drafts = sequence.floor.is_some_and(|floor| end > floor);
-        let pass = if has_drafts { Pass::Tentative } else { Pass::Final(sequence.forks()) };
+        let pass = if has_drafts { Pass::Tentative } else { Pass::Final(sequence.forks(self.pages.page_tokens())) };
         self.pages.begin(&mut sequence.table, past..end, pass);
         let tokens = sequence.tokens[past..end].to_vec();
         Rows { tokens, past, pages: sequence.table.pages().to_vec(), last: end == sequence.tokens.len() }
@@ -493,8 +501,8 @@ impl Admission {
     fn take_tokens(&mut self, sequence: &mut Sequence) {
         let Some(request) = &mut sequence.request else { return };
         let Some((past, tokens)) = request.input.take() else { return };
-        let Terms { upstream, cache_end, floor, .. } = request.terms;
-        (sequence.upstream, sequence.cache_end, sequence.floor) = (upstream, cache_end, floor);
+        let Terms { upstream, cache_end, floor, turns, .. } = request.terms;
+        (sequence.upstream, sequence.cache_end, sequence.floor, sequence.turns) = (upstream, cache_end, floor, turns);
         self.truncate(sequence, past);
         sequence.cache_pages(&mut self.pages);
         sequence.tokens.extend(tokens);
@@ -558,14 +566,18 @@ impl Admission {
         let reusable = sequence.cacheable(sequence.reusable());
         let (key, is_resumed) = (sequence.upstream.page_key(arrangement), sequence.has_pages());
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
-        let Found { tables: mut table, origin, matching } = match is_resumed {
+        let Found { tables: mut table, origin, matched } = match is_resumed {
             true => Found { tables: mem::take(&mut sequence.table), ..Found::default() },
             false => self.pages.find(&sequence.tokens[..reusable], known),
         };
-        let found = table.pages().len();
+        // A stage was resumed with the whole prompt, but is admitted with its first chunk.
+        if (sequence.expected <= length && !is_resumed) || !sequence.matched.starts_with(&matched) {
+            sequence.matched = matched;
+        }
+        let (found, forks) = (table.pages().len(), sequence.forks(page_tokens));
         // The pool may have shrunk below the session's capacity.
         let needed = needed.min(sequence.capacity).min(self.kv_tokens().max(length));
-        if let Err(shortage) = self.pages.grow(&mut table, pages_for(needed, page_tokens)) {
+        if let Err(shortage) = self.pages.admit(&mut table, pages_for(needed, page_tokens), &sequence.matched, forks) {
             sequence.shortage = Some(shortage);
             match is_resumed {
                 true => sequence.table = table,
@@ -574,7 +586,7 @@ impl Admission {
             return None;
         }
         sequence.arrangements.resize(found, key);
-        (sequence.only_cached, sequence.matching) = (false, matching.max(sequence.matching));
+        sequence.only_cached = false;
         (sequence.table, sequence.stored, sequence.tail, sequence.passes) =
             (table, found * page_tokens, Tail::Empty, 0);
         for id in earlier {

@@ -5,7 +5,7 @@
 //! | Layer | Modules | Responsibility |
 //! |---|---|---|
 //! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `results`, [`verify`], `requests` | plain values |
-//! | pools | [`pages`], `state_pool`, `pools`, `saved_rows` | KV pages, the prefix cache, recurrent state, a stage's output rows |
+//! | pools | `retention`, [`pages`], `state_pool`, `pools`, `saved_rows` | the eviction policy, KV pages, the prefix cache, recurrent state, a stage's output rows |
 //! | admission | [`admission`] | which sessions have pages |
 //! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
 //! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
@@ -37,6 +37,7 @@ pub mod recent;
 mod remote_calls;
 mod requests;
 mod results;
+mod retention;
 mod route_log;
 mod saved_rows;
 pub mod scheduler;

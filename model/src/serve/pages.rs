@@ -2,21 +2,19 @@
 //!
 //! [`Pages`] tracks a fixed number of equal pages, and a [`PageTable`] lists one session's pages in order. A full page
 //! can be [cached](Pages::cache), which makes it read-only and shareable between sequences with the same prefix.
-//! Unreferenced cached pages are evicted in LRU order, so the prefix cache needs no memory beyond the pool. The kernels
-//! define the layout within a page.
+//! Unreferenced cached pages are evicted when their space is needed, so the prefix cache takes no memory beyond the
+//! pool. Eviction is in LRU order, starting with the pages that the eviction policy does not keep. The kernels define
+//! the layout within a page.
 //!
 //! Invariants: a page is free, in one table, or cached and in any number of tables. Lookups compare the full key
 //! ([`Contents`]), so a hash collision cannot return another sequence's page.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
 pub use coel_common::PAGE_TOKENS;
-
-/// Low-priority (minor) pages are evicted first while they exceed `1 / MINOR_SHARE` of the unused pages.
-const MINOR_SHARE: usize = 3;
 
 /// One session's pages. Page `i` stores the positions from `i * page_tokens`. A table cannot be cloned, and only
 /// [`Pages::cut`] frees its pages.
@@ -53,6 +51,8 @@ struct Cached<T> {
     note: T,
     /// Its key in the LRU list while it is in no table.
     unused: u64,
+    /// The number of chats or resume points that [keep](Pages::keep) it.
+    keepers: u32,
 }
 
 #[derive(Debug)]
@@ -71,11 +71,11 @@ pub struct Pages<T> {
     free: Vec<u32>,
     /// Cached pages in no table, in LRU order.
     unused: BTreeMap<u64, u32>,
-    /// The keys in `unused` of the pages that are unlikely to be needed again.
-    minor: BTreeSet<u64>,
+    /// The keys in `unused` of the pages that have no keeper.
+    unkept: BTreeSet<u64>,
     by_contents: HashMap<Arc<Contents>, u32>,
-    /// The numbers of all cached pages.
-    numbers: HashSet<u64>,
+    /// All cached pages, by number.
+    numbers: HashMap<u64, u32>,
     /// A logical clock that ticks when a page is cached or released.
     clock: u64,
 }
@@ -91,8 +91,8 @@ impl<T> Pages<T> {
         let total = pages_for(tokens, page_tokens);
         let free = (0..u32::try_from(total).expect("a pool has fewer than 2^32 pages")).rev().collect();
         let pages = (0..total).map(|_| Page { tables: 0, cached: None }).collect();
-        let (unused, minor, by_contents, numbers) = Default::default();
-        Self { page_tokens, pages, free, unused, minor, by_contents, numbers, clock: 0 }
+        let (unused, unkept, by_contents, numbers) = Default::default();
+        Self { page_tokens, pages, free, unused, unkept, by_contents, numbers, clock: 0 }
     }
 
     pub fn page_tokens(&self) -> usize {
@@ -133,16 +133,16 @@ impl<T> Pages<T> {
     /// Releases all but the first `kept` pages.
     pub fn cut(&mut self, table: &mut PageTable, kept: usize) {
         // In reverse, so that later pages are evicted first: they are useless without the earlier ones.
-        table.0.drain(kept.min(table.0.len())..).rev().for_each(|page| self.release(page, false));
+        table.0.drain(kept.min(table.0.len())..).rev().for_each(|page| self.release(page));
     }
 
-    /// Releases the first `count` pages. `is_minor` tells by its index whether a page should be evicted early.
-    pub(super) fn cut_front(&mut self, table: &mut PageTable, count: usize, is_minor: impl Fn(usize) -> bool) {
-        table.0.drain(..count).enumerate().for_each(|(index, page)| self.release(page, is_minor(index)));
+    /// Releases the first `count` pages.
+    pub(super) fn cut_front(&mut self, table: &mut PageTable, count: usize) {
+        table.0.drain(..count).for_each(|page| self.release(page));
     }
 
     /// Drops one reference to a page.
-    fn release(&mut self, page: u32, is_minor: bool) {
+    fn release(&mut self, page: u32) {
         let state = &mut self.pages[page as usize];
         state.tables -= 1;
         match (state.tables, &mut state.cached) {
@@ -150,7 +150,7 @@ impl<T> Pages<T> {
                 self.clock += 1;
                 cached.unused = self.clock;
                 self.unused.insert(self.clock, page);
-                self.minor.extend(is_minor.then_some(self.clock));
+                self.unkept.extend((cached.keepers == 0).then_some(self.clock));
             }
             (0, None) => self.free.push(page),
             _ => {}
@@ -184,8 +184,8 @@ impl<T> Pages<T> {
         }
         self.clock += 1;
         self.by_contents.insert(contents.clone(), page);
-        self.numbers.insert(self.clock);
-        self.pages[page as usize].cached = Some(Cached { number: self.clock, contents, note, unused: 0 });
+        self.numbers.insert(self.clock, page);
+        self.pages[page as usize].cached = Some(Cached { number: self.clock, contents, note, unused: 0, keepers: 0 });
     }
 
     /// Whether page `index` of a table is cached, and therefore read-only.
@@ -215,16 +215,41 @@ impl<T> Pages<T> {
         (cached.number, &cached.note)
     }
 
-    /// Whether the page with this [key](Self::cached) is still cached.
-    pub(super) fn is_current(&self, key: u64) -> bool {
-        self.numbers.contains(&key)
+    /// The page with this [key](Self::cached), if it is still cached.
+    pub(super) fn page_of(&self, key: u64) -> Option<u32> {
+        self.numbers.get(&key).copied()
     }
 
-    pub(super) fn has_key(&self, key: u64) -> bool {
-        self.by_contents.contains_key(&Contents::of_key(key))
+    /// The page that is [cached under](Self::cache_under) `key`.
+    pub(super) fn page_under(&self, key: u64) -> Option<u32> {
+        self.by_contents.get(&Contents::of_key(key)).copied()
     }
 
-    /// A table of the pages [cached under](Self::cache_under) `keys`, which must all [exist](Self::has_key).
+    /// Adds or removes one keeper of a cached page. A page with keepers is evicted only if none is
+    /// [spare](Self::spare).
+    pub(super) fn keep(&mut self, page: u32, is_kept: bool) {
+        let state = &mut self.pages[page as usize];
+        let cached = state.cached.as_mut().expect("only cached pages are kept");
+        cached.keepers = if is_kept { cached.keepers + 1 } else { cached.keepers - 1 };
+        match (state.tables, cached.keepers) {
+            (0, 0) => _ = self.unkept.insert(cached.unused),
+            (0, _) => _ = self.unkept.remove(&cached.unused),
+            _ => {}
+        }
+    }
+
+    /// The number of keepers of a cached page, if it is in no table.
+    pub(super) fn keepers_of_unused(&self, page: u32) -> Option<u32> {
+        let state = &self.pages[page as usize];
+        state.cached.as_ref().filter(|_| state.tables == 0).map(|cached| cached.keepers)
+    }
+
+    /// Pages that are in no table and have no keeper.
+    pub(super) fn spare(&self) -> usize {
+        self.free.len() + self.unkept.len()
+    }
+
+    /// A table of the pages [cached under](Self::cache_under) `keys`, which must all [exist](Self::page_under).
     pub(super) fn find_keys(&mut self, keys: &[u64]) -> PageTable {
         let pages: Vec<u32> = keys.iter().map(|key| self.by_contents[&Contents::of_key(*key)]).collect();
         pages.iter().for_each(|page| self.hold(*page));
@@ -241,16 +266,14 @@ impl<T> Pages<T> {
         state.tables += 1;
         if let (1, Some(cached)) = (state.tables, &state.cached) {
             self.unused.remove(&cached.unused);
-            self.minor.remove(&cached.unused);
+            self.unkept.remove(&cached.unused);
         }
     }
 
-    /// Evicts the least recently used page, or the oldest minor page if those exceed their [share](MINOR_SHARE).
+    /// Evicts the least recently used page without a keeper, or else the least recently used of all.
     fn evict(&mut self) -> u32 {
-        let minor = self.minor.first().filter(|_| self.minor.len() * MINOR_SHARE > self.unused.len());
-        let oldest = minor.and_then(|at| self.unused.remove_entry(at)).or_else(|| self.unused.pop_first());
-        let (at, page) = oldest.expect("a page is available");
-        self.minor.remove(&at);
+        let unkept = self.unkept.pop_first().and_then(|at| self.unused.remove_entry(&at));
+        let (_, page) = unkept.or_else(|| self.unused.pop_first()).expect("a page is available");
         let cached = self.pages[page as usize].cached.take().expect("unused pages are cached");
         self.by_contents.remove(&cached.contents);
         self.numbers.remove(&cached.number);

@@ -6,19 +6,21 @@
 //! is a hit only if the window pages at its end are still cached, and recurrent layers have a
 //! [snapshot](super::state_pool) there.
 //!
-//! One long reply would flush the small pool of a [costly](Window::is_costly) window. That pool therefore prefers to
-//! keep the pages before a session's [forks](Forks).
+//! Those pools are too small to serve every position, so they keep the most valuable *resume points* (`points`).
 
-use std::{iter, ops::Range};
+use std::{collections::BTreeMap, iter, ops::Range};
 
 use coel_common::slots::StateSlots;
 
 use super::{
     pages::{PageTable, Pages},
     results::Origin,
-    state_pool::{Forks, Pass, StatePool, StateTable},
+    retention::{ChatId, Forks, Point, Retention},
+    state_pool::{Pass, StatePool, StateTable},
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
+
+mod points;
 
 /// Fills the page table entries that have slid out of the window.
 const PLACEHOLDER: u32 = 0;
@@ -27,6 +29,13 @@ const PLACEHOLDER: u32 = 0;
 struct WindowPool {
     window: Window,
     pages: Pages<()>,
+}
+
+impl WindowPool {
+    /// The number of pages that `table` lacks when the full table has `end` pages.
+    fn missing(&self, table: &WindowTable, end: usize) -> usize {
+        (end - table.first).min(self.window.session_pages()).saturating_sub(table.held.pages().len())
+    }
 }
 
 /// A session's pages in one window pool.
@@ -45,8 +54,8 @@ pub(super) struct Tables {
     windows: Vec<WindowTable>,
     /// Set while the session has pages, if the engine has recurrent layers.
     state: Option<StateTable>,
-    /// Positions from which other prompts are likely to continue. Each is kept until all windows have slid past it.
-    forks: Vec<usize>,
+    /// Set from the session's [admission](Pools::admit) until it releases all pages.
+    chat: Option<ChatId>,
 }
 
 impl Tables {
@@ -78,8 +87,8 @@ pub(super) struct Found {
     pub(super) tables: Tables,
     /// Kernel classes and precisions that computed it.
     pub(super) origin: Origin,
-    /// The length of the match in the full pool, in tokens. The prefix is shorter if another pool lacks part of it.
-    pub(super) matching: usize,
+    /// The keys of the pages that match in the full pool. The prefix is shorter if another pool lacks part of it.
+    pub(super) matched: Vec<u64>,
 }
 
 /// The pool that has too few pages.
@@ -97,6 +106,9 @@ pub(super) struct Pools {
     full: Pages<Origin>,
     windows: Vec<WindowPool>,
     state: Option<StatePool>,
+    retention: Retention,
+    /// The resume points, each with its pages in every window pool.
+    points: BTreeMap<Point, Vec<Vec<u32>>>,
 }
 
 impl Pools {
@@ -106,7 +118,8 @@ impl Pools {
             let tokens = window.pool_pages(full.total()) * page_tokens;
             WindowPool { window, pages: Pages::for_tokens(tokens, page_tokens) }
         };
-        Self { windows: windows.into_iter().map(pool).collect(), full, state: None }
+        let windows = windows.into_iter().map(pool).collect();
+        Self { windows, full, state: None, retention: Retention::new(page_tokens), points: BTreeMap::new() }
     }
 
     /// Adds state slots for recurrent layers if `has_state` is set.
@@ -144,29 +157,52 @@ impl Pools {
     /// Grows the full table to at least `wanted` pages, and each window table up to its limit. Reserves the slots of
     /// recurrent state. Changes nothing on error.
     pub(super) fn grow(&mut self, tables: &mut Tables, wanted: usize) -> Result<(), Shortage> {
+        self.check_space(tables, wanted)?;
+        if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
+            pool.start(table);
+        }
+        self.full.grow(&mut tables.full, wanted);
+        let end = tables.pages().len();
+        for (index, table) in tables.windows.iter_mut().enumerate() {
+            let missing = self.windows[index].missing(table, end);
+            self.free_window_pages(index, missing);
+            let length = table.held.pages().len() + missing;
+            self.windows[index].pages.grow(&mut table.held, length);
+        }
+        Ok(())
+    }
+
+    /// The first [`grow`](Self::grow) of tables that were [found](Self::find), with the keys that `matched`.
+    pub(super) fn admit(
+        &mut self,
+        tables: &mut Tables,
+        wanted: usize,
+        matched: &[u64],
+        forks: Forks,
+    ) -> Result<(), Shortage> {
+        self.check_space(tables, wanted)?;
+        // Before growing, so that what the chat no longer needs is evicted first.
+        self.open_chat(tables, matched, forks);
+        self.grow(tables, wanted)
+    }
+
+    fn check_space(&self, tables: &Tables, wanted: usize) -> Result<(), Shortage> {
         let end = wanted.max(tables.pages().len());
         if end - tables.pages().len() > self.full.available() {
             return Err(Shortage::Full);
         }
-        let length = |pool: &WindowPool, table: &WindowTable| (end - table.first).min(pool.window.session_pages());
-        let is_short = |(pool, table): (&WindowPool, &WindowTable)| {
-            length(pool, table) > table.held.pages().len() + pool.pages.available()
-        };
-        if self.windows.iter().zip(&tables.windows).any(is_short) {
+        if self
+            .windows
+            .iter()
+            .zip(&tables.windows)
+            .any(|(pool, table)| pool.missing(table, end) > pool.pages.available())
+        {
             return Err(Shortage::Window);
         }
-        if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
-            if !table.is_running() && !pool.has_space() {
-                return Err(Shortage::Slots);
-            }
-            pool.start(table);
+        match (&self.state, &tables.state) {
+            (Some(pool), Some(table)) if !table.is_running() && !pool.has_space() => Err(Shortage::Slots),
+            _ => Ok(()),
         }
-        self.full.grow(&mut tables.full, end);
-        for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
-            let length = length(pool, table);
-            pool.pages.grow(&mut table.held, length);
-        }
-        Ok(())
     }
 
     /// Whether every window pool could serve a session of `pages` pages that shares none with others.
@@ -176,17 +212,13 @@ impl Pools {
 
     /// Releases the window pages that no row from `position` on attends to, and returns whether there were any.
     pub(super) fn slide(&mut self, tables: &mut Tables, position: usize) -> bool {
-        let (mut released, page_tokens) = (false, self.page_tokens());
+        let mut released = false;
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
             let count = pool.window.first_page(position).saturating_sub(table.first);
-            let is_kept =
-                |page| tables.forks.iter().any(|at| (pool.window.first_page(*at)..at / page_tokens).contains(&page));
-            pool.pages
-                .cut_front(&mut table.held, count, |index| pool.window.is_costly() && !is_kept(table.first + index));
+            pool.pages.cut_front(&mut table.held, count);
             table.first += count;
             released |= count > 0;
         }
-        tables.forks.retain(|at| tables.windows.iter().any(|table| table.first < at / page_tokens));
         released
     }
 
@@ -219,6 +251,9 @@ impl Pools {
 
     /// Releases all but the first `kept` pages. Only [`roll_back`](Self::roll_back) passes a nonzero `kept`.
     pub(super) fn cut(&mut self, tables: &mut Tables, kept: usize) {
+        if kept == 0 {
+            self.close_chat(tables);
+        }
         self.full.cut(&mut tables.full, kept);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
             pool.pages.cut(&mut table.held, kept.saturating_sub(table.first));
@@ -239,13 +274,23 @@ impl Pools {
 
     /// Prepares for a batch that computes the session's `rows`.
     pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, pass: Pass) {
-        if let Pass::Final(forks) = pass {
-            let reached = forks.positions(self.page_tokens()).into_iter().filter(|at| rows.contains(at));
-            let snapshot = tables.state.as_ref().and_then(StateTable::snapshot_position);
-            tables.forks.extend(reached.map(|at| snapshot.unwrap_or(at)));
+        if let (Pass::Final(forks), Some(chat)) = (pass, tables.chat) {
+            // A decode step is too short to contain this position.
+            let position = forks.repeated() - forks.repeated() % self.page_tokens();
+            if rows.contains(&position) {
+                self.retention.set_forks(chat, forks);
+                self.add_point(chat, position);
+            }
         }
-        if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
-            pool.begin(table, rows, pass, |key| self.full.is_current(key));
+        if let Some(table) = &mut tables.state {
+            self.begin_state(table, rows, pass);
+        }
+    }
+
+    fn begin_state(&mut self, table: &mut StateTable, rows: Range<usize>, pass: Pass) {
+        if self.state.as_mut().is_some_and(|pool| pool.begin(table, rows, pass)) {
+            self.free_slot();
+            self.state.iter_mut().for_each(|pool| pool.allocate(table));
         }
     }
 
@@ -267,10 +312,10 @@ impl Pools {
     ) -> Result<(), E> {
         // The state at the end of a page becomes a snapshot.
         for end in [end - end % self.page_tokens(), end] {
-            let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) else { break };
+            let Some(table) = &mut tables.state else { break };
             let Some(start) = table.journal_start().filter(|start| *start < end) else { continue };
             if !table.has_written(end) {
-                pool.begin(table, start..end, Pass::Replay, |key| self.full.is_current(key));
+                self.begin_state(table, start..end, Pass::Replay);
                 replay(start..end, table.slots())?;
             }
             self.commit(tables, end);
@@ -284,6 +329,9 @@ impl Pools {
             let last = (position - 1) / page_tokens;
             let ends_cached = position.is_multiple_of(page_tokens) && self.full.is_cached(&tables.full, last);
             pool.commit(table, position, ends_cached.then(|| self.full.cached(&tables.full, last).0));
+            if let Some(chat) = tables.chat.filter(|_| ends_cached) {
+                self.add_point(chat, position);
+            }
         }
     }
 
@@ -293,6 +341,9 @@ impl Pools {
         let (key, _) = self.full.cached(&tables.full, index);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
             pool.pages.cache_under(&mut table.held, index - table.first, key, ());
+        }
+        if let Some(chat) = tables.chat {
+            self.extend_chat(chat, index, key);
         }
     }
 
@@ -313,7 +364,8 @@ impl Pools {
                 found = keys[..found].iter().rposition(|key| pool.offers(*key)).map_or(0, |last| last + 1);
             }
             // Skip the shorter prefixes whose window contains the same missing page.
-            let missing = |pool: &WindowPool| seen(pool, found).rfind(|index| !pool.pages.has_key(keys[*index]));
+            let missing =
+                |pool: &WindowPool| seen(pool, found).rfind(|index| pool.pages.page_under(keys[*index]).is_none());
             let Some(missing) = self.windows.iter().find_map(missing) else { break };
             found = missing;
         }
@@ -323,9 +375,9 @@ impl Pools {
             let seen = seen(pool, found);
             WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]) }
         });
-        let tables = Tables { full, windows: windows.collect(), state, forks: vec![found * page_tokens] };
+        let tables = Tables { full, windows: windows.collect(), state, chat: None };
         let origin = self.origin(&tables, found);
-        Found { tables, origin, matching: keys.len() * page_tokens }
+        Found { tables, origin, matched: keys }
     }
 
     /// The combined origin of a session's first `count` pages, which must be cached.

@@ -1,6 +1,6 @@
 //! The requests that sessions and peers send to an engine.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use coel_kernels::low_rank::GatedPairs;
 
@@ -14,6 +14,16 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub struct PromptTreatment(pub(super) Option<ReducedPrompt>);
 
+/// Message boundaries in a chat's prompt, as token positions. All are 0 if they are unknown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Turns {
+    /// The end of the system prompt and tools, where the text of the first user message starts.
+    pub(crate) system_end: usize,
+    /// The start of the last user message's text.
+    pub(crate) user_start: usize,
+    pub(crate) user_end: usize,
+}
+
 /// Options that are fixed for a session's lifetime.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -26,6 +36,7 @@ pub struct SessionOptions {
     pub(super) prompt: Option<ReducedPrompt>,
     is_uncached: bool,
     pub(super) continues: Option<PromptTreatment>,
+    pub(super) turns: Turns,
 }
 
 impl SessionOptions {
@@ -58,6 +69,13 @@ impl SessionOptions {
         self
     }
 
+    /// Makes the prefix cache keep resume points after the system prompt and around the last `user` message.
+    #[must_use]
+    pub(crate) fn with_turns(mut self, system_end: usize, user: Range<usize>) -> Self {
+        self.turns = Turns { system_end, user_start: user.start, user_end: user.end };
+        self
+    }
+
     /// Mixes these options into `upstream`, to key the session's pages. The defaults leave it unchanged.
     pub(super) fn lineage(&self, upstream: Lineage) -> Lineage {
         if self.is_uncached {
@@ -83,12 +101,20 @@ pub(crate) struct Terms {
     pub(crate) floor: Option<usize>,
     /// The number of trailing rows to compute even if they are cached. The last row is always computed.
     pub(crate) sampled: usize,
+    /// Where later prompts are likely to diverge. It affects only what stays cached.
+    pub(crate) turns: Turns,
 }
 
 impl Terms {
     /// For a session that runs on one engine.
-    pub(crate) const LOCAL: Self =
-        Self { priority: 0, upstream: Lineage::TOKENS, cache_end: None, floor: None, sampled: 0 };
+    pub(crate) const LOCAL: Self = Self {
+        priority: 0,
+        upstream: Lineage::TOKENS,
+        cache_end: None,
+        floor: None,
+        sampled: 0,
+        turns: Turns { system_end: 0, user_start: 0, user_end: 0 },
+    };
 }
 
 /// A request to restore the longest available prefix of `tokens`.

@@ -126,7 +126,8 @@ impl Session {
         };
         let (session, capacity, options, past) = (self.id, self.capacity, self.options.clone(), self.used);
         let cache_end = options.prompt.map(|prompt| prompt.end);
-        let terms = Terms { upstream: options.lineage(Lineage::TOKENS), cache_end, ..Terms::LOCAL };
+        let terms =
+            Terms { upstream: options.lineage(Lineage::TOKENS), cache_end, turns: options.turns, ..Terms::LOCAL };
         let advance = Advance { session, capacity, terms, options, past, tokens: tokens.into(), rows: None, kind };
         let step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?;
         let step = step.expect("an engine that takes tokens recomputes what was evicted");

@@ -222,7 +222,12 @@ impl StageSession {
 
     fn terms(&self, upstream: Lineage) -> Terms {
         let upstream = if self.layers().start == 0 { Lineage::TOKENS } else { upstream };
-        Terms { priority: self.priority, upstream: self.options.lineage(upstream), ..Terms::LOCAL }
+        Terms {
+            priority: self.priority,
+            upstream: self.options.lineage(upstream),
+            turns: self.options.turns,
+            ..Terms::LOCAL
+        }
     }
 
     fn check(&self, position: usize, tokens: &[u32], rows: Option<&[f32]>) -> Result<(), EngineError> {

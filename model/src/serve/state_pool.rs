@@ -9,36 +9,16 @@
 //!
 //! A slot that is committed at the end of a cached page becomes a *snapshot*, under the key of that page. It is never
 //! written again, and any session with the same prefix can continue from it. Slots are large, so only a few snapshots
-//! are kept, and *minor* ones tend to be evicted before *major* ones:
-//!
-//! | Snapshot | Rank | Serves |
-//! |---|---|---|
-//! | shortly before the end of a prompt | major | the next turn, if the template rewrites the reply; a repeated prompt |
-//! | where a prompt diverges from the prefix cache | major | a shared system prompt |
-//! | a session's latest | minor, and major once the session ends | the next turn, if the template keeps the reply; failover |
-//! | one every [`STRIDE`] tokens, [thinned](StatePool::thin) later | minor | a prefix that ends anywhere else |
+//! are kept. The [eviction policy](super::retention) decides which.
 
 use std::ops::Range;
 
 use coel_common::slots::StateSlots;
 
-/// The most tokens between two snapshots of a session, as long as enough slots are free.
-const STRIDE: usize = 256;
-/// The next turn may render this many of a prompt's last tokens differently, such as the assistant's header or an
-/// opening `<think>`.
-const PROMPT_MARGIN: usize = 16;
+use super::retention::{Forks, Point, STRIDE};
+
 /// Cutting a chunk for a snapshot costs one more pass over the weights, so it has to save at least this many tokens.
 const GAIN_MIN: usize = 64;
-/// Minor snapshots are evicted first while they exceed `1 / MINOR_SHARE` of the unused slots.
-const MINOR_SHARE: usize = 3;
-
-#[derive(Clone, Copy, Debug)]
-struct Snapshot {
-    /// The [key](super::pages::Pages::cached) of the full-pool page that ends at this state's position.
-    key: u64,
-    is_major: bool,
-    used_at: u64,
-}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
@@ -46,29 +26,10 @@ struct Slot {
     tables: u32,
     /// References from tables that are not [running](StateTable::is_running).
     waiting: u32,
-    snapshot: Option<Snapshot>,
-}
-
-/// A weak reference to a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mark {
-    key: u64,
-    position: usize,
-}
-
-/// The positions at which other prompts are likely to diverge from a session.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Forks {
-    /// The position at which the session diverged from the prefix cache.
-    pub(super) cached: usize,
-    pub(super) prompt_end: usize,
-}
-
-impl Forks {
-    /// The starts of the pages from which those prompts would continue.
-    pub(super) fn positions(self, page_tokens: usize) -> [usize; 2] {
-        [self.cached, self.prompt_end.saturating_sub(PROMPT_MARGIN) / page_tokens * page_tokens]
-    }
+    /// For a snapshot, the [key](super::pages::Pages::cached) of the full-pool page that ends at its position.
+    snapshot: Option<u64>,
+    /// Whether the snapshot is part of a resume point.
+    is_kept: bool,
 }
 
 /// The kind of pass that writes a slot.
@@ -100,30 +61,13 @@ pub(super) struct StateTable {
     is_tentative: bool,
     /// Whether `other` holds the state after the journaled rows.
     is_ahead: bool,
-    /// The first major snapshot of its prefix that saves at least [`STRIDE`] tokens. That is usually the system prompt.
-    ancestor: Option<u64>,
-    latest: Option<Mark>,
-    /// The snapshot before `latest`. The next batch drops it; undoing the last batch may need it.
-    replaced: Option<Mark>,
-    /// The position of the last snapshot that was not dropped.
-    kept: usize,
-    /// The minor snapshots that the session kept during prefill, in order. Some may have been evicted or promoted to
-    /// major since.
-    of_prompt: Vec<Mark>,
-    /// The minor snapshots that it kept during decode.
-    of_reply: Vec<Mark>,
-    /// The key of the last snapshot that the session promoted to major.
-    major: Option<u64>,
+    /// Its latest snapshot, which may have been evicted since.
+    latest: Option<Point>,
 }
 
 impl StateTable {
     pub(super) fn is_running(&self) -> bool {
         self.is_running
-    }
-
-    /// The position of its latest snapshot.
-    pub(super) fn snapshot_position(&self) -> Option<usize> {
-        self.latest.map(|mark| mark.position)
     }
 
     /// The slots that its batch reads and writes.
@@ -164,12 +108,11 @@ pub(super) struct StatePool {
     page_tokens: usize,
     slots: Vec<Slot>,
     running: usize,
-    clock: u64,
 }
 
 impl StatePool {
     pub(super) fn new(size: StateSlots, page_tokens: usize) -> Self {
-        Self { size, page_tokens, slots: vec![Slot::default(); size.total()], running: 0, clock: 0 }
+        Self { size, page_tokens, slots: vec![Slot::default(); size.total()], running: 0 }
     }
 
     /// The slots that are in tables.
@@ -193,16 +136,12 @@ impl StatePool {
     /// A table positioned at the end of the pages with these `keys`. The pool must [offer](Self::offers) the last key.
     pub(super) fn find(&mut self, keys: &[u64]) -> StateTable {
         let position = keys.len() * self.page_tokens;
-        let mut table = StateTable { position, kept: position, ..StateTable::default() };
-        let Some((&key, before)) = keys.split_last() else { return table };
+        let mut table = StateTable { position, ..StateTable::default() };
+        let Some(&key) = keys.last() else { return table };
         let slot = self.slot_of(key).expect("the pool has a snapshot for this key");
         self.slots[slot].tables += 1;
         self.slots[slot].waiting += 1;
-        (table.committed, table.latest) = (Some(slot as u32), Some(Mark { key, position }));
-
-        let majors: Vec<u64> = self.snapshots().filter(|it| it.is_major).map(|it| it.key).collect();
-        let mut later = before.iter().copied().skip(STRIDE.div_ceil(self.page_tokens) - 1);
-        table.ancestor = later.find(|key| majors.contains(key));
+        (table.committed, table.latest) = (Some(slot as u32), Some(Point { position, key }));
         table
     }
 
@@ -215,63 +154,44 @@ impl StatePool {
         if let Some(slot) = table.committed {
             self.slots[slot as usize].waiting -= 1;
         }
-        table.ancestor.into_iter().for_each(|key| self.promote(key));
     }
 
     /// Moves a chunk's `end` earlier if a snapshot is worth taking there. The request ends at `length`.
     pub(super) fn chunk_end(&self, table: &StateTable, end: usize, length: usize, forks: Forks) -> usize {
-        let latest = table.latest.filter(|mark| self.slot_of(mark.key).is_some()).map(|mark| mark.position);
-        let pays = |at: &usize| latest.is_none_or(|latest| *at >= latest + GAIN_MIN);
-        let major = forks.positions(self.page_tokens).into_iter().filter(pays);
+        let latest = table.latest.filter(|point| self.has(point.key)).map(|point| point.position);
+        let pays = |at: &usize| *at >= latest.unwrap_or(0) + GAIN_MIN;
+        let ends = [forks.cached, self.page_start(forks.repeated())].into_iter();
+        let turns =
+            [forks.turns.system_end, forks.turns.user_start, forks.turns.user_end].map(|at| self.page_start(at));
+        let likely = ends.filter(|at| latest.is_none() || pays(at)).chain(turns.into_iter().filter(pays));
         // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
         let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
-        let minor = is_due.then(|| self.page_start(end));
-        major.chain(minor).filter(|at| *at > table.position + table.journaled).fold(end, usize::min)
+        let periodic = is_due.then(|| self.page_start(end));
+        likely.chain(periodic).filter(|at| *at > table.position + table.journaled).fold(end, usize::min)
     }
 
     fn page_start(&self, position: usize) -> usize {
         position - position % self.page_tokens
     }
 
-    /// Allocates the slot that a running table's batch of these `rows` will write. `is_cached` tells whether the page
-    /// with a given key is still cached.
-    pub(super) fn begin(
-        &mut self,
-        table: &mut StateTable,
-        rows: Range<usize>,
-        pass: Pass,
-        is_cached: impl Fn(u64) -> bool,
-    ) {
+    /// Begins a running table's batch of these `rows`. Returns whether the slot that it will write must still be
+    /// [allocated](Self::allocate).
+    pub(super) fn begin(&mut self, table: &mut StateTable, rows: Range<usize>, pass: Pass) -> bool {
         (table.undo, table.is_ahead, table.is_tentative) = (None, false, matches!(pass, Pass::Tentative));
         let start = table.position + if table.is_tentative { table.journaled } else { 0 };
         assert!(table.is_running && start == rows.start, "a batch continues the committed state");
-        if let (Some(latest), Pass::Final(forks)) = (table.latest, pass)
-            && forks.positions(self.page_tokens).iter().any(|at| rows.contains(at))
-        {
-            self.promote(latest.key);
-            table.major = Some(latest.key);
-        }
         if let Some(slot) = table.other.take_if(|slot| self.slots[*slot as usize].snapshot.is_some()) {
             self.slots[slot as usize].tables -= 1;
         }
-        if let Some(replaced) = table.replaced.take() {
-            let is_needed = table.latest.is_none_or(|latest| latest.position - table.kept > STRIDE);
-            match self.slot_of(replaced.key).map(|slot| &mut self.slots[slot]) {
-                Some(slot) if is_needed || slot.is_major() || slot.tables > 0 => {
-                    table.kept = replaced.position;
-                    let is_prompt = rows.len() > 1 && matches!(pass, Pass::Final(_));
-                    if is_prompt { &mut table.of_prompt } else { &mut table.of_reply }.push(replaced);
-                }
-                Some(slot) => slot.snapshot = None,
-                None => {}
-            }
-        }
-        if table.other.is_none() {
-            let slot = self.evict(is_cached);
-            let slot = self.thin(table, slot).unwrap_or(slot);
-            self.slots[slot] = Slot { tables: 1, ..Slot::default() };
-            table.other = Some(slot as u32);
-        }
+        table.other.is_none()
+    }
+
+    /// Gives a table the [spare](Self::spare) slot. Running tables hold at most two slots each, so dropping resume
+    /// points always yields one.
+    pub(super) fn allocate(&mut self, table: &mut StateTable) {
+        let slot = self.spare().expect("a slot is reserved for every batch");
+        self.slots[slot] = Slot { tables: 1, ..Slot::default() };
+        table.other = Some(slot as u32);
     }
 
     /// Commits a successful batch that ended at `position`. If a cached page ends there, `key` is its key.
@@ -281,11 +201,10 @@ impl StatePool {
         (table.journaled, table.is_ahead) = (table.journaled.saturating_sub(position - table.position), false);
         table.undo = Some(std::mem::replace(&mut table.position, position));
         let Some(key) = key else { return };
-        if self.slot_of(key).is_none() {
-            self.clock += 1;
-            self.slots[written as usize].snapshot = Some(Snapshot { key, is_major: false, used_at: self.clock });
+        if !self.has(key) {
+            self.slots[written as usize].snapshot = Some(key);
         }
-        table.replaced = table.latest.replace(Mark { key, position });
+        table.latest = Some(Point { position, key });
     }
 
     /// Rolls a table back to a [reachable](StateTable::reachable) position.
@@ -297,80 +216,42 @@ impl StatePool {
         assert_eq!(table.undo.take(), Some(position), "only the latest batch can be undone");
         std::mem::swap(&mut table.committed, &mut table.other);
         table.position = position;
-        if table.latest.is_some_and(|latest| latest.position > position) {
-            table.latest = table.replaced.take();
-        }
+        table.latest.take_if(|latest| latest.position > position);
     }
 
     /// Releases all of a table's slots.
     pub(super) fn release(&mut self, table: StateTable) {
-        let StateTable { is_running, committed, other, latest, major, .. } = table;
+        let StateTable { is_running, committed, other, .. } = table;
         for slot in committed.into_iter().chain(other) {
             self.slots[slot as usize].tables -= 1;
             self.slots[slot as usize].waiting -= u32::from(!is_running);
         }
-        if is_running {
-            self.running -= 1;
-            latest.map(|mark| mark.key).into_iter().chain(major).for_each(|key| self.promote(key));
-        }
+        self.running -= usize::from(is_running);
     }
 
-    fn snapshots(&self) -> impl Iterator<Item = Snapshot> {
-        self.slots.iter().filter_map(|slot| slot.snapshot)
+    /// Whether there is a snapshot under `key`.
+    pub(super) fn has(&self, key: u64) -> bool {
+        self.slot_of(key).is_some()
+    }
+
+    /// Whether the snapshot under `key` is in no table.
+    pub(super) fn is_unused(&self, key: u64) -> bool {
+        self.slot_of(key).is_some_and(|slot| self.slots[slot].tables == 0)
+    }
+
+    /// Sets whether the snapshot under `key` is protected from eviction.
+    pub(super) fn keep(&mut self, key: u64, is_kept: bool) {
+        let slot = self.slot_of(key).expect("a resume point has a snapshot");
+        self.slots[slot].is_kept = is_kept;
+    }
+
+    /// The first slot that is in no table and is not kept.
+    pub(super) fn spare(&self) -> Option<usize> {
+        self.slots.iter().position(|slot| slot.tables == 0 && !slot.is_kept)
     }
 
     fn slot_of(&self, key: u64) -> Option<usize> {
-        self.slots.iter().position(|slot| slot.snapshot.is_some_and(|snapshot| snapshot.key == key))
-    }
-
-    /// Makes a snapshot major and the most recently used, if it still exists.
-    fn promote(&mut self, key: u64) {
-        if let Some(slot) = self.slot_of(key) {
-            self.clock += 1;
-            self.slots[slot].snapshot = Some(Snapshot { key, is_major: true, used_at: self.clock });
-        }
-    }
-
-    /// The least valuable slot that is in no table. Running tables hold at most two slots each, so such a slot always
-    /// exists.
-    fn evict(&self, is_cached: impl Fn(u64) -> bool) -> usize {
-        let unused = || self.slots.iter().enumerate().filter(|(_, slot)| slot.tables == 0);
-        let minors = unused().filter(|(_, slot)| !slot.is_major()).count();
-        let spares_majors = minors * MINOR_SHARE > unused().count();
-        let value = |slot: &Slot| {
-            let reachable = slot.snapshot.filter(|snapshot| is_cached(snapshot.key));
-            reachable.map(|snapshot| (spares_majors && snapshot.is_major, snapshot.used_at))
-        };
-        unused().min_by_key(|(_, slot)| value(slot)).expect("a slot is reserved for every batch").0
-    }
-
-    /// If the `oldest` slot is a minor snapshot of the table's own prompt, picks another of the table's minor snapshots
-    /// to evict instead. With plain LRU, a long question or reply would displace all snapshots of the system prompt
-    /// that precedes it.
-    fn thin(&self, table: &mut StateTable, oldest: usize) -> Option<usize> {
-        let is_spare = |slot: usize| self.slots[slot].tables == 0 && !self.slots[slot].is_major();
-        table.of_prompt.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));
-        table.of_reply.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));
-        table.of_prompt.iter().find(|mark| self.slot_of(mark.key) == Some(oldest))?;
-        if let [first, _, ..] = table.of_reply[..] {
-            return self.slot_of(first.key);
-        }
-        // Evict the snapshot that leaves the smallest gap relative to its distance from the end, so the rest are denser
-        // towards the end.
-        let marks = &table.of_prompt;
-        let end = marks.last()?.position + STRIDE;
-        let loss = |index: usize| {
-            let before = index.checked_sub(1).map_or(0, |before| marks[before].position);
-            let after = marks.get(index + 1).map_or(end, |after| after.position);
-            (after - before) * end / (end - marks[index].position)
-        };
-        self.slot_of(marks[(0..marks.len()).min_by_key(|index| loss(*index))?].key)
-    }
-}
-
-impl Slot {
-    fn is_major(&self) -> bool {
-        self.snapshot.is_some_and(|snapshot| snapshot.is_major)
+        self.slots.iter().position(|slot| slot.snapshot == Some(key))
     }
 }
 
@@ -380,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_chunk_never_ends_within_journaled_rows() {
-        let (pool, forks) = (StatePool::new(StateSlots::for_tokens(1024), 16), Forks { cached: 32, prompt_end: 0 });
+        let (pool, forks) =
+            (StatePool::new(StateSlots::for_tokens(1024), 16), Forks { cached: 32, ..Forks::default() });
         let table = |journaled| StateTable { position: 28, journaled, ..StateTable::default() };
         assert_eq!([0, 3, 4, 9].map(|journaled| pool.chunk_end(&table(journaled), 40, 40, forks)), [32, 32, 40, 40]);
     }

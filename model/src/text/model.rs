@@ -7,13 +7,14 @@
 
 mod guard;
 mod prefill;
+mod turns;
 
 use std::{
     borrow::Cow,
     collections::BTreeMap,
     fs,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use chrono::Local;
@@ -59,6 +60,8 @@ pub struct TextModel {
     pub sampling: SamplingPreferences,
     /// Built at the first structured output request.
     grammars: Arc<Mutex<GrammarsByEnd>>,
+    /// Detected from `chat` at the first request.
+    delimiters: Arc<OnceLock<Option<turns::Delimiters>>>,
 }
 
 /// Grammar compilers, keyed by the end token that an adapter adds, if any.
@@ -126,7 +129,18 @@ impl TextModel {
 
     fn new(tokenizer: Tokenizer, chat: ChatTemplate, sampling: SamplingPreferences) -> Self {
         let chat = chat.with_markup(tokenizer.markers().map(|markers| markers.markup));
-        Self { tokenizer: Arc::new(tokenizer), chat: Arc::new(chat), sampling, grammars: Arc::default() }
+        Self {
+            tokenizer: Arc::new(tokenizer),
+            chat: Arc::new(chat),
+            sampling,
+            grammars: Arc::default(),
+            delimiters: Arc::default(),
+        }
+    }
+
+    /// A copy with other chat templates.
+    pub(crate) fn with_chat(&self, chat: ChatTemplate) -> Self {
+        Self { chat: Arc::new(chat), delimiters: Arc::default(), ..self.clone() }
     }
 
     /// Compiles `form` into the constraint for a new completion. It may take seconds, so call it on a blocking thread.

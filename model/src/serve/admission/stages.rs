@@ -67,8 +67,8 @@ impl Admission {
         sequence.cache_pages(&mut self.pages);
 
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
-        let Found { tables: mut table, matching, .. } = self.pages.find(tokens, known);
-        sequence.matching = matching;
+        let Found { tables: mut table, matched, .. } = self.pages.find(tokens, known);
+        sequence.matched = matched;
         let found = table.pages().len();
         let cached = (found * page_tokens).saturating_sub(sequence.stored);
         if cached > 0 {

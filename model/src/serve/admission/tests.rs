@@ -9,6 +9,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::*;
 
+mod traces;
 mod windows;
 
 const PAGE: usize = 4;

@@ -6,6 +6,7 @@
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
+use coel_model::internal::with_turns;
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -84,7 +85,7 @@ impl Completion {
                 Some(adapter) => SessionOptions::default().with_adapter(Some(adapter.load(&model).await?)),
                 None => SessionOptions::default().with_gate(self.gate.clone()),
             };
-            let options = options.continuing(self.treatment);
+            let options = with_turns(options, &self.meta.text, tokens).continuing(self.treatment);
             self.usage.gate_biased |= self.gate.is_some();
             // The pool may have shrunk while the request waited.
             match model.engine.open_session_with(tokens_max.min(model.engine.kv_tokens()), options) {

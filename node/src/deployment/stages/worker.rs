@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use coel_model::internal::with_turns;
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -206,7 +207,7 @@ impl Work {
         let session = match self.session.take().filter(|session| session.capacity() >= capacity) {
             Some(session) => session,
             None => {
-                let mut options = SessionOptions::default();
+                let mut options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
                 if let Some(version) = job.adapter {
                     let adapter = self.stages.0.node.loaded.adapters().load(BlobId(version), engine.layers()).await;
                     options.adapter = Some(adapter.map_err(|error| Fault::Internal(error.to_string()))?);

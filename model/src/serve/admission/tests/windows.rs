@@ -180,8 +180,8 @@ fn a_prefix_is_a_hit_only_where_its_window_is_cached() {
     world.close(SessionId(2));
     assert_eq!(
         world.run(3, 0, &all[..402]),
-        402,
-        "the full pool still has these pages, but the window pool has reused them"
+        402 - 256,
+        "the full pool still has these pages, but the window pool kept only a resume point"
     );
 }
 
@@ -191,7 +191,8 @@ fn a_rollback_recomputes_only_what_the_window_has_lost() {
     world.run(1, 0, &all);
     assert_eq!(world.run(1, 1400, &[7]), 1, "within the last batch");
     assert_eq!(world.run(1, 1202, &[7]), 3, "from the prefix cache");
-    assert_eq!(world.run(1, 300, &[7]), 301);
+    assert_eq!(world.run(1, 300, &[7]), 301 - 256, "from a resume point");
+    assert_eq!(world.run(1, 100, &[7]), 101);
 }
 
 #[test]

@@ -1,0 +1,215 @@
+//! The prefix cache's eviction policy. It knows prefixes only by their page keys, and nothing of what stores them.
+//!
+//! [`Retention`] remembers recent *chats*: the pages of each one's latest request, and the positions at which its next
+//! prompt is likely to diverge. A request that continues a chat replaces it, so a tool loop of any length counts once.
+//!
+//! A prompt resumes from the last [`Point`] before it diverges. Evicting a point therefore costs the tokens back to the
+//! previous point, times the chance that a prompt needs it. A store evicts the point with the least such cost for the
+//! memory that it frees.
+
+use super::requests::Turns;
+
+/// The most tokens between two points of a chat, as long as memory allows.
+pub(super) const STRIDE: usize = 256;
+/// The next turn may render this many of a prompt's last tokens differently, such as the assistant's header or an
+/// opening `<think>`.
+const PROMPT_MARGIN: usize = 16;
+/// Bounds the cost of an eviction, at four times a node's concurrent requests.
+const CHATS_MAX: usize = 128;
+
+// The weights here and in `Chat::likely_forks` are estimates, checked on the traces in `admission`'s tests.
+/// The weight of a divergence at an arbitrary position. It is spread once evenly, and once towards the prompt's end.
+const ANYWHERE: f64 = 0.1;
+/// A chat's weight falls to a quarter once this many others are more recent.
+const RECENT_CHATS: f64 = 2.0;
+
+/// The end of a prefix from which a session can resume. Points are ordered by position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Point {
+    /// In tokens, a nonzero multiple of the page size.
+    pub(super) position: usize,
+    /// The key of the page that ends there.
+    pub(super) key: u64,
+}
+
+/// The positions at which other prompts are likely to diverge from a session.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Forks {
+    /// The position at which the session diverged from the prefix cache.
+    pub(super) cached: usize,
+    pub(super) prompt_end: usize,
+    pub(super) turns: Turns,
+}
+
+impl Forks {
+    /// The length of the part of the prompt that the next turn repeats.
+    pub(super) fn repeated(self) -> usize {
+        self.prompt_end.saturating_sub(PROMPT_MARGIN)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ChatId(u64);
+
+#[derive(Debug)]
+struct Chat {
+    id: ChatId,
+    /// The keys of its cached pages, in order.
+    keys: Vec<u64>,
+    forks: Forks,
+    /// The forks of the chat's first request.
+    first: Forks,
+    is_running: bool,
+}
+
+impl Chat {
+    /// Positions with their weights.
+    fn likely_forks(&self, page_tokens: usize) -> [(usize, f64); 7] {
+        let Turns { system_end, user_start, user_end } = self.forks.turns;
+        [
+            // The next turn keeps the reply, or rewrites it.
+            (self.keys.len() * page_tokens, 0.5),
+            (self.forks.repeated(), 0.5),
+            // The user writes again, and the template drops the reasoning since the last message.
+            (if user_end > 0 { user_end } else { self.first.repeated() }, 0.25),
+            // A new chat shares the system prompt, or whatever this one shared with an earlier chat.
+            (system_end, 0.25),
+            (self.first.cached, 0.25),
+            // The last message or the last step is replaced.
+            (user_start, 0.1),
+            (self.forks.cached, 0.05),
+        ]
+    }
+
+    /// The cumulative weight of arbitrary divergences up to `position`, plus a constant.
+    fn anywhere_before(&self, position: usize, page_tokens: usize) -> f64 {
+        let end = self.forks.prompt_end;
+        let length = end.max(self.keys.len() * page_tokens);
+        let near_end = STRIDE as f64 / (STRIDE + end.saturating_sub(position)) as f64;
+        ANYWHERE * (position.min(length) as f64 / length as f64 + near_end)
+    }
+
+    /// `age` counts more recent chats rather than time or requests, so waiting for a sub-agent ages a chat by one.
+    fn weight(age: usize) -> f64 {
+        (1.0 + age as f64 / RECENT_CHATS).powi(-2)
+    }
+
+    /// Whether a prompt that starts with the pages of `keys` is this chat's next step or next user turn.
+    fn is_continued_by(&self, keys: &[u64], next: Forks, page_tokens: usize) -> bool {
+        let Forks { prompt_end, turns, .. } = self.forks;
+        // Pages that other chats have too do not identify this one.
+        let shared = turns.system_end.max(self.first.cached) / page_tokens;
+        let agrees_until = |position: usize| {
+            let pages = position / page_tokens;
+            pages > shared && keys.get(pages - 1).is_some_and(|key| self.keys.get(pages - 1) == Some(key))
+        };
+        let is_next_step = next.prompt_end > prompt_end && agrees_until(self.forks.repeated());
+        let is_next_turn = next.turns.user_start > turns.user_end && agrees_until(turns.user_end);
+        !self.is_running && (is_next_step || is_next_turn)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Retention {
+    page_tokens: usize,
+    /// Most recently used first.
+    chats: Vec<Chat>,
+    opened: u64,
+}
+
+impl Retention {
+    pub(super) fn new(page_tokens: usize) -> Self {
+        Self { page_tokens, chats: Vec::new(), opened: 0 }
+    }
+
+    /// Starts a request whose prompt begins with the pages of `keys`. Also returns the keys of the chats that it
+    /// replaces.
+    pub(super) fn open(&mut self, keys: Vec<u64>, forks: Forks) -> (ChatId, Vec<u64>) {
+        let (mut first, mut dropped, page_tokens) = (forks, Vec::new(), self.page_tokens);
+        for chat in self.chats.extract_if(.., |chat| chat.is_continued_by(&keys, forks, page_tokens)) {
+            first = chat.first;
+            dropped.extend(chat.keys);
+        }
+        self.opened += 1;
+        let id = ChatId(self.opened);
+        self.chats.insert(0, Chat { id, keys, forks, first, is_running: true });
+        (id, dropped)
+    }
+
+    /// Sets the key of a running chat's page `index`, and returns the keys that this replaces. A different key also
+    /// replaces all later ones.
+    pub(super) fn extend(&mut self, id: ChatId, index: usize, key: u64) -> Vec<u64> {
+        let age = self.age(id);
+        let keys = &mut self.chats[age].keys;
+        if keys.get(index) == Some(&key) { vec![key] } else { keys.splice(index.., [key]).collect() }
+    }
+
+    /// Records a further prompt in a running chat's session.
+    pub(super) fn set_forks(&mut self, id: ChatId, forks: Forks) {
+        let age = self.age(id);
+        self.chats[age].forks = forks;
+    }
+
+    /// Ends a request. Forgets evicted pages and surplus chats, and returns their keys.
+    pub(super) fn close(&mut self, id: ChatId, is_cached: impl Fn(u64) -> bool) -> Vec<u64> {
+        let (age, mut dropped) = (self.age(id), Vec::new());
+        self.chats[..=age].rotate_right(1);
+        self.chats[0].is_running = false;
+        for chat in self.chats.iter_mut().filter(|chat| !chat.is_running) {
+            let cached = chat.keys.partition_point(|key| is_cached(*key));
+            dropped.extend(chat.keys.drain(cached..));
+        }
+        self.chats.retain(|chat| chat.is_running || !chat.keys.is_empty());
+        if self.chats.len() > CHATS_MAX {
+            let ended = self.chats.iter().enumerate().filter(|(_, chat)| !chat.is_running);
+            let values = ended.map(|(age, chat)| (age, Chat::weight(age) * chat.keys.len() as f64));
+            if let Some((age, _)) = values.min_by(|a, b| a.1.total_cmp(&b.1)) {
+                dropped.extend(self.chats.remove(age).keys);
+            }
+        }
+        dropped
+    }
+
+    /// The keys of a running chat's pages.
+    pub(super) fn keys(&self, id: ChatId) -> &[u64] {
+        &self.chats[self.age(id)].keys
+    }
+
+    /// The page boundaries within its prompt at which a running chat should have points.
+    pub(super) fn wanted(&self, id: ChatId) -> [usize; 6] {
+        let [_reply_end, forks @ ..] = self.chats[self.age(id)].likely_forks(self.page_tokens);
+        forks.map(|(position, _)| position - position % self.page_tokens)
+    }
+
+    /// The point to evict, with the weighted tokens that it saves per unit of memory. `points` lists all of a store's
+    /// points in order, each with the memory that its eviction frees, or `None` if it cannot be evicted.
+    pub(super) fn cheapest(&self, points: &[(Point, Option<usize>)]) -> Option<(Point, f64)> {
+        let (mut savings, page_tokens) = (vec![0.0_f64; points.len()], self.page_tokens);
+        for (age, chat) in self.chats.iter().enumerate() {
+            let is_own = |point: &Point| chat.keys.get(point.position / page_tokens - 1) == Some(&point.key);
+            let own = points.iter().zip(&mut savings).filter(|((point, _), _)| is_own(point));
+            let mut own = own.map(|((point, _), saving)| (point.position, saving)).peekable();
+            let (forks, mut previous) = (chat.likely_forks(page_tokens), 0);
+            while let Some((position, saving)) = own.next() {
+                let next = own.peek().map_or(usize::MAX, |(next, _)| *next);
+                let served = forks.iter().filter(|(fork, _)| (position..next).contains(fork));
+                let mut weight: f64 = served.map(|(_, weight)| weight).sum();
+                if next - previous > STRIDE {
+                    weight += chat.anywhere_before(next, page_tokens) - chat.anywhere_before(position, page_tokens);
+                }
+                *saving += Chat::weight(age) * weight * (position - previous) as f64;
+                previous = position;
+            }
+        }
+        let values = points.iter().zip(savings);
+        let values = values.filter_map(|(&(point, size), saving)| Some((point, saving / size? as f64)));
+        values.min_by(|a, b| a.1.total_cmp(&b.1))
+    }
+
+    fn age(&self, id: ChatId) -> usize {
+        self.chats.iter().position(|chat| chat.id == id).expect("a running chat is never forgotten")
+    }
+}
+
+#[cfg(test)]
+mod tests;
