@@ -148,9 +148,15 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.
     view.catch_up().await;
     check_nobody_stranded(view).inspect_err(|_| handles.answers.open())?;
-    hand_over_last_copies(&handles.of_each_model(deployments), &mut checks)
-        .await
-        .inspect_err(|_| handles.answers.open())?;
+    loop {
+        let before = view.unscoped().mesh();
+        hand_over_last_copies(&handles.of_each_model(deployments), &mut checks)
+            .await
+            .inspect_err(|_| handles.answers.open())?;
+        if view.unscoped().mesh().models.keys().eq(before.models.keys()) {
+            break;
+        }
+    }
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {
         Err(why) if view.mesh().members.contains_key(&node) => {

@@ -55,10 +55,11 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     while excess > 0 && !open.is_empty() {
         let (mut going, asked) = (enough(&open, excess.min(BATCH_BYTES)), Instant::now());
         open.drain(..going.len());
-        if !dry_run {
-            confirm(stock, &mut going).await;
-        }
+        let checks = if dry_run { None } else { Some(confirm(stock, &mut going).await) };
         for mut one in going {
+            // A peer that has begun to leave since its check relies on this copy.
+            one.copies.retain(|(node, _)| stock.running.as_ref().is_some_and(|it| it.view.is_staying(*node)));
+            one.verdict = checks.as_ref().map_or(one.verdict, |checks| checks.verdict(&one));
             let file = one.file;
             let done = if !one.verdict.may_go() {
                 kept.push(one);
@@ -132,8 +133,8 @@ pub(super) async fn delete(blobs: &Arc<Blobs>, id: BlobId, step: Step) -> Result
     Ok(Step { did: Did::Kept, ..step }.because(why))
 }
 
-/// Has the other copies of the files hashed, local exact weights first, and updates the verdicts.
-async fn confirm(stock: &Stock, going: &mut [Judged]) {
+/// Has the other copies of the files hashed, local exact weights first.
+async fn confirm(stock: &Stock, going: &mut [Judged]) -> Checks {
     let (blobs, exact) = (stock.blobs.clone(), BTreeSet::from_iter(going.iter().filter_map(|it| it.made_from)));
     let intact =
         run_blocking(move || BTreeSet::from_iter(exact.into_iter().filter(|id| blobs.check(id).unwrap_or(false))))
@@ -148,7 +149,7 @@ async fn confirm(stock: &Stock, going: &mut [Judged]) {
             .confirm(&mut checks, going, |_| true)
             .await;
     }
-    going.iter_mut().for_each(|it| it.verdict = checks.verdict(it));
+    checks
 }
 
 fn judge_files(stocks: &Stocks) -> Result<Vec<Judged>, BlobError> {

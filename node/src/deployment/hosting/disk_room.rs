@@ -212,7 +212,9 @@ impl HostingHandles {
         needed.add_experts((*self.loaded.held()).clone());
         let complete = self.complete_peers(model);
         let claim = |node| (node, if complete.contains(&node) { own.clone() } else { layouts.served_by(node) });
-        let claims = checks.without_refuted(Claims::from_iter(view.others(model).0.into_iter().map(claim)));
+        let claims = checks.without_refuted(Claims::from_iter(
+            view.others(model).0.into_iter().filter(|node| view.is_staying(*node)).map(claim),
+        ));
         let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
         let is_importing = is_importing || adapters.has_unknown;
         let mut judged = Ledger { tenants, reserved, is_importing, claims, here: BTreeSet::new() }.judge(&files);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_gossip::PeerId;
-use coel_store::internal::{MeshState, Nesting};
+use coel_store::internal::MeshState;
 use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::internal::checked_by;
@@ -343,30 +343,7 @@ impl MeshView {
 
     /// The blobs that the model's current and pending layouts assign to this node, and those that it still serves.
     pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> DiskShare {
-        let (node, model, manifest) = (self.node(), meta.id, &*meta.manifest);
-        let deployment = log.deployment(model);
-        let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
-        let (mut assigned, derives) = (DiskShare::files(manifest), Nesting::of(manifest).derives());
-        // The log does not say at which precision a node holds the whole trunk.
-        if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
-            let offered = self.offer().for_model(model).trunk();
-            let is_held = |precision, at| precision == at || (precision < at && derives);
-            let held = Precision::ALL.into_iter().filter(|precision| offered.is_none_or(|at| is_held(*precision, at)));
-            held.for_each(|precision| assigned.add_trunk(manifest, precision));
-        }
-        let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
-        let stages =
-            deployment.stages.iter().chain(pending.into_iter().flat_map(|layout| &layout.stages)).chain(running);
-        for (_, stage) in stages.filter(|(slot, _)| slot.node == node) {
-            assigned.add_stage(manifest, meta.sizes.spec(), stage);
-        }
-        for (expert, replica) in log.placement_of(model).iter().flat_map(|placed| placed.of(node)) {
-            // An expert of a ladder may be loaded at its lowest rung first.
-            let served = replica.ready.or((!derives).then_some(Precision::Q4));
-            assigned.add_experts([replica.precision].into_iter().chain(served).map(|at| (expert, at)));
-        }
-        let next = pending.into_iter().flat_map(|layout| &layout.replicas);
-        assigned.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
-        assigned
+        let offered = self.offer().for_model(meta.id).trunk();
+        DiskShare::assigned(log, self.node(), meta.id, &meta.manifest, meta.sizes.spec(), offered)
     }
 }
