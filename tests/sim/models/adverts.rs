@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use coel_node::budget::{Holdings, Offer};
 use coel_node::internal::hosting::Offering;
+use coel_node::internal::inventory::{Contents, DiskFacts, MemberDisk, Stored};
 use coel_node::placement::internal::{PlanFacts, ResidencyFacts};
 use coel_node::placement::models::{Demand, NodeBudget, NodeFacts};
 use coel_node::placement::{Allowance, Liveness};
@@ -13,6 +14,7 @@ use coel_store::internal::mesh_state;
 use coel_store::{Bounds, ModelId, NodeId};
 
 use super::drivers::{Deployment, Driver};
+use super::weights::DiskAdvert;
 use super::{Bug, catalog};
 
 /// The part of an advert that concerns one model.
@@ -21,6 +23,9 @@ struct ModelAdvert {
     offer: Arc<Offer>,
     offering: Option<Arc<Offering>>,
     allowance: Allowance,
+    disk: DiskAdvert,
+    /// With disks: whether the node serves the model or makes progress in loading it.
+    is_under_way: bool,
 }
 
 /// A node's gossiped state.
@@ -58,12 +63,15 @@ impl Memory {
 
 impl Driver {
     pub fn take_inventory(&self, id: ModelId) {
-        let truth = self.scene.truth();
-        let disk = &truth.machines[self.machine()].disk;
-        let inventory =
-            (disk.has_all(id), Holdings::of(id, &catalog::facts(id).manifest, |blob| disk.0.contains(blob)));
+        if self.has_disks {
+            self.measure_disk(id);
+        }
+        let (manifest, derives) = (&catalog::facts(id).manifest, catalog::nesting(id).derives());
+        let inventory = self.disk(|disk| {
+            let holds = Holdings::of(id, manifest, |blob| if derives { disk.lists(blob) } else { disk.has(blob) });
+            (manifest.blobs().all(|blob| disk.has(&blob.id)), holds)
+        });
         if self.with(id, |it| std::mem::replace(&mut it.inventory, inventory.clone())) != inventory {
-            drop(truth);
             self.publish();
         }
     }
@@ -81,6 +89,7 @@ impl Driver {
         demand.per_minute = deployment.started.len() as u32;
         demand.idle_ms = if demand.running > 0 { Some(0) } else { deployment.last_ran.map(age_ms) };
         demand.ready = deployment.admission.residence().load().filter(|_| deployment.is_ready);
+        (demand.space_bytes, demand.space_taken_bytes) = (deployment.disk.space_bytes, deployment.disk.taken_bytes);
         demand
     }
 
@@ -108,7 +117,11 @@ impl Driver {
                     holds,
                     ..Offer::default()
                 };
-                advert.models.insert(id, ModelAdvert { offer: Arc::new(offer), offering, allowance });
+                let assigned = || registered.placement_of(id).map_or(0, |it| it.of(self.log.node_id()).count());
+                let is_loading = || it.engine.as_ref().is_some_and(|it| !it.is_serving || it.held.len() < assigned());
+                let is_under_way = self.has_disks && (it.is_ready || (it.problem.is_none() && is_loading()));
+                let (offer, disk) = (Arc::new(offer), it.disk.clone());
+                advert.models.insert(id, ModelAdvert { offer, offering, allowance, disk, is_under_way });
                 advert.demand.insert(id, self.demand(it));
             });
         }
@@ -131,6 +144,36 @@ impl Driver {
         let said =
             if node == self.log.node_id() { *own.lock().unwrap() } else { heard.lock().unwrap().get(&node).copied() };
         said.map(|(advert, at)| (self.scene.truth().adverts[advert].clone(), at))
+    }
+
+    /// For each member that is not down, whether it serves the model or makes progress in loading it.
+    pub fn progress(&self, id: ModelId) -> Vec<bool> {
+        let is_under_way = |node| Some(self.advert_of(node)?.0.models.get(&id)?.is_under_way);
+        let live = self.members().members.into_iter().filter(|(_, member)| member.liveness != Liveness::Down);
+        live.filter_map(|(node, _)| is_under_way(node)).collect()
+    }
+
+    /// The input of the plan for disk replicas.
+    pub fn disk_facts(&self) -> DiskFacts {
+        let PlanFacts { state, members, .. } = self.members();
+        let disks =
+            members.into_iter().filter(|(node, _)| !state.members[node].leaving).filter_map(|(node, member)| {
+                let (advert, _) = self.advert_of(node)?;
+                let models = advert.models.iter().filter_map(|(id, it)| {
+                    Some((*id, Contents::Listed { holds: it.offer.holds.clone()?, lost: it.disk.lost.clone() }))
+                });
+                let disk = MemberDisk {
+                    is_up: member.liveness != Liveness::Down,
+                    room_bytes: advert.models.values().map(|it| it.disk.room_bytes).min().unwrap_or(0),
+                    memory_bytes: advert.budget_bytes,
+                    is_store_only: false,
+                    models: models.collect(),
+                };
+                Some((node, disk))
+            });
+        let stored = |&id: &ModelId| Stored { id, manifest: catalog::facts(id).manifest.clone(), bounds: Bounds::AUTO };
+        let models = state.models.keys().map(stored).collect();
+        DiskFacts { replicas: state.settings.replicas(), models, disks: disks.collect() }
     }
 
     /// The model planner's input.
@@ -167,7 +210,7 @@ impl Driver {
     /// The input for one model's hosting or planners. Planners ignore a live member's offering if it was made for a
     /// different load or share.
     pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> PlanFacts {
-        let state = mesh_state(self.scoped(id)).borrow().clone();
+        let state = mesh_state(&self.log.for_model(id)).borrow().clone();
         let resident = state.resident(id);
         let model = state.models.contains_key(&id).then(|| catalog::facts(id).clone());
         let mut facts = PlanFacts { state, model, expects_stage_offers: is_for_planning, ..self.members() };
@@ -176,7 +219,7 @@ impl Driver {
                 continue;
             };
             facts.stopped.extend((advert.is_stopping && is_down).then_some(node));
-            let Some(ModelAdvert { mut offer, mut offering, allowance }) = advert.models.get(&id).cloned() else {
+            let Some(ModelAdvert { mut offer, mut offering, allowance, .. }) = advert.models.get(&id).cloned() else {
                 continue;
             };
             let wanted = resident.as_ref().map(|it| (it.load, it.share(node)));

@@ -1,7 +1,7 @@
 //! The ground truth of a history with several models, and its invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use coel_node::placement::internal::ResidencyFacts;
@@ -12,8 +12,9 @@ use coel_store::{ExpertId, Member, ModelId, NodeId, Precision, ResidencyChange, 
 
 use super::Bug;
 use super::adverts::Advert;
-use super::catalog::{self, MODELS, name};
+use super::catalog::{self, MODELS, Source, name};
 use super::disk::Disk;
+use super::drivers::Shared;
 
 /// Event counts by name.
 pub type Tally = BTreeMap<&'static str, u64>;
@@ -46,6 +47,9 @@ pub struct Hardware {
     pub allowance: Allowance,
     pub disk: Disk,
     pub process: Option<Process>,
+    pub driver: Weak<Shared>,
+    /// The number of edits when its latest `coel leave` began.
+    pub leaves_since: u64,
     /// Whether it is permanently lost, in which case its removal may lose the last copies of weights.
     pub is_lost: bool,
 }
@@ -55,6 +59,11 @@ pub struct Hardware {
 pub struct Truth {
     pub bug: Option<Bug>,
     pub machines: Vec<Hardware>,
+    /// The models of a history with disks. Other histories use [`MODELS`].
+    pub versions: Vec<ModelId>,
+    /// The checkpoints that users have overwritten, moved or damaged, in order, and the version that the Hub publishes.
+    pub edits: Vec<Source>,
+    pub hub_version: u8,
     /// The time to download one part of a model.
     pub download_time: Duration,
     /// Whether the ladder's higher rungs can be downloaded, and the bytes downloaded so far.
@@ -82,6 +91,10 @@ impl Scene {
         self.0.lock().unwrap()
     }
 
+    pub fn edits(&self) -> u64 {
+        self.truth().edits.len() as u64
+    }
+
     pub fn has(&self, bug: Bug) -> bool {
         self.truth().bug == Some(bug)
     }
@@ -97,11 +110,14 @@ impl Truth {
         self.count("nodes left");
         let state = &self.latest;
         for &id in state.models.keys().filter(|id| state.record(**id).wish != Some(Wish::Remove)) {
-            for part in catalog::parts(id) {
-                let kept =
-                    state.members.values().map(|member| self.machines[machine_of(member)].disk.kept(id, part)).max();
-                if let Some(had) = self.machines[machine].disk.kept(id, part).filter(|had| kept.flatten() < Some(*had))
-                {
+            let Hardware { disk, leaves_since, .. } = &self.machines[machine];
+            let nesting = catalog::nesting(id);
+            for part in catalog::parts(id).filter(|_| !self.is_edited(id, *leaves_since)) {
+                let is_lost = |at: &Precision| {
+                    disk.provides(nesting, part, *at)
+                        && !nesting.blobs(part, *at).unwrap().iter().all(|(_, blob)| self.can_supply(id, &blob.id))
+                };
+                if let Some(had) = Precision::ALL.into_iter().rfind(is_lost) {
                     return Err(format!(
                         "machine {machine} left with the last copy of a part of {} at {had}",
                         name(id)

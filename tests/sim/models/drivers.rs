@@ -1,23 +1,25 @@
 //! One process of a multi-model mesh. It runs the real planners, admission and reports, with a scoped log per model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use coel_node::budget::Holdings;
 use coel_node::ids::peer_id;
 use coel_node::internal::hosting::{Broker, EngineState, Holding, LastTrunk, Offering, Role};
-use coel_node::placement::internal::PlanFacts;
+use coel_node::placement::internal::{PlanFacts, SpaceOffer};
 use coel_node::placement::internal::{plan_members, plan_model, plan_residency};
 use coel_node::placement::models::ModelPlanner;
 use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
 use coel_store::internal::{MeshState, mesh_state};
-use coel_store::{Log, ModelId, RunningStage, Update, UpdateRefusal};
+use coel_store::{BlobId, Log, ModelId, RunningStage, Update, UpdateRefusal};
 
 use super::Bug;
 use super::catalog::{self, MODELS, name};
 use super::checks::{Scene, machine_of};
+use super::disk::Disk;
+use super::weights::{DiskAdvert, Guards};
 use crate::checker::trace;
 use crate::node::{Node, PROPOSE_DEADLINE, Setup};
 
@@ -37,6 +39,11 @@ pub struct Deployment {
     pub shortage: Option<String>,
     /// Whether the disk has every blob of the model, and the blobs that it has.
     pub inventory: (bool, Option<Holdings>),
+    /// With disks: the copies that the last inventory found, how often they have changed, and the space to offer.
+    pub held: BTreeSet<BlobId>,
+    pub disk_changes: u64,
+    pub space: SpaceOffer,
+    pub disk: DiskAdvert,
     pub is_ready: bool,
     pub waiting_since: BTreeMap<Ticket, Instant>,
     pub started: Vec<Instant>,
@@ -59,8 +66,12 @@ pub struct Shared {
     pub scene: Scene,
     pub broker: Broker,
     pub is_after_restart: bool,
-    scoped: [Log; MODELS.len()],
-    deployments: [Mutex<Deployment>; MODELS.len()],
+    /// Whether this is a history [with disks](super::weights).
+    pub has_disks: bool,
+    /// The models that may occur in the history.
+    models: Vec<ModelId>,
+    deployments: [Mutex<Deployment>; catalog::COUNT],
+    guards: Mutex<Guards>,
     is_stopping: AtomicBool,
 }
 
@@ -83,7 +94,8 @@ impl Driver {
         let budget = scene.truth().machines[setup.machine.0].budget;
         let broker =
             Broker::new(vec![catalog::limits(if scene.has(Bug::OverstatesItsBudget) { 2 * budget } else { budget })]);
-        let (scoped, (deployments, is_stopping)) = (MODELS.map(|id| log.for_model(id)), Default::default());
+        let (versions, (deployments, guards, is_stopping)) = (scene.truth().versions.clone(), Default::default());
+        let has_disks = !versions.is_empty();
         // Clear this copy's handle to the driver, which would form a reference cycle.
         node.driver = Arc::default();
         let driver = Self(Arc::new(Shared {
@@ -93,7 +105,9 @@ impl Driver {
             scene,
             broker,
             is_after_restart,
-            scoped,
+            has_disks,
+            models: if has_disks { versions } else { MODELS.into() },
+            guards,
             deployments,
             is_stopping,
         }));
@@ -104,7 +118,44 @@ impl Driver {
         simulation.spawn(driver.clone().keep_disk());
         simulation.spawn(driver.clone().plan());
         simulation.spawn(driver.clone().place());
+        if has_disks {
+            simulation.spawn(driver.clone().keep_copies());
+        }
+        driver.scene.truth().machines[driver.machine()].driver = Arc::downgrade(&driver.0);
         driver
+    }
+
+    /// The process that runs on a machine.
+    pub fn of(scene: &Scene, machine: usize) -> Option<Self> {
+        let driver = scene.truth().machines[machine].driver.upgrade().map(Self);
+        driver.filter(|it| it.setup.network.has(it.setup.process))
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.setup.simulation.spawn_in(self.setup.process, task);
+    }
+
+    pub fn note(&self, what: std::fmt::Arguments<'_>) {
+        trace(&format!("{:?} machine {}: {what}", self.setup.simulation.elapsed(), self.machine()));
+    }
+
+    pub fn disk<T>(&self, look: impl FnOnce(&mut Disk) -> T) -> T {
+        look(&mut self.scene.truth().machines[self.machine()].disk)
+    }
+
+    pub fn guards(&self) -> MutexGuard<'_, Guards> {
+        self.guards.lock().unwrap()
+    }
+
+    /// Waits until this node has applied every committed entry. Returns `false` if that takes too long.
+    pub async fn catch_up(&self) -> bool {
+        self.log.update(Update::Sync, PROPOSE_DEADLINE).await == Ok(Ok(()))
+    }
+
+    /// Waits for as long as one download takes.
+    pub async fn transfer(&self) {
+        let time = self.scene.truth().download_time;
+        self.sleep(time).await;
     }
 
     pub fn machine(&self) -> usize {
@@ -115,16 +166,12 @@ impl Driver {
         self.setup.simulation.now()
     }
 
-    pub fn scoped(&self, id: ModelId) -> &Log {
-        &self.scoped[usize::from(id.0[0])]
-    }
-
     pub fn with<T>(&self, id: ModelId, look: impl FnOnce(&mut Deployment) -> T) -> T {
         look(&mut self.deployments[usize::from(id.0[0])].lock().unwrap())
     }
 
     pub fn ledger_bytes(&self) -> u64 {
-        MODELS.iter().filter_map(|id| self.with(*id, |it| Some(it.engine.as_ref()?.ledger.total()))).sum()
+        self.models.iter().filter_map(|id| self.with(*id, |it| Some(it.engine.as_ref()?.ledger.total()))).sum()
     }
 
     /// Announces a clean shutdown.
@@ -176,7 +223,8 @@ impl Driver {
 
     /// Checks every state of the log, and that the scoped handles agree with it.
     async fn observe(self) {
-        let (mut whole, scoped) = (mesh_state(&self.log), MODELS.map(|id| (id, mesh_state(&self.log.for_model(id)))));
+        let scoped = MODELS.into_iter().filter(|_| !self.has_disks).map(|id| (id, mesh_state(&self.log.for_model(id))));
+        let (mut whole, scoped) = (mesh_state(&self.log), Vec::from_iter(scoped));
         loop {
             let now = whole.borrow_and_update().clone();
             let checked = self.scene.truth().applied(&now);
@@ -194,7 +242,7 @@ impl Driver {
     async fn supervise(self) {
         loop {
             let state = self.whole();
-            for id in MODELS {
+            for &id in &self.models {
                 let is_hosting = self.with(id, |it| {
                     it.admission.follow(Residence::of(state.resident(id).as_ref(), self.log.node_id()));
                     if let Some(Duty::Start { load }) = it.admission.duty() {
@@ -216,7 +264,7 @@ impl Driver {
         let (node, nothing) = (self.log.node_id(), BTreeMap::new());
         loop {
             for &model in self.whole().models.keys() {
-                let state = mesh_state(self.scoped(model)).borrow().clone();
+                let state = mesh_state(&self.log.for_model(model)).borrow().clone();
                 let reports = self.with(model, |it| match (it.admission.duty(), it.admission.residence()) {
                     (Some(Duty::ReportDrained { drain }), _) => vec![Update::Drained { model, node, drain }],
                     (_, Residence::Draining { drain, is_reported: false, .. })
@@ -256,21 +304,23 @@ impl Driver {
             removed.find(|(id, it)| it.awaits(node) && is_stopped(**id)).map(|(id, it)| (*id, it.number))
         };
         loop {
+            let since = self.scene.edits();
             if due().is_some()
-                && self.log.update(Update::Sync, PROPOSE_DEADLINE).await == Ok(Ok(()))
+                && self.catch_up().await
                 && let Some((model, removal)) = due()
+                && ((self.is_after_restart && self.scene.has(Bug::KeepsBlobsAfterARestart)) || self.purge(model, since))
             {
-                if !(self.is_after_restart && self.scene.has(Bug::KeepsBlobsAfterARestart)) {
-                    self.scene.truth().machines[self.machine()].disk.purge(model);
-                }
+                self.with(model, |it| (it.space, it.disk) = Default::default());
                 listed = None;
                 let _ = self.log.update(Update::Freed { model, node, removal }, PROPOSE_DEADLINE).await;
             }
-            let blobs = self.scene.truth().machines[self.machine()].disk.0.len();
-            if listed.replace(blobs) != Some(blobs) {
-                MODELS.into_iter().for_each(|id| self.take_inventory(id));
+            let models =
+                if self.has_disks { self.whole().models.keys().copied().collect() } else { self.models.clone() };
+            let now = (self.disk(|disk| disk.changes), models);
+            if listed.as_ref() != Some(&now) {
+                listed.insert(now).1.iter().for_each(|id| self.take_inventory(*id));
             }
-            for id in MODELS {
+            for &id in &self.models {
                 let pending = self.whole().deployment(id).pending.clone();
                 if let Some(pending) = pending.filter(|pending| !pending.fetched.contains(&node)) {
                     self.prefetch(id, pending.revision, pending.layout).await;
@@ -335,7 +385,10 @@ impl Driver {
                 for effect in decisions.effects {
                     match effect {
                         Effect::Propose { command, .. } => {
-                            note(format!("place {:?}", self.scoped(id).propose(command, PROPOSE_DEADLINE).await));
+                            note(format!(
+                                "place {:?}",
+                                self.log.for_model(id).propose(command, PROPOSE_DEADLINE).await
+                            ));
                         }
                         Effect::Report(report) => {
                             note(format!("{report:?}"));

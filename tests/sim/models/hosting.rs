@@ -1,6 +1,7 @@
 //! Drives the real hosting state machine with a mock engine that only tracks memory. Downloads take time, and need a
 //! live source.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,7 @@ use coel_store::{Layout, ModelId, Precision, RunningStage, Slices, Slot, Stage, 
 use super::Bug;
 use super::catalog::{self, name};
 use super::drivers::{Driver, TICK};
+use super::weights::DISK_FULL;
 use crate::checker::trace;
 use crate::node::PROPOSE_DEADLINE;
 
@@ -39,6 +41,12 @@ fn trunk_parts(id: ModelId, role: &Role) -> Vec<&'static Slices> {
         .filter(|part| role.needs(facts.sizes.spec(), &part.name))
         .map(|part| &part.slices)
         .collect()
+}
+
+/// The parts in an engine's memory.
+pub fn loaded_parts(id: ModelId, engine: &EngineState) -> Vec<(&'static Slices, Precision)> {
+    let trunk = trunk_parts(id, &engine.role).into_iter().filter(|_| engine.is_serving).map(|it| (it, engine.trunk));
+    trunk.chain(engine.held.iter().map(|(expert, at)| (&catalog::facts(id).manifest.experts[expert], *at))).collect()
 }
 
 /// One load of one model on one node.
@@ -90,11 +98,11 @@ impl Driver {
             facts.members.values_mut().flat_map(|it| &mut it.offer).for_each(|offer| Arc::make_mut(offer).holds = None);
         }
         let (leased_bytes, unleased_bytes) = (lease.bytes(), lease.unleased_bytes());
+        let (disk_changes, space_bytes) = self.with(id, |it| (it.disk_changes, it.disk.space_bytes));
         Surroundings {
             log_changes: facts.state.applied.index,
-            // Disk changes need no counter here: the offer lists the blobs, and files never disappear unnoticed.
-            disk_changes: 0,
-            space_bytes: None,
+            disk_changes,
+            space_bytes,
             facts,
             leased_bytes,
             unleased_bytes,
@@ -105,28 +113,30 @@ impl Driver {
         }
     }
 
-    /// Fetches a part to this disk, and returns whether it is there. A removed model's blobs are unobtainable.
-    pub async fn fetch(&self, id: ModelId, part: &Slices, precision: Precision) -> bool {
+    /// Fetches a part to this disk. A removed model's blobs are unobtainable.
+    pub async fn fetch(&self, id: ModelId, part: &Slices, precision: Precision) -> Result<(), String> {
+        if self.has_disks {
+            return self.hold(id, part, precision).await;
+        }
+        let no_source = || format!("no source has a part at {precision}");
         let rungs = catalog::facts(id).sizes.rungs();
         let nesting = rungs.nesting();
         let has = |machine: usize| self.scene.truth().machines[machine].disk.provides(nesting, part, precision);
         if !has(self.machine()) {
-            let time = self.scene.truth().download_time;
-            self.sleep(time).await;
+            self.transfer().await;
             if !self.reachable().into_iter().any(has) {
                 let mut truth = self.scene.truth();
                 if !truth.is_cloud_up || !rungs.get(precision).is_some_and(|rung| rung.is_in_cloud) {
-                    return false;
+                    return Err(no_source());
                 }
                 truth.cloud_bytes += nesting.bytes(part, precision).unwrap();
             }
         }
-        let mut truth = self.scene.truth();
-        let is_registered = truth.latest.models.contains_key(&id);
-        if is_registered {
-            truth.machines[self.machine()].disk.add(nesting, part, precision);
+        self.scene.truth().latest.registration(id).ok_or_else(no_source)?;
+        for (_, blob) in nesting.blobs(part, precision).unwrap() {
+            self.disk(|disk| disk.write(blob, true));
         }
-        is_registered
+        Ok(())
     }
 
     /// Downloads this node's part of a pending layout, and reports that.
@@ -141,11 +151,29 @@ impl Driver {
         let mut parts = Vec::from_iter(
             trunk.iter().flat_map(|(role, at)| trunk_parts(model, role).into_iter().map(|it| (it, *at))),
         );
+        let trunk_count = parts.len();
         parts.extend(replicas.iter().filter_map(|(expert, hosts)| {
             Some((&facts.manifest.experts[expert], sources.first_expert(*expert, *hosts.get(&node)?)))
         }));
+        if self.with(model, |it| it.disk.space_bytes.is_some()) {
+            // A limited disk fetches what fits beside the present layout, and the rest after the change.
+            let cost = |&(part, at): &(&Slices, Precision)| -> u64 {
+                let blobs = catalog::nesting(model).blobs(part, at).unwrap();
+                self.disk(|disk| blobs.iter().filter(|it| !disk.has(&it.1.id)).map(|it| it.1.bytes).sum())
+            };
+            let (costs, reserved) =
+                (Vec::from_iter(parts.iter().map(cost)), facts.sizes.largest_expert_bytes(Precision::Exact));
+            self.evict(Some(model), None, costs.iter().sum::<u64>() + reserved).await;
+            let room = self.disk(|disk| disk.free_bytes()).saturating_sub(reserved);
+            let fitting = (1..=parts.len()).take_while(|count| costs[..*count].iter().sum::<u64>() <= room).count();
+            let is_complete = |held: &BTreeSet<_>| held.len() == facts.manifest.blobs().count();
+            if fitting < trunk_count && !self.claims(&[model]).values().any(is_complete) {
+                return;
+            }
+            parts.truncate(fitting);
+        }
         for (part, precision) in parts {
-            if !self.fetch(model, part, precision).await {
+            if self.fetch(model, part, precision).await.is_err() {
                 return;
             }
         }
@@ -203,14 +231,32 @@ impl Hosting {
     async fn fetch(&mut self, part: &Slices, precision: Precision) -> Result<(), Event> {
         let driver = self.driver.clone();
         let mut download = std::pin::pin!(driver.fetch(self.id, part, precision));
-        let has = loop {
+        let fetched = loop {
             tokio::select! {
                 biased;
-                has = &mut download => break has,
+                fetched = &mut download => break fetched,
                 () = driver.sleep(self.next_look.saturating_duration_since(driver.now())) => self.go_on()?,
             }
         };
-        if has { Ok(()) } else { Err(Event::Failed(Fault::Passing, format!("no source has a part at {precision}"))) }
+        fetched.map_err(|why| Event::Failed(if why == DISK_FULL { Fault::Lasting } else { Fault::Passing }, why))
+    }
+
+    /// Fetches again the loaded weights whose checkpoint has changed.
+    async fn restore_files(&mut self) -> Result<(), Event> {
+        self.driver.take_inventory(self.id);
+        let mut gone = loaded_parts(self.id, &self.engine());
+        gone.retain(|(part, at)| {
+            let blobs = catalog::nesting(self.id).blobs(part, *at).unwrap();
+            self.driver.disk(|disk| blobs.iter().any(|(_, blob)| disk.lists(&blob.id) && !disk.has(&blob.id)))
+        });
+        let mut result = Ok(());
+        for (part, precision) in gone {
+            match self.fetch(part, precision).await {
+                Err(Event::Failed(_, why)) => result = Err(Event::Failed(Fault::FilesGone, why)),
+                fetched => fetched?,
+            }
+        }
+        result
     }
 
     async fn fetch_trunk(&mut self, precision: Precision) -> Result<(), Event> {
@@ -357,8 +403,12 @@ impl Hosting {
                     driver.with(id, |it| it.running = Some(RunningStage::new(stage, kv_tokens as u64)));
                 }
             }
-            Action::SetProblem(problem) => driver.with(id, |it| it.problem = problem),
-            // These nodes have no adapters, prefix caches, disk quotas or damaged files, and do not exit.
+            Action::RestoreFiles(_) if driver.has_disks => self.restore_files().await?,
+            Action::SetProblem(problem) => {
+                problem.iter().for_each(|why| note(format!("problem: {why}")));
+                driver.with(id, |it| it.problem = problem);
+            }
+            // These nodes have no adapters, prefix caches or disk quotas, and do not exit.
             _ => {}
         }
         Ok(Event::Done)

@@ -26,7 +26,7 @@ impl Run {
                 self.note(format!("the cloud is {}", if kind == 0 { "up" } else { "down" }));
                 self.scene.truth().is_cloud_up = kind == 0;
             }
-            2 | 3 => self.driver(machine).iter().for_each(|driver| driver.operate(vec![catalog::calibration()])),
+            2 | 3 => self.driver(machine).iter().for_each(|driver| driver.operate(vec![catalog::calibration(LADDER)])),
             _ => {}
         }
     }
@@ -68,7 +68,7 @@ impl Run {
         assert_eq!(self.settles("before the calibration").await?, (0, 0), "{split}");
 
         self.scene.truth().is_cloud_up = !has_outage;
-        first.operate(vec![catalog::calibration()]);
+        first.operate(vec![catalog::calibration(LADDER)]);
         if has_outage {
             assert_eq!(self.settles("without the cloud").await?, (0, 0), "{split}");
             self.scene.truth().is_cloud_up = true;

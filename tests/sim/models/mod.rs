@@ -2,7 +2,7 @@
 //! pressure.
 //!
 //! The log, gossip, all three planners, admission and the hosting machine are the real ones. [`checks`] has the
-//! invariants that always hold, and [`rest`] those that hold once the faults stop.
+//! invariants that always hold, and [`rest`] those that hold once the faults stop. [`weights`] adds disks and updates.
 
 mod adverts;
 mod catalog;
@@ -13,6 +13,7 @@ mod hosting;
 mod ladder;
 mod rest;
 mod users;
+mod weights;
 
 pub use adverts::Memory;
 pub use checks::Scene;
@@ -81,6 +82,28 @@ pub enum Bug {
     ReportsTheSmallestContext,
     /// Nodes do not check whether a model that the log lists as loaded can still be served.
     TrustsALoadedModel,
+    /// A checkpoint counts as a copy for as long as it has the same length.
+    CountsOverwrittenFiles,
+    /// A peer confirms its copy without hashing it.
+    TrustsUncheckedCopies,
+    /// An update replaces the old version before any peer has the new one.
+    RegistersBeforeCopying,
+    /// A ladder replaces the model of its highest file, even if that is unchanged.
+    ReplacesUnchangedModels,
+    /// A ladder updates a model only if one file matches both its name and its source.
+    MatchesRungsSeparately,
+    /// A pull is not compared with the published hash.
+    SkipsThePublishedHash,
+    /// Importing a registered model does not record its new path.
+    IgnoresAMovedFile,
+    /// Nodes do not advertise their free disk space.
+    HidesAFullDisk,
+    /// A waiting request does not move to the new version.
+    WaitsForAReplacedVersion,
+    /// `gc` keeps the files that belong to no model.
+    KeepsAbandonedPulls,
+    /// Partial downloads are not shown.
+    HidesPartialFiles,
 }
 
 /// One history.
@@ -278,12 +301,17 @@ fn play(seed: u64, bug: Option<Bug>, script: impl AsyncFnOnce(&mut Run) -> Resul
     })
 }
 
-#[test]
-fn the_lifecycle_of_models_survives_any_fault() {
-    let (count, totals) = (crate::number("COEL_LIFECYCLE_HISTORIES", HISTORIES), Mutex::new(Tally::new()));
-    let began = Instant::now();
+type History = fn(u64, Option<Bug>) -> (Report, Tally);
+
+/// Runs `count` histories, in which every `expected` event must occur.
+fn assert_no_violation(history: History, count: u64, expected: &[&str]) {
+    let (totals, began) = (Mutex::new(Tally::new()), Instant::now());
     let reports = crate::run_all(crate::seeds(count), |seed| {
         let (report, tally) = history(seed, None);
+        report.violation.iter().for_each(|what| println!("seed {seed}: {what}"));
+        if seed.is_multiple_of(100) {
+            println!("finished seed {seed} after {:.0?}", began.elapsed());
+        }
         tally.into_iter().for_each(|(what, times)| *totals.lock().unwrap().entry(what).or_default() += times);
         report
     });
@@ -298,7 +326,22 @@ fn the_lifecycle_of_models_survives_any_fault() {
         failures.len(),
         failures.join("\n")
     );
-    assert!(count < HISTORIES || EXPECTED.iter().all(|what| totals.contains_key(what)), "{totals:?}");
+    expected.iter().for_each(|what| assert!(totals.contains_key(what), "no history has {what}"));
+}
+
+/// Asserts that `bug` causes a violation containing `says`. The search starts at a seed that is known to show it, and
+/// tries later ones in case the simulator has changed.
+fn assert_caught(history: History, bug: Bug, first: u64, says: &str) {
+    let shows = |seed: &u64| history(*seed, Some(bug)).0.violation.is_some_and(|found| found.contains(says));
+    let seed = (first..first + 300).find(shows).unwrap_or_else(|| panic!("{bug:?}: none of 300 histories shows it"));
+    assert_eq!(history(seed, None).0.violation, None, "{bug:?}: seed {seed} fails without it too");
+    println!("{bug:?}: seed {seed}");
+}
+
+#[test]
+fn the_lifecycle_of_models_survives_any_fault() {
+    let count = crate::number("COEL_LIFECYCLE_HISTORIES", HISTORIES);
+    assert_no_violation(history, count, if count < HISTORIES { &[] } else { &EXPECTED });
 }
 
 #[test]
@@ -323,7 +366,6 @@ fn a_lifecycle_seed_replays_exactly() {
 
 #[test]
 fn planted_bugs_in_the_handling_of_models_are_caught() {
-    // Start at a seed that is known to show the bug, and try later seeds in case the simulator has changed.
     for (bug, first, says) in [
         (Bug::OverstatesItsBudget, 1, "exceed the budget"),
         (Bug::ReportsDrainedAtOnce, 4, "cut off"),
@@ -338,10 +380,6 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::ReportsTheSmallestContext, 3, "context"),
         (Bug::TrustsALoadedModel, 2, "no reason is shown"),
     ] {
-        let shows = |seed: &u64| history(*seed, Some(bug)).0.violation.is_some_and(|found| found.contains(says));
-        let seed =
-            (first..first + 300).find(shows).unwrap_or_else(|| panic!("{bug:?}: none of 300 histories shows it"));
-        assert_eq!(history(seed, None).0.violation, None, "{bug:?}: seed {seed} fails without it too");
-        println!("{bug:?}: seed {seed}");
+        assert_caught(history, bug, first, says);
     }
 }

@@ -15,7 +15,7 @@ use super::{Driver, Run};
 use crate::node::PROPOSE_DEADLINE;
 
 /// The time in which an undisturbed mesh must finish its work, in seconds.
-const REST_S: u64 = 180;
+pub const REST_S: u64 = 180;
 /// A mesh is quiet once neither the log nor an engine has changed for this many seconds. Every grace period is shorter.
 const QUIET_S: u64 = 35;
 
@@ -27,23 +27,23 @@ impl Run {
         running.filter(|driver| state.members.contains_key(&driver.log.node_id())).collect()
     }
 
-    fn any_member(&mut self) -> Result<Driver, String> {
+    pub fn any_member(&mut self) -> Result<Driver, String> {
         self.members().choose(&mut self.world.rng).cloned().ok_or_else(|| "no member runs".into())
     }
 
     /// Whether these nodes have the model's weights and clearly enough memory. The estimate is independent of the
-    /// planners, and therefore conservative.
-    fn can_serve(&self, id: ModelId, nodes: &[Driver]) -> bool {
+    /// planners, and therefore conservative. A node without ample disk space only supplies weights.
+    pub fn can_serve(&self, id: ModelId, nodes: &[Driver]) -> bool {
         let (truth, sizes) = (self.scene.truth(), &catalog::facts(id).sizes);
         let machines = || nodes.iter().map(|node| &truth.machines[node.machine()]);
         let (fixed, experts) = (sizes.fixed_bytes(4096, Precision::Q4), sizes.experts_bytes(Precision::Q4));
         let spare = 2 * sizes.largest_expert_bytes(Precision::Exact);
-        let beside = |bytes: u64| machines().map(|it| it.budget.saturating_sub(bytes + spare)).sum::<u64>();
+        let hosts = || machines().filter(|it| it.disk.capacity_bytes.is_none());
+        let beside = |bytes: u64| hosts().map(|it| it.budget.saturating_sub(bytes + spare)).sum::<u64>();
         let fits = match truth.latest.settings.split {
             Split::Experts => beside(fixed) > experts,
             _ => {
-                machines().any(|it| it.budget > fixed + experts + spare)
-                    || beside((fixed + experts) / 4) > fixed + experts
+                hosts().any(|it| it.budget > fixed + experts + spare) || beside((fixed + experts) / 4) > fixed + experts
             }
         };
         fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.kept(id, part).is_some()))
@@ -84,18 +84,24 @@ impl Run {
         Err("the mesh keeps changing".into())
     }
 
+    /// `None` once all members run, see each other and have applied the same entries.
+    pub fn disagreement(&self) -> Option<String> {
+        let (members, latest) = (self.members(), self.scene.truth().latest.clone());
+        let is_done = |it: &Driver| {
+            it.whole().applied == latest.applied && !it.node.departs() && it.members().up().len() == members.len()
+        };
+        let is_formed = members.len() == latest.members.len() && members.iter().all(is_done);
+        (!is_formed).then(|| "the members do not agree".into())
+    }
+
     pub async fn rest(&mut self) -> Result<(), String> {
         self.note("rest");
         self.world.heal();
         self.scene.truth().is_cloud_up = true;
         (0..self.world.hosts.len()).for_each(|machine| self.press(machine, 100));
         self.within(REST_S, "at rest", |run| {
-            let (members, latest) = (run.members(), run.scene.truth().latest.clone());
-            let is_done = |it: &Driver| {
-                it.whole().applied == latest.applied && !it.node.departs() && it.members().up().len() == members.len()
-            };
-            let is_formed = members.len() == latest.members.len() && members.iter().all(is_done);
-            run.scene.truth().unfinished().or((!is_formed).then(|| "the members do not agree".into()))
+            let unfinished = run.scene.truth().unfinished();
+            unfinished.or_else(|| run.disagreement())
         })
         .await?;
         // Once nothing is pinned, concurrent requests for all models must all be served.
@@ -291,10 +297,9 @@ impl Run {
                 name(id)
             ));
             for node in self.members() {
-                let disk = self.scene.truth().machines[node.machine()].disk.clone();
-                let disk = String::from_iter(
-                    catalog::parts(id).map(|part| disk.best(part).map_or('.', |at| ['4', '8', 'x'][at as usize])),
-                );
+                let disk = node.disk(|disk| disk.describe(id));
+                let disk =
+                    format!("{disk}, space {:?}, {:?}", node.with(id, |it| it.disk.space_bytes), node.obstacle(id));
                 lines.push(node.with(id, |it| {
                     let offer = it.offering.as_ref().map(|it| (it.memory_bytes >> 20, it.trunk));
                     let engine =

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coel_node::internal::{Handover, last_copies};
+use coel_node::internal::Handover;
+use coel_node::internal::inventory::Checks;
+use coel_node::internal::updates::successor;
 use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
-use coel_node::weights::tools::parts::ModelPart;
 use coel_store::internal::{MeshState, stranded_by_leaving};
 use coel_store::{Command, ModelId, NodeId, Outcome, Update, Wish};
 
 use super::Bug;
 use super::catalog::{self, LAYERS};
-use super::checks::{Request, machine_of};
+use super::checks::Request;
 use super::drivers::{Deployment, Driver, TICK};
 use crate::node::{Ended, PROPOSE_DEADLINE};
 
@@ -53,17 +54,39 @@ impl Driver {
         truth.last_request += 1;
         let number = truth.last_request;
         truth.requests.insert(number, Request { process, node, model, load: None, is_after_restart });
-        self.setup.simulation.spawn_in(process, self.clone().serve(number, model, duration, timeout));
+        let name = self.whole().record(model).registration.name.clone();
+        self.spawn(self.clone().serve(number, model, name, duration, timeout));
     }
 
-    async fn serve(self, number: u64, model: ModelId, duration: Duration, timeout: Option<Duration>) {
+    /// Like [`Self::request`], for the model that has this name now.
+    pub fn request_named(&self, name: &str, duration: Duration, timeout: Option<Duration>) {
+        match self.whole().named(name) {
+            Some(model) => self.request(model, duration, timeout),
+            None => self.check(Err(format!("machine {} no longer knows the name {name}", self.machine()))),
+        }
+    }
+
+    async fn serve(self, number: u64, mut model: ModelId, name: String, duration: Duration, timeout: Option<Duration>) {
         let (began, mut asked) = (self.now(), self.now());
-        let ticket = self.with(model, |deployment| {
+        let arrive = |deployment: &mut Deployment| {
             let ticket = deployment.admission.arrive();
             deployment.waiting_since.insert(ticket, began);
             ticket
-        });
+        };
+        let mut ticket = self.with(model, arrive);
         let load = loop {
+            if let Some(new) = successor(&self.whole(), model, &name)
+                && !self.scene.has(Bug::WaitsForAReplacedVersion)
+            {
+                self.with(model, |it| {
+                    it.waiting_since.remove(&ticket);
+                    it.admission.leave(ticket);
+                });
+                (model, ticket) = (new, self.with(new, arrive));
+                let mut truth = self.scene.truth();
+                truth.requests.entry(number).and_modify(|request| request.model = new);
+                truth.count("requests moved to a new version");
+            }
             let start =
                 |it: &mut Deployment| (it.is_ready && it.admission.start(ticket)).then(|| it.admission.residence());
             if let Some(residence) = self.with(model, start) {
@@ -156,37 +179,15 @@ impl Driver {
         });
     }
 
-    async fn hand_over_last_copies(&self) -> Option<()> {
-        self.log.update(Update::Sync, PROPOSE_DEADLINE).await.ok()?.ok()?;
-        let disk = |machine: usize| self.scene.truth().machines[machine].disk.0.clone();
-        let mut models = Vec::from_iter(self.whole().models.keys().copied());
-        while let Some(&id) = models.last().filter(|_| !self.scene.has(Bug::LeavesWithLastCopies)) {
-            let mut peers = Vec::from_iter(self.reachable().into_iter().map(|machine| (machine, disk(machine))));
-            self.log.update(Update::Sync, PROPOSE_DEADLINE).await.ok()?.ok()?;
-            peers.retain(|(peer, _)| self.whole().members.values().any(|it| machine_of(it) == *peer && !it.leaving));
-            let parts = ModelPart::all(&catalog::facts(id).manifest);
-            let last =
-                last_copies(&parts, &disk(self.machine()), &peers.iter().flat_map(|(_, it)| it.clone()).collect());
-            models.pop_if(|_| last.is_empty());
-            for (index, precision) in last {
-                self.sleep(Duration::from_millis(50)).await;
-                let mut truth = self.scene.truth();
-                truth.latest.registration(id)?;
-                truth.machines[peers.first()?.0]
-                    .disk
-                    .0
-                    .extend(parts[index as usize].at(precision).map(|(_, blob)| blob.id));
-            }
-        }
-        Some(())
-    }
-
     async fn hand_over_and_leave(&self) -> Option<()> {
         let (node, began) = (self.log.node_id(), self.now());
+        let (since, mut checks) = (self.scene.edits(), Checks::default());
+        self.scene.truth().machines[self.machine()].leaves_since = since;
+        self.note(format_args!("begins to leave"));
         let strands_nobody = || stranded_by_leaving(&self.log, &self.members().up()).is_empty().then_some(());
         strands_nobody()?;
         self.facts().can_spare(node).ok()?;
-        self.hand_over_last_copies().await?;
+        self.hand_over_last_copies(&mut checks).await?;
         self.log.propose(Command::Leaving { node, leaving: true }, PROPOSE_DEADLINE).await.ok()?;
         let is_needed = |state: Arc<MeshState>| {
             let mut placed = state.residency().into_keys().filter_map(|id| state.placement_of(id));
@@ -201,7 +202,13 @@ impl Driver {
             self.sleep(TICK).await;
         }
         strands_nobody()?;
-        self.hand_over_last_copies().await?;
+        loop {
+            let before = self.whole();
+            self.hand_over_last_copies(&mut checks).await?;
+            if self.whole().models.keys().eq(before.models.keys()) {
+                break;
+            }
+        }
         let left = self.log.propose(Command::Leave { node }, PROPOSE_DEADLINE).await.ok()?;
         matches!(left, Outcome::Done | Outcome::Epoch(_)).then_some(())
     }
