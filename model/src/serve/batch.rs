@@ -32,8 +32,8 @@ pub(super) struct BatchEntry {
     pub(super) watch: bool,
     /// The number of trailing rows that are unverified drafts.
     pub(super) drafts: usize,
-    /// The number of remotely computed (row, expert) pairs of each draft, starting from the last draft. Empty if there
-    /// are none.
+    /// For each draft token, last one first, the number of its (row, expert) pairs that other nodes computed. Empty if
+    /// all counts are zero.
     pub(super) drafts_elsewhere: Vec<u64>,
     /// Whether any expert was computed by a fallback instead of its usual host.
     pub(super) has_fallback: bool,
@@ -125,7 +125,7 @@ pub(super) struct PendingLayer {
 /// A pending call to remote experts.
 pub(super) struct RemoteOutputs {
     pub(super) slots: Vec<u32>,
-    /// The rows that were not sent.
+    /// The rows that fusion or pruning removed from the call.
     pub(super) reduced: ReducedCall,
     answer: oneshot::Receiver<Result<ExpertOutputs, SourceError>>,
     /// The reply, once it has arrived.
@@ -206,7 +206,7 @@ impl InFlightBatch {
             .collect()
     }
 
-    /// Counts the fused and pruned rows. Their pairs count as neither local nor remote.
+    /// Counts the fused and pruned rows. Their (row, expert) pairs count as neither local nor remote.
     pub(super) fn note_reduced(&mut self, reduced: &ReducedCall) {
         for (entry, (rows, pairs)) in self.entries.iter_mut().zip(&reduced.spans) {
             entry.reduced += *rows;

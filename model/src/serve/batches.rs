@@ -1,6 +1,6 @@
 //! Continuous batching: tracks open requests and steps the batches in flight.
 //!
-//! One [`turn`](Batches::turn) computes at most one layer of one batch, so the worker can serve other jobs in between.
+//! One [`turn`](Batches::turn) advances one batch, usually by one layer, so the worker can serve other jobs in between.
 //! A second batch may start while the first waits for experts. [`Admission`] allocates pages, and the scheduler forms
 //! the batches.
 //!
@@ -50,8 +50,9 @@ const DECODE_ROWS_KEPT: usize = 32;
 /// Time without a batch after which an idle session is preempted, to break a deadlock.
 ///
 /// Sessions that fit the full-attention pool together may not fit a window pool or the state slots. If one caller owns
-/// them all, none of them would ever close. In a pipeline, two sessions can each hold pages that the other waits for. A
-/// decoding session sends its next request much sooner than this.
+/// all those sessions and waits for the blocked one, it never closes the others. In a pipeline, two sessions can each
+/// hold pages that the other waits for. Decoding sessions are not affected, since they send their next request well
+/// within this time.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
 
 /// The worker's next action after a turn.
@@ -202,8 +203,8 @@ impl Batches {
         activity.preempted = self.admission.preempted();
     }
 
-    /// Computes one layer if possible. The clock is read again afterwards, because a layer can take longer than the
-    /// scheduler's batching timeout.
+    /// Advances or starts one batch, if possible. `clock` is read after computing, because a layer can take longer than
+    /// the scheduler's batching timeout.
     pub(super) fn turn(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         self.drop_cancelled(executor);
         self.serve_resumes();
@@ -342,7 +343,7 @@ impl Batches {
         }
         for Start { request: id, session, rows, cached, origin } in changes.start {
             let request = self.requests.get(&id);
-            // After a preemption, the drafts follow rows that are recomputed like a prompt.
+            // Drafts are scheduled as decode, unless earlier rows must be prefilled first, as after a preemption.
             if request.is_some_and(|it| it.kind.floor(it.end).is_some_and(|floor| it.end - rows >= floor)) {
                 self.scheduler.submit_drafts(id, session, rows);
             } else {
@@ -357,7 +358,7 @@ impl Batches {
         }
     }
 
-    /// Drops cancelled requests, and batches that have no other requests.
+    /// Drops cancelled requests, and batches whose requests are all cancelled.
     fn drop_cancelled(&mut self, executor: &mut Executor) {
         let (scheduler, admission) = (&mut self.scheduler, &mut self.admission);
         self.requests.retain(|id, request| {
@@ -494,7 +495,8 @@ impl Batches {
 }
 
 impl OpenRequest {
-    /// Adds the logits of a chunk's rows: `vocab` for each, or those of its shortlist if there are `shortlists`.
+    /// Appends a chunk's logits to the result. A row has one logit per token of its shortlist, or `vocab` logits if
+    /// `shortlists` is empty.
     fn add_logits(&mut self, mut logits: Vec<f32>, mut shortlists: Vec<Vec<u32>>, vocab: usize) {
         if let StepKind::Final { .. } = self.kind {
             let advanced = &mut self.result.ran.advanced;

@@ -30,7 +30,8 @@ pub(crate) fn block_until<F: Future>(
 ) -> Option<F::Output> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);
-    // On a runtime's thread, tokio's channels stop once the task's budget is spent, and nothing here would renew it.
+    // On a runtime's thread, tokio's channels return `Pending` once the task's cooperative budget is spent. This loop
+    // never yields to the runtime, so the budget would never be reset.
     let mut future = pin!(tokio::task::unconstrained(future));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {

@@ -11,7 +11,7 @@ const LINGER: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Busy {
     epoch: Instant,
-    /// Microseconds after `epoch`.
+    /// The end of the busy period, in microseconds after `epoch`. `u64::MAX` during a computation.
     until: AtomicU64,
 }
 

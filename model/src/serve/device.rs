@@ -36,8 +36,8 @@ pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, Strin
     open_with(device, ExecutorKind::Tuned, threads)
 }
 
-/// The pools from which a resolved GPU allocates temporary buffers. `None` for other devices, and if their size is
-/// unknown.
+/// The pools from which a resolved GPU allocates temporary buffers. `None` if the device is not a GPU, or is a CUDA
+/// device of unknown memory size.
 pub fn pools(device: Device) -> Option<Pools> {
     match device {
         Device::Cuda(_) => memory(device).map(|memory| Pools::cuda(memory.total)),

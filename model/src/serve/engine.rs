@@ -287,7 +287,7 @@ impl Engine {
     }
 
     /// Returns and resets the routing counts of this engine's sessions. Prefill and decode both count, with or without
-    /// an adapter. Tokens found in the prefix cache, drafts that were not accepted, and expert calls of peers do not.
+    /// an adapter. Prefix-cache hits, unaccepted drafts and peers' expert calls are not counted.
     pub fn take_routed_rows(&self) -> super::routed::RoutedRows {
         let empty = super::routed::RoutedRows::new(self.config());
         self.queue.state.routed(|routed| std::mem::replace(routed, empty))
@@ -425,7 +425,7 @@ impl Engine {
         self.queue.ask(|reply| Job::SetDiskCacheBytes { bytes, reply }).await
     }
 
-    /// Loads everything that a checkpoint has for the engine's layers, in place.
+    /// Loads the trunk and the experts of the engine's layers directly from a checkpoint.
     pub async fn load_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), EngineError> {
         let layers = self.layers();
         let trunk = match self.setup().layers {
@@ -472,7 +472,7 @@ impl Engine {
     ///
     /// Requests with a lower `priority` value get pages first, and are never preempted for one with a higher value.
     /// Every stage must be given the same value for a request, such as its start time. Otherwise two requests can keep
-    /// evicting each other on different stages. An engine that runs all layers ignores it.
+    /// evicting each other on different stages. An engine that runs all layers ignores `priority`.
     ///
     /// # Errors
     /// [`EngineError::TooLong`] if the pool or the context is smaller than `capacity_tokens`.

@@ -71,7 +71,7 @@ pub struct ExpertOutputs {
 /// Slots that were computed by one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The host's kernel class and precision, or `None` if it was this machine.
+    /// The host's kernel class and precision, or `None` if the host is this machine.
     pub elsewhere: Option<String>,
     /// Whether the host was a fallback for the usual one. Its outputs must then not enter the prefix cache.
     pub is_fallback: bool,

@@ -30,7 +30,7 @@ impl Lineage {
         if self == Self::UNCACHEABLE { self } else { Self::of(&(self, cause)) }
     }
 
-    /// The prefix-cache key of pages that `arrangement` computes from rows of this lineage.
+    /// The prefix-cache key of pages computed from input of this lineage, under the expert `arrangement`.
     pub(super) fn page_key(self, arrangement: u64) -> u64 {
         if self == Self::TOKENS { arrangement } else { hash(&(self, arrangement)) }
     }

@@ -11,18 +11,19 @@ pub struct EngineOptions {
     /// The KV cache's capacity in tokens, shared by all sessions and rounded up to whole pages. Sliding-window layers
     /// store fewer. It also determines the number of [slots](coel_common::slots::StateSlots) of recurrent layers.
     pub kv_tokens: usize,
-    /// Storage precision of the KV cache. The default is f32, as computed.
+    /// Storage precision of the KV cache. The default, f32, stores keys and values without rounding.
     pub kv: KvPrecision,
     /// Tokens per KV page. It does not affect results.
     pub page_tokens: usize,
-    /// The most rows in one expert call. Larger calls are rejected.
+    /// The most rows in one expert call. Larger calls are rejected. It also limits the rows of the engine's own
+    /// batches.
     pub rows_max: usize,
     /// Threads for CPU compute and CPU offload; 0 means one per available core.
     pub threads: usize,
     /// Runs the compute thread at a lower priority than latency-sensitive work.
     pub low_priority: bool,
-    /// GPU memory for experts, in bytes. The rest stay in host memory and run on the CPU, unless promoting them pays
-    /// off. `None` puts all on the GPU. Ignored on the CPU.
+    /// GPU memory for experts, in bytes. Experts that do not fit stay in host memory and run on the CPU, unless
+    /// promoting them pays off. `None` puts all on the GPU. Ignored on the CPU.
     pub device_expert_bytes: Option<u64>,
     /// Size of the memory cache for experts on disk; 0 disables disk offload. `Engine::set_disk_cache_bytes` changes
     /// it.

@@ -20,7 +20,7 @@ const PROMPT_ROWS: f64 = 16.0;
 /// The experts computed in one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Work {
-    /// The number of experts, in units of a routed expert's width.
+    /// The number of experts. A shared expert that is n times as wide as a routed one counts as n.
     pub experts: f64,
     /// Their bytes, by precision.
     pub bytes: [f64; 3],

@@ -12,7 +12,7 @@ type Row = Vec<Vec<Route>>;
 pub(super) struct RouteLog {
     /// The number of leading rows of the session that are final.
     verified: usize,
-    /// Unconfirmed rows with their positions, ascending. The engine has not counted them.
+    /// Unconfirmed rows with their positions, ascending. They are not in the engine's routing counts yet.
     drafts: VecDeque<(usize, Row)>,
     /// The latest final rows that have not been taken yet. Only the last [`CHUNK_ROWS`] are kept.
     decoded: VecDeque<Row>,

@@ -30,8 +30,8 @@ mod pipeline;
 const FEW_ROWS: usize = 8;
 /// The minimum prefill chunk. A smaller one would read all weights for very little work.
 const PREFILL_CHUNK_MIN: usize = 16;
-/// Bounds on the wait for sessions to submit their next token, which is half the last batch's duration. The minimum
-/// covers passing a token between threads on a busy machine, and the maximum is imperceptible.
+/// The scheduler waits half the last batch's duration for sessions to submit their next token, within these bounds. The
+/// minimum covers passing a token between threads on a busy machine, and the maximum is imperceptible.
 const BATCH_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 const BATCH_TIMEOUT_MAX: Duration = Duration::from_millis(10);
 
@@ -142,8 +142,9 @@ fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
     chunks
 }
 
-/// Rounds each chunk down to its request's multiple. Chunks that round to zero get one multiple each, in order, until
-/// the batch regains its size, within `room`. The rest keep their place in the queue.
+/// Rounds each chunk down to its request's multiple. A chunk that rounds to zero is rounded up instead, in queue order,
+/// as long as the batch is below its planned size and the chunk fits in `room`. Requests left without rows keep their
+/// place in the queue.
 fn align(mut chunks: Vec<ScheduledChunk>, ready: &[QueuedRequest], room: usize) -> Vec<ScheduledChunk> {
     if ready.iter().all(|request| request.multiple == 1) {
         return chunks;

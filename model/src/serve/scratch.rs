@@ -65,7 +65,8 @@ fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &ModelSpec) -> u6
             let layers = (0..spec.layers().len())
                 .map(|layer| pools.bytes_for(&[tuned_buffers(spec, layer), vec![piece; UPLOAD_PIECES]].concat()));
             let weights = footprint.trunk_bytes + layout::experts(config).count() as u64 * footprint.expert_bytes;
-            // The arena grows by half its size, so its last slab is at most a third of it, and may be nearly empty.
+            // Allow for the weight arena's last slab, which may be nearly empty. The arena grows by 50% at a time, so
+            // that slab is at most a third of the total.
             let slab = (weights / 3).clamp(SLAB_MIN, SLAB_MAX);
             layers.max().unwrap_or(0).saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + slab
         }

@@ -88,7 +88,7 @@ pub(crate) struct Accounts {
     pub(crate) on_disk: BTreeMap<ExpertId, HeldExpert>,
     /// Budget of the memory cache for experts on disk.
     pub(crate) disk_cache_bytes: u64,
-    /// The engine's layers. Experts of other layers are only served to peers, and change none of its own rows.
+    /// The engine's layers. Experts of other layers are only served to peers, and do not affect this engine's sessions.
     layers: Range<usize>,
     /// The number of held experts in these layers.
     held_count: usize,
@@ -135,8 +135,8 @@ struct Locked {
     activity: Activity,
     /// A hash of the kernel class, the layers, and the precisions of the trunk and the KV cache.
     trunk_identity: u64,
-    /// Sessions dropped since the compute thread last asked, each with its number of verified rows, which may be
-    /// cached.
+    /// Sessions dropped since the compute thread last asked, each with its number of verified rows. Those rows may
+    /// enter the prefix cache.
     closed: Vec<(SessionId, usize)>,
     /// The message of the last panic that the compute thread survived.
     panicked: Option<String>,

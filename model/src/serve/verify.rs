@@ -47,8 +47,9 @@ impl Verify {
         Self { verified, sampled, top }
     }
 
-    /// The position to which the session must be able to roll back, if a step up to `end` has drafts. This is the last
-    /// verified token, whose logits a failover requests again. Rolling back to 0 needs no state.
+    /// The position to which the session must be able to roll back, if a step up to `end` has drafts. It is the
+    /// position of the last verified token, because a failover requests that token's logits again. The result is at
+    /// least 1, since rolling back to 0 needs no saved state.
     pub(super) fn floor(self, end: usize) -> Option<usize> {
         (self.verified < end).then(|| self.verified.saturating_sub(1).max(1))
     }

@@ -40,7 +40,7 @@ fn parse(text: &str) -> Result<Duration, String> {
 
 /// Gives up on a driver after `limit`, and returns the message that says so.
 pub(crate) fn give_up(limit: Duration) -> String {
-    // A driver's exit handlers wait for its locks and threads, so a hung one would keep the process from exiting.
+    // A driver's exit handlers wait for its locks and threads, so a hung driver would keep the process from exiting.
     coel_os::process::skip_exit_handlers();
     format!("the driver did not respond within {} s ({VARIABLE} sets this limit)", limit.as_secs_f64())
 }
@@ -115,7 +115,8 @@ impl Watchdog {
         *self.step() = None;
     }
 
-    /// Counts `elapsed` against the current step, and returns whether that has now exceeded `limit`.
+    /// Counts `elapsed` against the current step, and returns whether the step has exceeded `limit` plus its grace
+    /// time.
     pub(crate) fn tick(&self, elapsed: Duration, limit: Duration) -> bool {
         self.step().as_mut().is_some_and(|step| {
             step.taken += elapsed;

@@ -1,7 +1,8 @@
 //! An engine's compute thread.
 //!
 //! The thread alone owns the [`Executor`], so tensors need no locks. It computes batches layer by layer and serves
-//! queued jobs in between, so a peer's expert call waits for at most one layer of local work.
+//! queued jobs in between, so a peer's expert call usually waits for at most one layer of local work. Dense layers, and
+//! layers that run entirely on a GPU, may be computed several at a time.
 //!
 //! Every job gets a reply or a specific error, even after a panic. [`Worker::guarded`] catches panics, and fails all
 //! pending work with [`EngineError::Panicked`] or the [`DeviceFault`]. After a panic in a kernel, the thread continues
@@ -82,7 +83,8 @@ pub(super) fn start_with(
         let may_poll = device == Device::Cpu && !state.options.low_priority;
         if run(open, state.clone(), queue, ready, may_poll, yielding) {
             retire_this_thread(device);
-            // Without a shutdown the process may be exiting, and must not call the driver.
+            // Reclaim GPU memory only after an explicit shutdown. Otherwise the process may be exiting, and must not
+            // call the driver.
             if let Some(gpu) = device.gpu().filter(|_| state.is_shut_down()) {
                 state.watchdog.begin(Duration::ZERO);
                 coel_gpu::reclaim::reclaim(gpu);
@@ -102,8 +104,8 @@ pub(super) fn start_with(
     }
 }
 
-/// Starts a thread that fails the engine if one step of its compute thread takes longer than `limit`. It ends with the
-/// engine.
+/// Starts a thread that fails the engine if one step of its compute thread takes longer than `limit`. The watchdog
+/// thread exits when the engine is dropped.
 fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
     let tick = (limit / 8).min(Duration::from_secs(10));
     let watch = move || {
@@ -249,7 +251,7 @@ impl Worker {
         }
     }
 
-    /// Serves queued jobs, then computes at most one layer. Returns `None` on shutdown or once all senders are dropped.
+    /// Serves queued jobs, then advances at most one batch. Returns `None` on shutdown or once all senders are dropped.
     fn round(
         &mut self,
         job: Option<Job>,

@@ -54,7 +54,7 @@ pub enum Part {
 
 pub(super) const THOUGHT: (&str, &str) = ("<think>", "</think>");
 /// A Unicode noncharacter that the `markup` module inserts before reasoning that is not at the start of a reply. Such
-/// reasoning can be told from text only by the model's control tokens.
+/// reasoning can be distinguished from answer text only by the model's control tokens.
 pub(super) const RESTART: char = '\u{fdd2}';
 /// The key that the `markup` module uses instead of `arguments` for raw text values, whose types come from the tool's
 /// schema.
@@ -135,7 +135,7 @@ pub struct AnswerParser {
     called: bool,
     /// Whether calls are streamed while they are generated.
     early: bool,
-    /// Whether arguments are emitted as text if parsing them into a `Value` would change them.
+    /// Whether to emit arguments as raw JSON when parsing them into a `Value` would change them.
     exact: bool,
     /// Whether the reply may be structured output, in which case a JSON object with a `name` is not necessarily a call.
     has_form: bool,
@@ -174,7 +174,7 @@ impl AnswerParser {
     }
 
     /// Keeps arguments as the model wrote them. A call that a [`Value`] would change, such as one with `1.50` or an
-    /// integer beyond 64 bits, comes as [`Part::Begun`] and one [`Part::Arguments`].
+    /// integer beyond 64 bits, is emitted as [`Part::Begun`] and one [`Part::Arguments`].
     #[must_use]
     pub fn with_exact_arguments(self) -> Self {
         Self { exact: true, ..self }
@@ -186,7 +186,7 @@ impl AnswerParser {
         self.early = true;
     }
 
-    /// Adds text, and returns the parts that are now certain.
+    /// Adds text, and returns the parts that later text can no longer change.
     pub fn push(&mut self, piece: &str) -> Vec<Part> {
         let mut parts = Vec::new();
         for (index, piece) in piece.split(RESTART).enumerate() {
@@ -231,7 +231,7 @@ impl AnswerParser {
         }
     }
 
-    /// Emits the next certain part of `held`. Returns whether there may be more.
+    /// Emits the next part of `held` that later text cannot change. Returns whether there may be more.
     fn step(&mut self, parts: &mut Vec<Part>) -> bool {
         match self.state {
             State::Start | State::Answering => {
@@ -375,7 +375,7 @@ impl AnswerParser {
         self.tools.iter().map(|tool| &tool["function"]).find(|tool| tool["name"] == name)
     }
 
-    /// The call in tags that `text` begins with, and its length:
+    /// Parses a call in Qwen's tag format at the start of `text`, and returns its parts and length in bytes:
     /// `<function=NAME><parameter=NAME>VALUE</parameter></function>`.
     fn tagged(&self, text: &str) -> Result<(Vec<Part>, usize), NoCall> {
         let (name, mut rest) = tag(text, FUNCTION.0)?;
@@ -418,7 +418,7 @@ impl AnswerParser {
         })
     }
 
-    /// Whether more text could make a call of `text`.
+    /// Whether `text` is an incomplete prefix of a possible call.
     fn is_incomplete(&self, text: &str) -> bool {
         match text.trim_start().chars().next() {
             None => true,

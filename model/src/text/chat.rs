@@ -45,7 +45,7 @@ pub use conversation::{Conversation, Message, ToolCall};
 const DEFAULT: &str = "default";
 /// The template for conversations with tools, if the checkpoint has one of this name.
 const TOOL_USE: &str = "tool_use";
-/// The variable of a conversation that selects a template by name.
+/// The template variable with which a request selects a template by name.
 const SELECTOR: &str = "chat_template";
 
 /// Why a conversation cannot be rendered.
@@ -193,8 +193,8 @@ impl ChatTemplate {
         self.render_at(conversation, &self.repairs(conversation)?, add_generation_prompt, Local::now().naive_local())
     }
 
-    /// The repairs that the template needs for this sequence of messages. A message's text affects them only by being
-    /// blank or not.
+    /// The repairs that the template needs for this sequence of messages. They depend on whether each message is blank,
+    /// but not on its wording.
     pub(crate) fn repairs(&self, conversation: &Conversation) -> Result<Repairs, ChatError> {
         let template = self.select(conversation)?;
         if conversation.messages.is_empty() {

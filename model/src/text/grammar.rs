@@ -2,8 +2,8 @@
 //!
 //! [`Grammars`] is the vocabulary as `llguidance` reads it, and [`Constraint`] is one completion's state in its
 //! grammar. Invariant: every token that [`Constraint::allowed`] allows can be continued to a valid output, and the
-//! completion can end only when its output is valid. Inside its reasoning, it can end only after a complete call. An
-//! invalid [`Form`] is refused with the cause. Schema keywords that cannot be enforced are left out, and
+//! completion can end only when its output is valid. A completion can end inside its reasoning only after a complete
+//! tool call. An invalid [`Form`] is refused with the cause. Schema keywords that cannot be enforced are left out, and
 //! [`Form::unenforced`] lists them.
 //!
 //! The module does not use logits, so masks can be computed during the forward pass.
@@ -46,7 +46,7 @@ const GBNF_WORK_FACTOR: usize = 100;
 /// Stack size of the compiler's thread. The compiler recurses once for each rule that refers to another. Only the stack
 /// pages that are actually used take memory.
 const COMPILER_STACK_BYTES: usize = 1 << 30;
-/// Longer tokens do not fit the vocabulary's trie, and are never used in constrained output.
+/// Tokens of this length or longer do not fit the vocabulary's trie, and are never used in constrained output.
 const TOKEN_BYTES_MAX: usize = 512;
 
 /// A structured output format.
@@ -58,7 +58,8 @@ pub enum Form {
     Regex(String),
     /// A context-free grammar in the dialect of Lark that `llguidance` reads, or in llama.cpp's GBNF.
     Lark(String),
-    /// One call or several of these tools, in the model's format if that is known, and otherwise in that of Hermes.
+    /// One call to any of `tools`, or one or more if `several` is set. Calls use the model's format if it is known, and
+    /// the Hermes format otherwise.
     Calls {
         /// Names and schemas of the arguments.
         tools: Vec<(String, Value)>,
@@ -123,7 +124,7 @@ impl Form {
         Self::Lark(format!("start: {}", texts.into_iter().map(lark_string).collect::<Vec<_>>().join(" | ")))
     }
 
-    /// Calls of these tools, which are in OpenAI's format. `None` without any.
+    /// A form that requires calls to `tools`, which are in OpenAI's format. `None` if there are no tools.
     pub(crate) fn calls<'a>(tools: impl IntoIterator<Item = &'a Value>, several: bool) -> Option<Self> {
         let call = |tool: &Value| {
             let function = &tool["function"];
@@ -180,7 +181,7 @@ impl Form {
     }
 }
 
-/// The properties that a schema declares or requires, at any depth.
+/// Counts the properties that a schema declares or requires, at any depth.
 fn count_properties(schema: &Value) -> usize {
     match schema {
         Value::Array(items) => items.iter().map(count_properties).sum(),

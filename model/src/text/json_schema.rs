@@ -24,13 +24,13 @@ const DEPTH_MAX: usize = 32;
 /// The fuel limit for analysing a pattern, which is the same as llguidance's.
 const PATTERN_FUEL: u64 = 10_000;
 
-/// The keywords that hold a reference. Within one document, the dynamic ones lead where `$ref` does.
+/// The keywords that hold a reference. Within one document, dynamic and recursive references resolve like `$ref`.
 pub(super) const REFERENCES: [&str; 3] = ["$ref", "$dynamicRef", "$recursiveRef"];
 
 /// A set of JSON values.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Values<'a> {
-    /// The types of which every value is included, one bit each.
+    /// A bitmask of the types whose values are all in the set.
     types: u8,
     /// Further values, from `enum` and `const`.
     listed: Vec<&'a Value>,
@@ -138,7 +138,7 @@ type Index<'a> = HashMap<String, Option<&'a Value>>;
 enum Subject<'q> {
     Value,
     Property(&'q str),
-    /// Like `Property`, without the alternatives that say nothing about it.
+    /// Like `Property`, but ignores alternatives that do not constrain the property.
     Argument(&'q str),
 }
 
@@ -252,7 +252,7 @@ pub(super) fn automaton(pattern: &str) -> Option<Regex> {
     builder.to_regex_limited(search, PATTERN_FUEL).ok()
 }
 
-/// The values that a schema allows apart from its subschemas.
+/// The values that a schema allows, ignoring its references and combinators.
 fn own_values(schema: &Value) -> Values<'_> {
     if schema["not"] == true || schema["not"].as_object().is_some_and(Map::is_empty) {
         return Values::NONE;

@@ -23,7 +23,7 @@ pub(crate) mod harmony {
     pub const END: &str = "<|end|>";
     pub const CALL: &str = "<|call|>";
     pub const RETURN: &str = "<|return|>";
-    /// An empty analysis, which turns reasoning off at the end of a prompt.
+    /// An empty analysis message. Appending it to a prompt turns reasoning off.
     pub const NO_ANALYSIS: [&str; 6] = [CHANNEL, "analysis", MESSAGE, END, START, "assistant"];
 }
 
@@ -42,8 +42,8 @@ pub(crate) mod gemma {
     pub const LABEL: &str = "thought\n";
 }
 
-/// A call is `OPEN_CALL name SEPARATOR json CLOSE_CALL` since V3.1. Before, the name follows the separator, and the
-/// JSON is in a code fence.
+/// A call is `OPEN_CALL name SEPARATOR json CLOSE_CALL` since V3.1. In earlier versions, the name follows the
+/// separator, and the JSON is in a code fence.
 pub(crate) mod deepseek {
     pub const OPEN_CALLS: &str = "<｜tool▁calls▁begin｜>";
     pub const CLOSE_CALLS: &str = "<｜tool▁calls▁end｜>";
@@ -63,7 +63,7 @@ pub(crate) mod kimi {
     pub const NAMESPACE: &str = "functions.";
 }
 
-/// The tags between these two are ordinary text.
+/// The markers around MiniMax's block of calls. The tags inside the block are ordinary text.
 pub(crate) mod minimax {
     pub const OPEN_CALLS: &str = "<minimax:tool_call>";
     pub const CLOSE_CALLS: &str = "</minimax:tool_call>";
@@ -72,7 +72,7 @@ pub(crate) mod minimax {
 /// DeepSeek-V4's tags are ordinary text, except for the `PREFIX` of their names.
 pub(crate) mod dsml {
     pub const PREFIX: &str = "｜DSML｜";
-    /// Tells V4's tokenizer from that of V3.2, whose tags differ.
+    /// Distinguishes V4's tokenizer from that of V3.2, whose tags differ.
     pub const REMINDER: &str = "<｜latest_reminder｜>";
     /// The name of the tag around all calls.
     pub const CALLS: &str = "tool_calls";
@@ -112,8 +112,8 @@ impl Markup {
         }
     }
 
-    /// The markers that end a reply, after calls or after text. Some checkpoints declare only the latter as an
-    /// end-of-text token.
+    /// The markers that end a reply: one after calls, and one after text. Some checkpoints declare only the second as
+    /// an end-of-text token.
     fn ends(self) -> &'static [&'static str] {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],

@@ -131,8 +131,8 @@ impl SampleQuery {
         let mut verdict = Verdict::default();
         for ((end, row), mask) in (first..).zip(rows).zip(&self.masks) {
             let choice = match self.choose(&tokens[..end], row, mask.as_ref()) {
-                // Do not fail yet, since the reply may end before this row. If it does not, the next query samples the
-                // row again and fails then.
+                // Do not fail yet, since the reply may end before this row. If the reply continues, the next query
+                // samples the row again and fails then.
                 Err(QueryError::Sampling(_)) if end > first => break,
                 choice => choice?,
             };
@@ -255,7 +255,7 @@ impl Query {
         check_tokens(targets.iter().copied(), vocab)
     }
 
-    /// Answers from the logits of a run, after which the sequence consists of `sequence_tokens`.
+    /// Evaluates the query on the logits of a run. `sequence_tokens` is the whole sequence, including the run's tokens.
     pub fn answer(&self, sequence_tokens: &[u32], advanced: &Advanced) -> Result<Answer, QueryError> {
         self.answer_rows(sequence_tokens, std::slice::from_ref(advanced))
     }

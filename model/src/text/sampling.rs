@@ -182,7 +182,7 @@ impl SamplingParams {
     }
 }
 
-/// Upper bounds of the parameters that APIs limit differently, each with its range in words.
+/// Upper bounds of the parameters that APIs limit differently, each with the text of its range for error messages.
 pub(super) struct Ranges {
     temperature: (f32, &'static str),
     repetition: (f32, &'static str),
@@ -230,8 +230,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// `params` must have passed [`SamplingParams::validate`]; values outside their range are not refused
-    /// again here.
+    /// Does not check `params`. Validate them first, for example with [`SamplingParams::validate`].
     pub fn new(params: SamplingParams) -> Self {
         let random = ChaCha8Rng::seed_from_u64(params.seed);
         Self { params, penalty_window: None, random }
@@ -318,7 +317,7 @@ impl Sampler {
             }
         };
         if *repetition_penalty != 1.0 {
-            // Computed from the raw logit, so that it applies once however often the token occurred.
+            // Computed from the raw logit, so that the penalty applies once however often the token occurred.
             for &token in last(repeated) {
                 change(token, &|_| {
                     let logit = logits[token as usize];

@@ -272,8 +272,8 @@ impl Sequence {
         self.tokens_max
     }
 
-    /// The sequence length at which speculative windows must stop. Their masks ignore the reasoning budget, so they
-    /// must end before it runs out.
+    /// The sequence length at which speculative windows must stop. A window's masks ignore the reasoning budget, so the
+    /// window must end before the budget runs out.
     pub(crate) fn window_tokens_max(&self) -> usize {
         let free = self.budget.as_ref().map_or(usize::MAX, Budget::free_tokens);
         self.tokens_max.min(self.tokens.len().saturating_add(free))

@@ -4,7 +4,8 @@
 //! end a text. Encoding uses the `tokenizers` crate. Decoding uses a table of bytes that is built at load, so each
 //! token is decoded in constant time while a reply is streamed. Invariant: the pieces from a [`Detokenizer`] add up to
 //! [`Tokenizer::decode`] of all tokens. That needs a decoder that works token by token, as those of all supported
-//! families do (byte-level, and SentencePiece with byte fallback). Any other is refused by name.
+//! families do (byte-level, and SentencePiece with byte fallback). Other decoders are rejected with an error that names
+//! them.
 //!
 //! The module does not know the model: [`Tokenizer::within`] is given the vocabulary size, and
 //! [`Tokenizer::with_eos_tokens`] the end-of-text ids of `config.json`.
@@ -84,7 +85,7 @@ pub struct Tokenizer {
     special: BTreeSet<u32>,
     /// Finds the names of special tokens in a text.
     special_names: AhoCorasick,
-    /// The same names.
+    /// An index of the same names, for matching fragments of them.
     names: Arc<Fragments>,
     markers: Option<Markers>,
     eos: BTreeSet<u32>,
@@ -300,7 +301,8 @@ impl Tokenizer {
     /// padded. Added tokens beyond that size are plain text in messages, and refused elsewhere.
     ///
     /// # Errors
-    /// [`TokenizerError::VocabularyMismatch`] if other tokens are beyond it: the tokenizer belongs to another model.
+    /// [`TokenizerError::VocabularyMismatch`] if the base vocabulary exceeds `vocab_size`: the tokenizer belongs to
+    /// another model.
     pub fn within(mut self, vocab_size: usize) -> Result<Self, TokenizerError> {
         if self.vocab_size() <= vocab_size {
             return Ok(self);

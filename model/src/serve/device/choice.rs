@@ -7,7 +7,8 @@ use crate::serve::{drivers::supports, setup::ExecutorKind};
 
 /// A GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
 const SPEEDUP_MIN: f64 = 1.1;
-/// Prompt tokens per generated token in the request used to compare devices. An estimate.
+/// The estimated ratio of prompt tokens to generated tokens, which weights prefill against decode when devices are
+/// compared.
 const PROMPT_RATIO: f64 = 2.0;
 
 /// Matmul time per token, in seconds.

@@ -93,8 +93,8 @@ pub fn select(device: Device, executor: ExecutorKind) -> Result<Selection, Devic
     select_for(device, executor, None)
 }
 
-/// Like [`select`]. With a `workload`, [`Device::Auto`] also skips every GPU that is not faster on it than the CPU. The
-/// choice for a workload is made once per process.
+/// Like [`select`]. With a `workload`, [`Device::Auto`] also skips every GPU that does not run that workload faster
+/// than the CPU. The choice for a workload is made once per process.
 pub fn select_for(
     device: Device,
     executor: ExecutorKind,

@@ -177,7 +177,7 @@ pub(super) fn run(device: Device, executor: ExecutorKind) -> Result<SelfCheck, S
     run_cases(device, executor, CASES.iter().filter(|case| case.head.is_none() || executor == ExecutorKind::Tuned))
 }
 
-/// Checks the kernels of `spec` that [`run`] leaves out, once per process.
+/// Checks the family-specific kernels that `spec` needs and [`run`] does not cover, once per process.
 pub(crate) fn check_model(device: Device, executor: ExecutorKind, spec: &ModelSpec) -> Result<(), DeviceError> {
     static KNOWN: Memo<(Device, &str), Result<(), String>> = Memo::new();
     let (Device::Cuda(_) | Device::Vulkan(_), ExecutorKind::Tuned, Some(streams)) = (device, executor, spec.streams())
@@ -319,7 +319,7 @@ impl Model {
     }
 }
 
-/// Random weights whose outputs have about the size of their inputs, so that an error in any block shows in the logits.
+/// Random weights, scaled to preserve the magnitude of activations, so that an error in any block shows in the logits.
 fn tensors(specs: &[TensorSpec], precision: Precision, head: Option<Encoding>, rng: &mut ChaCha8Rng) -> Tensors {
     let stored = |spec @ TensorSpec { name, shape }: &TensorSpec| {
         let count: usize = shape.iter().product();

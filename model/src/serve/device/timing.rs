@@ -39,8 +39,8 @@ pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> Toke
     times
 }
 
-/// Gated blocks of one type and shape. There is at least one block, but otherwise the sample is no larger than the
-/// weights that a token reads.
+/// Gated blocks of one type and shape. The sample has at least one block, and adds more only up to the size of the
+/// weights that one token reads.
 struct Sample {
     blocks: Vec<DeviceExpert>,
     hidden: usize,

@@ -106,8 +106,8 @@ impl Workload {
         })
     }
 
-    /// The workload of a model whose weights have not been fetched. For the trunk and for all experts, `held` has the
-    /// name of their precision or GGUF quantization, and their bytes if known.
+    /// The workload of a model whose weights have not been fetched. `held` is `[trunk, experts]`. Each entry has the
+    /// name of a precision or GGUF quantization, and the total size in bytes if known.
     pub fn inferred(spec: &ModelSpec, held: [(&str, Option<u64>); 2], threads: usize) -> Self {
         let [trunk, experts] = tensors(spec).map(|tensors| tensors.iter().map(weights).sum::<usize>() as f64);
         let counts = [trunk, experts * spec.config().num_experts as f64];
@@ -129,7 +129,7 @@ impl Workload {
         Self::new(&spec, 0, |_, _| TensorType::Packed(Encoding::Q4_K))
     }
 
-    /// `kind` gives the type of a matrix of the trunk (0) or of an expert (1).
+    /// `kind(group, tensor)` returns a matrix's type. `group` is 0 for the trunk and 1 for the experts.
     fn new(spec: &ModelSpec, threads: usize, kind: impl Fn(usize, &TensorSpec) -> TensorType) -> Self {
         let (config, blocks) = (spec.config(), measured_blocks(spec));
         let (hidden, experts) = (config.hidden_size, config.num_experts.max(1));

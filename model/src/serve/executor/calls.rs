@@ -104,8 +104,8 @@ impl Executor {
         }
     }
 
-    /// Promotes the call's remaining experts to the GPU where that pays off, and records the precisions of those left
-    /// to the CPU.
+    /// Promotes the call's remaining experts to the GPU where the upload pays off, and records the precisions of the
+    /// experts that stay on the CPU.
     fn promote_for_call(&mut self, pending: &mut PendingCall) {
         if !self.has_cpu_offload() {
             return;

@@ -30,8 +30,8 @@ use crate::{
 };
 
 impl Executor {
-    /// Begins a batch, and computes until experts are needed if its first layer has any. Dense layers are left to
-    /// [`step`](Self::step).
+    /// Begins a batch. If the first layer is an MoE layer, computes it up to its experts. Leading dense layers are left
+    /// to [`step`](Self::step).
     pub(crate) fn begin(&mut self, input: BatchInput, journals: Vec<Option<Journaled>>) -> Result<Batch, EngineError> {
         self.tick();
         self.choose_predictor();
@@ -262,8 +262,8 @@ impl Executor {
         }
     }
 
-    /// Counts the layer's pairs as local and copies its routes to watching entries. Returns the experts that are not
-    /// held and those that must be read from disk.
+    /// Counts the layer's pairs as local and copies its routes to the entries that have `watch` set. Returns the
+    /// experts that are not held and those that must be read from disk.
     fn note_routes(
         &self,
         entries: &mut [BatchEntry],

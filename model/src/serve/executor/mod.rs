@@ -1,8 +1,9 @@
 //! [`Executor`], which owns a device's kernels, trunk, KV cache and experts, including offloaded ones.
 //!
 //! Only the compute thread uses it, so it has no locks. It steps batches (`layer`) and serves expert calls from peers
-//! (`calls`). An expert is resident, on disk or not held, and every held expert is in the ledger. A batch or call pins
-//! the on-disk experts that it needs with a claim, and computes them as they load.
+//! (`calls`). An expert is resident, on disk or not held, and every held expert is in the ledger. A batch or call that
+//! needs on-disk experts opens a *claim*, which pins them in the disk cache. Each expert is computed as soon as it is
+//! loaded.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -55,7 +56,7 @@ mod mtp;
 mod on_device;
 mod prefetch;
 
-/// Caps the width of a benchmarked dense block. A whole one can take hundreds of megabytes, outside any budget.
+/// Caps the width of a benchmarked dense block. A full-width block can take hundreds of megabytes, outside any budget.
 const MEASURED_WIDTH_MAX: usize = 1024;
 
 pub(crate) struct Executor {
@@ -109,7 +110,7 @@ impl CacheSink for Sink<'_> {
 }
 
 /// Whether an expert refuses rows that were sent as int8. Even a quantized variant of a model may have float matrices,
-/// whose results such rows would change.
+/// and int8 inputs would change their results.
 fn needs_float_rows(precision: Precision, weights: &Gated<Weight>) -> bool {
     let reads_floats = |weight: &Weight| {
         matches!(weight, Weight::Exact(_)) && !weight.encoding().is_some_and(Encoding::has_integer_kernel)
@@ -199,7 +200,7 @@ impl Executor {
         }
         self.compute(|executor| {
             let device = executor.measure_device(token);
-            // An engine without experts in its own layers may be assigned any expert of the model.
+            // An engine whose own layers have no experts may be assigned any expert of the model.
             let of_model = executor.state.config.sparse_layers().count() * executor.state.config.num_experts;
             let experts = Some(executor.state.routed_experts()).filter(|own| *own > 0).unwrap_or(of_model);
             let all = (experts * token.expert_bytes()) as f64;
@@ -398,8 +399,8 @@ impl Executor {
         self.disk.as_ref().is_some_and(|disk| disk.precision(id).is_some())
     }
 
-    /// Whether an expert must be claimed from the disk cache, even if it is cached now. Under CPU offload, a copy on
-    /// the GPU needs no claim.
+    /// Whether using an expert requires a claim on the disk cache. This is so even while the expert is cached. Under
+    /// CPU offload, a copy on the GPU needs no claim.
     fn comes_from_disk(&self, id: ExpertId) -> bool {
         self.is_on_disk(id) && !(self.cpu.is_some() && self.experts.contains_key(&id))
     }
@@ -617,7 +618,8 @@ impl Executor {
         }
         let (trunk, cache) = self.trunk.as_mut().ok_or(EngineError::NoTrunk)?;
         let mut context = ForwardContext { kernels: &mut *self.kernels, trunk, cache, gate_bias: None };
-        // Download first, because the device's queue is in order.
+        // Download the CPU's input first. The device's queue is FIFO, so a later download would wait for the device's
+        // experts.
         let rows = (!on_cpu.is_empty()).then(|| context.rows(batch));
         let experts = &self.experts;
         let held = |index| {

@@ -62,9 +62,9 @@ impl Executor {
         self.with_held(batch.layer(), &batch.adapters, |context, held| context.launch(batch, held))
     }
 
-    /// Runs a computation with the layer's experts that are on the device, by index. Experts that `adapters` change are
-    /// left out, and the host launches them once it has the routes. Routing stays on the device, so a row has the same
-    /// routes in any batch.
+    /// Calls `compute` with the layer's experts by index, with `None` for those that are not on the device. Experts
+    /// that `adapters` change are `None` too, and the host launches them once it has the routes. Routing stays on the
+    /// device, so a row has the same routes in any batch.
     fn with_held<T>(
         &mut self,
         layer: u16,

@@ -31,7 +31,7 @@ const ATTENTION_READS_MIN: usize = 4;
 const LEARNED_ROWS_MAX: usize = 128;
 
 impl Executor {
-    /// Starts or stops the trained predictor, as its mode and the memory allow.
+    /// Enables or disables the trained predictor, depending on its configured mode and the available memory.
     pub(super) fn choose_predictor(&mut self) {
         let state = self.state.clone();
         let config = &state.config;
@@ -50,8 +50,8 @@ impl Executor {
         });
     }
 
-    /// Feeds the layer's routes to the trained predictor, and its forecast to the disk cache. Must precede any eviction
-    /// for the layer.
+    /// Feeds the layer's routes to the trained predictor, and passes the resulting forecast to the disk cache. Must
+    /// precede any eviction for the layer.
     pub(super) fn forecast(&mut self, batch: &mut InFlightBatch) -> Result<(), EngineError> {
         if !self.is_trained {
             return Ok(());
@@ -101,8 +101,8 @@ impl Executor {
         self.sparse_layer_from(usize::from(batch.batch.layer()) + 1).filter(|_| self.predicts())
     }
 
-    /// Runs lookahead, but only while the layer waits for experts. Without a wait, the real routes of the next layer
-    /// are known just as soon.
+    /// Runs lookahead, but only while the layer waits for experts. Otherwise the next layer's real routes would be
+    /// known as soon as the prediction. With `measure_recall`, an early prediction is made in either case.
     fn look_ahead(&mut self, batch: &mut InFlightBatch, next: usize, layer: &PendingLayer) -> Result<(), EngineError> {
         let (measured, nearly_all) = (self.state.options.measure_recall, self.needs_nearly_all(batch));
         batch.prediction.layer = next;

@@ -3,7 +3,7 @@
 //! A resume point keeps a snapshot and the pages of every window at its position. Each part is useless without the
 //! others, so a point is dropped from all pools at once. Its parts then stay cached until their space is reused.
 //!
-//! Invariant: a window pool or the state pool never evicts what a point keeps.
+//! Invariant: a window pool or the state pool evicts a page or snapshot only after all points that use it are dropped.
 
 use super::{Pools, Tables, WindowPool};
 use crate::serve::retention::{ChatId, Forks, Point, STRIDE};
@@ -45,7 +45,8 @@ impl Pools {
         self.drop_unreachable();
     }
 
-    /// Every page of the full pool saves equally many tokens, so that pool only needs to know which belong to a chat.
+    /// Adds or removes a chat's eviction protection on full-pool pages. They need no ranking, since each saves the same
+    /// number of tokens.
     fn keep_full(&mut self, keys: &[u64], is_kept: bool) {
         for key in keys {
             if let Some(page) = self.full.page_of(*key) {
@@ -54,7 +55,7 @@ impl Pools {
         }
     }
 
-    /// Makes the page boundary at `position` a resume point, if every pool has its part.
+    /// Makes the page boundary at `position` a resume point, if its window pages and state snapshot are all cached.
     pub(super) fn add_point(&mut self, chat: ChatId, position: usize) {
         let Some(keys @ [.., key]) = self.retention.keys(chat).get(..position / self.page_tokens()) else { return };
         let point = Point { position, key: *key };
@@ -97,7 +98,8 @@ impl Pools {
         }
         while self.windows[index].pages.spare() < count {
             let pool = &self.windows[index].pages;
-            // A point that its neighbours overlap completely frees nothing yet, but lets the next eviction free more.
+            // A point that shares all its pages with other points counts as one page: dropping it frees nothing yet,
+            // but lets the next eviction free more.
             let size = |pages: &[u32]| {
                 let unused = || pages.iter().filter_map(|page| pool.keepers_of_unused(*page));
                 unused().next().map(|_| unused().filter(|keepers| *keepers == 1).count().max(1))
@@ -108,8 +110,8 @@ impl Pools {
         }
     }
 
-    /// Drops points until a state slot is spare. Those that save nothing are dropped in any case, because a slot that
-    /// was never written takes no physical memory.
+    /// Drops points until a state slot is spare. Points that save no prefill are always dropped, so that their slots
+    /// are reused before untouched slots, which take no physical memory yet.
     pub(super) fn free_slot(&mut self) {
         self.drop_unreachable();
         while let Some(pool) = &self.state {

@@ -4,9 +4,9 @@
 //! batch, one stage would compute at a time. Decoding sessions are therefore divided into as many groups as there are
 //! stages.
 //!
-//! Only the first stage forms groups, and may wait a whole round for one to fill. Later stages wait just long enough
-//! for the requests of a group, which arrive one by one. If two stages waited for full groups, each could hold part of
-//! a group while waiting for the other's part, and they would alternate instead of overlapping.
+//! Only the first stage forms groups, and may wait a full trip through the pipeline for a group to fill. Later stages
+//! wait just long enough for the requests of a group, which arrive one by one. If two stages waited for full groups,
+//! each could hold part of a group while waiting for the other's part, and they would alternate instead of overlapping.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use super::{
 const TURNS_MISSED_MAX: u64 = 2;
 /// Bounds the first stage's wait, in batch durations, whatever pipeline depth a peer reports.
 const WAITED_BATCHES_MAX: usize = 16;
-/// A stage may poll for a returning session for this many times the duration of its batch, and at most for
+/// After a decode batch, a stage may busy-poll for returning sessions for this many batch durations, capped at
 /// [`POLL_MAX`].
 const POLLED_BATCHES: u32 = 3;
 const POLL_MAX: Duration = Duration::from_millis(100);

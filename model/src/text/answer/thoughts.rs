@@ -1,8 +1,8 @@
 //! Parses a reply's reasoning, and any tool calls at its end.
 //!
 //! Models sometimes go from reasoning to a call without writing `</think>`, but they also draft calls while they
-//! reason. A call in the reasoning is therefore held back, and counts only if nothing but other calls, white space and
-//! `</think>` follows it.
+//! reason. A call in the reasoning is therefore held back, and is emitted as a call only if the rest of the reply
+//! consists of other calls, white space and `</think>`.
 
 use super::{AnswerParser, CALLS, NoCall, Part, State, THOUGHT, certain, keyed, marker_length};
 use crate::text::tokenizer::BREAK;

@@ -29,7 +29,8 @@ pub(super) fn variables(
             _ if given.contains_key(EFFORT) => variables.to_mut()[EFFORT] = "medium".into(),
             _ => {}
         },
-        // These models reason only on request, and each reads one of the switches, so set both.
+        // These models reason only on request, and their templates read either `enable_thinking` or `thinking`, so set
+        // both.
         Some(Markup::Gemma | Markup::DeepSeek | Markup::Dsml) => {
             if markup == Some(Markup::Dsml) && effort.is_some_and(|effort| effort == "xhigh") {
                 variables.to_mut()[EFFORT] = "max".into();

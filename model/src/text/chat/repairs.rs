@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::tools::result_as_text;
 use super::{Conversation, Message, ToolCall};
 
-/// The text of a turn that the template requires and the chat does not have.
+/// Placeholder text for a turn that the template requires, but that is missing or empty.
 const FILLER: &str = "(no content)";
 /// Precedes the number of each text in an outline.
 const MARKER: &str = "probe_text_";
@@ -171,8 +171,8 @@ fn outline(conversation: &Conversation) -> (Conversation, usize) {
     for Message { role, content, name, reasoning, calls, call_id } in &conversation.messages {
         let content = match content {
             _ if is_blank(content) => content.chars().take(1).collect(),
-            // Text beside a call gets no marker, and neither does earlier reasoning. Several families were trained
-            // without them, so their templates may drop them.
+            // Text beside a call gets no marker, and neither does earlier reasoning. A template may rightly drop both,
+            // since several families were trained without such text.
             _ if !calls.is_empty() => "text".into(),
             _ => marker(),
         };

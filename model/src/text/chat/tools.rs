@@ -1,10 +1,10 @@
 //! Detects which parts of tool use a chat template renders, and writes the other parts into the messages as text.
 //!
-//! Support is detected by rendering probe chats and looking for their parts in the output. Whatever the template
-//! renders is left to it. A template that lists no tools gets the Hermes format, which most families were trained on:
-//! tools in the system message, calls between `<tool_call>` tags, results in a user message. Results never produce two
-//! user messages in a row, since strict templates want the roles to alternate. DeepSeek's templates list no tools
-//! either, but its models have a format of their own, which they get instead.
+//! Support is detected by rendering probe chats and looking for their parts in the output. Parts that the template
+//! renders natively are left unchanged. A template that lists no tools gets the Hermes format, which most families were
+//! trained on: tools in the system message, calls between `<tool_call>` tags, results in a user message. Results never
+//! produce two user messages in a row, since strict templates want the roles to alternate. DeepSeek's templates list no
+//! tools either, but get DeepSeek's own format instead of Hermes.
 
 use std::borrow::Cow;
 
@@ -158,7 +158,7 @@ impl ToolSupport {
         Self { lists_tools, calls, renders_results, format }
     }
 
-    /// The conversation as the template and the model need it.
+    /// Rewrites the conversation's tools, calls and results into the form that the template and the model expect.
     pub fn adapt(self, conversation: &Conversation) -> Cow<'_, Conversation> {
         let mut conversation = self.complete(conversation);
         if matches!(self.format, CallFormat::Kimi | CallFormat::MiniMax | CallFormat::Dsml) {

@@ -1,8 +1,8 @@
 //! Declares tools in TypeScript, as Kimi K2.5 was trained to read them.
 //!
-//! The Python code of Kimi's tokenizer passes this text to the template. Without it, the template lists the tools as
-//! JSON, which is also the fallback for a schema that this notation cannot express. The keys of the tools must be
-//! sorted.
+//! The Python code of Kimi's tokenizer passes this text to the template. Without the declarations, the template lists
+//! the tools as JSON, which is also the fallback for a schema that this notation cannot express. The keys of the tools
+//! must be sorted.
 
 use std::collections::HashSet;
 

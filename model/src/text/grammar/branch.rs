@@ -28,7 +28,7 @@ pub(super) struct Branch {
     reasoning: Reasoning,
     /// Whether the reply is in unconstrained reasoning, so that the form's grammar begins only after it.
     is_waiting: bool,
-    /// Whether the reply may open a reasoning of its own, which is then part of the grammar.
+    /// Whether the reply may begin with `<think>`, because the grammar itself describes the reasoning.
     may_reason: bool,
     /// The grammar of the reply's preamble, until that has ended.
     preamble: Option<(Matcher, Role)>,
@@ -123,8 +123,7 @@ impl Branch {
         Ok(if narrowed.count() == 0 { allowed } else { narrowed })
     }
 
-    /// The tokens that are barred so that reasoning cannot be used to bypass the form, for example by ending the reply
-    /// inside it.
+    /// The tokens to mask out so that the reply cannot bypass the grammar, for example by ending inside its reasoning.
     fn barred(&self) -> Vec<u32> {
         let closing = |bars: &dyn Fn(&[u8]) -> bool| {
             self.tokens.closing.iter().copied().filter(|token| bars(self.tokens.text(*token))).collect::<Vec<_>>()

@@ -26,8 +26,8 @@ const NATIVE_BYTES_MAX: usize = 2 << 20;
 /// The largest string length bound that is enforced in tag syntax. Larger bounds make the lexer run out of states.
 const TAG_LENGTH_MAX: u64 = 256;
 
-/// A terminal that matches any bytes, so the lexer can tell immediately that its complement is empty. It could not do
-/// so for a terminal that matches only UTF-8 text.
+/// A terminal that matches any bytes, so the lexer can tell immediately that its complement is empty. That shortcut
+/// does not work for a terminal that matches only UTF-8 text.
 const ANY: &str = "ANY: ~/[^\\s\\S]/\n";
 
 /// Options for the syntax of calls.
@@ -106,7 +106,7 @@ pub(super) fn grammar(
     Ok(format!("start: {open} call {more} {close}{bare_calls}\ncall: {}\n{}", calls.join(" | "), rules.text))
 }
 
-/// A tool's schema with only the names of its properties, for when the whole one cannot be compiled.
+/// A tool's schema with only the names of its properties, as a fallback when the full schema cannot be compiled.
 pub(super) fn outline(schema: &Value) -> Value {
     let names = schema["properties"].as_object().into_iter().flat_map(|properties| properties.keys());
     let properties: Value = names.map(|name| (name.as_str(), true)).collect();
@@ -237,7 +237,7 @@ impl Rules<'_> {
     }
 
     /// The grammar for a value that may be a string, followed by the tag that closes it. Strings have no quotes in this
-    /// syntax, so a union with a string may add only `null` and enumerated values.
+    /// syntax, so the only non-string alternatives supported are `null` and enumerated values.
     fn text_in_tags<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, close: &str, depth: usize) -> Option<String> {
         let mut text = |counts: &str| {
             let without_tag = format!("~(ANY {} ANY)", literal(close.trim()));

@@ -41,7 +41,7 @@ impl Constraint {
         self.branches.iter().any(Branch::is_reasoning)
     }
 
-    /// The tokens that may follow those accepted. Computing them may take a millisecond.
+    /// The mask of the next token. Computing it may take a millisecond.
     ///
     /// # Errors
     /// A form that compiled may still exceed the parser's limits, or match no text.
@@ -97,7 +97,7 @@ impl PartialEq for Allowed {
 }
 
 impl Allowed {
-    /// Sets the scores of all other tokens to negative infinity.
+    /// Sets the scores of disallowed tokens to negative infinity.
     pub fn apply(&self, scores: &mut [f32]) {
         for (token, score) in scores.iter_mut().enumerate() {
             if !self.contains(token) {

@@ -1,6 +1,6 @@
 //! Translates GBNF into llguidance's Lark, with exactly the same language.
 //!
-//! GBNF has no lexer, while llguidance's takes the longest match and never backtracks: if `[a-z]+ "s"` became two
+//! GBNF has no lexer, while llguidance's lexer takes the longest match and never backtracks: if `[a-z]+ "s"` became two
 //! terminals, nothing would match. The translation avoids that in one of two ways. A regular grammar becomes a single
 //! terminal, which is also fast. In any other grammar, every terminal is one character.
 
@@ -77,7 +77,8 @@ fn split_tail<'a>(name: &str, expr: &Expr<'a>) -> (Option<Expr<'a>>, Option<Expr
     }
 }
 
-/// Whether `expr` reaches neither recursion nor a token. `known` holds `false` for the rules that are being visited.
+/// Whether `expr` and the rules that it uses are free of recursion and of token references. `known` holds `false` for
+/// the rules that are being visited.
 fn is_regular<'a>(expr: &Expr<'a>, rules: &Rules<'a>, known: &mut HashMap<&'a str, bool>) -> bool {
     match expr {
         Expr::Text(_) | Expr::Class { .. } => true,

@@ -2,8 +2,8 @@
 
 use llguidance::api::ParserLimits;
 
-/// Larger grammars may have more items per Earley row, but at most this many more, because the time per row is
-/// quadratic in its items.
+/// The limit on items per Earley row grows with the grammar's size, by at most this much. The time per row is quadratic
+/// in its item count.
 const MORE_ROW_ITEMS_MAX: usize = 6000;
 
 const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same point of the reply; use fewer alternatives or \

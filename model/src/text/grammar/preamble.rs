@@ -15,7 +15,7 @@ const TAIL_TOKENS: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Role {
     Required,
-    /// The reply may also begin with the form.
+    /// The reply may skip the preamble.
     Optional,
     /// The preamble is optional, and only opens the reasoning, which `</think>` then closes.
     OpensReasoning,
@@ -62,7 +62,7 @@ pub(super) fn grammar(
                 _ => (format!("{open} {} {TEXT} {close}", lark_string(gemma::LABEL)), Role::Optional),
             }
         }
-        // A model that would reason first, such as Qwen3, chooses between calls and an answer only after that.
+        // Let a reasoning model, such as Qwen3, reason before it chooses between calls and an answer.
         _ if expects_tags || is_optional && tokenizer.token_named(THOUGHT.0).is_some() => {
             let tail = tokenizer.decode(tail(prompt));
             if [THOUGHT.0, THOUGHT.1].iter().any(|tag| tail.trim_end().ends_with(tag)) {

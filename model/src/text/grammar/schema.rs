@@ -1,8 +1,8 @@
-//! Rewrites a JSON schema into the keywords that llguidance compiles, and lists those that are lost.
+//! Rewrites a JSON schema into the keywords that llguidance compiles, and lists the keywords that cannot be enforced.
 //!
 //! The invariant: a value of the rewritten schema violates no keyword of the original except the listed ones. A rewrite
-//! may allow fewer values than the original does. Only positions that hold a schema are read as one, so property names
-//! and the data in `const`, `enum` and `default` are never taken for keywords.
+//! may allow fewer values than the original does. Keywords are looked for only in subschemas, so property names and the
+//! data in `const`, `enum` and `default` are never taken for keywords.
 
 mod combinators;
 mod containers;
@@ -51,7 +51,7 @@ const ANNOTATIONS: [&str; 25] = [
 ];
 /// The keywords that llguidance intersects with their siblings.
 const COMBINATORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
-/// Expanded references and translated patterns add at most this much to a schema.
+/// Expanded references, negations and translated patterns add at most this much to a schema.
 const ADDED_BYTES_MAX: usize = 2 << 20;
 /// The maximum number of unenforced keywords that are reported by path. The rest are only counted.
 const LISTED_MAX: usize = 256;
@@ -70,7 +70,7 @@ pub(super) struct Rewritten {
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Attempt {
     Whole,
-    /// References are expanded where they meet other keywords, since llguidance cannot intersect a recursive one.
+    /// References are inlined, since llguidance cannot intersect a recursive reference with sibling keywords.
     Expanded,
     /// Without the keywords that need further intersections or alternatives.
     Simple,
@@ -167,7 +167,7 @@ struct Rewriter<'a> {
     attempt: Attempt,
     /// The rewritten definitions. One that is being rewritten is `null`.
     definitions: Map<String, Value>,
-    /// Their names, by the address of their source.
+    /// The name of each definition, keyed by the address of its original subschema.
     names: HashMap<*const Value, String>,
     /// The references that are being expanded in place.
     expanding: Vec<*const Value>,
@@ -381,7 +381,8 @@ fn type_of_keyword(keyword: &str) -> Option<&'static str> {
     })
 }
 
-/// Whether a schema has a reference that applies to the value itself.
+/// Whether a schema has a reference at its top level or inside a combinator, as opposed to one in an item or a
+/// property.
 fn has_reference(schema: &Value) -> bool {
     let in_list = |keyword: &&str| schema[*keyword].as_array().is_some_and(|parts| parts.iter().any(has_reference));
     REFERENCES.iter().any(|keyword| schema.get(keyword).is_some()) || COMBINATORS.iter().any(in_list)

@@ -1,7 +1,8 @@
-//! Rewrites the arguments of a Gemma 4 call as JSON while they are written.
+//! Rewrites the arguments of a Gemma 4 call as JSON, incrementally.
 //!
-//! They are JSON with bare keys, and with strings between two quote tokens, in which nothing is escaped. Any part may
-//! also be written as JSON, which is how a constrained call gives a value that has no grammar in this form.
+//! Gemma's syntax is like JSON, but keys are unquoted, and strings are delimited by a quote token and have no escapes.
+//! Plain JSON is accepted anywhere too, because constrained calls fall back to it for schemas that cannot be enforced
+//! in Gemma's syntax.
 
 use std::mem::take;
 

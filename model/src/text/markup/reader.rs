@@ -38,7 +38,7 @@ pub(crate) enum Position {
 enum State {
     #[default]
     Text,
-    /// Holds the end of the reasoning, which may be the start of a closing tag.
+    /// Inside reasoning. Holds its latest characters if they are a prefix of `</think>`.
     Reasoning(String),
     /// The header of a Harmony message so far.
     Header(String),
@@ -64,7 +64,7 @@ pub(crate) struct Reader {
     has_output: bool,
     /// Whether the last Harmony message was text.
     follows_text: bool,
-    /// Parses calls instead of `state`, for the formats that use `invoke` tags.
+    /// The call parser for formats that use `invoke` tags. These formats do not use `state`.
     invokes: Option<Invokes>,
     /// The reasoning that the model itself puts between `<think>` tags.
     thinking: Reasoning,

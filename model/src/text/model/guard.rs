@@ -1,9 +1,10 @@
 //! Prevents text in a request from becoming control tokens in the prompt.
 //!
 //! A control token's name is disabled by inserting a break, a Unicode noncharacter that the tokenizer later drops. A
-//! template can complete a name around a fragment of it, so fragments need breaks too. But fragments are common (`name`
-//! is part of `<filename>`), and a break changes how a template trims, sorts, looks up and compares a string. So a
-//! fragment gets breaks only if it would otherwise become part of a control token in the prompt.
+//! request's string may also be a fragment of a name that the template's surrounding text completes, so fragments need
+//! breaks too. But fragments are common (`name` is part of `<filename>`), and a break changes how a template trims,
+//! sorts, looks up and compares a string. So a fragment gets breaks only if it would otherwise become part of a control
+//! token in the prompt.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::text::chat::{ChatError, Conversation};
 
 /// Surrounds a word in a trial rendering, to show where the template prints it. A Unicode noncharacter.
 const MARK: char = '\u{fdd1}';
-/// The maximum number of trial renderings for one request. If it needs more, all of its fragments get breaks.
+/// The maximum number of trial renderings for one request. If a request needs more, all of its fragments get breaks.
 const TRIALS_MAX: usize = 32;
 
 /// The location of a string in the tools or the variables. Array indices are not part of it, so one site covers all

@@ -1,7 +1,7 @@
 //! Finds the user's messages in a tokenized prompt, so that the prefix cache can keep resume points there.
 //!
-//! It needs only the tokens, which every stage has. The tokens around a message are detected by rendering chats that
-//! differ in that message alone. A wrong result costs prefill, and never changes an output.
+//! The search needs only token ids, so every pipeline stage can run it. The tokens around a message are detected by
+//! rendering chats that differ in that message alone. A wrong result causes extra prefill, but never changes an output.
 
 use std::ops::Range;
 

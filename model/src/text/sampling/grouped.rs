@@ -19,7 +19,8 @@ const ZERO_EXPONENT: f64 = -1023.0;
 /// A weight below this is smaller than the rounding error of any sum that includes the best token's weight.
 const NEGLIGIBLE: f64 = 1e-17;
 
-/// The token at the quantile `uniform` of the filtered distribution, if the approximation decides it.
+/// The token at the quantile `uniform` of the filtered distribution, or `None` if the approximation's error could
+/// change the result.
 pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32, uniform: f64) -> Option<u32> {
     if !scores.best.is_finite() {
         return None;

@@ -74,7 +74,7 @@ impl<'a> Scores<'a> {
         self.block(index).find(|it| it.score == self.best).map_or(0, |it| it.token)
     }
 
-    /// The unnormalised probability of a score. The best has 1.
+    /// The unnormalized probability of a score, scaled so that the best score has weight 1.
     pub fn weight(&self, score: f32, temperature: f32) -> f64 {
         libm::exp((f64::from(score) - f64::from(self.best)) / f64::from(temperature))
     }

@@ -9,8 +9,8 @@ use crate::text::grammar::Allowed;
 use crate::text::markup::{Markup, gemma, harmony};
 use crate::text::tokenizer::Tokenizer;
 
-/// The minimum budget after reasoning ends, in case the reply starts reasoning again. Drafting never goes past the
-/// remaining budget, so this must exceed the total of all draft windows in flight.
+/// Once reasoning ends, the budget is topped up to this many tokens, in case the reply starts reasoning again. Drafting
+/// never goes past the remaining budget, so this must exceed the total of all draft windows in flight.
 const REOPENED_TOKENS_MIN: usize = 256;
 
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Matches stop strings in streamed text.
 //!
 //! It holds back the longest suffix that is a prefix of a stop string. The text is cut at the first complete stop
-//! string, or at the longest of several that end at the same position. That depends only on the characters, so the
-//! pieces may be split anywhere.
+//! string, or at the longest of several that end at the same position. The result does not depend on how the text is
+//! split into pieces.
 //!
 //! A control token is never shown. Its name can be part of a match, but only as a whole.
 
@@ -45,7 +45,7 @@ impl StopFilter {
         self.stops.iter().filter(move |stop| !name.is_empty() && stop.contains(name))
     }
 
-    /// Takes the next piece and returns what is certain to come before any stop string.
+    /// Takes the next piece and returns the text that can no longer be part of a stop string.
     pub(super) fn push(&mut self, piece: &str) -> String {
         self.append(piece, piece.char_indices().map(|(at, character)| at + character.len_utf8()))
     }

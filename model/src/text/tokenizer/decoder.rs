@@ -2,9 +2,9 @@
 //!
 //! Hugging Face describes decoding as steps over a list of strings. The supported steps either rewrite each string
 //! independently or strip leading spaces from the whole text, so they can be applied to the whole vocabulary once, at
-//! load. Steps that depend on a token's neighbours (WordPiece, CTC) are refused by name, not approximated.
+//! load. Steps that depend on a token's neighbours (WordPiece, CTC) are rejected with an error that names them.
 //!
-//! It yields bytes, not text, because a character may span several tokens.
+//! The decoder yields bytes, not text, because a character may span several tokens.
 
 use std::sync::LazyLock;
 

@@ -27,8 +27,8 @@ impl Detokenizer {
         Self { tokenizer, stream: ByteStream::default() }
     }
 
-    /// The text that is certain once `token` is known: empty for a special token, and while a character is
-    /// incomplete.
+    /// Decodes `token`, and returns the characters that it completes. The result is empty for a special token, and
+    /// while a character is incomplete.
     pub fn push(&mut self, token: u32) -> String {
         self.stream.push(&self.tokenizer, token)
     }

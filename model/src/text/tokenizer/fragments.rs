@@ -25,7 +25,7 @@ impl Fragments {
         self.names
     }
 
-    /// Whether `text` begins with the end of a name, or is inside one.
+    /// Whether `text` starts with a proper suffix of a name, or is a substring of a name.
     pub fn may_continue_a_name(&self, text: &str) -> bool {
         let text = text.as_bytes();
         let is_suffix = |head: &[u8]| self.suffix_from(head) == Some(head);
@@ -34,7 +34,7 @@ impl Fragments {
         !text.is_empty() && is_inside || (1..=text.len().min(self.longest)).any(|length| is_suffix(&text[..length]))
     }
 
-    /// Whether `text` ends with the beginning of a name.
+    /// Whether `text` ends with a proper prefix of a name.
     pub fn may_begin_a_name(&self, text: &str) -> bool {
         (1..=text.len().min(self.longest)).any(|length| {
             let tail = &text.as_bytes()[text.len() - length..];

@@ -46,7 +46,7 @@ pub(crate) fn tokenizer_json(file: &[u8], config: &TokenizerConfig, vocab_size: 
     let words =
         json!({"type": "Split", "pattern": {"Regex": TIKTOKEN_PATTERN}, "behavior": "Isolated", "invert": false});
     let steps = json!({"type": "Sequence", "pretokenizers": [words, bytes]});
-    // As a `Value`, the model would take twenty times the memory.
+    // Write the BPE model's JSON directly, since a `Value` would take twenty times the memory.
     let merges = serde_json::to_string(&merges).map_err(|error| error.to_string())?;
     let entry = |(id, token)| format!("{}:{id}", Value::String(token));
     let vocab = tokens.into_iter().enumerate().map(entry).collect::<Vec<_>>().join(",");

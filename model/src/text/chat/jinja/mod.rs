@@ -1,8 +1,8 @@
 //! The Jinja environment of Hugging Face transformers, on top of `minijinja`.
 //!
-//! transformers renders with Jinja2 in an immutable sandbox, so templates depend on Python's behaviour. Where
-//! `minijinja` differs, the submodules override its behaviour. A template is untrusted: it sees only its variables, and
-//! runs on a fuel budget.
+//! transformers renders with Jinja2 in an immutable sandbox, so templates depend on Python's behaviour. The submodules
+//! override `minijinja` where it differs. A template is untrusted: it sees only its variables, and runs on a fuel
+//! budget.
 //!
 //! These features are unsupported, and fail with an error:
 //!

@@ -197,7 +197,8 @@ fn repr_string(text: &str) -> String {
 fn is_printable(character: char) -> bool {
     match character.is_ascii() {
         true => !character.is_ascii_control(),
-        // Rust escapes the same categories as Python, and also combining marks at the start of a string.
+        // Rust escapes the same Unicode categories as Python. It also escapes a leading combining mark, which the `a`
+        // prevents.
         false => String::from_iter(['a', character]).escape_debug().count() == 2,
     }
 }

@@ -27,7 +27,7 @@ pub(in crate::text::chat) fn from_json(value: &Json) -> Value {
 
 pub(super) const DICT_METHODS: [&str; 5] = ["copy", "get", "items", "keys", "values"];
 
-/// A map whose methods hide its keys from attribute syntax: `schema.items` is the method, `schema['items']` the entry.
+/// A map in which methods shadow keys in attribute lookups: `schema.items` is the method, `schema['items']` the entry.
 #[derive(Debug)]
 pub(super) struct Dict(DynObject);
 

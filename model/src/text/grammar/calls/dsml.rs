@@ -1,4 +1,5 @@
-//! DeepSeek-V4's calls. Each parameter says whether it is a string or JSON, and a control token ends it.
+//! The grammar of DeepSeek-V4's tool calls. Each parameter has an attribute that marks its value as a string or JSON,
+//! and a closing tag that contains a control token.
 
 use serde_json::Value;
 

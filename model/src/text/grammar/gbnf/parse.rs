@@ -10,7 +10,7 @@ use crate::text::grammar::GrammarError;
 
 /// Groups are nested at most this deep, as in llama.cpp.
 const DEPTH_MAX: usize = 256;
-/// Repetition operators after one item, as in `a+?`. Each one nests the item a level deeper.
+/// The most repetition operators after one item, as in `a+?`. Each one nests the item a level deeper.
 const OPERATORS_MAX: usize = 16;
 /// The largest count in `{m,n}`.
 const REPEATS_MAX: u32 = 1_000_000;
@@ -45,7 +45,7 @@ pub(in crate::text::grammar) trait Vocabulary {
     fn ends(&self) -> &[u32];
 }
 
-/// The rules by name. Every rule that is used is there, and so is `root`.
+/// Parses a grammar into its rules by name. Fails unless `root` and every referenced rule are defined.
 pub(super) fn parse<'a>(
     source: &'a str,
     vocabulary: &dyn Vocabulary,

@@ -9,7 +9,7 @@ use super::{Attempt, Failure, GrammarError, Node, Rewriter, compile};
 pub(super) const EXACT_MAX: f64 = (1u64 << 53) as f64;
 /// The magnitude of the bounds of an `i64`.
 const BOUND_MAX: f64 = (1u64 << 63) as f64;
-/// llguidance cannot build a range that is open on one side and starts further than this from zero.
+/// llguidance cannot build a range that is unbounded on one side and lies at least this far from zero.
 const OFFSET_MAX: f64 = 1e18;
 
 impl<'a> Rewriter<'a> {

@@ -35,7 +35,8 @@ pub(super) fn read(source: &str) -> Result<Patterns, String> {
     let Translator { lookaheads, mut is_exact, .. } = translator;
     match check(&main) {
         Ok(()) => {}
-        // Anchors in the middle, and Unicode classes and escapes that only other engines know.
+        // These patterns are valid but cannot be enforced: they have an anchor in the middle, or a Unicode class,
+        // escape or flag that only other engines support.
         Err(cause) if ["lookarounds", "Unicode", "escape", "flag"].iter().any(|part| cause.contains(part)) => {
             return Ok(Patterns { all: Vec::new(), is_exact: false });
         }
@@ -76,8 +77,8 @@ impl Translator<'_> {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
 
-    /// Reads up to the end of a group, or of the whole pattern. What cannot be enforced is replaced by something that
-    /// allows more.
+    /// Reads up to the end of a group, or of the whole pattern. Unsupported constructs are replaced by more permissive
+    /// ones.
     fn group(&mut self, is_whole: bool) -> Result<String, String> {
         let mut out = String::new();
         loop {
@@ -171,7 +172,7 @@ impl Translator<'_> {
                 format!("\\{character}{name}}}")
             }
             'u' => {
-                // A surrogate pair is one character. Half of one is refused as a Unicode error.
+                // A surrogate pair is one character. A lone surrogate is refused as a Unicode error.
                 let unit = |at: usize| u16::from_str_radix(self.rest.get(at..at + 4)?, 16).ok();
                 let pair = unit(0).zip(unit(6)).filter(|(high, _)| (0xd800..0xdc00).contains(high));
                 match pair.and_then(|pair| char::decode_utf16(<[u16; 2]>::from(pair)).next()?.ok()) {
