@@ -167,8 +167,12 @@ async fn find_or_add(
                     pulled => return pulled,
                 };
                 note(format_args!("Cannot pull {wanted}: {why}"));
-                if may_have_it.is_some() || !coel_cloud::Error::is_outage(&why) {
-                    return Ok(status.selected_model().or(may_have_it).unwrap_or(&status.models[0]).clone());
+                if let Some(model) = may_have_it {
+                    return Ok(status.selected_model().unwrap_or(model).clone());
+                }
+                if !coel_cloud::Error::is_outage(&why) {
+                    note("The node keeps serving its other models.");
+                    return std::future::pending().await;
                 }
                 note(format_args!("The node keeps serving, and resumes the pull in {} s.", pause.as_secs()));
                 sleep(pause).await;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use coel_store::internal::Rounded;
 use coel_store::{BlobEntry, ModelId, Slices};
 use futures::TryFutureExt;
 use tracing::warn;
@@ -105,6 +106,14 @@ impl Download {
         (puller.makes_slices, puller.damaged) = (self.slicing != Slicing::Later, self.damaged.clone());
         let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &self.known).await?;
         let needed_bytes = lanes.needed_bytes();
+        if !self.known.is_empty() && self.damaged.is_empty() && needed_bytes > 0 {
+            if lanes.count() < importer.view.mesh().members.len() {
+                return Err(
+                    "some of its weights may be on a member that cannot take part; pull again when all can".into()
+                );
+            }
+            turn.note(&format!("the check downloads weights that no member has, up to {}", Rounded::Up(needed_bytes)));
+        }
         if !self.is_familiar {
             lanes.check_space(&self.name, needed_bytes)?;
         }

@@ -18,7 +18,9 @@ use super::batches::{BATCH_PARTS_MAX, LANES, WINDOW_BYTES};
 use super::member::send;
 use super::part::{PartPuller, stored_bytes};
 use super::sha256::Sha256;
-use super::wire::{Answer, Ask, HashReply, Job, VERSION, decode, encode, encode_came, encode_kept, wants_slices};
+use super::wire::{
+    Answer, Ask, HashReply, Job, VERSION, decode, encode, encode_came, encode_kept, wants_kept, wants_slices,
+};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::imports::HelpGuard;
@@ -77,12 +79,11 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
     let checkpoint = helper.cloud.open(&location).await.map_err(|error| error.to_string())?;
     let bytes = checkpoint.parts().iter().map(Part::data_bytes).sum();
     let helping = &*helping.insert(helper.imports.help(&location.to_string(), bytes));
-    let kept = helper.parts.kept(&checkpoint).await.map_err(|error| error.to_string())?;
-    info!(%location, "pulling a model together with other nodes");
-    stream
-        .send(&encode_kept(kept, helper.parts.space_bytes(&checkpoint).await))
-        .await
-        .map_err(|error| error.to_string())?;
+    if wants_kept(&first) {
+        let kept = helper.parts.kept(&checkpoint).await.map_err(|error| error.to_string())?;
+        info!(%location, "pulling a model together with other nodes");
+        send(stream, encode_kept(kept, helper.parts.space_bytes(&checkpoint).await)).await?;
+    }
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
         let indices = match decode(&frame)? {
             Job::Part(index) => vec![index as usize],

@@ -1,13 +1,13 @@
 //! Hands out a checkpoint's parts to this node and to helping members, and runs the check alongside.
 //!
 //! Each node has several lanes, and a lane takes the next batch when it is done, so faster links take more. A failed
-//! batch is reassigned. So are all parts of a member that cannot hash them.
+//! batch is reassigned. So are all parts of a member that cannot hash them and does not come back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_gossip::FrameStream;
+use coel_gossip::{FrameStream, Handle, PeerId};
 use coel_model::weights::parts::Part;
 use coel_store::internal::Rounded;
 use coel_store::{BlobEntry, Slices};
@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
 use super::batches::{self, LANES};
@@ -32,6 +32,9 @@ use crate::import::turn::Turn;
 const RESUMES: &str = "Fix that and pull again; the pull resumes";
 /// Failed batches after which a node gets no more.
 const FAILURES_MAX: usize = 3;
+/// Timeout and retry delay for a member to come back before its parts are downloaded again. Covers a Wi-Fi reconnect.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const REJOIN_RETRY: Duration = Duration::from_secs(1);
 /// Retry delays that one member reports within this time are shown once.
 const SAME_WAIT: Duration = Duration::from_secs(1);
 /// Time to wait for members before the pull starts, since they may have parts from an earlier pull. Slower members join
@@ -42,6 +45,7 @@ const START_DELAY_MAX: Duration = Duration::from_secs(10);
 pub(in crate::import) struct Lanes {
     checkpoint: Arc<CloudCheckpoint>,
     puller: PartPuller,
+    gossip: Handle,
     /// This node, then the members in the order in which they joined.
     nodes: Vec<Node>,
     /// Pending handshakes with members.
@@ -50,6 +54,8 @@ pub(in crate::import) struct Lanes {
     known: Vec<BlobEntry>,
     /// The parts that have yet to be assigned, in file order.
     open: Vec<usize>,
+    /// The parts of lost members, which wait for the pending handshakes.
+    reserved: BTreeSet<usize>,
     arrived: Arrived,
     /// The errors of nodes that refused or failed.
     faults: Vec<String>,
@@ -61,6 +67,7 @@ type Lane = Option<FrameStream>;
 #[derive(Default)]
 struct Node {
     name: String,
+    peer: Option<PeerId>,
     member: Option<Arc<Member>>,
     idle: Vec<Lane>,
     /// The parts that it had before this pull.
@@ -102,12 +109,24 @@ impl Lanes {
     ) -> Result<Self, String> {
         let (parts, ids) = (checkpoint.parts(), Vec::from_iter(known.iter().map(|blob| blob.id)));
         let kept = puller.kept(checkpoint).await.map_err(|error| error.to_string())?;
-        let (held, space_bytes) = (puller.held(ids.clone()).await, puller.space_bytes(checkpoint).await);
+        let (held, space_bytes) = (puller.held(ids).await, puller.space_bytes(checkpoint).await);
         let is_cached =
             puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
-        let (nodes, greetings, open, faults) = Default::default();
+        let (nodes, greetings, open, reserved, faults) = Default::default();
+        let gossip = importer.view.gossip().clone();
         let (known, arrived) = (known.to_vec(), Arrived::new(vec![None; parts.len()]));
-        let mut lanes = Self { checkpoint: checkpoint.clone(), puller, nodes, greetings, known, open, arrived, faults };
+        let mut lanes = Self {
+            checkpoint: checkpoint.clone(),
+            puller,
+            nodes,
+            greetings,
+            known,
+            gossip,
+            open,
+            reserved,
+            arrived,
+            faults,
+        };
         lanes.reopen(0..parts.len());
         let idle = (0..LANES).map(|_| None).collect();
         lanes.add(Node { name: "this node".into(), idle, space_bytes, ..Node::default() }, &kept, &held);
@@ -117,15 +136,28 @@ impl Lanes {
             return Ok(lanes);
         }
         for (peer, name) in importer.view.members_there() {
-            let (gossip, location) = (importer.view.gossip().clone(), checkpoint.location().to_string());
-            let greeting = greet(gossip, peer, location, lanes.puller.makes_slices, ids.clone());
-            lanes.greetings.push(async move { (name, greeting.await) }.boxed());
+            lanes.invite(peer, name, Duration::ZERO);
         }
         let begin = Instant::now() + START_DELAY_MAX;
         while let Ok(Some((name, offer))) = timeout_at(begin, lanes.greetings.next()).await {
             lanes.greeted(name, offer);
         }
         Ok(lanes)
+    }
+
+    /// Starts a handshake, which is repeated for `retry_for` if it fails.
+    fn invite(&self, peer: PeerId, name: String, retry_for: Duration) {
+        let (gossip, location) = (self.gossip.clone(), self.checkpoint.location().to_string());
+        let (makes_slices, ids) = (self.puller.makes_slices, Vec::from_iter(self.known.iter().map(|blob| blob.id)));
+        let deadline = Instant::now() + retry_for;
+        self.greetings.push(Box::pin(async move {
+            loop {
+                match greet(gossip.clone(), peer, location.clone(), makes_slices, ids.clone()).await {
+                    Err(_) if Instant::now() < deadline => sleep(REJOIN_RETRY).await,
+                    offer => return (name, offer),
+                }
+            }
+        }));
     }
 
     /// The nodes that take part or may yet join.
@@ -141,12 +173,15 @@ impl Lanes {
 
     fn greeted(&mut self, name: String, offer: Result<Offer, String>) {
         match offer {
-            Ok(Offer { member, lanes, kept, held, space_bytes }) => {
+            Ok(Offer { peer, member, lanes, kept, held, space_bytes }) => {
                 info!(member = name, "a member joined the pull");
                 let (member, idle) = (Some(Arc::new(member)), lanes.into_iter().map(Some).collect());
-                self.add(Node { name, member, idle, space_bytes, ..Node::default() }, &kept, &held);
+                self.add(Node { name, peer: Some(peer), member, idle, space_bytes, ..Node::default() }, &kept, &held);
             }
             Err(why) => self.note(name, &why),
+        }
+        if self.greetings.is_empty() {
+            self.reserved.clear();
         }
     }
 
@@ -173,13 +208,19 @@ impl Lanes {
         self.open.sort_by_cached_key(|index| batches::position(&self.checkpoint.parts()[*index]));
     }
 
-    /// Reassigns the parts of a member that cannot hash them.
+    /// Takes back the parts of a member that cannot hash them, and invites it again.
     fn lose(&mut self, node: usize, why: &str) {
         let mut lost = Vec::new();
         self.arrived.send_modify(|all| {
             lost.extend((0..all.len()).filter(|index| all[*index].take_if(|pulled| pulled.node == node).is_some()));
         });
+        let joined = self.nodes.iter().filter(|other| other.peer == self.nodes[node].peer).count();
+        if let Some(peer) = self.nodes[node].peer.filter(|_| joined <= FAILURES_MAX) {
+            self.invite(peer, self.nodes[node].name.clone(), REJOIN_TIMEOUT);
+            self.reserved.extend(&lost);
+        }
         self.reopen(lost);
+        self.nodes[node].idle.clear();
         self.nodes[node].is_lost = true;
         self.note(self.nodes[node].name.clone(), why);
     }
@@ -194,7 +235,8 @@ impl Lanes {
 
     /// The open parts that no participating node has.
     fn missing(&self) -> impl Iterator<Item = usize> {
-        self.open.iter().copied().filter(|index| !self.nodes.iter().any(|it| it.is_active() && it.kept.contains(index)))
+        let open = self.open.iter().copied().filter(|index| !self.reserved.contains(index));
+        open.filter(|index| !self.nodes.iter().any(|it| it.is_active() && it.kept.contains(index)))
     }
 
     /// The disk space for the parts that no node has yet.
@@ -255,7 +297,8 @@ impl Lanes {
         let node = &mut self.nodes[number];
         let lane = node.idle.pop_if(|_| !batch.is_empty())?;
         self.open.retain(|index| !batch.contains(index));
-        let stored = batch.iter().map(|index| stored_bytes(&self.checkpoint, &self.checkpoint.parts()[*index]));
+        let new = batch.iter().filter(|index| !node.kept.contains(*index));
+        let stored = new.map(|index| stored_bytes(&self.checkpoint, &self.checkpoint.parts()[*index]));
         node.space_bytes = node.space_bytes.saturating_sub(stored.sum());
         (node.running, node.running_bytes) = (node.running + 1, node.running_bytes + bytes_of(&batch, sizes));
         Some((lane, batch))
@@ -341,7 +384,7 @@ impl Lanes {
                         Err((0, why)) => return Err(format!("the download could not be checked: {why}. {RESUMES}")),
                         Err((node, why)) => {
                             self.lose(node, &why);
-                            // The ranges that it has hashed are downloaded again too, so the check starts over.
+                            // The ranges that it has hashed may be downloaded again, so the check starts over.
                             (checking, checked) = (check.damaged().boxed(), 0);
                             done = done.min(total - bytes_of(&self.open, &sizes));
                         }

@@ -31,6 +31,7 @@ pub(super) struct Member(Mutex<FrameStream>);
 
 /// What a member brings to a pull.
 pub(super) struct Offer {
+    pub peer: PeerId,
     pub member: Member,
     pub lanes: Vec<FrameStream>,
     /// The parts that it has from an earlier pull.
@@ -48,24 +49,25 @@ pub(super) async fn greet(
     makes_slices: bool,
     known: Vec<BlobId>,
 ) -> Result<Offer, String> {
-    let (mut lanes, mut kept, mut space_bytes) = (Vec::new(), Vec::new(), 0);
-    for _ in 0..=LANES {
-        let mut stream = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
-        send(&mut stream, encode_greeting(location.clone(), makes_slices)).await?;
-        let frame = hear(&mut stream, GREETING_DEADLINE).await?;
-        match decode(&frame)? {
-            Answer::Kept(parts) => (kept, space_bytes) = (parts, space_in(&frame).unwrap_or(u64::MAX)),
-            Answer::Refused(why) => return Err(why),
-            _ => return Err("unexpected response".into()),
-        }
-        lanes.push(stream);
-    }
-    let mut stream = lanes.remove(0);
+    let mut stream = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
+    send(&mut stream, encode_greeting(location.clone(), makes_slices, true)).await?;
+    let frame = hear(&mut stream, GREETING_DEADLINE).await?;
+    let (kept, space_bytes) = match decode(&frame)? {
+        Answer::Kept(kept) => (kept, space_in(&frame).unwrap_or(u64::MAX)),
+        Answer::Refused(why) => return Err(why),
+        _ => return Err("unexpected response".into()),
+    };
     send(&mut stream, encode(&Job::Held(known))).await?;
     let Answer::Kept(held) = decode(&hear(&mut stream, GREETING_DEADLINE).await?)? else {
         return Err("it runs an earlier release, which cannot check its downloads".into());
     };
-    Ok(Offer { member: Member(Mutex::new(stream)), lanes, kept, held, space_bytes })
+    let mut lanes = Vec::new();
+    for _ in 0..LANES {
+        let mut lane = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
+        send(&mut lane, encode_greeting(location.clone(), makes_slices, false)).await?;
+        lanes.push(lane);
+    }
+    Ok(Offer { peer, member: Member(Mutex::new(stream)), lanes, kept, held, space_bytes })
 }
 
 impl Member {

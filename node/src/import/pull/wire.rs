@@ -77,16 +77,23 @@ pub fn encode(message: &impl Serialize) -> Frame {
 
 /// The frame header that asks for exact weights without slices. Earlier releases ignore it and make slices.
 const EXACT_ONLY: &[u8] = b"exact";
+/// Ends the frame header on a puller's further streams, which need no list of parts.
+const FURTHER: &[u8] = b"+";
 
 /// Encodes [`Ask::Kept`], which begins a stream.
-pub(crate) fn encode_greeting(location: String, makes_slices: bool) -> Frame {
-    let header = Bytes::from_static(if makes_slices { b"" } else { EXACT_ONLY });
+pub(crate) fn encode_greeting(location: String, makes_slices: bool, is_first: bool) -> Frame {
+    let header = [if makes_slices { &[] } else { EXACT_ONLY }, if is_first { &[] } else { FURTHER }].concat().into();
     Frame { header, ..encode(&Ask::Kept { version: VERSION, location }) }
 }
 
 /// Whether the helper should slice the parts of the stream that begins with this frame.
 pub(crate) fn wants_slices(frame: &Frame) -> bool {
-    frame.header != EXACT_ONLY
+    !frame.header.starts_with(EXACT_ONLY)
+}
+
+/// Whether the greeting in this frame expects an [`Answer::Kept`].
+pub(crate) fn wants_kept(frame: &Frame) -> bool {
+    !frame.header.ends_with(FURTHER)
 }
 
 /// Encodes [`Answer::Came`]. A retry notice, if any, goes in the frame's header, which earlier releases ignore.
