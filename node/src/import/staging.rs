@@ -6,7 +6,7 @@
 //! share pinned until the stream closes. Nothing here writes to the log, so an interruption leaves the old version in
 //! place.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coel_base::text::{abridged, single_line};
@@ -26,10 +26,10 @@ use super::pull::wire::{decode, encode};
 use super::turn::Turn;
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of};
+use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks};
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 
-pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/staging/1", MANIFEST_BYTES_MAX as u32 + 64);
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
 /// Maximum number of streams that a member serves at once. An update has at most two open.
 const STREAMS_MAX: usize = 2 * coel_store::state::apply::MODELS_MAX;
 /// The time that a member fetches before it replies to a poll.
@@ -100,7 +100,7 @@ impl Share {
 
 async fn fetch(node: Importer, model: ModelId, blob: BlobEntry) -> Result<u64, String> {
     let peers = node.view.blob_peers(&node.view.mesh(), model, None);
-    let fetched = node.fetcher.replace("a part of the new version", &blob, &peers, Priority::Finer).await;
+    let fetched = node.fetcher.replace("a part of the new version", &blob, &peers, Priority::Placed).await;
     fetched.map(|()| blob.bytes).map_err(|error| error.to_string())
 }
 
@@ -164,15 +164,31 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
     }
 }
 
-async fn poll(link: Option<&mut Link>, stager: &mut Stager) {
-    let reply = match link.filter(|_| stager.fault.is_none()) {
+async fn poll(importer: &Importer, node: NodeId, greeting: &Frame, link: &mut Option<Link>, stager: &mut Stager) {
+    let reply = match link.as_mut().filter(|_| stager.fault.is_none()) {
         Some(Link::Here(share)) => Ok(share.advance().await),
         Some(Link::Member(stream)) => exchange(stream, &Frame::default()).await,
         None => return,
     };
     match reply {
         Ok(now) => (stager.missing_bytes, stager.fault) = (now.missing_bytes, now.fault),
-        Err(why) => (stager.held, stager.fault) = ([].into(), Some(why)),
+        // Resume after a short outage. A member that stays away is not skipped, since this node may be the one that is
+        // cut off.
+        Err(why) => match sleep(GREETING_RETRY).then(|()| greet(importer, node, greeting)).await {
+            Ok(again @ (Some(_), _)) => (*link, *stager) = again,
+            _ => stager.lose(why),
+        },
+    }
+}
+
+/// Before a download, names the live members whose advertised space is less than what they have of `old`.
+pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn: &Turn) {
+    let (census, labels) = (importer.view.take_census().await, importer.view.mesh().labels());
+    for node in small_disks(&census.facts, old) {
+        let node = labels.of(node);
+        turn.note(&format!(
+            "the disk of node {node} may not hold both versions, which can stop the update after the download"
+        ));
     }
 }
 
@@ -181,7 +197,7 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
     let greeting = Frame::new(model_header(Some(old)), new.encode().map_err(|error| error.to_string())?.0);
     let (mut links, mut members, mut total) =
         (BTreeMap::<NodeId, Option<Link>>::new(), BTreeMap::<NodeId, Stager>::new(), 0);
-    let mut _earlier = Vec::new();
+    let (mut _earlier, mut told) = (Vec::new(), BTreeSet::new());
     loop {
         let (state, down) = (importer.view.mesh(), importer.view.down());
         // A member that was down when it was asked is asked again if it returns in time.
@@ -198,7 +214,10 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
             let why = members[node].fault.as_ref()?;
             Some(format!("node {} cannot take the new version now, because {why}", state.labels().of(*node)))
         };
-        match next_step(&members, state.settings.replicas()) {
+        let step = next_step(&members, state.settings.replicas());
+        let skipped = members.keys().filter(|node| step != StagingStep::Refuse(**node)).filter_map(explain);
+        skipped.filter(|why| told.insert(why.clone())).for_each(|why| turn.note(&why));
+        match step {
             StagingStep::Fetch => {}
             StagingStep::Refuse(node) => {
                 return Err(format!(
@@ -213,17 +232,16 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
                 total = 0;
                 continue;
             }
-            StagingStep::Register => {
-                members.keys().filter_map(explain).for_each(|why| turn.note(&why));
-                return Ok(links.into_values().flatten().collect());
-            }
+            StagingStep::Register => return Ok(links.into_values().flatten().collect()),
         }
         let missing =
             members.values().filter(|it| it.fault.is_none()).map(|it| it.missing_bytes).fold(0, u64::saturating_add);
         total = missing.max(total);
         turn.set("copying the new version to the nodes that have the old one, bytes", total - missing, total);
-        let polls =
-            Vec::from_iter(links.values_mut().zip(members.values_mut()).map(|(link, it)| poll(link.as_mut(), it)));
+        let mut polls = Vec::new();
+        for ((node, link), stager) in links.iter_mut().zip(members.values_mut()) {
+            polls.push(poll(importer, *node, &greeting, link, stager));
+        }
         join_all(polls).await;
     }
 }

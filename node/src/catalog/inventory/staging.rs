@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, Manifest, NodeId, Slice};
+use coel_store::{BlobEntry, Manifest, ModelId, NodeId, Slice};
 use serde::{Deserialize, Serialize};
 
 use super::parts::ModelPart;
+use super::replicas::{Contents, DiskFacts, MemberDisk};
 
 /// One member's progress with the new version. Parts are indices into [`Manifest::slices`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +25,12 @@ pub struct Stager {
 }
 
 impl Stager {
+    /// Records that the member is out of reach, so that others must have all of its parts.
+    pub fn lose(&mut self, why: String) {
+        self.wanted.append(&mut self.held);
+        self.fault = Some(why);
+    }
+
     /// Records a fault if the missing blobs do not fit beside the old version.
     pub fn check_space(&mut self, space_bytes: u64) {
         if self.missing_bytes > space_bytes {
@@ -60,6 +67,24 @@ pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool
     (stager, share.into_values().cloned().collect())
 }
 
+/// The live members that would lack the room for their share if all weights of `old` changed.
+pub(crate) fn small_disks(facts: &DiskFacts, old: ModelId) -> Vec<NodeId> {
+    let manifest = facts.models.iter().find(|model| model.id == old).map(|model| &model.manifest);
+    let parts = manifest.map(|it| ModelPart::all(it).split_off(it.files.len())).unwrap_or_default();
+    let share_bytes = |disk: &MemberDisk| -> u64 {
+        let has = |part: &ModelPart<'_>, slice| match disk.models.get(&old) {
+            Some(Contents::Listed { holds, .. }) => part.is_in(holds, slice),
+            other => other == Some(&Contents::Everything),
+        };
+        parts
+            .iter()
+            .filter_map(|part| part.blobs.iter().find(|(slice, _)| has(part, *slice)))
+            .map(|it| it.1.bytes)
+            .sum()
+    };
+    facts.disks.iter().filter(|(_, disk)| disk.is_up && share_bytes(disk) > disk.room_bytes).map(|it| *it.0).collect()
+}
+
 /// What an update does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StagingStep {
@@ -86,10 +111,11 @@ pub fn next_step(members: &BTreeMap<NodeId, Stager>, replicas: usize) -> Staging
 
 #[cfg(test)]
 mod tests {
-    use coel_store::BlobId;
+    use coel_store::{BlobId, Bounds};
 
     use super::super::parts::tests::{id, manifest};
     use super::super::ranges::tests::three_rungs;
+    use super::super::replicas::Stored;
     use super::*;
 
     /// [`manifest`] with other experts.
@@ -137,5 +163,22 @@ mod tests {
         assert_eq!(step(&[peer(9, 8)], 1), StagingStep::Register);
         assert_eq!(step(&[peer(9, 8), peer(9, 9)], 2), StagingStep::Fetch);
         assert_eq!(step(&[peer(9, 8), peer(0, 9)], 2), StagingStep::Register);
+        let mut sole_holder = Stager { held: [1].into(), ..Stager::default() };
+        sole_holder.lose("it is down".into());
+        assert_eq!(step(&[sole_holder], 1), StagingStep::Refuse(NodeId(1)));
+    }
+
+    #[test]
+    fn a_live_disk_is_small_if_its_weights_would_not_fit_again() {
+        let id = ModelId([1; 32]);
+        let disks = [(true, 98), (true, 99), (false, 0)].map(|(is_up, room_bytes)| MemberDisk {
+            is_up,
+            room_bytes,
+            models: [(id, Contents::Everything)].into(),
+            ..MemberDisk::default()
+        });
+        let models = vec![Stored { id, manifest: manifest().into(), bounds: Bounds::AUTO }];
+        let facts = DiskFacts { replicas: 2, models, disks: (0..).map(NodeId).zip(disks).collect() };
+        assert_eq!(small_disks(&facts, id), [NodeId(0)]);
     }
 }
