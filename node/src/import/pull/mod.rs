@@ -177,6 +177,9 @@ async fn pull_model(
         warn!(files = changed, "files changed since the last pull; their weights are pulled again");
         what = format!("pulling weights of changed files again ({changed}), bytes");
     }
+    if let Some(old) = context.provenance.replaces {
+        super::staging::warn_of_small_disks(importer, old, turn).await;
+    }
     let slicing = match until {
         _ if !candidates.is_empty() => Slicing::Now,
         Until::Exact => Slicing::Later,
