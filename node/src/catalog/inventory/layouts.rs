@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use coel_model::weights::config::ModelSpec;
 use coel_store::{BlobId, Deployment, Manifest, NodeId, Placement, Precision, Slice};
 
+use super::ledger::Judged;
 use super::parts::{ModelPart, PartName};
 use super::share::DiskShare;
+use super::spare::Verdict;
 
 /// One model's layouts. Not for ladders, whose placement does not tell which rungs a disk has.
 pub(crate) struct Layouts<'a> {
@@ -50,9 +52,16 @@ impl Layouts<'_> {
         share
     }
 
+    /// Allows the [replaceable](Self::replaceable) last copies to be deleted.
+    pub fn release(&self, judged: &mut [Judged], is_in_cloud: bool, here: impl Fn(&BlobId) -> bool) {
+        let replaceable = self.replaceable(is_in_cloud, here);
+        let last = judged.iter_mut().filter(|it| it.verdict == Verdict::LastCopy);
+        last.filter(|it| replaceable.contains(&it.file.id)).for_each(|it| it.verdict = Verdict::Useless);
+    }
+
     /// Expert blobs that may be deleted even if no peer has a copy. No node needs them for serving or slicing, and they
     /// can be restored from the cloud or from local exact weights (`here`).
-    pub fn replaceable(&self, is_in_cloud: bool, here: impl Fn(&BlobId) -> bool) -> BTreeSet<BlobId> {
+    fn replaceable(&self, is_in_cloud: bool, here: impl Fn(&BlobId) -> bool) -> BTreeSet<BlobId> {
         let (mut unused, mut kept) = (BTreeSet::new(), BTreeSet::new());
         for part in ModelPart::all(self.manifest) {
             let PartName::Expert(expert) = part.name else { continue };

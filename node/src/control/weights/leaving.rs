@@ -51,6 +51,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks) -> Res
     let files = stock.manifest.blobs().filter(|blob| here.contains(&blob.id));
     let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
     let tenant = Tenant { manifest: &stock.manifest, ladder: None, needed: DiskShare::default(), used_at: 0 };
+    info!(model = name, blobs = files.len(), "asking the other nodes to check their copies");
     let (mut attempts, mut fault) = (0..ATTEMPTS, None);
     let last = loop {
         let ledger =

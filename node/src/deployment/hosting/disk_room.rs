@@ -72,8 +72,8 @@ impl HostingHandles {
             self.evict_own(meta, bytes, |blob| !is_protected(blob)).await;
         }
         disk.evict(move |other| other != model, bytes, |blob| !is_protected(blob)).await;
-        // If only the file system is full, discard nothing more for an upgrade to a higher rung. Plans respect --disk
-        // but not free space, and a higher rung is not worth losing a copy of the lowest one.
+        // If only the file system is full, discard nothing more for an upgrade to a higher rung. A
+        // higher rung is not worth losing a copy of the lowest one.
         if meta.sizes.is_ladder() && fits_budget() && self.only_raises(model) {
             return;
         }
@@ -220,9 +220,7 @@ impl HostingHandles {
         let mut judged = Ledger { tenants, reserved, is_importing, claims, here: BTreeSet::new() }.judge(&files);
         if !spares_last_copies {
             let is_in_cloud = state.registration(model).is_some_and(|it| it.source.is_some());
-            let replaceable = layouts.replaceable(is_in_cloud, |id| blobs.has(id));
-            let last = judged.iter_mut().filter(|it| it.verdict == Verdict::LastCopy);
-            last.filter(|it| replaceable.contains(&it.file.id)).for_each(|it| it.verdict = Verdict::Useless);
+            layouts.release(&mut judged, is_in_cloud, |id| blobs.has(id));
         }
         Ok(judged)
     }

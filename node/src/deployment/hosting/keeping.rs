@@ -134,6 +134,10 @@ impl HostingHandles {
         let due = Vec::from_iter(meta.manifest.blobs().filter(|blob| found.unhashed.contains(&blob.id)));
         let (began, mut intact) = (Instant::now(), Vec::new());
         for entry in due {
+            // Without missing blobs, these lack only their stamps and count meanwhile.
+            if found.is_intact() && self.view.has_requests() {
+                break;
+            }
             let (blobs, entry) = (self.blobs.clone(), entry.clone());
             intact.extend(run_blocking(move || blobs.verify(&entry).is_ok().then_some((entry.id, true))).await);
             if began.elapsed() > REHASH_MAX {
