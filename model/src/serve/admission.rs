@@ -14,16 +14,16 @@
 //! - A page enters the prefix cache once its rows and all earlier ones were computed under a known expert
 //!   *arrangement*, which identifies the kernel class and precision of every expert.
 //!
-//! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. A long request
-//! trades its oldest pages for new ones after every batch. If none is free, it waits or preempts like any session that
-//! grows.
+//! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. After every
+//! batch, a long request releases the pages that left its window and allocates new ones. If none is free, it waits or
+//! preempts like any session that grows.
 //!
 //! With recurrent layers, admission also needs state slots, which a session holds as long as its pages (`state_pool`).
 //!
-//! Irreversible steps never apply to the rows of unverified tokens (`drafts`).
+//! Operations that cannot be undone, such as caching a page, are deferred for unverified draft tokens (`drafts`).
 //!
-//! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself
-//! (`stages`).
+//! On the stages of a pipeline, requests are ordered by their priority instead of their age, and a session waits
+//! instead of preempting itself (`stages`).
 //!
 //! Invariants: a page has one writer, and is read-only once cached; a session keeps its pages while it is in a batch.
 //! The module is independent of the device and of the caller.
@@ -570,7 +570,8 @@ impl Admission {
             true => Found { tables: mem::take(&mut sequence.table), ..Found::default() },
             false => self.pages.find(&sequence.tokens[..reusable], known),
         };
-        // A stage was resumed with the whole prompt, but is admitted with its first chunk.
+        // Keep the longer match that `resume` found for the whole prompt: a stage is admitted with only its first
+        // chunk.
         if (sequence.expected <= length && !is_resumed) || !sequence.matched.starts_with(&matched) {
             sequence.matched = matched;
         }

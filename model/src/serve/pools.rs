@@ -6,7 +6,8 @@
 //! is a hit only if the window pages at its end are still cached, and recurrent layers have a
 //! [snapshot](super::state_pool) there.
 //!
-//! Those pools are too small to serve every position, so they keep the most valuable *resume points* (`points`).
+//! The window and state pools are too small to cache every position, so they keep only the most valuable *resume
+//! points* (`points`).
 
 use std::{collections::BTreeMap, iter, ops::Range};
 
@@ -172,7 +173,8 @@ impl Pools {
         Ok(())
     }
 
-    /// The first [`grow`](Self::grow) of tables that were [found](Self::find), with the keys that `matched`.
+    /// Registers a session with the eviction policy, and [grows](Self::grow) its tables for the first time. `tables`
+    /// and `matched` come from [`find`](Self::find).
     pub(super) fn admit(
         &mut self,
         tables: &mut Tables,
@@ -181,7 +183,7 @@ impl Pools {
         forks: Forks,
     ) -> Result<(), Shortage> {
         self.check_space(tables, wanted)?;
-        // Before growing, so that what the chat no longer needs is evicted first.
+        // Open the chat before growing, so that the pages that it no longer needs are evicted first.
         self.open_chat(tables, matched, forks);
         self.grow(tables, wanted)
     }

@@ -14,11 +14,13 @@ pub(super) const STRIDE: usize = 256;
 /// The next turn may render this many of a prompt's last tokens differently, such as the assistant's header or an
 /// opening `<think>`.
 const PROMPT_MARGIN: usize = 16;
-/// Bounds the cost of an eviction, at four times a node's concurrent requests.
+/// The most chats tracked, which bounds the cost of an eviction. It is four times a node's limit on concurrent
+/// requests.
 const CHATS_MAX: usize = 128;
 
 // The weights here and in `Chat::likely_forks` are estimates, checked on the traces in `admission`'s tests.
-/// The weight of a divergence at an arbitrary position. It is spread once evenly, and once towards the prompt's end.
+/// The weight of a divergence at an arbitrary position. It applies to each of two distributions: a uniform one, and one
+/// concentrated near the prompt's end.
 const ANYWHERE: f64 = 0.1;
 /// A chat's weight falls to a quarter once this many others are more recent.
 const RECENT_CHATS: f64 = 2.0;
@@ -63,7 +65,7 @@ struct Chat {
 }
 
 impl Chat {
-    /// Positions with their weights.
+    /// The positions at which the next prompt is likely to diverge, each with its relative likelihood.
     fn likely_forks(&self, page_tokens: usize) -> [(usize, f64); 7] {
         let Turns { system_end, user_start, user_end } = self.forks.turns;
         [
@@ -89,7 +91,8 @@ impl Chat {
         ANYWHERE * (position.min(length) as f64 / length as f64 + near_end)
     }
 
-    /// `age` counts more recent chats rather than time or requests, so waiting for a sub-agent ages a chat by one.
+    /// A chat's weight by recency. `age` is the number of chats used since, not a time or a request count, so waiting
+    /// for a sub-agent ages a chat by one.
     fn weight(age: usize) -> f64 {
         (1.0 + age as f64 / RECENT_CHATS).powi(-2)
     }

@@ -2,7 +2,7 @@
 //!
 //! Recurrent state cannot be truncated, and a step that overwrote it could not be repeated. A batch therefore reads a
 //! session's committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch
-//! succeeds. Until the next batch begins, the first slot can still undo that batch.
+//! succeeds. The old slot is kept until the next batch begins, so the latest batch can be rolled back.
 //!
 //! A batch with drafts is *tentative*, and commits nothing. Its inputs to the recurrence go into a
 //! [journal](crate::nn::journal), from which later batches replay the accepted rows.
@@ -126,8 +126,8 @@ impl StatePool {
         self.running < self.size.sessions()
     }
 
-    /// Whether a session can continue from the end of the page with this key. Sessions that are not running yet may pin
-    /// only the slots that are not reserved for running ones.
+    /// Whether a session can continue from the end of the page with this key. Waiting sessions may pin only a limited
+    /// number of snapshots, so that running sessions always have enough slots.
     pub(super) fn offers(&self, key: u64) -> bool {
         let awaited = || self.slots.iter().filter(|slot| slot.waiting > 0).count();
         self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || awaited() < self.size.snapshots())
