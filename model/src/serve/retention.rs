@@ -62,6 +62,18 @@ struct Chat {
     /// The forks of the chat's first request.
     first: Forks,
     is_running: bool,
+    /// The request that [rewrote](Sequel::Rewrites) this chat.
+    rewritten_by: Option<ChatId>,
+}
+
+/// How a prompt continues a chat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sequel {
+    /// It repeats the chat's whole prompt.
+    Extends,
+    /// It has a new user message, and differs after the previous one. This may be a side question after which a tool
+    /// loop goes on, so it replaces the chat only once it is continued itself.
+    Rewrites,
 }
 
 impl Chat {
@@ -98,7 +110,7 @@ impl Chat {
     }
 
     /// Whether a prompt that starts with the pages of `keys` is this chat's next step or next user turn.
-    fn is_continued_by(&self, keys: &[u64], next: Forks, page_tokens: usize) -> bool {
+    fn sequel(&self, keys: &[u64], next: Forks, page_tokens: usize) -> Option<Sequel> {
         let Forks { prompt_end, turns, .. } = self.forks;
         // Pages that other chats have too do not identify this one.
         let shared = turns.system_end.max(self.first.cached) / page_tokens;
@@ -106,9 +118,10 @@ impl Chat {
             let pages = position / page_tokens;
             pages > shared && keys.get(pages - 1).is_some_and(|key| self.keys.get(pages - 1) == Some(key))
         };
-        let is_next_step = next.prompt_end > prompt_end && agrees_until(self.forks.repeated());
-        let is_next_turn = next.turns.user_start > turns.user_end && agrees_until(turns.user_end);
-        !self.is_running && (is_next_step || is_next_turn)
+        if next.prompt_end > prompt_end && agrees_until(self.forks.repeated()) {
+            return Some(Sequel::Extends);
+        }
+        (next.turns.user_start > turns.user_end && agrees_until(turns.user_end)).then_some(Sequel::Rewrites)
     }
 }
 
@@ -128,14 +141,23 @@ impl Retention {
     /// Starts a request whose prompt begins with the pages of `keys`. Also returns the keys of the chats that it
     /// replaces.
     pub(super) fn open(&mut self, keys: Vec<u64>, forks: Forks) -> (ChatId, Vec<u64>) {
-        let (mut first, mut dropped, page_tokens) = (forks, Vec::new(), self.page_tokens);
-        for chat in self.chats.extract_if(.., |chat| chat.is_continued_by(&keys, forks, page_tokens)) {
-            first = chat.first;
-            dropped.extend(chat.keys);
-        }
         self.opened += 1;
         let id = ChatId(self.opened);
-        self.chats.insert(0, Chat { id, keys, forks, first, is_running: true });
+        let ended = self.chats.iter().filter(|chat| !chat.is_running);
+        let sequels =
+            Vec::from_iter(ended.filter_map(|chat| Some((chat.id, chat.sequel(&keys, forks, self.page_tokens)?))));
+        let sequel_of = |id: ChatId| sequels.iter().find(|(chat, _)| *chat == id).map(|(_, sequel)| *sequel);
+        let (mut first, mut dropped) = (forks, Vec::new());
+        self.chats.retain_mut(|chat| {
+            let Some(sequel) = sequel_of(chat.id) else { return true };
+            first = chat.first;
+            let is_replaced = sequel == Sequel::Extends || chat.rewritten_by.replace(id).and_then(sequel_of).is_some();
+            if is_replaced {
+                dropped.append(&mut chat.keys);
+            }
+            !is_replaced
+        });
+        self.chats.insert(0, Chat { id, keys, forks, first, is_running: true, rewritten_by: None });
         (id, dropped)
     }
 

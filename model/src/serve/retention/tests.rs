@@ -44,7 +44,8 @@ fn a_new_user_turn_replaces_its_chat_but_a_shared_system_prompt_replaces_none() 
     request(&mut policy, &[1, 2], turns(210));
     assert!(request(&mut policy, &[1, 2, 3, 4, 5, 6], turns(310)).is_empty());
     assert!(request(&mut policy, &[1, 2, 13, 14], turns(410)).is_empty());
-    assert_eq!(request(&mut policy, &[1, 2, 3, 24], turns(410)), [1, 2, 3, 4, 5, 6]);
+    assert!(request(&mut policy, &[1, 2, 3, 24], turns(410)).is_empty(), "it may be a side question");
+    assert_eq!(request(&mut policy, &[1, 2, 3, 24, 25], turns(410)), [1, 2, 3, 24, 1, 2, 3, 4, 5, 6]);
 }
 
 #[test]

@@ -24,6 +24,7 @@ struct Server {
     computed: usize,
 }
 
+#[derive(Clone)]
 struct Agent {
     tokens: Vec<u32>,
     turns: Turns,
@@ -158,10 +159,22 @@ fn a_chat_resumes_at_its_end_its_last_message_and_its_system_prompt_after_a_long
 
 #[test]
 fn pages_that_a_chat_has_rewritten_are_evicted_before_an_older_chat() {
-    let mut server = Server::new(Admission::new(8192, PAGE_TOKENS));
+    let mut server = Server::new(Admission::new(12_288, PAGE_TOKENS));
     let (mut older, mut main) = (server.agent(&[], 2000, 48), server.agent(&[], 500, 100));
     server.send(&older);
     server.work(&mut main, 10, 400);
     server.task(&mut main);
+    server.work(&mut main, 10, 400);
     assert_eq!(server.work(&mut older, 1, 100), 2048);
+}
+
+#[test]
+fn a_tool_loop_continues_after_side_questions() {
+    for (name, mut server) in Server::all() {
+        let mut main = server.agent(&[], 1000, 500);
+        server.work(&mut main, 10, 400);
+        (0..2).for_each(|_| _ = server.task(&mut main.clone()));
+        let lost = 5500 - server.work(&mut main, 1, 400);
+        assert!(lost < 96, "{name}: {lost}");
+    }
 }
