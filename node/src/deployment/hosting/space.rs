@@ -56,40 +56,61 @@ impl HostingHandles {
         // The rest visits every blob and may query every peer, so it runs only if space can be short.
         let has_problem = self.loaded.progress().problem.is_some();
         let needs_none = found.is_complete && !has_problem && self.offer.space_bytes().is_none();
-        if needs_none || reading.free_bytes >= ample_space_bytes(&meta.sizes, &self.limits) {
+        let ample_bytes = ample_space_bytes(&meta.sizes, &self.limits);
+        if needs_none || reading.free_bytes >= ample_bytes {
             return self.offer.observe_space(&meta.sizes, reading, 0);
+        }
+        // Skip a stale scan: blobs that were completed after it would count as neither held nor free.
+        let has_offered = self.offer.stage_offer().is_some();
+        if has_offered && !found.is_current() {
+            return;
         }
         let (node, model, scan) = (self.clone(), meta.clone(), found.clone());
         reading = run_blocking(move || {
-            let here = scan.here(&node.blobs);
+            // A checkpoint that was touched or moved must not cost the node the layers that it serves.
+            let (mut here, deployed) = (scan.here(&node.blobs), node.deployed_blobs(&model));
+            here.extend(
+                deployed.iter().filter(|(_, (_, is_loaded))| *is_loaded).map(|(id, _)| id).chain(&scan.unhashed),
+            );
             let held = model.manifest.slices().flat_map(Slices::blobs).filter(|blob| here.contains(&blob.id));
             reading.held_bytes = held.map(|blob| blob.bytes).sum::<u64>() + partial_bytes(&node.blobs);
-            for (id, bytes) in node.deployed_blobs(&model) {
+            for (id, (bytes, _)) in deployed {
                 *if here.contains(&id) { &mut reading.stored_bytes } else { &mut reading.missing_bytes } += bytes;
                 reading.is_failing |= has_problem && bytes > reading.free_bytes && !here.contains(&id);
             }
             reading
         })
         .await;
-        let (spare_bytes, taken_bytes) = self.disk().reclaimable_bytes(meta.id).await;
+        let is_settled = has_offered && reading.stored_bytes > 0 && reading.missing_bytes == 0 && !reading.is_changing;
+        let stays_unlimited = self.offer.space_bytes().is_none()
+            && (is_settled || reading.free_bytes + reading.held_bytes >= ample_bytes);
+        let (spare_bytes, taken_bytes) =
+            if stays_unlimited { (0, 0) } else { self.disk().reclaimable_bytes(meta.id).await };
         // A download fails only after it has evicted all that it can.
         reading.free_bytes += if reading.is_failing { 0 } else { spare_bytes };
-        // Skip a stale scan: blobs that were completed after it would count as neither held nor free.
-        if found.is_current() || self.offer.stage_offer().is_none() {
-            self.offer.observe_space(&meta.sizes, reading, taken_bytes);
-        }
+        self.offer.observe_space(&meta.sizes, reading, taken_bytes);
     }
 
-    /// The sizes of the blobs that the deployed layout assigns to this node.
-    fn deployed_blobs(&self, meta: &ModelMeta) -> BTreeMap<BlobId, u64> {
+    /// The blobs that the deployed layout assigns to this node, each with its size and whether it is loaded.
+    fn deployed_blobs(&self, meta: &ModelMeta) -> BTreeMap<BlobId, (u64, bool)> {
         let (state, node) = (self.view.mesh(), self.view.node());
         let deployment = state.deployment(meta.id);
         let stages = deployment.stages_of(node).map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
         let whole = self.offer.trunk().filter(|_| !deployment.is_staged()).map(|trunk| (Role::Whole, trunk));
-        let trunk = stages.chain(whole).flat_map(|(role, at)| trunk_parts(meta, &role, at));
+        let (engines, held) = (self.loaded.stages(), self.loaded.held());
+        let trunk = stages.chain(whole).flat_map(|(role, at)| {
+            let layers = role.layers(meta.sizes.spec());
+            let is_loaded = engines.iter().any(|(_, it)| it.trunk == at && it.engine.layers() == layers);
+            trunk_parts(meta, &role, at).into_iter().map(move |part| (part, is_loaded))
+        });
         let experts = steps::assigned_to(&state, meta.id, node).unwrap_or_default();
-        let experts = experts.iter().filter_map(|(expert, at)| WantedPart::expert(meta, *expert, *at).ok());
-        let blobs = trunk.chain(experts).flat_map(|part| part.blobs().unwrap_or_default());
-        blobs.map(|(_, blob)| (blob.id, blob.bytes)).collect()
+        let experts = experts
+            .iter()
+            .filter_map(|(id, at)| Some((WantedPart::expert(meta, *id, *at).ok()?, held.get(id) == Some(at))));
+        let mut blobs = BTreeMap::new();
+        for (part, is_loaded) in trunk.chain(experts) {
+            blobs.extend(part.blobs().unwrap_or_default().iter().map(|(_, blob)| (blob.id, (blob.bytes, is_loaded))));
+        }
+        blobs
     }
 }
