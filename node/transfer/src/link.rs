@@ -22,7 +22,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::pacing::{PIECE_BYTES, Pacer};
+use super::pacing::{PIECE_BYTES, Pacer, after_piece};
 use super::sources::{Place, Source, SourceFault};
 use super::wire::{Ask, ChunkReply, PROTOCOL, ask_piece, decode, request, shortened};
 
@@ -228,15 +228,18 @@ async fn fetch_in_pieces(
     pacer: &Pacer,
 ) -> Result<Answer, Answer> {
     let (blob, length) = (entry.id, entry.chunk_bytes(chunk).unwrap_or(0));
-    let mut received = Vec::<u8>::with_capacity(length);
+    let (mut received, mut piece_bytes, mut least) = (Vec::<u8>::with_capacity(length), PIECE_BYTES, Duration::MAX);
     loop {
-        let end = if pacer.is_on() { length.min(received.len() + PIECE_BYTES) } else { length };
+        let end = if pacer.is_on() { length.min(received.len() + piece_bytes) } else { length };
         let began = Instant::now();
         send(stream, &ask_piece(blob, chunk, received.len()..end)).await?;
         let answer = interpret(stream.recv().await, Some((blob, chunk)))?;
         let Answer::Chunk { bytes, .. } = &answer else { return Ok(answer) };
         received.extend_from_slice(bytes);
-        pacer.rest(bytes.len(), began.elapsed()).await;
+        let took = began.elapsed();
+        let (rest, next_bytes) = after_piece(bytes.len(), took, least);
+        (piece_bytes, least) = (next_bytes, least.min(took));
+        pacer.rest(rest).await;
         // A reply of another length is the whole chunk from an earlier release, or else fails verification.
         if end == length || received.len() != end {
             return Ok(Answer::Chunk { blob, chunk, bytes: received.into() });

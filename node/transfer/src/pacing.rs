@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-/// 5 ms at 50 Mbit/s.
+/// The size of the first and smallest piece: 5 ms at 50 Mbit/s.
 pub(super) const PIECE_BYTES: usize = 32 << 10;
-/// A rest is this multiple of the time from a piece's request to its arrival.
-const REST_FACTOR: u32 = 3;
-/// The longest rest per piece, so that a distant source completes a chunk before the schedule gives up on it.
+/// Pieces grow while they take less than this much longer than the fastest one.
+const EXCESS_MAX: Duration = Duration::from_millis(2);
+/// A rest is at least these multiples of a piece's latency, and of its excess over the least latency. The excess
+/// approximates the time for which a large piece occupies the link.
+const REST_FACTORS: (u32, u32) = (3, 9);
+/// The longest rest per `PIECE_BYTES`, so that a distant source completes a chunk before the schedule gives up on it.
 const REST_MAX: Duration = Duration::from_millis(100);
 
 /// The pacing state that all links of a node share.
@@ -38,17 +41,20 @@ impl Pacer {
         !self.is_on.swap(is_on, Ordering::Relaxed) && is_on
     }
 
-    /// Rests after a reply of `bytes` that `took` this long.
-    pub async fn rest(&self, bytes: usize, took: Duration) {
+    pub async fn rest(&self, duration: Duration) {
         let _turn = self.resting.lock().await;
         if self.is_on() {
-            tokio::time::sleep(rest_after(bytes, took)).await;
+            tokio::time::sleep(duration).await;
         }
     }
 }
 
-fn rest_after(bytes: usize, took: Duration) -> Duration {
-    (took * REST_FACTOR).min(REST_MAX * bytes.div_ceil(PIECE_BYTES) as u32)
+/// The rest and the size of the next piece, after a piece of `bytes` that `took` this long. `least` is the latency of
+/// the fastest piece so far.
+pub(super) fn after_piece(bytes: usize, took: Duration, least: Duration) -> (Duration, usize) {
+    let excess = took.saturating_sub(least);
+    let rest = (took * REST_FACTORS.0).max(excess * REST_FACTORS.1).min(REST_MAX * bytes.div_ceil(PIECE_BYTES) as u32);
+    (rest, PIECE_BYTES.max(if excess < EXCESS_MAX { 2 * bytes } else { bytes / 2 }))
 }
 
 #[cfg(test)]
@@ -56,8 +62,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rest_follows_the_link_but_not_a_stall() {
-        let rest_ms = |(bytes, took_ms)| rest_after(bytes, Duration::from_millis(took_ms)).as_millis();
-        assert_eq!([(PIECE_BYTES, 17), (PIECE_BYTES, 40_000), (1 << 20, 180)].map(rest_ms), [51, 100, 540]);
+    fn pieces_take_about_a_tenth_of_a_link_and_never_occupy_it_for_long() {
+        for (round_trip_s, bytes_per_s) in [(12e-3, 6.25e6), (5e-3, 37.5e6), (0.5e-3, 125e6)] {
+            let latency = |bytes: usize| Duration::from_secs_f64(round_trip_s + bytes as f64 / bytes_per_s);
+            let (mut bytes, mut sent, mut passed) = (PIECE_BYTES, 0, Duration::ZERO);
+            while sent < 1 << 20 {
+                assert!(bytes as f64 / bytes_per_s < 0.011, "{bytes} at {bytes_per_s}");
+                let (rest, next) = after_piece(bytes, latency(bytes), latency(PIECE_BYTES));
+                (sent, passed, bytes) = (sent + bytes, passed + latency(bytes) + rest, next);
+            }
+            let share = sent as f64 / bytes_per_s / passed.as_secs_f64();
+            assert!((0.06..0.12).contains(&share), "{share} of {bytes_per_s}");
+        }
+    }
+
+    #[test]
+    fn a_stall_causes_no_long_rest() {
+        assert_eq!(after_piece(PIECE_BYTES, Duration::from_secs(40), Duration::ZERO), (REST_MAX, PIECE_BYTES));
     }
 }

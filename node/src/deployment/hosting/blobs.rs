@@ -220,10 +220,12 @@ impl HostingHandles {
         let Some(expert) = wanted.expert else { return Priority::Unserved };
         let is_up = |(host, _)| !self.view.down().contains(&host);
         let is_served = state.placement().is_some_and(|placement| placement.hosts(expert).any(is_up));
-        match self.loaded.held().contains_key(&expert) {
-            true => Priority::Finer,
-            false if is_served => Priority::Placed,
-            false => Priority::Unserved,
+        match self.loaded.held().get(&expert) {
+            Some(held) if wanted.precision > *held => Priority::Finer,
+            // A downgrade frees memory that something waits for, so it is not paced.
+            Some(_) => Priority::Placed,
+            None if is_served => Priority::Placed,
+            None => Priority::Unserved,
         }
     }
 }
