@@ -21,7 +21,7 @@ pub async fn add_model(
     crate::control::ask_to_add(data, request, &[], until, progress).await
 }
 
-/// The owner of weights on disk, for the simulator.
+/// The logic that decides which weights stay on disk, for the simulator.
 pub mod inventory {
     pub use crate::catalog::inventory::checks::Checks;
     pub use crate::catalog::inventory::ledger::*;

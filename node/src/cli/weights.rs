@@ -133,7 +133,7 @@ async fn select(which: &Which, rest: Selection, client: &ScopedArgs) -> Result<S
     which.within(&Extent::of_parts(listing.slices.iter().map(|row| row.part.as_str()))).map_err(Failure::new)
 }
 
-/// A precision as typed. It may name a rung, which only the node knows.
+/// A precision as the user typed it. It may be a rung name, which can only be resolved by asking the node.
 #[derive(Debug, Clone)]
 pub struct PrecisionName(String);
 
@@ -220,7 +220,8 @@ impl Weights {
     }
 }
 
-/// Runs the task on the node, or in this process if possible, until Ctrl-C.
+/// Runs the task on the node, until it ends or Ctrl-C is pressed. If no node is running and the task needs no peers,
+/// runs it in this process.
 async fn run_task<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
     let work = async {
         let request = Request::Weights { task: task.clone() };
@@ -240,7 +241,7 @@ fn needs_no_peers(task: &Task) -> bool {
 async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
     let failed = |message| Failure { message, code: 1 };
     let denied = |error| failed(format!("{}: {error}; run this as the node's user", data.display()));
-    // Nothing may be created in a folder that is not a data folder.
+    // Check that this is a data folder first, so that no lock file or index is created in an unrelated folder.
     match std::fs::read_dir(data.join("index")) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(denied(error)),
@@ -283,7 +284,7 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
 enum Screen {
     /// A progress bar.
     Terminal(ProgressBar),
-    /// Periodic lines, with the time and the progress of the last one.
+    /// Periodic lines. The fields hold the time and the byte count of the last line printed.
     Lines { last: Instant, done: u64 },
     /// JSON events, with the time of the last progress event.
     Json { last: Option<Instant> },
@@ -393,7 +394,7 @@ fn is_notable(did: Did) -> bool {
     matches!(did, Did::Damaged | Did::Repaired | Did::Failed | Did::WouldDrop)
 }
 
-/// `3.17 base damaged: why`.
+/// Formats a step, as in `3.17 base damaged, 5.0 MiB: chunk 2`.
 fn line(step: &Step) -> String {
     let slice = step.slice_and_rung().map(|(_, rung)| rung).or(step.slice.as_deref());
     let slice = slice.map(|slice| format!(" {slice}")).unwrap_or_default();
@@ -402,7 +403,7 @@ fn line(step: &Step) -> String {
     super::console::single_line(&line).into_owned()
 }
 
-/// Formats a progress line. `grown` is the bytes added, and `since` the time elapsed, since the previous line.
+/// Formats a progress line. `grown` is the number of bytes done since the previous line, which was printed `since` ago.
 fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> String {
     let rate = (grown as f64 / since.as_secs_f64().max(1e-3)) as u64;
     let left = match total.saturating_sub(done).checked_div(rate) {
@@ -442,7 +443,7 @@ fn list(listing: &Listing, each: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `3 h ago`.
+/// Formats an age in its largest whole unit, as in `3 h ago`.
 fn ago(ms: u64) -> String {
     let seconds = ms / 1000;
     let units = [(86_400, "d"), (3600, "h"), (60, "min"), (1, "s")];

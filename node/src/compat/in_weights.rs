@@ -49,7 +49,7 @@ impl Stock {
         stock::Stock { data, blobs, model, manifest, state: Arc::new(convert(&state)), node, running }
     }
 
-    /// The weights of a running node: those of the model that its handles are scoped to, or else of the default one.
+    /// A running node's weights for one model: the model that `node` is scoped to, or else the default model.
     ///
     /// # Errors
     /// A message if the mesh has no model, or this node cannot obtain its metadata.
@@ -57,8 +57,8 @@ impl Stock {
         stock::Stock::of(node).await.map(Self::view)
     }
 
-    /// The default model's weights in the data folder of a stopped node. The caller holds the folder's lock. The log
-    /// determines the model; without a log, it is the one whose manifest is most complete on disk.
+    /// Opens the default model's weights in the data folder of a stopped node. The caller must hold the folder's lock.
+    /// The default model is read from the log. If there is no log, the model that is most complete on disk is used.
     ///
     /// # Errors
     /// A message if the folder has no weights or cannot be read.
@@ -99,8 +99,8 @@ impl Stock {
         member_named(&self.state, called)
     }
 
-    /// The parts assigned to this node if it runs all layers: those of the placement, or everything for a store-only
-    /// node.
+    /// The parts assigned to this node by the placement, assuming that the node runs all layers. A store-only node is
+    /// assigned every part.
     pub fn assigned(&self) -> Assigned {
         self.convert().assigned()
     }

@@ -24,7 +24,7 @@ pub struct Disk<'a> {
     pub importing: bool,
 }
 
-/// The verdict on each file, in deletion order.
+/// Decides for each file whether it can be deleted. Returns the files in deletion order.
 pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)> {
     let mut needed = DiskShare::whole(disk.manifest, disk.assigned);
     needed.add_experts(disk.serves.clone());

@@ -50,7 +50,7 @@ impl Copies<'_> {
         let Some(placement) = self.placement else { return false };
         let held = match &part.name {
             PartName::File(_) => placement.trunk_ready.contains(&node).then_some(Precision::Exact),
-            // A node serves a lower rung until the one that it offers has arrived.
+            // The offered rung proves nothing: the node may still be downloading it while serving a lower one.
             PartName::Trunk(_) if part.has_rungs() => None,
             PartName::Trunk(_) => {
                 let offer = self.others.get(&node).and_then(Option::as_ref);

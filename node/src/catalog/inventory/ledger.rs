@@ -1,8 +1,8 @@
 //! Gives every file on a node's disk its verdict. `gc`, eviction, `--disk` and `coel leave` all start from here.
 //!
 //! A blob is kept if any model needs it on this node, or if it is the last copy. Exact weights count as a copy of their
-//! slices, and a ladder's [disposable] ranges need no other copy. A verdict rests on claims, so nothing is deleted
-//! before the [checks](super::checks) allow it.
+//! slices, and a ladder's [disposable] ranges need no other copy. Verdicts use unverified claims about peers, so a
+//! file is deleted only after the [checks](super::checks) have confirmed them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ pub struct Ledger<'a> {
     /// Whether blobs may have been written that no manifest lists yet.
     pub is_importing: bool,
     pub claims: Claims,
-    /// The local exact weights that may stand in for their slices.
+    /// The local exact weights from which deleted slices could be made again.
     pub here: BTreeSet<BlobId>,
 }
 

@@ -53,7 +53,7 @@ impl UsedBlobs {
         self.add_mtp(details);
     }
 
-    /// The blobs of a removed model to delete, in two steps. Manifests go last, so that an interrupted purge can resume.
+    /// The blobs of a removed model to delete, in two steps. Manifests go last, so that a purge can be resumed.
     ///
     /// # Errors
     /// A remaining model whose manifest has to arrive first.

@@ -21,7 +21,7 @@ use crate::catalog::inventory::spare::{Verdict, WeightFile};
 use crate::config::Size;
 use crate::mesh::weights::quota::Disk;
 
-/// The bytes that are checked and deleted at once, so that the peers' promises outlast a batch.
+/// Bytes verified and deleted per batch. A batch must end before the peers' promises to keep their copies expire.
 const BATCH_BYTES: u64 = 4 << 30;
 
 /// Deletes files until at most `keep_bytes` remain. With `dry_run`, only reports them.
@@ -133,7 +133,7 @@ pub(super) async fn delete(blobs: &Arc<Blobs>, id: BlobId, step: Step) -> Result
     Ok(Step { did: Did::Kept, ..step }.because(why))
 }
 
-/// Has the other copies of the files hashed, local exact weights first.
+/// Verifies that each file can be restored: from local exact weights if they are intact, or else from peers' copies.
 async fn confirm(stock: &Stock, going: &mut [Judged]) -> Checks {
     let (blobs, exact) = (stock.blobs.clone(), BTreeSet::from_iter(going.iter().filter_map(|it| it.made_from)));
     let intact =

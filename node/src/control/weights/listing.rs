@@ -223,7 +223,7 @@ impl<'a> Rows<'a> {
 /// Slices of one kind with the same status, shown as one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group {
-    /// `layer.3`, or `64 experts`.
+    /// The count and kind of the parts, such as `1 trunk part` or `64 experts`.
     pub what: String,
     /// The combined row, with summed lengths and the oldest verification time.
     pub row: SliceRow,

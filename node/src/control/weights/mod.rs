@@ -331,8 +331,8 @@ pub(crate) async fn run_named(
     run_on(&Stocks::new(stocks).await?, task, talk).await
 }
 
-/// Runs the task on the data folder of a stopped node, whose lock the caller holds. `folder` is `data`, or a substitute
-/// for it.
+/// Runs the task on the data folder of a stopped node, whose lock the caller holds. The task opens `folder`, which is
+/// either `data` or its shadow folder. Messages name `data`.
 pub(crate) async fn run_stopped(
     folder: &Path,
     data: &Path,

@@ -78,7 +78,7 @@ impl Stock {
         })
     }
 
-    /// Hashes the blobs whose files have changed, so that the intact ones count again.
+    /// Rehashes the blobs whose files have changed, and marks the intact ones as verified.
     pub(super) async fn rehash_changed(&self) {
         let (blobs, manifest) = (self.blobs.clone(), self.manifest.clone());
         run_blocking(move || {
@@ -98,7 +98,7 @@ impl Stock {
         RungNames::of(&self.state.record(self.model).details.rungs())
     }
 
-    /// The rung that a slice belongs to, if it is one of a ladder's weights.
+    /// The rung that a slice belongs to. `None` if the model has no ladder, or the part is a plain file.
     pub(super) fn rung(&self, part: &PartName, slice: Slice) -> Option<&Rung> {
         self.ladder().filter(|_| !matches!(part, PartName::File(_)))?.rung(slot_of(slice))
     }
@@ -116,7 +116,7 @@ impl Stock {
         disposable(&self.manifest, self.ladder(), needs)
     }
 
-    /// The manifest as it is stored, which for a ladder is that of the registered file.
+    /// The manifest on disk. For a ladder, it covers only the rung that the model was registered with.
     pub(super) fn stored_manifest(&self) -> Result<Arc<Manifest>, String> {
         let stored = match &self.running {
             _ if Nesting::of(&self.manifest) == Nesting::Nested => Some(self.manifest.clone()),
@@ -126,8 +126,8 @@ impl Stock {
         stored.ok_or_else(|| format!("the manifest of '{}' is no longer on this node", self.model_name()))
     }
 
-    /// The model's manifests, encoded: that of its source, and the attached one. A model of an earlier release has only
-    /// one.
+    /// The model's encoded manifests: the source manifest, which lists no slices, and the full one. A model imported by
+    /// an earlier release has only one.
     pub(super) fn manifests(&self) -> BTreeMap<BlobId, Vec<u8>> {
         let Ok(manifest) = self.stored_manifest() else { return BTreeMap::new() };
         let source = manifest.source().encode().ok().filter(|(_, id)| *id == self.model);

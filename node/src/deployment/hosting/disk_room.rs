@@ -132,7 +132,7 @@ impl HostingHandles {
             let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
             let complete = self.complete_peers(meta.id);
             let (node, known, census) = (self.clone(), checks.clone(), census.clone());
-            // The layout may change while peers check their copies, so the files are judged again before any is deleted.
+            // The layout may change while peers check their copies, so judge the files again before deleting any.
             let unchecked = run_blocking(move || {
                 let mut judged = node.judge_own(&meta, spares_last_copies, &known)?;
                 judged.retain(|it| !census.is_replica(&it.file.id));
@@ -160,7 +160,8 @@ impl HostingHandles {
                     self.view.until_level_with_peers().await;
                     is_level = true;
                 }
-                // A peer keeps what it serves anyway, and a promise would fill its disk once that part moves on.
+                // Ask only peers with the whole model for a promise. The others keep the blob while they serve it, and
+                // must be free to delete it when the part is reassigned.
                 Ok(Some(going)) => self.disk().confirm(&mut checks, &going, |node| complete.contains(&node)).await,
                 Ok(None) => return,
                 Err(error) => return warn!(%error, "cannot free any disk space"),
@@ -182,7 +183,8 @@ impl HostingHandles {
         let (Self { view, blobs, .. }, model, disk) = (self, meta.id, self.disk());
         let mut files = stored_files(blobs)?;
         files.retain(|file| !blobs.is_promised(&file.id) && !blobs.is_pinned(&file.id));
-        // Read in this order: an import that has ended is in the log, and slices that are not lacking are in the manifest.
+        // Check for imports and slicing before reading the log and the manifest. Work that has ended by then is
+        // already listed in them.
         let is_importing = self.imports.is_running() || view.has_unlisted_blobs();
         let manifest = &*self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
         let (mut reserved, state) = (disk.used_by_others(Some(model)), view.mesh());

@@ -134,7 +134,7 @@ impl HostingHandles {
         let due = Vec::from_iter(meta.manifest.blobs().filter(|blob| found.unhashed.contains(&blob.id)));
         let (began, mut intact) = (Instant::now(), Vec::new());
         for entry in due {
-            // Without missing blobs, these lack only their stamps and count meanwhile.
+            // If no blob is missing, these blobs are usable and only lack file stamps, so yield to requests.
             if found.is_intact() && self.view.has_requests() {
                 break;
             }

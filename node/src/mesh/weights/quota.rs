@@ -331,7 +331,7 @@ impl Disk {
 
 impl MeshView {
     /// Whether any member's import or slicing may rely on blobs that no manifest lists yet. A node that restarts during
-    /// a shared pull no longer knows that it holds some.
+    /// a shared pull no longer protects the parts that it has pulled.
     pub(crate) fn has_unlisted_blobs(&self) -> bool {
         self.import_progress(None).is_some() || self.lacks_any_slices()
     }
