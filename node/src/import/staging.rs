@@ -41,14 +41,14 @@ const GREETING_RETRY: Duration = Duration::from_secs(10);
 const FAULT_CHARS_MAX: usize = 1000;
 
 /// This node's share of a new version.
-pub(super) struct Share {
+pub(super) struct IncomingVersion {
     progress: Stager,
     /// Yields the size of each blob that has arrived.
     fetches: BoxStream<'static, Result<u64, String>>,
     _kept: (Tracker, Pinned),
 }
 
-impl Share {
+impl IncomingVersion {
     async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), String> {
         let old = model_of(&greeting).ok_or("no model was named")?;
         // A node that has just started may not have read the old manifest yet. One that lacks it has no weights either.
@@ -112,7 +112,7 @@ pub(crate) async fn serve(incoming: Incoming, node: Importer) {
 
 async fn take_part(mut stream: FrameStream, node: Importer) {
     let Ok(Ok(Some(greeting))) = timeout(REPLY_TIMEOUT, stream.recv()).await else { return };
-    let Ok((mut share, mut reply)) = Share::open(node.clone(), greeting).await else { return };
+    let Ok((mut share, mut reply)) = IncomingVersion::open(node.clone(), greeting).await else { return };
     while stream.send(&encode(&reply)).await.is_ok() && matches!(stream.recv().await, Ok(Some(_))) {
         reply = share.advance().await;
     }
@@ -122,7 +122,7 @@ async fn take_part(mut stream: FrameStream, node: Importer) {
 
 /// Keeps a member's share on its disk until it is dropped.
 pub(super) enum Link {
-    Here(Box<Share>),
+    Here(Box<IncomingVersion>),
     Member(Box<FrameStream>),
 }
 
@@ -141,7 +141,7 @@ async fn exchange(stream: &mut FrameStream, frame: &Frame) -> Result<Stager, Str
 async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(Option<Link>, Stager), String> {
     let (view, began) = (&importer.view, Instant::now());
     if node == view.node() {
-        let (share, stager) = Share::open(importer.clone(), greeting.clone()).await?;
+        let (share, stager) = IncomingVersion::open(importer.clone(), greeting.clone()).await?;
         return Ok((Some(Link::Here(share.into())), stager));
     }
     let absent = |why: &str| Ok((None, Stager { fault: Some(why.into()), ..Stager::default() }));
