@@ -116,7 +116,7 @@ impl ImportContext {
         self.find_predecessor(importer);
     }
 
-    /// Applies the rule to everything that has been located so far.
+    /// Chooses the predecessor from all the files that have been located so far.
     pub fn find_predecessor(&mut self, importer: &Importer) {
         let found = predecessor(&importer.view.mesh(), &self.origin);
         self.provenance.replaces = found.filter(|id| self.known.iter().any(|model| model.meta.id == *id));

@@ -36,7 +36,7 @@ const STREAMS_MAX: usize = 2 * coel_store::state::apply::MODELS_MAX;
 const POLL: Duration = Duration::from_millis(500);
 /// Timeout for a live member's reply, which may include receiving the manifest.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for a member that has just started to register the protocol, or for one that has vanished to be found down.
+/// How long to retry a greeting, so that a starting member can register the protocol or a dead one be marked down.
 const GREETING_RETRY: Duration = Duration::from_secs(10);
 const FAULT_CHARS_MAX: usize = 1000;
 
@@ -181,7 +181,7 @@ async fn poll(importer: &Importer, node: NodeId, greeting: &Frame, link: &mut Op
     }
 }
 
-/// Before a download, names the live members whose advertised space is less than what they have of `old`.
+/// Before a download, warns of live members that advertise less disk space than their share of `old` takes.
 pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn: &Turn) {
     let (census, labels) = (importer.view.take_census().await, importer.view.mesh().labels());
     for node in small_disks(&census.facts, old) {
@@ -192,7 +192,7 @@ pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn:
     }
 }
 
-/// Returns once `new` may replace `old`. Keep the result until it is registered.
+/// Returns once `new` may replace `old`. The returned links pin its blobs, so keep them until `new` is registered.
 pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, turn: &Turn) -> Result<Vec<Link>, String> {
     let greeting = Frame::new(model_header(Some(old)), new.encode().map_err(|error| error.to_string())?.0);
     let (mut links, mut members, mut total) =
@@ -225,7 +225,7 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
                     explain(&node).unwrap_or_default()
                 ));
             }
-            // A member may have gained more of the old version during the copy, so ask until none lacks anything.
+            // A member's share may have grown during the copy, so repeat until a round finds nothing missing.
             StagingStep::Register if total > 0 => {
                 // The earlier links keep the blobs pinned meanwhile.
                 _earlier = Vec::from_iter(links.extract_if(.., |node, _| members[node].fault.is_none()));

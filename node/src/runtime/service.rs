@@ -65,7 +65,8 @@ impl NodeService {
         Some(format!("{}{adapter}", self.deployments.successor(id.parse().ok()?)?))
     }
 
-    /// Calls the model named `asked`. If that is replaced before the call has succeeded, retries on its new version.
+    /// Runs `call` on the model named `asked`. If the call fails and a new version has replaced the model meanwhile,
+    /// retries on the new version.
     async fn call_current<T, F: Future<Output = Result<T, ServiceError>>>(
         &self,
         mut asked: String,
@@ -242,7 +243,8 @@ impl Service for NodeService {
     }
 
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
-        // A new version serves only once the old one is gone.
+        // Use the old version's tokenizer as long as its deployment exists. The new version starts serving only after
+        // that deployment is gone.
         let successor = self.redirected(model).filter(|_| self.deployment(model).is_none());
         let model = successor.as_deref().unwrap_or(model);
         self.requests(model).token_bytes(model, token)

@@ -93,7 +93,7 @@ impl Training {
 
     fn of(&self, model: ModelId) -> Result<ModelTraining<'_>, Fault> {
         let Some(deployment) = self.deployments.get(model) else {
-            // A model that this node has never seen is retryable, because its log may be behind.
+            // An unknown model is a retryable fault, because this node's log may be behind.
             let unknown = Fault::Lost("the model is not registered there, or has been removed".into());
             return Err(self.deployments.why_gone(model).map_or(unknown, Fault::Failed));
         };
@@ -102,12 +102,12 @@ impl Training {
 }
 
 impl ModelTraining<'_> {
-    /// Active while a command on this machine trains.
+    /// A flag that is active while a `coel train` command runs on this machine.
     fn foreground(&self) -> Foreground {
         self.all.waiters().foreground(Need::Training)
     }
 
-    /// The nice value of training threads, which leaves most of a shared core to the engine.
+    /// The nice value of training threads. It is high enough that inference gets most of a core that both use.
     fn nice(&self) -> i32 {
         if self.node.low_priority && !self.foreground().is_active() { 19 } else { 10 }
     }

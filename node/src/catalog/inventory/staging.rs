@@ -1,7 +1,7 @@
-//! Decides what each member stores of a model's new version before that replaces the old one. Pure.
+//! Decides which blobs of a model's new version each member must store before the old version is replaced. Pure.
 //!
-//! Invariant: when the new version is registered, each of its parts is on every live member that had the old one's, or
-//! else on as many disks as the replica target.
+//! Invariant: when the new version is registered, each of its parts is on every live member that had the corresponding
+//! old part. If some member cannot store a part, that part is on at least as many disks as the replica target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::replicas::{Contents, DiskFacts, MemberDisk};
 /// One member's progress with the new version. Parts are indices into [`Manifest::slices`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stager {
-    /// The parts that it had at the start.
+    /// The parts that the member already had when it was asked.
     pub held: BTreeSet<usize>,
     /// The parts that it has to fetch.
     pub wanted: BTreeSet<usize>,
@@ -25,7 +25,7 @@ pub struct Stager {
 }
 
 impl Stager {
-    /// Records that the member is out of reach, so that others must have all of its parts.
+    /// Records that the member is unreachable. Its copies no longer count, so other members must have those parts.
     pub fn lose(&mut self, why: String) {
         self.wanted.append(&mut self.held);
         self.fault = Some(why);
@@ -85,7 +85,7 @@ pub(crate) fn small_disks(facts: &DiskFacts, old: ModelId) -> Vec<NodeId> {
     facts.disks.iter().filter(|(_, disk)| disk.is_up && share_bytes(disk) > disk.room_bytes).map(|it| *it.0).collect()
 }
 
-/// What an update does next.
+/// The next step of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StagingStep {
     /// The members without a fault go on fetching.

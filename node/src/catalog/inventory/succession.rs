@@ -1,4 +1,4 @@
-//! Decides which model an import replaces, and which has replaced a given one. Pure.
+//! Decides which model an import replaces, and finds the current version of a replaced model. Pure.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use coel_cloud::Location;
 use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::{ModelId, Wish};
 
-/// What an import or a pull names. For a ladder, this covers all of its files.
+/// The sources and the model name of an import or a pull. For a ladder, this covers all of its files.
 #[derive(Clone, Default)]
 pub struct Origin {
     /// The name of the model if it is new, and whether the user gave that name.
@@ -21,7 +21,7 @@ pub struct Origin {
     /// The models that this node's own records tie to one of the paths. The log has no paths of further rungs, or of
     /// models from earlier releases.
     pub read_by: BTreeSet<ModelId>,
-    /// The models whose own file is unchanged, and is named only as a further rung.
+    /// The models whose registered file is unchanged, and appears in this import only as an additional rung.
     pub unchanged: BTreeSet<ModelId>,
 }
 
@@ -42,7 +42,7 @@ fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
 }
 
 impl Origin {
-    /// A model with a custom name is meant only if the user gives that name again.
+    /// Whether the command refers to the model called `name`. A custom name matches only if the user gives it again.
     fn means(&self, name: &str) -> bool {
         // A local ladder is named after its lowest file and its highest rung.
         let file = name.split("..").next().filter(|_| self.remote.is_empty()).unwrap_or(name);
@@ -63,7 +63,7 @@ impl Origin {
     }
 }
 
-/// The model that an import replaces if the weights differ: it has the name that is meant, and one of the sources.
+/// The model that an import replaces if the weights differ. Both its name and one of its sources must match.
 pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
     let found = state.models.iter().filter(|(id, record)| {
         record.wish != Some(Wish::Remove)
@@ -75,7 +75,7 @@ pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
 }
 
 /// The current version of `old`, which was called `name`. The log links only the last two versions, so after several
-/// updates the name decides.
+/// updates the model is found by its name.
 pub fn successor(state: &MeshState, old: ModelId, name: &str) -> Option<ModelId> {
     let stays = |id: &ModelId| state.models.get(id).is_some_and(|record| record.wish != Some(Wish::Remove));
     let is_update = |id: &ModelId| !stays(&old) && stays(id) && state.record(*id).details.replaces().is_some();

@@ -51,10 +51,10 @@ pub(super) struct Completion {
     pub prompt_alone: bool,
     /// Whether a request that generates no tokens still prefills its prompt, to warm the prefix cache.
     pub warms_cache: bool,
-    /// With this completion's index. `None` once the client may have seen an event.
+    /// The callback that resubmits the request, and this completion's index. `None` once an event may have been sent.
     pub resubmit: Option<(Resubmit, usize)>,
     pub has_emitted: bool,
-    /// Whether the prompt has already run once, to choose between a call and an answer.
+    /// Whether the prompt has already run once, to choose between a tool call and a text reply.
     pub has_probed: bool,
     pub waits: ExpertWait,
     pub usage: Usage,

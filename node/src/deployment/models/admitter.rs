@@ -231,7 +231,7 @@ impl Admitter {
         }
     }
 
-    /// Awaits something that the mesh has to supply. Fails once the model is removed or replaced and no longer serves.
+    /// Awaits `waiting`, but fails as soon as the model is removed or replaced and this node can no longer serve it.
     pub async fn unless_gone<T>(&self, waiting: impl Future<Output = T>) -> Result<T, ServiceError> {
         let Some(model) = self.0.model else { return Ok(waiting.await) };
         let mut changes = self.changes();

@@ -105,7 +105,7 @@ impl Deployments {
         successor(&self.view().mesh(), old, self.0.names.borrow().get(&old).map_or("", String::as_str))
     }
 
-    /// What has become of a model, if this node has seen it removed or replaced.
+    /// A message that says whether the model was removed or replaced. `None` if this node has seen neither happen.
     pub fn why_gone(&self, id: ModelId) -> Option<String> {
         let name = self.0.names.borrow().get(&id)?.clone();
         let fate = if self.successor(id).is_some() { "replaced by a new version" } else { "removed" };

@@ -64,12 +64,12 @@ impl Note {
     }
 }
 
-/// Whether a further rung of `model` was imported from `path`, and that file has changed since.
+/// Whether `path` is the local file of one of `model`'s additional rungs, and has changed since it was imported.
 pub fn is_changed_rung(data: &Path, model: ModelId, path: &Path) -> bool {
     Note::read(data, model).files.values().any(|file| file.path == path && file.reopen().is_err())
 }
 
-/// The ladder of a model whose log is lost, without the rungs whose files are gone. Blocks.
+/// Rebuilds a model's ladder after the log was lost, skipping rungs whose files are missing or changed. Blocking.
 pub fn restored(data: &Path, model: ModelId, manifest: &Manifest) -> Option<Ladder> {
     let Note { mut rungs, files } = Note::read(data, model);
     let is_here = |rung: &Rung| files.get(&rung.name).is_some_and(|file| file.reopen().is_ok());
