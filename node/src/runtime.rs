@@ -1,7 +1,8 @@
 //! Runs one node: starts its tasks in order, supervises them, and stops them in order.
 //!
-//! Each task gets only the handles that it needs. Invariants: one process per data folder; a failed task stops the
-//! node; an announced address is being listened on; HTTP responds only once commands can reach the node.
+//! Each task gets only the handles that it needs. Invariants: only one process runs on a data folder; a failed task
+//! stops the node; an address is announced only once the node listens on it; and HTTP responds only once commands can
+//! reach the node.
 
 mod api_pull;
 mod open;
@@ -256,8 +257,8 @@ enum Ended {
     /// The node restarts, with HTTP at the same address.
     Restart {
         api: SocketAddr,
-        /// The blob store stays open. Requests and threads of the previous run may hold it, and so its file lock, for
-        /// any length of time.
+        /// The blob store, which is reused instead of reopened. Requests and threads of the previous run may keep it
+        /// alive for any length of time, and its file lock would prevent opening it again.
         blobs: Arc<Blobs>,
     },
 }
@@ -374,7 +375,8 @@ fn strangers_max() -> u32 {
     (open_files_max() / 8).clamp(8, 64) as u32
 }
 
-/// Creates the ballast file whenever space allows. On a full disk, the node deletes that file so that it can start.
+/// Creates the ballast file, which reserves disk space, whenever there is room for it. The node deletes the file at
+/// startup if the disk is full, so that it can still start.
 async fn keep_ballast(data: PathBuf) {
     loop {
         let folder = data.clone();
@@ -536,7 +538,8 @@ async fn serve(
         }
     }
     info!("stopping");
-    // During a rolling upgrade the node keeps its vote, so that the upgraded majority takes over.
+    // If the quorum depends on this node, hand over its Raft vote. During a rolling upgrade the node stays a voter
+    // instead, so that the upgraded voters can reach a majority and take over.
     let is_upgrading = !parts.view.other_releases().is_empty();
     if !(is_upgrading || lifecycle.is_restarting() || lifecycle.has_left()) {
         tokio::select! {
@@ -571,8 +574,9 @@ impl Signals {
     }
 }
 
-/// Binds the control socket in the data folder. If that path is too long or not UTF-8, or its file system has no
-/// sockets (exFAT, some shares), binds it in a temporary folder, named by a hash of the path.
+/// Binds the control socket in the data folder. Falls back to a temporary folder if that path is too long or not UTF-8,
+/// or if the file system does not support sockets (exFAT, some network shares). The socket's name there contains a hash
+/// of the original path.
 fn bind_control(data: &Path) -> Result<(PathBuf, Listener), RunError> {
     let beside = data.join("node.sock");
     let name = format!("coel-{}.sock", &blake3::hash(beside.as_os_str().as_encoded_bytes()).to_hex()[..16]);

@@ -32,11 +32,11 @@ const LOAD_RETRY: Duration = Duration::from_secs(5);
 /// Delay before a pull is resumed after an outage. It doubles each time.
 const PULL_RETRY: Duration = Duration::from_secs(5);
 const PULL_RETRY_MAX: Duration = Duration::from_secs(600);
-/// Time without progress after which the reason is shown.
+/// After this long without progress, the command prints why the model is not ready.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
-/// Timeout without progress while the node reports a problem. It gives the leader time to replan.
+/// How long to wait without progress while the node reports a problem. The wait gives the leader time to replan.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout without progress when no problem is reported. Starting a GPU can take minutes.
+/// How long to wait without progress when no problem is reported. Initializing a GPU can take minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A model as the user named it.
@@ -250,7 +250,8 @@ fn takes_imports(status: &FullStatus) -> bool {
     status.leader.is_some() || status.extra.local
 }
 
-/// Waits until the node knows whether the mesh has the model. The name may belong to an import that is still running.
+/// Polls the status until the node knows which models the mesh has. If a running import may register the wanted name,
+/// also waits for that import.
 async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus, Failure> {
     let (deadline, mut progress) = (Instant::now() + LEADER_TIMEOUT, Progress::new());
     loop {
@@ -283,10 +284,11 @@ async fn wait_until_ready(
     let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
     loop {
         let (asked, status) = (Instant::now(), scope.status().await?);
-        // A status lists every expert, so frequent polling would take CPU time from the load.
+        // Poll less often if the status is slow to build. It lists every expert, so frequent polling would take CPU
+        // time from loading the model.
         let pause = (10 * asked.elapsed()).clamp(POLL_PERIOD, 10 * POLL_PERIOD);
         let is_unloaded = |model: &ModelSummary| match model.state {
-            // In local mode, a node may start serving a model only when it is requested.
+            // In local mode (without quorum), a model may stay in `Loading` until it is requested, so request it.
             ModelState::Loading => model.local,
             state => state != ModelState::Loaded,
         };
@@ -334,10 +336,11 @@ async fn wait_until_ready(
     }
 }
 
-/// Time without progress that is tolerated in this state.
+/// How long to wait without progress before giving up, given the node's status.
 fn timeout(status: &FullStatus) -> Duration {
     let stores_only = status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only);
-    // Before the trunk is loaded, the planner may only be waiting for this node.
+    // Ignore the planner's problem until this node has loaded its trunk, since the planner may just be waiting for
+    // that.
     let has_offered = status.device.is_some() || status.extra.deployment.entry_only.contains(&status.node_id);
     let has_problem = status.readiness.problem.is_some() || (status.planner.is_some() && has_offered);
     match (stores_only, has_problem) {

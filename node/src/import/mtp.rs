@@ -46,7 +46,7 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
     let Some(part) = part_of(checkpoint.headers()) else { return };
     let known = importer.view.mesh().record(model).details.mtp.as_ref().map(|blob| blob.id);
     let noted = importer.blobs.noted(&checkpoint.part_key(&part)).ok().flatten().map(|slices| slices.exact.id);
-    // If they differ, this pull has repaired the layer.
+    // If the downloaded blob differs from the registered one, this pull has repaired the layer and must attach it.
     if let Some(id) = known.filter(|id| noted.is_none_or(|noted| noted == *id))
         && (importer.blobs.has(&id) || importer.disk().held_by_peers(&[id]).await.values().any(|it| it.contains(&id)))
     {

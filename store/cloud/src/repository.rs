@@ -276,7 +276,7 @@ impl Repository {
         let hash = if let Source::Hub(hub) = &self.0.source { hub.listed_hash(name) } else { None };
         for _ in 0..download::ATTEMPTS {
             let whole = self.whole(name, most).await.map_err(|problem| self.error(Some(name), problem))?;
-            // Users edit cached configurations on purpose.
+            // A cached file may differ from its hash, because users edit cached configurations on purpose.
             if hash.as_ref().is_none_or(|hash| download::has_hash(&whole, hash)) || self.cached(name).await?.is_some() {
                 return Ok(whole.into());
             }

@@ -23,7 +23,7 @@ use super::checkpoint::{CloudCheckpoint, Piece, pieces};
 
 /// Maximum concurrent requests, the same as for chunks.
 const READS_MAX: usize = 8;
-/// Bytes that may wait in memory for earlier ones of their blob. A tensor beyond that is worth its own request.
+/// Maximum bytes that are buffered because they arrived out of blob order. A larger tensor gets its own request.
 const EARLY_BYTES_MAX: u64 = 4 << 20;
 /// A request spans gaps up to this size, such as alignment padding and unused scales.
 const GAP_BYTES_MAX: u64 = 64;

@@ -7,30 +7,31 @@ use coel_model::weights::parts::Part;
 /// Concurrent batches per node: enough to fill its link while some wait for a response or for the disk. The cloud
 /// client allows eight requests, which leaves two for the checks.
 pub(super) const LANES: usize = 6;
-/// Each part in flight has two open files and a write buffer.
+/// Maximum parts per batch. Each part in flight has two open files and a write buffer.
 pub(super) const BATCH_PARTS_MAX: usize = 16;
 /// Bytes in flight per node.
 pub(super) const WINDOW_BYTES: u64 = 192 << 20;
 
-/// The sort key that puts parts in file order, so that neighbors share requests and the hash can follow the download.
-/// The largest tensor counts, since a file may keep norms and scales elsewhere.
+/// Sorts parts in file order, so that neighbors share requests and the file can be hashed as it arrives. A part is
+/// located by its largest tensor, since a file may store norms and scales elsewhere.
 pub(super) fn position(part: &Part) -> Option<(usize, u64)> {
     part.tensors.iter().min_by_key(|tensor| Reverse(tensor.bytes)).map(|tensor| (tensor.file, tensor.offset))
 }
 
-/// Whether a node with these batches in flight starts another. Large parts get the link for themselves, because the
-/// hash cannot pass them until they are complete.
+/// Whether a node with these batches in flight starts another. Few large parts are downloaded at once, because the file
+/// is hashed sequentially and an incomplete part blocks the hashing.
 pub(super) fn may_start(batches: usize, bytes: u64) -> bool {
     batches < 2 || bytes < WINDOW_BYTES
 }
 
-/// The size of a batch. At most an eighth of the model is in flight, which an interruption loses. Batches shrink near
-/// the end, so that a slow node does not hold up the others.
+/// The size of a batch. An interruption loses the data in flight, so that is capped at an eighth of the model. Batches
+/// shrink near the end, so that a slow node does not hold up the others.
 pub(super) fn batch_bytes(total_bytes: u64, open_bytes: u64, nodes: usize) -> u64 {
     (open_bytes.clamp(total_bytes / 32, total_bytes / 8) / nodes.max(1) as u64).min(WINDOW_BYTES) / LANES as u64
 }
 
-/// The first `candidates` that fit in `wanted_bytes`, or else the first alone. They never exceed `room_bytes`.
+/// Forms a batch from the leading `candidates`. Only a batch of one part may exceed `wanted_bytes`, and none may exceed
+/// `room_bytes`.
 pub(super) fn take(
     candidates: impl Iterator<Item = usize>,
     sizes: &[u64],

@@ -38,11 +38,11 @@ pub(super) struct Download {
     pub model: Option<ModelId>,
     /// The exact blob of each part, if that model has them already.
     pub known: Vec<BlobEntry>,
-    /// Whether it resembles a registered model, and so may need no further disk space.
+    /// Whether the checkpoint resembles a registered model, and so may need no further disk space.
     pub is_familiar: bool,
     /// Whether peers may fetch cached weights while they are hashed.
     pub sends_ahead: bool,
-    /// A rung has no MTP layer of its own.
+    /// Whether the file is an additional rung of a ladder, whose MTP layer is not used.
     pub is_rung: bool,
     /// The weight files that have failed their check, by index.
     pub damaged: Vec<usize>,
@@ -94,7 +94,7 @@ impl Download {
         }
     }
 
-    /// Also returns the files that fail their check.
+    /// Downloads and checks the weights once. Also returns the indices of the files that fail the check.
     async fn attempt(
         &self,
         importer: &Importer,
@@ -156,7 +156,7 @@ impl Download {
         let cut = run_blocking(move || {
             let ahead =
                 if sends_ahead { Ahead::plan(&importing, opened.headers(), opened.parts()) } else { Ahead::default() };
-            // The check is the slower of the two, so its progress is shown if there is one.
+            // The SHA-256 check is slower than this pass, so report this progress only if no file is checked.
             let progress = &mut |_: &str, done: u64, all: u64| {
                 if total == 0 {
                     shown.set(&what, done, all);

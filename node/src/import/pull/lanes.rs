@@ -54,7 +54,7 @@ pub(in crate::import) struct Lanes {
     known: Vec<BlobEntry>,
     /// The parts that have yet to be assigned, in file order.
     open: Vec<usize>,
-    /// The parts of lost members, which wait for the pending handshakes.
+    /// The parts of lost members. They are not reassigned while a handshake is pending, since the member may return.
     reserved: BTreeSet<usize>,
     arrived: Arrived,
     /// The errors of nodes that refused or failed.
@@ -77,7 +77,7 @@ struct Node {
     running: usize,
     running_bytes: u64,
     failures: usize,
-    /// Its parts no longer count.
+    /// Whether it has dropped out, so that its parts must be pulled again.
     is_lost: bool,
     /// When its last retry notice was shown. All of its lanes report the same.
     waited: Option<Instant>,
@@ -100,7 +100,7 @@ enum Event {
 }
 
 impl Lanes {
-    /// Asks the live members to help. The `known` blobs are used wherever they are, unless their file is damaged.
+    /// Asks the live members to help. A `known` blob that any node has is reused, unless its file is damaged.
     pub(super) async fn open(
         importer: &Importer,
         checkpoint: &Arc<CloudCheckpoint>,
@@ -160,7 +160,7 @@ impl Lanes {
         }));
     }
 
-    /// The nodes that take part or may yet join.
+    /// The number of nodes that take part or may yet join.
     pub(super) fn count(&self) -> usize {
         self.nodes.len() + self.greetings.len()
     }
@@ -261,8 +261,8 @@ impl Lanes {
         ))
     }
 
-    /// The exact weights that this node can take on while members help. It reserves space for what it must fetch from
-    /// them: the rest of the trunk, and one expert for calibration.
+    /// Bytes of exact weights that this node may still download while members help. It reserves space for what it must
+    /// fetch from them: the rest of the trunk, and one expert for calibration.
     fn own_room_bytes(&self, sizes: &[u64]) -> u64 {
         let Some(room) = self.puller.room_bytes().filter(|_| self.nodes[1..].iter().any(Node::is_active)) else {
             return u64::MAX;
@@ -369,7 +369,7 @@ impl Lanes {
             if running.is_empty() && !is_downloaded && self.greetings.is_empty() {
                 return Err(self.failure());
             }
-            // Progress reports are frequent, and change no assignment.
+            // Stay in this loop for progress reports, which are frequent and cannot change any assignment.
             loop {
                 tokio::select! {
                     Some(event) = reports.recv() => match event {
@@ -418,7 +418,7 @@ fn bytes_of(indices: &[usize], sizes: &[u64]) -> u64 {
     indices.iter().map(|index| sizes[*index]).sum()
 }
 
-/// What the running batches share.
+/// State shared by the running batches.
 struct Work<'a> {
     checkpoint: &'a CloudCheckpoint,
     files: &'a [WeightFile],

@@ -29,19 +29,19 @@ const STARTUP_RETRY: Duration = Duration::from_millis(50);
 /// A helper's stream for hashing. The helper keeps its parts while this is open.
 pub(super) struct Member(Mutex<FrameStream>);
 
-/// What a member brings to a pull.
+/// A member's streams, stored parts and disk space, as established by the handshake.
 pub(super) struct Offer {
     pub peer: PeerId,
     pub member: Member,
     pub lanes: Vec<FrameStream>,
     /// The parts that it has from an earlier pull.
     pub kept: Vec<u32>,
-    /// The positions of the known blobs that it has.
+    /// The indices of the registered model's parts that it has.
     pub held: Vec<u32>,
     pub space_bytes: u64,
 }
 
-/// Asks a member to help, and which of the `known` blobs it has.
+/// Asks a member to help with the pull, and to report which of the `known` blobs it has.
 pub(super) async fn greet(
     gossip: Handle,
     peer: PeerId,

@@ -195,7 +195,7 @@ async fn pull_model(
     finish(importer, downloaded, text, context, until, turn).await
 }
 
-/// The location to record. A local path is none, because other machines cannot read it.
+/// The location to record. `None` for a local path, because other machines cannot read it.
 fn source_of(checkpoint: &CloudCheckpoint) -> Option<String> {
     Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string)
 }

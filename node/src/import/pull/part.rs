@@ -138,7 +138,7 @@ impl PartPuller {
         .await
     }
 
-    /// The positions of those of `ids` that this node has.
+    /// The indices in `ids` of the blobs that this node has.
     pub(super) async fn held(&self, ids: Vec<BlobId>) -> Vec<u32> {
         let blobs = self.blobs.clone();
         blobs.mark_used(ids.iter().copied());

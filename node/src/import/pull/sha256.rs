@@ -46,7 +46,7 @@ impl Sha256 {
         self
     }
 
-    /// Continues over a range of whatever `read` fills a buffer from.
+    /// Adds the bytes in `range` to the hash. `read` fills a buffer with the bytes at a given offset.
     pub fn over_range<E>(
         mut self,
         range: Range<u64>,

@@ -23,8 +23,9 @@ use crate::catalog::cloud::ranges::Came;
 
 pub(super) const CHECKING: &str = "checking the SHA-256, bytes";
 
-/// The longest span, and the length at which a node's turn ends.
+/// Maximum length of a span. It bounds the memory for bytes that are read from the cloud.
 const SPAN_BYTES: u64 = 4 << 20;
+/// Bytes that a node hashes per request, so that it replies well within the timeout.
 const TURN_BYTES: u64 = 32 << 20;
 /// Unused ranges that are at most this far apart share a request.
 const NEAR_BYTES: u64 = 4 << 10;
@@ -54,7 +55,8 @@ enum Origin {
 
 type Span = (Range<u64>, Origin);
 
-/// Covers a file with consecutive spans: the `tensors`, and between them `local` ranges or else the cloud.
+/// Splits a file into consecutive spans. The `tensors` are read from their blobs. Other bytes are read from the local
+/// file if they are in a `local` range, and otherwise from the cloud.
 fn cover(bytes: u64, mut tensors: Vec<Span>, local: &[Range<u64>]) -> VecDeque<Span> {
     tensors.sort_by_key(|(range, _)| range.start);
     let (mut tensors, mut spans, mut start) = (tensors.into_iter().peekable(), VecDeque::new(), 0);
@@ -93,7 +95,7 @@ pub(super) struct Check<'a> {
     /// The parts that are read from blobs, once they have `arrived`.
     pub parts: &'a [&'a Part],
     pub arrived: &'a Arrived,
-    /// Whether members may hold some of them.
+    /// Whether members may hold some of the parts.
     pub is_shared: bool,
     pub hashed: Came<'a>,
 }
@@ -127,7 +129,7 @@ impl Check<'_> {
             for tensor in &part.tensors {
                 let span = |start: u64| (start..start + tensor.bytes, Origin::Part { index, at });
                 spans[tensor.file].push(span(tensor.offset));
-                // A stored copy of tied embeddings was compared with them, and is not downloaded again.
+                // `check_head` has shown that a tied head equals the embeddings, so hash their blob in its place.
                 if let Some([head, _]) = tied.filter(|[_, it]| (it.source, it.offset) == (tensor.file, tensor.offset)) {
                     spans[head.source].push(span(head.offset));
                 }
