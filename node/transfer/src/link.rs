@@ -240,7 +240,7 @@ async fn fetch_in_pieces(
         let (rest, next_bytes) = after_piece(bytes.len(), took, least);
         (piece_bytes, least) = (next_bytes, least.min(took));
         pacer.rest(rest).await;
-        // A reply of another length is the whole chunk from an earlier release, or else fails verification.
+        // An earlier release replies with the whole chunk. Any other unexpected length fails verification later.
         if end == length || received.len() != end {
             return Ok(Answer::Chunk { blob, chunk, bytes: received.into() });
         }

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 
 /// The size of the first and smallest piece: 5 ms at 50 Mbit/s.
 pub(super) const PIECE_BYTES: usize = 32 << 10;
-/// Pieces grow while they take less than this much longer than the fastest one.
+/// The piece size doubles while a piece's latency is within this margin of the lowest latency seen.
 const EXCESS_MAX: Duration = Duration::from_millis(2);
 /// A rest is at least these multiples of a piece's latency, and of its excess over the least latency. The excess
 /// approximates the time for which a large piece occupies the link.
@@ -26,7 +26,7 @@ pub(super) struct Pacer {
     is_on: AtomicBool,
     /// Serializes the rests, so that further sources do not multiply the rate.
     resting: Mutex<()>,
-    /// Cloned by each command that waits for low-priority downloads.
+    /// Cloned by each command that waits for low-priority downloads, so a reference count above 1 suspends pacing.
     pub commands: Arc<()>,
 }
 
@@ -35,7 +35,7 @@ impl Pacer {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Paces if that `is_due` and no command is waiting. Returns whether pacing has just begun.
+    /// Turns pacing on if `is_due` and no command is waiting, and otherwise off. Returns whether it has just begun.
     pub fn set(&self, is_due: bool) -> bool {
         let is_on = is_due && Arc::strong_count(&self.commands) == 1;
         !self.is_on.swap(is_on, Ordering::Relaxed) && is_on
@@ -49,8 +49,8 @@ impl Pacer {
     }
 }
 
-/// The rest and the size of the next piece, after a piece of `bytes` that `took` this long. `least` is the latency of
-/// the fastest piece so far.
+/// Returns the time to rest and the size of the next piece. The last piece had `bytes` and the latency `took`, and
+/// `least` is the lowest latency so far.
 pub(super) fn after_piece(bytes: usize, took: Duration, least: Duration) -> (Duration, usize) {
     let excess = took.saturating_sub(least);
     let rest = (took * REST_FACTORS.0).max(excess * REST_FACTORS.1).min(REST_MAX * bytes.div_ceil(PIECE_BYTES) as u32);

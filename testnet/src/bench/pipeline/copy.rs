@@ -11,8 +11,8 @@ use crate::bench::samples::{Figure, Samples};
 
 const SENT: &str = "coel_weights_sent_bytes_total";
 
-/// Replies without a copy come before and after the others, because a machine's speed drifts. The first reply with a
-/// copy finds it running at full speed.
+/// The baseline is measured both before and after the copy, because a machine's speed drifts. The copy is running at
+/// full speed when its first request arrives.
 pub(super) async fn measure(mut machines: Machines, json: bool) -> Result<String> {
     let client = machines.prepare(Some(Link { rtt_ms: 12.0, mbit_s: 50.0 })).await?;
     let (mut alone, mut copying, mut copy_bytes_s) = <(Samples, Samples, Samples)>::default();
