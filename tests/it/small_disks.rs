@@ -18,12 +18,14 @@ async fn pair(first: NodeSpec) -> Mesh {
     let (invite, data) = (mesh.invite(1).await.unwrap(), mesh.add(spec("b")).unwrap().data());
     disk::mount(&data, "size=256m").unwrap();
     mesh.node(1).start(&Start::Join(invite)).await.unwrap();
+    let has_ballast = |_: &Status| fs::metadata(data.join("ballast")).is_ok_and(|file| file.len() >= 32 << 20);
+    until(&mut mesh, 1, "b has reserved its ballast", has_ballast).await;
     mesh
 }
 
 /// Leaves room for the log and the model's files, but not for its trunk.
 fn crowd(data: &Path) {
-    let bytes = free_disk_bytes(data).unwrap() - Blobs::RESERVE_BYTES - (1 << 20);
+    let bytes = free_disk_bytes(data).unwrap() - Blobs::RESERVE_BYTES - (2560 << 10);
     fs::write(data.join("photos"), vec![0; bytes as usize]).unwrap();
 }
 
@@ -61,7 +63,11 @@ async fn a_node_without_space_forwards_requests_and_takes_experts_once_it_has_so
     let mut mesh = pair(NodeSpec { flags: vec!["--split".into(), "experts".into()], ..spec("a") }).await;
     let data = mesh.nodes()[1].data();
     crowd(&data);
+    fs::write(data.join("film"), vec![0; 8 << 20]).unwrap();
     import(&mesh).await;
+    until(&mut mesh, 0, "b has no room even for the manifest", |status| warns(status) && status.readiness.ready).await;
+
+    fs::remove_file(data.join("film")).unwrap();
     let holds = |status: &Status| status.placement.values().flatten().any(|it| it.node == status.node_id && it.ready);
     assert!(!holds(&until(&mut mesh, 1, "b forwards", |status| warns(status) && status.readiness.ready).await));
     continue_tokens(&mesh.nodes()[1].api().unwrap(), &[5, 6], 4, |_| ()).await.unwrap();

@@ -8,14 +8,15 @@ use std::time::Duration;
 use coel_placement::internal::{SpaceReading, ample_space_bytes};
 use coel_store::internal::partial_bytes;
 use coel_store::{BlobId, Slices};
+use coel_transfer::fetch::FetchError;
 
 use super::blobs::{WantedPart, trunk_parts};
 use super::inventory::Found;
 use super::roles::Role;
-use super::{HostingHandles, steps};
+use super::{HostingError, HostingHandles, steps};
 use crate::base::beat;
 use crate::base::system::run_blocking;
-use crate::catalog::registry::ModelMeta;
+use crate::catalog::registry::{ModelMeta, RegistryError};
 
 /// The interval between two readings of the free space, each of which is one system call.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -36,6 +37,19 @@ impl HostingHandles {
         loop {
             self.offer.set_node_space(self.free_bytes().saturating_add(self.blobs.usage().used_bytes));
             beat::sleep(PERIOD).await;
+        }
+    }
+
+    /// Offers no space if `error` shows that the disk cannot even store the model's manifest and tokenizer. Hosting makes
+    /// no offer without them, and the leader would wait for one.
+    pub(super) fn report_full(&self, error: &HostingError) {
+        if let HostingError::Registry(RegistryError::Fetch(FetchError::Store { source, .. })) = error
+            && source.is_full_disk()
+            && self.meta().is_err()
+            && let Some(resident) = self.view.resident()
+        {
+            self.offer.offer_no_space();
+            self.offer.set_basis(resident.load, resident.share(self.view.node()));
         }
     }
 

@@ -17,7 +17,7 @@ use super::activity::{Activity, Progress};
 use super::api_address::ApiAddress;
 use super::models::{Basis, DiskAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
-use crate::budget::{Holdings, ModelSizes, Offer, StageOffer};
+use crate::budget::{DeviceOffer, Holdings, ModelSizes, Offer, StageOffer};
 use crate::catalog::work::Work;
 use crate::config::Limits;
 use crate::placement::models::NodeBudget;
@@ -221,7 +221,16 @@ impl OwnOffer {
         self.details().space.bytes()
     }
 
-    /// Updates that limit. Unloading the other models would free another `taken_bytes`.
+    /// Tells the planners that this node can store nothing of the model. Its first real offer replaces this one.
+    pub(crate) fn offer_no_space(&self) {
+        let (mut stages, mut device) = (StageOffer::default(), DeviceOffer::default());
+        device.memory_bytes = self.node.limits.memory_bytes;
+        (stages.devices, stages.space_bytes) = (vec![device], Some(0));
+        self.details().activity.space_bytes = (Some(0), 0);
+        self.set_stage_offer(stages);
+    }
+
+    /// Updates the model's limit on the file system. Unloading the other models would free another `taken_bytes`.
     pub(crate) fn observe_space(&self, sizes: &ModelSizes, reading: SpaceReading, taken_bytes: u64) {
         let mut details = self.details();
         details.space.observe(sizes, &self.node.limits, reading, Instant::now());

@@ -259,7 +259,7 @@ impl Driver {
                 }
             }
             Action::Pause(time) => sleep(time).await,
-            Action::Obtain => drop(self.interruptible(node.obtain()).await??),
+            Action::Obtain => drop(self.interruptible(node.obtain()).await?.inspect_err(|why| node.report_full(why))?),
             Action::Store => node.store().await?,
             Action::TakeInventory => {
                 node.take_inventory(&self.meta()?).await;
