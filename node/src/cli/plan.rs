@@ -207,7 +207,8 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
     Ok(())
 }
 
-/// Reads the machines of a `--nodes` file, and for each whether its KV cache size is automatic.
+/// Reads a `--nodes` file. Returns its machines, and one flag per machine that is true if its KV cache size is
+/// automatic.
 fn read_nodes(file: &Path) -> Result<(Vec<Machine>, Vec<bool>), String> {
     let text = text::read_at_most(file, toml_file::BYTES_MAX).map_err(|error| error.to_string())?;
     machines(&text).map_err(|error| format!("{}: {error}", file.display()))

@@ -1,7 +1,7 @@
 //! Predicts the decode speedup from exact weights to Q8, on the same route.
 //!
-//! A token's time is that of reading its weights and KV cache at each device's measured bandwidth, plus its round
-//! trips.
+//! The time per token is the time to read the weights and KV cache at each device's measured bandwidth, plus the
+//! network round trips.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ const CONTEXT_TOKENS: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Q8Gain {
     pub all_weights: f64,
-    /// The gain with an exact trunk, if that is still at least [`GAIN_MIN`].
+    /// The speedup if only the experts go to Q8 and the trunk stays exact. `None` if it is below [`GAIN_MIN`].
     pub experts_only: Option<f64>,
-    /// Whether the mesh has other members, whose settings matter too.
+    /// Whether the mesh has other members, which would need the Q8 flags too.
     pub has_peers: bool,
 }
 
-/// Seconds that a token takes in one stage. Pairs are for exact weights and for Q8.
+/// The seconds that a token spends in one stage. Each array is `[exact, Q8]`.
 struct Cost {
     trunk_s: [f64; 2],
     experts_s: [f64; 2],
@@ -36,8 +36,8 @@ struct Cost {
 }
 
 impl Q8Gain {
-    /// `None` if the gain is small or unknown, if some weights are not exact, if the user has chosen a precision, or
-    /// for a ladder.
+    /// Predicts the speedup. `None` if it is small or unknown, if some weights are not exact, if the user has chosen a
+    /// precision, or if the model is a ladder.
     pub fn of(Deployment { view, loaded, model, .. }: &Deployment) -> Option<Self> {
         let (id, facts, round_trips_us) = ((*model)?, view.plan_facts(), view.round_trips_us());
         let (meta, state, status) = (view.model_meta(id)?, view.mesh(), DeploymentStatus::of(view, loaded));

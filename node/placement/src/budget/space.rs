@@ -21,15 +21,15 @@ const HOLD_MAX: Duration = Duration::from_secs(9600);
 /// One node's disk, as one model sees it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SpaceReading {
-    /// What can be written, after evictions from other models.
+    /// Bytes that can be written, including those that evicting other models' blobs would free.
     pub free_bytes: u64,
     /// The model's weights that are stored or read in place, and whether those are all of them.
     pub held_bytes: u64,
     pub is_complete: bool,
-    /// The node's deployed part: what is on the disk, and what is not.
+    /// Bytes of the node's assigned weights that are on the disk, and bytes that it still has to fetch.
     pub stored_bytes: u64,
     pub missing_bytes: u64,
-    /// The node has failed to store that part.
+    /// The node has failed to store its assigned weights.
     pub is_failing: bool,
     /// Another layout is pending.
     pub is_changing: bool,
@@ -45,7 +45,8 @@ pub struct SpaceReading {
 pub struct SpaceOffer {
     /// `None` before the first reading, and `u64::MAX` if any plan fits.
     bytes: Option<u64>,
-    /// Held weights that the node could neither use nor evict, and the circumstances in which it found that.
+    /// Bytes of stored weights that the node could neither use nor evict. Reset when `circumstances` (the number of
+    /// live members and the precision setting) change.
     blocked_bytes: u64,
     circumstances: (usize, Bounds),
     has_risen: bool,
@@ -76,7 +77,8 @@ impl SpaceOffer {
         };
         let (drift, parts) = if is_needed { (0, MARGIN_PARTS) } else { (free_bytes / DRIFT_PARTS, DRIFT_PARTS) };
         let wanted = if all >= ample { u64::MAX } else { sizes.space_to_offer(free_bytes - drift, held, None) };
-        // Plans keep headroom for exchanging an expert, which must not cost a full disk the part that it has.
+        // Plans reserve headroom for exchanging one expert. Add it to the offer, so that a node with a full disk keeps
+        // the weights that it already stores.
         let keeps_part = stored_bytes > 0 && fits;
         let exchange_bytes = || sizes.experts().values().filter_map(|it| it.exchange_bytes()).max().unwrap_or(0);
         let least = || sizes.files_bytes() + stored_bytes + missing_bytes + exchange_bytes();
@@ -99,7 +101,7 @@ impl SpaceOffer {
 pub fn ample_space_bytes(sizes: &ModelSizes, limits: &Limits) -> u64 {
     use Precision::{Exact, Q4};
     let whole = sizes.disk_fixed_bytes(Exact) + sizes.experts_bytes(Exact) + sizes.fallback_bytes(Q4, Exact);
-    // Without paging, memory bounds the weights, and also the lowest rung that a ladder keeps beside them.
+    // Without paging, the assigned weights fit in memory. Allow as much again for the lowest rung of a ladder.
     let unpaged = limits.memory_bytes.saturating_mul(2).saturating_add(sizes.files_bytes() + sizes.table_bytes(Exact));
     limits.disk_bytes.unwrap_or(unpaged).min(whole + whole / MARGIN_PARTS)
 }

@@ -170,7 +170,7 @@ impl PlanFacts {
         let full = candidate(sizes, node, offer, offer.has_all_of(model.id), precisions);
         let Some(space) = self.stage_offers.get(&node).and_then(|offer| offer.space_bytes) else { return full };
         let left = space.saturating_sub(offer.trunk.map_or(0, |trunk| sizes.disk_fixed_bytes(trunk)));
-        // A disk that fills never costs a node the experts that it serves.
+        // Keep the capacity at least as large as the experts that the node already serves, even if its disk is full.
         let placed = self.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(node));
         let served: u64 = placed.filter_map(|(expert, replica)| Some(sizes.expert_bytes(expert, replica.ready?))).sum();
         let most = sizes.assignable_bytes(left, sizes.experts_bytes(Precision::Q4)).max(served);

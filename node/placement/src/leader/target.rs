@@ -136,7 +136,7 @@ pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Pla
     let absent = holding.difference(&present).map(|&node| (node, why_absent(node, state)));
     let short = loads.rooms.iter().filter(|(node, room)| placed.bytes_on(&goal.experts, **node) > **room);
     let joined = &holders(&full.replicas) - &holding;
-    // Traffic rearranges replicas within a budget. It neither overfills a node nor finds much unused memory on it.
+    // Assume that a node's budget has changed if its placed experts no longer fit, or if the plan gives it much more.
     let resized = goal.candidates.iter().filter(|candidate| {
         let [before, after] = [placed, full].map(|plan| plan.bytes_on(&goal.experts, candidate.node));
         before > after.max(candidate.expert_bytes_max) || after > before + before / 8

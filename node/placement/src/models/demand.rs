@@ -34,7 +34,7 @@ pub struct Demand {
     /// The space that the file system has for the model, including what it already uses. `None` sets no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub space_bytes: Option<u64>,
-    /// What unloading the other models would add to `space_bytes`.
+    /// Bytes that unloading the other models would add to `space_bytes`.
     pub space_taken_bytes: u64,
 }
 

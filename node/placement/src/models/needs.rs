@@ -47,7 +47,7 @@ impl Room {
     }
 }
 
-/// How much of a node's file system a model can count on.
+/// Selects a model's limit on a node's file system: with the other models loaded, with them unloaded, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Space {
     BesideLoaded,

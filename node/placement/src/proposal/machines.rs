@@ -139,7 +139,7 @@ pub fn plan_machines(
     let without_stages = |copies: &BTreeSet<NodeId>| {
         let mut homes = nodes.clone();
         (0..).zip(homes.values_mut()).for_each(|(index, home)| home.limits.kv_tokens = input.home_kv_tokens(index));
-        // Space below the memory budget acts as a quota, without making room for paging.
+        // Treat disk space below the budget as a quota. Ignore larger values, since a quota would enable paging.
         homes.retain(|&node, Machine { limits, .. }| {
             let small = space(node).filter(|bytes| *bytes < limits.disk_bytes.unwrap_or(limits.memory_bytes));
             limits.disk_bytes = small.or(limits.disk_bytes);

@@ -9,7 +9,7 @@ use crate::base::rung_names::RungNames;
 use crate::cli::console::single_line;
 use crate::monitor::status::{DeploymentStatus, HopStatus, StageStatus};
 
-/// The lines on the split, the route, entry-only nodes and a pending layout.
+/// Prints one line each for the split, the route, the entry-only nodes and a pending layout, where they apply.
 pub(super) fn summary<'a>(
     out: &mut impl Write,
     deployment: &DeploymentStatus,
@@ -68,7 +68,8 @@ fn device(hop: &HopStatus) -> String {
     hop.device_name.clone().unwrap_or_else(|| format!("device {}", hop.device))
 }
 
-/// `desk 0-11 → rack/cuda:0 12-17 → rack/cuda:1 18-23`. Devices are named only where a node has several.
+/// Formats hops as in `desk 0-11 → rack/cuda:0 12-17 → rack/cuda:1 18-23`. The device is shown only for nodes that have
+/// several.
 fn hops(hops: &[HopStatus], separator: &str) -> String {
     let each = hops.iter().map(|hop| match hops.iter().any(|other| other.node == hop.node && other.device > 0) {
         true => format!("{}/{} {}", hop.name, device(hop), hop.layers_text()),

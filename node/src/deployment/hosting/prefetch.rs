@@ -63,8 +63,8 @@ impl HostingHandles {
                 None => sleep(OFFER_PERIOD).await,
             }
         };
-        // A layout that was planned without knowing of a full disk must fail here, so that the present one keeps
-        // serving until the leader has planned again.
+        // If this node has not advertised a space limit, the layout may not fit its disk. The fetch must then fail, so
+        // that the current layout keeps serving until the leader replans.
         let (mut logged, is_limited) = (None, self.offer.space_bytes().is_some());
         while let Err(error) = self.fetch_layout(&meta, &pending.layout, is_limited).await {
             let fault = error.to_string();
@@ -126,8 +126,8 @@ impl HostingHandles {
         self.make_disk_room(meta, all + reserved).await;
         let room = if is_limited { Some(self.blobs.space_bytes(0)) } else { self.blobs.usage().room_bytes() };
         let room = room.map_or(u64::MAX, |room| room.saturating_sub(reserved));
-        // Fail if the trunk does not fit and no peer has the whole model. After the change, last copies could occupy
-        // its space forever, because experts move only once the trunks are loaded.
+        // Fail if the trunk does not fit and no peer has the whole model. Switching could deadlock: the trunk would
+        // wait for space held by the last copies of experts, which move only after the trunks are loaded.
         let trunk_bytes: u64 = missing.iter().filter(|(part, _)| part.expert.is_none()).map(|(_, bytes)| bytes).sum();
         let (_, is_elsewhere) = self.view.others(meta.id);
         if trunk_bytes > room && !is_elsewhere {

@@ -22,9 +22,9 @@ use crate::catalog::registry::{ModelMeta, RegistryError};
 const PERIOD: Duration = Duration::from_secs(5);
 
 impl HostingHandles {
-    /// What the file system lets the blob store write; `u64::MAX` if the quota is the tighter limit.
+    /// Bytes that the file system has free for the blob store; `u64::MAX` if the quota is the tighter limit.
     fn free_bytes(&self) -> u64 {
-        // Assuming that everything is deleted takes the store's current use out of the comparison.
+        // Compare the quota with the store's total capacity: its used bytes plus the free space.
         let used_bytes = self.blobs.usage().used_bytes;
         match self.blobs.space_bytes(used_bytes) {
             bytes if Some(bytes) == self.limits.disk_bytes => u64::MAX,
@@ -81,7 +81,7 @@ impl HostingHandles {
         }
         let (node, model, scan) = (self.clone(), meta.clone(), found.clone());
         reading = run_blocking(move || {
-            // A checkpoint that was touched or moved must not cost the node the layers that it serves.
+            // Count loaded and unhashed blobs as stored, so that a touched or moved checkpoint causes no replan.
             let (mut here, deployed) = (scan.here(&node.blobs), node.deployed_blobs(&model));
             here.extend(
                 deployed.iter().filter(|(_, (_, is_loaded))| *is_loaded).map(|(id, _)| id).chain(&scan.unhashed),
@@ -100,7 +100,7 @@ impl HostingHandles {
             && (is_settled || reading.free_bytes + reading.held_bytes >= ample_bytes);
         let (spare_bytes, taken_bytes) =
             if stays_unlimited { (0, 0) } else { self.disk().reclaimable_bytes(meta.id).await };
-        // A download fails only after it has evicted all that it can.
+        // Do not count evictable space if a download is failing, since it has already evicted all that it can.
         reading.free_bytes += if reading.is_failing { 0 } else { spare_bytes };
         self.offer.observe_space(&meta.sizes, reading, taken_bytes);
     }

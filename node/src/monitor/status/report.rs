@@ -164,8 +164,8 @@ impl StatusView {
         }
     }
 
-    /// The quorum to warn about. Empty when advice about voters does not apply: on an excluded node, and during a
-    /// rolling upgrade.
+    /// The quorum that warnings are based on. It is empty when advice about voters does not apply: on an excluded node,
+    /// and during a rolling upgrade.
     fn reported_quorum(&self) -> Quorum {
         let applies = self.view.exclusion().is_none() && !self.view.is_upgrading();
         if applies { self.view.weakest_quorum() } else { Quorum::default() }
@@ -298,7 +298,7 @@ impl StatusView {
             trunk: offer.and_then(|offer| offer.trunk),
             vram_budget_bytes: about.as_ref().and_then(|about| about.vram_bytes),
             read_bytes_s: speed.map(|speed| speed.bytes_s),
-            // One multiplication and one addition for each weight of the three matrices.
+            // Each row takes one multiplication and one addition for each weight of an expert's three matrices.
             flop_s: speed.zip(meta).map(|(speed, meta)| speed.rows_s as f64 * (2 * meta.sizes.block_weights()) as f64),
             throughput_bytes_s: view.and_then(|view| view.throughput_bytes_s),
             ages: Ages {

@@ -48,7 +48,7 @@ pub(super) fn warnings(
             }
         ));
     }
-    // A removed member keeps its vote for a moment.
+    // Skip voters that are no longer members: a removed member stays in the voter set for a moment.
     let absent: BTreeSet<_> =
         quorum.voters.difference(&quorum.up).copied().filter(|node| state.members.contains_key(node)).collect();
     match (voters, members) {

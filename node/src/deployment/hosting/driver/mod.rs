@@ -177,8 +177,8 @@ impl Driver {
                 })
                 .await;
             loaded.set_moving(action.experts());
-            // Keep showing the previous pass's reason for a stalled upgrade until this pass ends or downloads
-            // something.
+            // If the previous pass reported a stalled upgrade, keep showing its reason until this pass ends or
+            // downloads something.
             if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
                 offer.set_stall(machine.stall());
             }

@@ -76,8 +76,8 @@ impl Machine {
     pub(super) fn start_engines(&mut self, model: &ModelFacts, engines: &[EngineState]) {
         self.goal.is_restart_due = false;
         let Some(survey) = self.survey.as_ref() else { return };
-        // Give up only before the first offer. A node that is already serving stays up, since its vote may be needed to
-        // change the split back. So does one that only lacks disk space, which may be freed.
+        // Give up only before the first offer: a node that is already serving may be needed as a voter to change the
+        // split back. Do not give up if only disk space is lacking, since it may be freed.
         if let (Err(why), false) = (&survey.whole, survey.is_offered)
             && (survey.space_bytes.is_none() || model.sizes.check_memory("", &self.budget(0).net()).is_err())
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
