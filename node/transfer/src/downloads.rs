@@ -342,9 +342,9 @@ impl Downloads {
     /// Steps the schedule and executes its effects.
     fn step(&mut self) {
         // An urgent download shares its links with the others, so it suspends the pacing of all.
-        if self.pacer.set(self.had_requests && self.jobs.values().all(|job| job.priority == Priority::Finer)) {
-            self.schedule.recall();
-        }
+        self.schedule.is_background =
+            !self.pacer.has_command() && self.jobs.values().all(|job| job.priority == Priority::Finer);
+        self.pacer.set(self.schedule.is_background && self.had_requests);
         for effect in self.schedule.step(Instant::now()) {
             match effect {
                 Effect::Ask { source, blob, chunk } => {

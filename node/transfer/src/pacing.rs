@@ -35,10 +35,12 @@ impl Pacer {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Turns pacing on if `is_due` and no command is waiting, and otherwise off. Returns whether it has just begun.
-    pub fn set(&self, is_due: bool) -> bool {
-        let is_on = is_due && Arc::strong_count(&self.commands) == 1;
-        !self.is_on.swap(is_on, Ordering::Relaxed) && is_on
+    pub fn set(&self, is_on: bool) {
+        self.is_on.store(is_on, Ordering::Relaxed);
+    }
+
+    pub fn has_command(&self) -> bool {
+        Arc::strong_count(&self.commands) > 1
     }
 
     pub async fn rest(&self, duration: Duration) {

@@ -28,8 +28,9 @@ const SOURCE_BYTES_MAX: u64 = 24 << 20;
 const BYTES_MAX: u64 = 48 << 20;
 /// Minimum expected wait that justifies a duplicate request.
 const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
-/// Requests that are expected to complete within this time are not recalled.
-const RECALL_GAIN: Duration = Duration::from_millis(200);
+/// Window of background downloads from a peer, in seconds of transfer. The first request after a pause waits behind
+/// this data, because pacing has not begun yet.
+const BACKGROUND_WINDOW_S: f64 = 0.15;
 /// Per-chunk decay factor of the throughput estimate.
 const RATE_DECAY: f64 = 0.8;
 /// A source is late after this multiple of its expected time per chunk.
@@ -93,6 +94,8 @@ pub struct Schedule {
     /// Round-robin offset among equally ranked sources.
     turn: usize,
     effects: Vec<Effect>,
+    /// Set by the driver while no load or command waits for any of the blobs.
+    pub(super) is_background: bool,
 }
 
 #[derive(Debug)]
@@ -286,20 +289,6 @@ impl Schedule {
         }
     }
 
-    /// Cancels the requests that would keep a peer's link busy for long. The next step assigns their chunks again.
-    pub(super) fn recall(&mut self) {
-        let mut recalled = Vec::new();
-        for (&source, link) in self.links.iter_mut().filter(|(source, _)| matches!(source, Source::Peer(_))) {
-            let soon_bytes = link.bytes_per_s().unwrap_or(0.0) * RECALL_GAIN.as_secs_f64();
-            // A late source keeps its requests, so that its timeout keeps running.
-            if !link.is_reopened && link.in_flight_bytes() > (soon_bytes as u64).max(CHUNK_BYTES as u64) {
-                recalled.extend(link.in_flight.drain(..));
-                self.effects.push(Effect::HangUp { source });
-            }
-        }
-        self.reopen(&recalled);
-    }
-
     /// Whether no blob is scheduled.
     pub fn is_idle(&self) -> bool {
         self.blobs.is_empty()
@@ -470,7 +459,10 @@ impl Schedule {
             self.storing.values().filter(|(from, _)| of_it(from)).map(|(_, bytes)| bytes).sum::<u64>()
         };
         let in_flight: u64 = self.links.values().filter(|link| !link.is_late(now)).map(Link::in_flight_bytes).sum();
+        let background_bytes = (link.bytes_per_s().unwrap_or(0.0) * BACKGROUND_WINDOW_S) as u64;
+        let is_short = link.in_flight_bytes() < background_bytes.max(CHUNK_BYTES as u64 / 2);
         now >= link.retry_at
+            && (is_short || !self.is_background || matches!(source, Source::Cloud(_)))
             && !link.is_late(now)
             && link.in_flight_bytes() + storing(Some(source)) < link.window_bytes()
             && in_flight + storing(None) < BYTES_MAX

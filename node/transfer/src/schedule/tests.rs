@@ -460,17 +460,15 @@ fn a_cancelled_fetch_does_not_delay_the_next() {
 }
 
 #[test]
-fn only_a_long_queue_is_recalled_and_its_chunks_are_requested_again() {
-    for (chunk_ms, is_recalled) in [(170, true), (9, false)] {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
+fn a_background_download_queues_one_chunk_on_a_slow_link_and_a_full_window_on_a_fast_one() {
+    for (chunk_ms, expected) in [(180, 1), (9, 8)] {
+        let (mut schedule, start) = (Schedule { is_background: true, ..Schedule::default() }, Instant::now());
         let (source, blob, now) = (Source::Peer(PeerId::random()), BlobId([1; 32]), start + chunk_ms * MS);
-        let (missing, sources) = (vec![0, 1, 2, 3], vec![(source, Likelihood::Serves)]);
-        schedule.want(start, blob, Want { bytes: 4 * CHUNK, missing, sources, priority: Priority::Finer });
-        let mut again = schedule.step(start);
-        again[0] = Effect::HangUp { source };
+        let (missing, sources) = (Vec::from_iter(0..32), vec![(source, Likelihood::Serves)]);
+        schedule.want(start, blob, Want { bytes: 32 * CHUNK, missing, sources, priority: Priority::Finer });
+        assert_eq!(schedule.step(start), [Effect::Ask { source, blob, chunk: 0 }]);
         assert!(schedule.arrived(now, source, blob, 0));
         schedule.stored(blob, 0);
-        schedule.recall();
-        assert_eq!(schedule.step(now), if is_recalled { again } else { Vec::new() });
+        assert_eq!(schedule.step(now).len(), expected, "{chunk_ms} ms");
     }
 }
