@@ -46,8 +46,8 @@ pub fn token_named(text: &TextModel, name: &str) -> Option<u32> {
     text.tokenizer.token_named(name)
 }
 
-/// A rendered prompt without the markers that keep message text from being tokenized as control tokens. The result must
-/// not be tokenized.
+/// Removes the break markers from a rendered prompt. The result must not be tokenized, because these markers keep
+/// message text from being read as control tokens.
 pub fn without_breaks(prompt: &str) -> String {
     prompt.replace(BREAK, "")
 }
@@ -79,7 +79,7 @@ pub fn calls_form(tools: &[&Value], several: bool) -> Option<Form> {
     Form::calls(tools.iter().copied(), several)
 }
 
-/// Like [`Form::unenforced`], with an error for a form that is too large or has an invalid schema.
+/// Like [`Form::unenforced`], but returns an error if `form` is too large or has an invalid schema.
 pub fn try_unenforced(form: &Form) -> Result<Vec<String>, GrammarError> {
     form.try_unenforced()
 }
@@ -110,7 +110,7 @@ pub fn run_speculating(
     model.complete(&mut model.engine.open_session(sequence.tokens_max())?, sequence, None, speculation, show)
 }
 
-/// The fraction of the engine's latest benchmark that it spent waiting for a CPU.
+/// The fraction of time that the engine spent waiting for a CPU during its latest benchmark.
 pub fn benchmark_wait_share(engine: &crate::serve::engine::Engine) -> f64 {
     engine.benchmark_wait_share()
 }

@@ -38,9 +38,9 @@ impl Tally {
 /// Prediction recall for one layer, over decode rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LayerRecall {
-    /// Predictions made before any expert of the previous layer was computed. Counted only on request.
+    /// Predictions made before any expert of the previous layer was computed. Counted only if recall is being measured.
     pub early: Tally,
-    /// Predictions made from the resident experts while others were still loading. These are prefetched.
+    /// Predictions from the resident experts' outputs, while the others were still loading. These drive prefetching.
     pub late: Tally,
 }
 

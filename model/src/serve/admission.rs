@@ -409,8 +409,8 @@ impl Admission {
         &tokens[stored.saturating_sub(count)..*stored]
     }
 
-    /// Whether the session's request waits for pages. After [`computed`](Self::computed), a started request may do so
-    /// again.
+    /// Whether the session's request waits for pages. A started request may have to wait again after
+    /// [`computed`](Self::computed), if its sliding window needs new pages.
     pub(crate) fn waits(&self, session: SessionId) -> bool {
         self.sequences.get(&session).is_some_and(Sequence::waits)
     }

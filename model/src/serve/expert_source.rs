@@ -64,7 +64,7 @@ pub struct ExpertReply {
 pub struct ExpertOutputs {
     /// The sum of the expert outputs for each row.
     pub sums: ExpertSums,
-    /// The slots, grouped by the host that computed them.
+    /// The call's slots, one per (row, expert) pair, grouped by the host that computed them.
     pub shares: Vec<Share>,
 }
 

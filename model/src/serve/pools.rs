@@ -277,7 +277,7 @@ impl Pools {
     /// Prepares for a batch that computes the session's `rows`.
     pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, pass: Pass) {
         if let (Pass::Final(forks), Some(chat)) = (pass, tables.chat) {
-            // A decode step is too short to contain this position.
+            // Only a prompt's chunk contains this position, so decode steps do not move the chat's forks.
             let position = forks.repeated() - forks.repeated() % self.page_tokens();
             if rows.contains(&position) {
                 self.retention.set_forks(chat, forks);

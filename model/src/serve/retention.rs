@@ -1,4 +1,5 @@
-//! The prefix cache's eviction policy. It knows prefixes only by their page keys, and nothing of what stores them.
+//! The prefix cache's eviction policy. It identifies prefixes by their page keys, and is independent of how they are
+//! stored.
 //!
 //! [`Retention`] remembers recent *chats*: the pages of each one's latest request, and the positions at which its next
 //! prompt is likely to diverge. A request that continues a chat replaces it, so a tool loop of any length counts once.
@@ -69,10 +70,10 @@ struct Chat {
 /// How a prompt continues a chat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sequel {
-    /// It repeats the chat's whole prompt.
+    /// The prompt starts with the chat's previous prompt.
     Extends,
-    /// It has a new user message, and differs after the previous one. This may be a side question after which a tool
-    /// loop goes on, so it replaces the chat only once it is continued itself.
+    /// The prompt has a new user message, and diverges after the previous user message. It may be a side question
+    /// during a tool loop, so the old chat is kept until a later request continues the new prompt.
     Rewrites,
 }
 
@@ -109,10 +110,10 @@ impl Chat {
         (1.0 + age as f64 / RECENT_CHATS).powi(-2)
     }
 
-    /// Whether a prompt that starts with the pages of `keys` is this chat's next step or next user turn.
+    /// Classifies a prompt that starts with the pages of `keys`. Returns `None` if it does not continue this chat.
     fn sequel(&self, keys: &[u64], next: Forks, page_tokens: usize) -> Option<Sequel> {
         let Forks { prompt_end, turns, .. } = self.forks;
-        // Pages that other chats have too do not identify this one.
+        // A match must extend past the prefix that this chat shares with others, such as the system prompt.
         let shared = turns.system_end.max(self.first.cached) / page_tokens;
         let agrees_until = |position: usize| {
             let pages = position / page_tokens;
@@ -161,8 +162,8 @@ impl Retention {
         (id, dropped)
     }
 
-    /// Sets the key of a running chat's page `index`, and returns the keys that this replaces. A different key also
-    /// replaces all later ones.
+    /// Sets the key of a running chat's page `index`, and returns the keys that this replaces. If the key has changed,
+    /// all later keys are removed too.
     pub(super) fn extend(&mut self, id: ChatId, index: usize, key: u64) -> Vec<u64> {
         let age = self.age(id);
         let keys = &mut self.chats[age].keys;

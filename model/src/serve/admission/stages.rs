@@ -114,7 +114,7 @@ impl Admission {
             self.note_release();
             return false;
         }
-        // Admission finds these pages again or recomputes them. Until then they must not block other sessions.
+        // Release the cached pages so that they do not block other sessions. Admission reacquires or recomputes them.
         if mem::take(&mut sequence.only_cached) {
             self.pages.cut(&mut sequence.table, 0);
             sequence.stored = 0;

@@ -116,7 +116,8 @@ fn a_session_waits_for_slots_and_an_idle_one_yields_them() {
     assert_eq!(world.ready().collect::<Vec<_>>(), [SessionId(5)]);
 }
 
-/// Resumed sessions hold their snapshots before admission, and running ones must still find a slot for every batch.
+/// A resumed session holds its snapshot's slot even before it is admitted. Running sessions must still get a slot for
+/// every batch.
 #[test]
 fn waiting_stage_sessions_hold_only_the_slots_of_snapshots() {
     let mut world = world();
