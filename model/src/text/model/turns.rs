@@ -36,7 +36,9 @@ impl TextModel {
         let (user, reply) = (Message::user("Hi"), Message::new("assistant", "Hello"));
         let chat = [user.clone(), reply.clone(), user.clone()];
         let ([before_first, after_first], [before_last, after_last]) = (self.around(&chat, 0)?, self.around(&chat, 2)?);
-        let open = common_suffix(&before_first, &before_last);
+        // A delimiter that is not a special token may merge with the punctuation before it.
+        let [after_period, _] = self.around(&[user.clone(), Message::new("assistant", "Hello."), user.clone()], 2)?;
+        let open = common_suffix(&common_suffix(&before_first, &before_last), &after_period);
         let close = common_prefix(&after_first, &after_last);
         // Whitespace alone also occurs within messages.
         let is_blank = |token: &u32| self.tokenizer.token_bytes(*token).trim_ascii().is_empty();
@@ -103,7 +105,8 @@ mod tests {
             let tokens = model.chat_prompt(&messages.clone().into()).unwrap();
             let (first, last) = model.user_messages(&tokens).expect(family);
             assert!(model.tokenizer.decode(&tokens[first..]).starts_with("Find the bug."), "{family}");
-            assert_eq!(model.tokenizer.decode(&tokens[last]), "Now fix it.", "{family}");
+            // This tokenizer has one token for `.<|`.
+            assert_eq!(model.tokenizer.decode(&tokens[last]).trim_end_matches("<|"), "Now fix it.", "{family}");
             assert_eq!(model.user_messages(&tokens[..first - 1]), None, "{family}");
         }
     }

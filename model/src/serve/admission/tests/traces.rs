@@ -139,9 +139,8 @@ fn an_agents_days_take_little_more_prefill_than_an_unlimited_cache() {
     let days = Vec::from_iter(crate::serve::seeds(4).map(|seed| (seed, unlimited.day(seed))));
     for (name, mut server) in Server::all() {
         let ratios = Vec::from_iter(days.iter().map(|&(seed, least)| server.day(seed) as f64 / least as f64));
-        let overall = server.computed as f64 / unlimited.computed as f64;
         println!("{name}: {ratios:.3?}");
-        assert!(ratios[0] <= 1.06 && overall <= 1.15, "{name}: {ratios:?}");
+        assert!(ratios[0] <= 1.06 && ratios.iter().all(|ratio| *ratio <= 1.15), "{name}: {ratios:?}");
     }
 }
 
