@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, Error};
 use bytes::{Buf, Bytes};
@@ -18,6 +18,7 @@ use coel_model::weights::slicing::part_slices::check_part;
 use coel_store::{BlobEntry, Blobs, Draft, NewPart, NewSlices, PartKey};
 use coel_transfer::exact::ExactBlob;
 use futures::{StreamExt, stream};
+use tokio::sync::Semaphore;
 
 use super::checkpoint::{CloudCheckpoint, Piece, pieces};
 
@@ -29,6 +30,11 @@ const EARLY_BYTES_MAX: u64 = 4 << 20;
 const GAP_BYTES_MAX: u64 = 64;
 /// Bytes per write, which is enough to bypass a draft's buffer.
 const WRITE_BYTES: u64 = 256 << 10;
+
+/// Limits concurrent writes to half of the cores. Otherwise they starve the thread that computes the file's SHA-256,
+/// which then has to catch up alone after the download.
+static WRITERS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2)));
 
 /// Receives the size of each downloaded piece.
 pub(crate) type Came<'a> = &'a (dyn Fn(u64) + Sync);
@@ -80,9 +86,15 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// Reads `range`, and skips what comes before it.
-    pub async fn take(&mut self, range: Range<u64>, came: Came<'_>) -> Result<Vec<u8>, coel_cloud::Error> {
-        let mut taken = Vec::with_capacity((range.end - range.start) as usize);
+    /// Reads `range` into the reused buffer `taken`, and skips any bytes before it.
+    pub async fn take(
+        &mut self,
+        range: Range<u64>,
+        mut taken: Vec<u8>,
+        came: Came<'_>,
+    ) -> Result<Vec<u8>, coel_cloud::Error> {
+        taken.clear();
+        taken.reserve((range.end - range.start) as usize);
         while self.at < range.end {
             if self.received.is_empty() {
                 self.received = self.reader.next().await?.expect("the range is within the request");
@@ -140,16 +152,21 @@ impl CloudCheckpoint {
         came(due.iter().sum());
         let ranges = order(ranges, due);
         let runs = Vec::from_iter(ranges.chunk_by(Placed::is_followed_by));
+        let mut spare = Vec::new();
         for run in runs {
             let mut response = self.request(run[0].file, run[0].bytes.start..run[run.len() - 1].bytes.end);
             for &Placed { ref bytes, part, at, .. } in run {
                 for start in bytes.clone().step_by(WRITE_BYTES as usize) {
-                    let taken = response.take(start..bytes.end.min(start + WRITE_BYTES), came).await;
+                    let taken = response
+                        .take(start..bytes.end.min(start + WRITE_BYTES), std::mem::take(&mut spare), came)
+                        .await;
                     waiting.insert((part, at + start - bytes.start), taken.map_err(Box::new)?);
                     while let Some(next) = waiting.remove(&(part, written[part])) {
                         written[part] += next.len() as u64;
-                        let appended = run_blocking(move || drafts[part].write_all(&next).map(|()| drafts)).await;
-                        drafts =
+                        let _writer = WRITERS.acquire().await;
+                        let appended =
+                            run_blocking(move || drafts[part].write_all(&next).map(|()| (drafts, next))).await;
+                        (drafts, spare) =
                             appended.map_err(|source| FillError::Write { part: parts[part].kind.clone(), source })?;
                     }
                 }

@@ -2,16 +2,18 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::mpsc::channel;
 
-use coel_store::{BlobEntry, Blobs};
+use coel_store::{BlobEntry, BlobError, Blobs};
 use serde_bytes::ByteBuf;
 use sha2::Digest;
 use sha2::digest::common::hazmat::{SerializableState, SerializedState};
 
 use crate::base::system::run_blocking;
 
-/// Bytes per read, which stay in the CPU's cache until they are hashed.
-const READ_BYTES: u64 = 256 << 10;
+/// Bytes per read, and the number of reads that may be ahead of the hash.
+const READ_BYTES: u64 = 1 << 20;
+const BUFFERS: usize = 4;
 
 pub(super) enum Sha256 {
     /// Twice as fast on a CPU without SHA instructions, but its state cannot be exported.
@@ -62,13 +64,29 @@ impl Sha256 {
     }
 
     pub async fn over_blobs(self, blobs: Arc<Blobs>, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Self, String> {
-        let hashed = run_blocking(move || {
-            ranges.into_iter().try_fold(self, |hash, (entry, range)| {
+        // The hash is the serial step of a pull, so a second thread reads ahead for it, into circulating buffers.
+        let ((emptied, empty), (filled, full)) = (channel::<Vec<u8>>(), channel::<Vec<u8>>());
+        (0..BUFFERS).for_each(|_| _ = emptied.send(Vec::new()));
+        let reading = run_blocking(move || {
+            for (entry, range) in ranges {
                 let mut reader = blobs.reader(&entry)?;
-                hash.over_range(range, |start, into| reader.read_at(start, into))
+                for (start, mut buffer) in range.clone().step_by(READ_BYTES as usize).zip(&empty) {
+                    buffer.resize((range.end - start).min(READ_BYTES) as usize, 0);
+                    reader.read_at(start, &mut buffer)?;
+                    let _ = filled.send(buffer);
+                }
+            }
+            Ok::<_, BlobError>(())
+        });
+        let hashing = run_blocking(move || {
+            full.into_iter().fold(self, |hash, buffer| {
+                let hash = hash.over(&buffer);
+                let _ = emptied.send(buffer);
+                hash
             })
         });
-        hashed.await.map_err(|error| error.to_string())
+        let (read, hash) = tokio::join!(reading, hashing);
+        read.map(|()| hash).map_err(|error| error.to_string())
     }
 
     /// The hash in hexadecimal.

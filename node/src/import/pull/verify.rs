@@ -159,7 +159,8 @@ impl Check<'_> {
                 }
                 Origin::Cloud { until } => {
                     let mut open = response.take().unwrap_or_else(|| self.checkpoint.request(file, start..until));
-                    let bytes = open.take(range.clone(), &|_| ()).await.map_err(|error| (0, error.to_string()))?;
+                    let bytes =
+                        open.take(range.clone(), Vec::new(), &|_| ()).await.map_err(|error| (0, error.to_string()))?;
                     response = (range.end < until).then_some(open);
                     run_blocking(move || hash.over(&bytes)).await
                 }
