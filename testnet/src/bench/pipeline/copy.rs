@@ -11,12 +11,12 @@ use crate::bench::samples::{Figure, Samples};
 
 const SENT: &str = "coel_weights_sent_bytes_total";
 
-/// The baseline is measured both before and after the copy, because a machine's speed drifts. The copy is running at
-/// full speed when its first request arrives.
+/// The copy is switched on and off four times, because a machine's speed drifts. Each time, it is running at full speed
+/// when the first request arrives.
 pub(super) async fn measure(mut machines: Machines, json: bool) -> Result<String> {
     let client = machines.prepare(Some(Link { rtt_ms: 12.0, mbit_s: 50.0 })).await?;
     let (mut alone, mut copying, mut copy_bytes_s) = <(Samples, Samples, Samples)>::default();
-    for (copies, replicas, replies) in [(false, "1", 10), (true, "2", 20), (false, "1", 10)] {
+    for (copies, replicas, replies) in [(false, "1", 4), (true, "2", 5)].into_iter().cycle().take(9) {
         let (mesh, begun) = (&machines.two.mesh, Instant::now());
         mesh.launcher().coel(["model", "replicas", replicas, "--data"]).arg(mesh.nodes()[0].data()).output()?;
         loop {
