@@ -77,3 +77,19 @@ async fn leftovers_are_shown_and_freed_with_or_without_a_model() {
         }
     }
 }
+
+#[tokio::test]
+async fn gc_without_a_quorum_keeps_unknown_weights() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    until(&mut mesh, 1, "it knows the mesh", |status| status.nodes.len() == 2).await;
+    assert!(mesh.node(1).stop().await && mesh.node(0).stop().await);
+    let data = mesh.nodes()[1].data();
+    let id = Blobs::open(&data).unwrap().put(b"a pulled part").unwrap().id;
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    let ended = coel_at(&data, ["weights", "gc"]).await;
+    assert!(ended.printed().contains("unknown weights kept"), "{ended:?}");
+    assert!(mesh.node(1).stop().await && Blobs::open(&data).unwrap().has(&id));
+}

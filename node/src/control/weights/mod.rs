@@ -303,13 +303,10 @@ pub(crate) async fn run_named(
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
-    if matches!(task, Task::Gc { .. }) {
-        // A pull that this node helped with may have been registered meanwhile.
-        node.view.catch_up().await;
-    }
+    let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
     if asked.is_none() && deployments.all().is_empty() {
         let is_importing = is_importing || node.importer.imports.is_running();
-        return leftovers::run(node.importer.blobs.clone(), is_importing, task, talk).await;
+        return leftovers::run(node.importer.blobs.clone(), is_importing, is_stale, task, talk).await;
     }
     let mut stocks = Vec::new();
     let chosen = match asked {
@@ -328,7 +325,9 @@ pub(crate) async fn run_named(
         }
         stocks.push(stock.map(|stock| (stock, Deployment::default())));
     }
-    run_on(&Stocks::new(stocks).await?, task, talk).await
+    let mut stocks = Stocks::new(stocks).await?;
+    stocks.is_stale = is_stale;
+    run_on(&stocks, task, talk).await
 }
 
 /// Runs the task on the data folder of a stopped node, whose lock the caller holds. The task opens `folder`, which is
@@ -345,7 +344,7 @@ pub(crate) async fn run_stopped(
     let Some(mut stocks) = Stocks::open(folder, wanted).await? else {
         let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(stock::NO_MODEL))?;
         let blobs = run_blocking(move || Blobs::open(folder)).await.map_err(|error| error.to_string())?;
-        return leftovers::run(blobs.into(), false, task, talk).await.map_err(|why| in_folder(&why));
+        return leftovers::run(blobs.into(), false, false, task, talk).await.map_err(|why| in_folder(&why));
     };
     stocks.models.iter_mut().for_each(|(stock, _)| stock.data = data.to_owned());
     run_on(&stocks, task, talk).await

@@ -24,6 +24,8 @@ pub(crate) struct Stocks {
     pub(super) models: Vec<(Stock, Shares)>,
     /// The error of the first model that could not be opened.
     pub skipped: Option<String>,
+    /// Whether a running node could not confirm that it knows every registered model.
+    pub is_stale: bool,
     /// A stopped node's whole log, if that lists models.
     logged: Option<Arc<MeshState>>,
 }
@@ -53,7 +55,7 @@ impl Stocks {
         }
         match models.is_empty() {
             true => Err(skipped.unwrap_or_else(|| NO_MODEL.into())),
-            false => Ok(Self { models, skipped, logged: None }),
+            false => Ok(Self { models, skipped, is_stale: false, logged: None }),
         }
     }
 
