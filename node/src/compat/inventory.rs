@@ -28,21 +28,12 @@ pub struct Disk<'a> {
 pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)> {
     let mut needed = DiskShare::whole(disk.manifest, disk.assigned);
     needed.add_experts(disk.serves.clone());
-    judge_for(disk.manifest, &needed, &disk.copies.into(), disk.importing, files)
-}
-
-pub(crate) fn judge_for(
-    manifest: &Manifest,
-    needed: &DiskShare,
-    others: &Holders<'_>,
-    is_importing: bool,
-    files: &[WeightFile],
-) -> Vec<(WeightFile, Verdict)> {
-    let tenants = vec![Tenant { manifest, ladder: None, needed: needed.clone(), used_at: 0 }];
+    let (manifest, is_importing) = (disk.manifest, disk.importing);
+    let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
     let here = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
     let mut ledger = Ledger { tenants, is_importing, here, ..Ledger::default() };
-    ledger.reserved.ids.insert(BlobId(others.copies.model.0));
-    others.add_claims(manifest, &mut ledger.claims);
+    ledger.reserved.ids.insert(BlobId(disk.copies.model.0));
+    Holders::from(disk.copies).add_claims(manifest, &mut ledger.claims);
     let mut judged = ledger.judge(files);
     judged.iter_mut().for_each(|it| it.keep_replicas(None, 1));
     judged.sort_by_key(|it| it.verdict);

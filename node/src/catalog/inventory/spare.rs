@@ -49,16 +49,16 @@ pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFil
 mod tests {
     use std::collections::BTreeMap;
 
-    use coel_store::{NodeId, Precision, Stage};
+    use coel_store::{Manifest, NodeId, Precision, Stage};
 
     use super::super::copies::tests::{MODEL, others, placement};
     use super::super::copies::{Copies, Holders};
+    use super::super::ledger::{Ledger, Tenant};
     use super::super::parts::tests::{assigned, id, manifest};
     use super::super::ranges::tests::three_rungs;
     use super::super::share::DiskShare;
     use super::super::share::tests::spec;
     use super::*;
-    use crate::compat::inventory::judge_for;
 
     const FILES: [&str; 9] = [
         "config.json exact",
@@ -71,6 +71,20 @@ mod tests {
         "1.1 exact",
         "another model's",
     ];
+
+    fn judge_for(
+        manifest: &Manifest,
+        needed: &DiskShare,
+        others: &Holders<'_>,
+        files: &[WeightFile],
+    ) -> Vec<(WeightFile, Verdict)> {
+        let tenants = vec![Tenant { manifest, ladder: None, needed: needed.clone(), used_at: 0 }];
+        let mut ledger = Ledger { tenants, ..Ledger::default() };
+        others.add_claims(manifest, &mut ledger.claims);
+        let mut judged = ledger.judge(files);
+        judged.iter_mut().for_each(|it| it.keep_replicas(None, 1));
+        judged.into_iter().map(|it| (it.file, it.verdict)).collect()
+    }
 
     fn file(name: &str) -> WeightFile {
         WeightFile { id: id(name), bytes: name.len() as u64, is_whole: true }
@@ -137,7 +151,7 @@ mod tests {
             let stages = Some(running.map(|share| (NodeId(2), share)).into_iter().collect());
             let names = ["layer.0 base", "layer.1 base", "layer.1 refine", "head exact"];
             let others = Holders { copies: copies.clone(), stages, lost: BTreeMap::new() };
-            let judged = judge_for(&manifest, &share(0..1, Precision::Q4), &others, false, &names.map(file));
+            let judged = judge_for(&manifest, &share(0..1, Precision::Q4), &others, &names.map(file));
             let going = spare(&judged, 0);
             names.into_iter().filter(|name| going.contains(&file(name))).collect::<Vec<_>>()
         };
@@ -170,7 +184,7 @@ mod tests {
         let copies = Copies { model: MODEL, placement: None, others, cloud: true };
         let needs = DiskShare::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
         let files = ["0.0 low", "0.0 highest", "0.1 low", "0.1 highest", "1.0 low"].map(file);
-        let judged = judge_for(&manifest, &needs, &Holders::from(&copies), false, &files);
+        let judged = judge_for(&manifest, &needs, &Holders::from(&copies), &files);
         assert_eq!(spare(&judged, 0), ["0.1 highest", "1.0 low"].map(file));
     }
 }
