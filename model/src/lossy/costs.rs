@@ -10,7 +10,7 @@ use crate::nn::{
 
 const SIMILARITY: f32 = 0.98;
 const EFFECT: f32 = 0.02;
-/// The reductions that calibration measures, and so the only ones that `auto` can choose: merging, then pruning.
+/// The only lossy reductions that are calibrated, and that `auto` can choose: fusion of similar rows, and pruning.
 pub(crate) const CALIBRATED: [Reduction; 2] =
     [Reduction::OFF.with_fusion(SIMILARITY), Reduction::OFF.with_pruning(EFFECT)];
 /// The smallest fraction of bytes saved that exceeds calibration noise.

@@ -145,7 +145,7 @@ pub struct Batch {
     pub(super) passed: Vec<(u16, Vec<Vec<Route>>)>,
     /// The current layer's routes. Empty until they are read from the device, and after the last layer.
     pub(super) routes: Vec<Vec<Route>>,
-    /// The rounding step of each row's expert outputs.
+    /// The fixed-point unit of each row's expert outputs.
     pub(super) steps: Vec<SumStep>,
     /// The largest k, if every chunk needs only its top k logits.
     pub(crate) top: Option<usize>,
@@ -224,7 +224,7 @@ impl Batch {
         &self.routes
     }
 
-    /// The rounding step of each row's expert outputs.
+    /// The fixed-point unit of each row's expert outputs.
     pub(crate) fn steps(&self) -> &[SumStep] {
         &self.steps
     }

@@ -1,8 +1,8 @@
 //! The caches of a range of layers on a device.
 //!
-//! Layers with the same kind of cache and shape share one [`DeviceCache`], and so do their side caches. A session has a
-//! page table for full attention, one for each window size, and two slots for recurrent layers. [`serve`](crate::serve)
-//! assigns them to sessions.
+//! Layers whose caches have the same kind and shape share one [`DeviceCache`]. Side caches are grouped the same way. A
+//! session has a page table for full attention, one for each window size, and two slots for recurrent layers.
+//! [`serve`](crate::serve) assigns them to sessions.
 
 use std::{borrow::Cow, ops::Range};
 

@@ -1,6 +1,6 @@
 //! Generic admission and eviction bookkeeping for a cache with a byte capacity.
 //!
-//! Each entry has a size, a [`Score`] that grows with use, pins while it is needed, and predictions that it will be
+//! Each entry has a size, a [`Score`] that grows with use, a pin count, and a count of predictions that it will be
 //! needed next. The entry with the lowest score is evicted first. Ties evict the most recently used, because a cyclic
 //! pass over all entries returns to it last. Evicted entries keep their score. The policies built on [`Cache`] decide
 //! which entries to load, and when.

@@ -5,8 +5,8 @@ use super::costs::{Costs, Median};
 /// Learning rate and range of the log-odds correction.
 const BIAS_RATE: f32 = 0.2;
 const BIAS_RANGE: (f32, f32) = (-8.0, 3.0);
-/// The initial and the maximum sample count of the hit rate's running mean, in drafts. The initial count is the weight
-/// of [`HIT_RATE_ASSUMED`].
+/// The hit rate is a running mean over drafts. These are its initial sample count, which weights the prior
+/// [`HIT_RATE_ASSUMED`], and the cap on that count.
 const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
 const HIT_RATE_ASSUMED: f32 = 0.7;
 /// The most drafts that a model is asked for at once.

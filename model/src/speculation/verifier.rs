@@ -12,7 +12,7 @@ use crate::{
     text::query::{Query, QueryError, Verdict},
 };
 
-/// The current state of a backend that is batch-invariant, and so can verify drafts.
+/// The limits and current load of a backend that verifies drafts. Only batch-invariant backends can do so.
 #[derive(Clone, Copy, Debug)]
 pub struct Verifier {
     pub vocab: usize,
@@ -42,7 +42,7 @@ impl Verifier {
     }
 }
 
-/// Rows that are computed in one pass, and all sampled.
+/// Consecutive positions that are verified in one forward pass. A token is sampled at each of them.
 #[derive(Clone, Debug)]
 pub struct Window {
     pub positions: Range<usize>,

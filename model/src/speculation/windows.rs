@@ -23,7 +23,7 @@ use crate::text::{
     sequence::Sequence,
 };
 
-/// Enough to fill a few stages behind slow links.
+/// The most windows in flight: enough to keep a pipeline of a few stages busy over slow links.
 const WINDOWS_MAX: usize = 8;
 /// Speculation is off above this many sessions. A batch then already amortizes its weight reads, so a draft costs about
 /// as much as a token.
@@ -191,7 +191,7 @@ impl Speculation {
         let Some(costs) = self.costs.filter(|costs| self.may_send(*costs, self.guesses.len())) else {
             return Vec::new();
         };
-        // The last token of a reply is never computed.
+        // The last token of a reply is sampled, but never fed back to the model.
         let end = verifier.capacity.min(sequence.window_tokens_max() - 1);
         let room = end.saturating_sub(self.verified).min(verifier.unverified_max / verifier.load.max(1));
         if room <= self.guesses.len() {

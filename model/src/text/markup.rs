@@ -143,7 +143,7 @@ pub(crate) struct Markers {
 impl Markers {
     /// `added` gives the id of an added token.
     pub fn find(added: impl Fn(&str) -> Option<u32>) -> Option<Self> {
-        // DeepSeek-V4 still has the markers of V3.
+        // Try `Dsml` before `DeepSeek`, because V4's tokenizer also has the markers of V3.
         let all = [Markup::Harmony, Markup::Gemma, Markup::Dsml, Markup::DeepSeek, Markup::Kimi, Markup::MiniMax];
         all.into_iter().find_map(|markup| {
             Some(Self { markup, ids: markup.markers().iter().map(|name| added(name)).collect::<Option<_>>()? })

@@ -21,7 +21,7 @@ use crate::{
 const STRENGTHS: [f32; 5] = [0.1, 0.2, 0.4, 0.8, 1.6];
 /// Tokens per forward pass. All their logits are in memory at once.
 const WINDOW_TOKENS: usize = 128;
-/// The most logit rows that a fit holds: exact, biased and the engine's. See [`LocalModel::open_for_texts`].
+/// Peak logit rows, for [`LocalModel::open_for_texts`]: an unbiased window, a biased one and the engine's buffer.
 pub const LOGIT_ROWS: usize = 3 * WINDOW_TOKENS;
 /// The limit on rounds of refitting, which correct for divergences not being additive.
 const CORRECTIONS: usize = 4;

@@ -160,7 +160,7 @@ fn run_windows(
         }
         let mut session = engine.open_session(window.len())?;
         for rows in window.chunks(BATCH_ROWS) {
-            // Watch the routes, so that no row is skipped by the prefix cache or in the last layer.
+            // Recording the routes forces every row through every layer, and bypasses the prefix cache.
             block_on(session.advance_watched(rows, Want::Nothing))?;
             require_trained(engine)?;
             tokens += rows.len();

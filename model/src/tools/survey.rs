@@ -184,8 +184,8 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
     })
 }
 
-/// Runs a calibration. A dense model is skipped, since it has nothing to measure. Wire costs are measured only if there
-/// are experts and tokens, and `wires` is [`Trial::all`]. Otherwise defaults are assumed.
+/// Runs a calibration. A dense model is skipped, since it has nothing to measure. `wires` is either [`Trial::all`] or
+/// empty. The wire costs keep their defaults if there are no trials, experts or tokens.
 fn run(
     kernels: &mut dyn DynKernels,
     spec: &ModelSpec,

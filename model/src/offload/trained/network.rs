@@ -112,8 +112,8 @@ impl Network {
         layer.heads[index].learn(guess, (logits, routes), rows, counts.then_some(&mut self.recall[index]));
     }
 
-    /// Learns from a layer's `rows` and `routes` from `first_row` on, and forecasts its experts for the following
-    /// batch.
+    /// Trains on a layer's `rows` and `routes`, skipping the rows before `first_row`. Returns a forecast of the layer's
+    /// expert use in the next batch.
     pub fn observe(
         &mut self,
         layer: usize,

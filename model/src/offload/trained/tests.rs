@@ -90,8 +90,8 @@ fn targets_skip_dense_layers_and_end_with_the_stage() {
     assert_eq!(Horizon::ALL.map(|horizon| network.target(9, horizon)), [Some(11), Some(11), None, None]);
 }
 
-/// Observes one token of a sequence that alternates between experts 0 to 3 and 4 to 7. Returns the outlooks of experts
-/// 0 and 4.
+/// Observes one token of a sequence that alternates between experts 0 to 3 and 4 to 7. Returns the predicted
+/// probabilities that the next token uses experts 0 and 4.
 fn alternate(network: &mut Network, sequence: u64, position: usize) -> [f32; 2] {
     let half = position % 2;
     let row = Vec::from_iter((0..HIDDEN).map(|index| f32::from(index % 2 == half)));

@@ -10,7 +10,7 @@ use super::arguments::{Argument, bind, text};
 use super::values::Method;
 use super::{filters, invalid, reserve};
 
-/// The method that the `source` module substitutes for a subscript whose key is the name of a dict method.
+/// The `source` module rewrites `x["items"]` as `x._subscript("items")`, and likewise for other names of dict methods.
 pub(super) const SUBSCRIPT: &str = "_subscript";
 
 pub(super) fn call(state: &mut State, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
