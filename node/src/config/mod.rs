@@ -322,8 +322,8 @@ impl NodeConfig {
         self.executor
     }
 
-    /// The KL budget of `--wire auto`. `quality` does not keep it: it holds only the mode that the budget gives for the
-    /// bundled model.
+    /// The KL budget of `--wire auto`. It is stored separately, because `quality` holds only the wire mode that this
+    /// budget selects for the bundled model.
     pub fn kl_budget(&self) -> Option<KlBudget> {
         self.kl_budget
     }

@@ -79,8 +79,8 @@ impl Digest for ExactHash {
     }
 }
 
-/// Calls `each` with the exact blob of every part in `order`, roughly in that order, until it fails. The hashing
-/// threads add `nice` to the caller's nice value.
+/// Hashes the exact weights of the parts listed in `order`, roughly in that order, and passes each result to `each`.
+/// Stops at the first error. The hashing threads add `nice` to the caller's nice value.
 pub(super) fn hash_parts<E: Send>(
     parts: &[Part],
     source: &SourceFiles,

@@ -1,5 +1,5 @@
-//! Looks up rows of a model's token-indexed tables for the command on this machine, so that no token is sent to another
-//! node.
+//! Serves rows of a model's token-indexed tables to the local training client. The lookups run on this machine, so that
+//! no token is sent to another node.
 
 use std::sync::Arc;
 

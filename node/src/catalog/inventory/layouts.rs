@@ -19,7 +19,7 @@ pub(crate) struct Layouts<'a> {
 }
 
 impl Layouts<'_> {
-    /// The stages that `node` runs. The log does not record the precision of a whole trunk.
+    /// The parts of the stages that `node` runs. An unsplit trunk is omitted, since the log lacks its precision.
     fn running(&self, node: NodeId) -> DiskShare {
         let mut share = DiskShare::files(self.manifest);
         let own = self.deployment.running.iter().filter(|(slot, _)| slot.node == node);

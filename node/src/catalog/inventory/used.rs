@@ -56,7 +56,7 @@ impl UsedBlobs {
     /// The blobs of a removed model to delete, in two steps. Manifests go last, so that a purge can be resumed.
     ///
     /// # Errors
-    /// A remaining model whose manifest has to arrive first.
+    /// The id of a remaining model whose manifest is unavailable, so that the shared blobs cannot be determined.
     pub fn purge_order(
         &self,
         contents: BTreeSet<BlobId>,

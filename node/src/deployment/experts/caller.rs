@@ -186,7 +186,7 @@ async fn drive(
                     pending.push(send(gossip, peer, attempt, frame, deadline).boxed());
                 }
                 CallEffect::Compute { attempt, experts } => {
-                    // `adapters` is `None` only if the call has already finished, which closes the attempt.
+                    // `adapters` is `None` only if the call has already finished, so the attempt needs no outcome.
                     let adapters = running.call.requests_of(attempt).and_then(|rows| rows.adapters(reply.adapters()));
                     pending.extend(
                         adapters.map(|adapters| compute(model.engine.clone(), attempt, experts, adapters).boxed()),

@@ -61,9 +61,9 @@ impl Budget {
     /// Applies the budget `next` to a running engine that cannot free memory. Returns its new budget, or `None` if its
     /// `peak_bytes` on the device do not fit. The engine keeps its KV cache and its scratch memory.
     ///
-    /// With offload, the engine has partitioned the GPU's memory permanently, so it can stay only if its GPU partition
-    /// holds every expert. If it does, `host_bytes` is the most host memory that the engine can need. Otherwise
-    /// `host_bytes` is `None`.
+    /// With offload, the engine's partition of GPU memory is fixed, so the engine can be kept only if that partition
+    /// holds every expert. In that case the caller passes the engine's peak host memory as `host_bytes`, and otherwise
+    /// `None`.
     pub fn moved_into(self, next: Self, peak_bytes: u64, host_bytes: Option<u64>) -> Option<Self> {
         let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
         let fits_host = match (self.granted.offload_bytes, next.granted.offload_bytes) {

@@ -9,7 +9,7 @@ use coel_store::{ModelId, NodeId, Origin, Outcome, Update, UpdateRefusal};
 
 use crate::catalog::unregistered::Unregistered;
 
-/// The first number for a fork's loads and drains, so that they cannot collide with those in the log.
+/// A fork's load and drain sequence numbers start here, so that they cannot collide with those in the log.
 pub(crate) const LOCAL_NUMBERS: u64 = 1 << 62;
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! The released task of a dashboard for one model.
+//! The single-model dashboard task, kept for compatibility with the released API.
 
 use super::stats::OwnStats;
 use super::{Dashboard, Page, is_watched, show};

@@ -9,7 +9,7 @@ use coel_store::BlobId;
 use super::{AdapterError, Adapters};
 use crate::catalog::registry::ModelMeta;
 
-/// A model as requests for one of its adapters see it.
+/// A model's metadata with an adapter's chat format applied.
 pub(crate) struct Adapted {
     /// With the adapter's chat templates and end token, if it has any.
     pub meta: Arc<ModelMeta>,

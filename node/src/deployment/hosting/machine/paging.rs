@@ -29,7 +29,7 @@ impl DeviceView<'_> {
 
     fn expert_budget(&self) -> ExpertBudget {
         let (sizes, trunk) = (self.engine.sizes.clone(), self.engine.trunk);
-        // The cache may exceed a limit, because paged experts must be served.
+        // The minimum cache may exceed the memory-pressure limit, because paged experts must still be served.
         let cache_bytes_min = if self.machine.limit().is_set() { self.least_cache() } else { 0 };
         let ledger_bytes_max = sizes.memory_bytes(&self.limits, trunk);
         ExpertBudget { ledger_bytes_max, sizes, allowed: self.allowed(), trunk, cache_bytes_min }
