@@ -1,7 +1,7 @@
 //! Drives the timer that a node's periodic tasks share. Tasks that keep running while the node is idle should wait with
 //! [`sleep`] or [`timeout`], so that their wakeups coincide.
 //!
-//! A follower ticks on the leader's heartbeats, which wake it anyway.
+//! On a follower, the timer ticks when the leader's heartbeat arrives, since the heartbeat wakes the node anyway.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -27,19 +27,20 @@ static RAFT_CALL: Notify = Notify::const_new();
 static IS_IDLE_BEAT: AtomicBool = AtomicBool::new(false);
 static HAS_CALLED: AtomicBool = AtomicBool::new(false);
 
-/// Reports that this node makes a Raft call.
+/// Records that this node has sent a Raft RPC during the current tick. See [`gather_replies`].
 pub(crate) fn expect_reply() {
     HAS_CALLED.store(true, Relaxed);
 }
 
-/// Called when the mesh's worker parks. An idle leader then wakes once for all replies, instead of once for each.
+/// Called when the mesh's worker thread parks. If the node is idle and has just sent Raft RPCs, sleeps for [`GATHER`],
+/// so that the thread wakes once for all replies instead of once for each.
 pub(super) fn gather_replies() {
     if IS_IDLE_BEAT.swap(false, Relaxed) & HAS_CALLED.swap(false, Relaxed) {
         std::thread::sleep(GATHER);
     }
 }
 
-/// Reports that this node, a follower, has answered a Raft call.
+/// Signals that this node, as a follower, has answered a Raft RPC. The shared timer aligns its ticks with these RPCs.
 pub(crate) fn follow() {
     RAFT_CALL.notify_one();
 }

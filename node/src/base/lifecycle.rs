@@ -1,6 +1,6 @@
 //! Signals a node's shutdown and its cause: a request, leaving the mesh, a fatal error or a restart.
 //!
-//! Only the first fatal error is kept. This module knows neither the caller nor the tasks to stop.
+//! Only the first fatal error is kept. This module does not track tasks: each task watches the cancellation token.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

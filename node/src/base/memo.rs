@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// The identity of a shared value. It does not keep the value alive, and [`Arc::make_mut`] changes the identity.
+/// A cache key that compares `Arc`s by pointer. It does not keep the value alive. A change through [`Arc::make_mut`]
+/// gives the value a new version.
 #[derive(Debug)]
 pub(crate) struct Version<T>(Weak<T>);
 

@@ -36,7 +36,7 @@ impl RungNames {
         self.0.get(&precision).map_or(precision.name(), String::as_str)
     }
 
-    /// `Q2_K, Q4_K_M, Q8_0`, or `None` without a ladder.
+    /// The rung names as a list, such as `Q2_K, Q4_K_M, Q8_0`. `None` if the model has no ladder.
     pub fn list(&self) -> Option<String> {
         self.0.values().cloned().reduce(|list, name| format!("{list}, {name}"))
     }

@@ -8,7 +8,8 @@ use super::system::run_blocking;
 pub(crate) const FEW_EXPERTS: usize = 1024;
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 
-/// Scales the period `least` with the number of experts, so that the scan's CPU share stays constant.
+/// The interval between scans. It grows from `least` in proportion to the number of experts, up to [`PERIOD_MAX`], so
+/// that the scan's CPU share stays constant.
 pub(crate) fn period(least: Duration, experts: usize) -> Duration {
     least.mul_f64(experts as f64 / FEW_EXPERTS as f64).min(PERIOD_MAX).max(least)
 }

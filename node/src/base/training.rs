@@ -15,12 +15,12 @@ struct State {
     spare_bytes: Option<u64>,
 }
 
-/// The resources of one stage or command.
+/// The resources used by one training stage, or by one `coel train` process.
 #[derive(Default)]
 pub(crate) struct TrainingShare {
     pub host_bytes: u64,
     pub gpu_bytes: u64,
-    /// The process of a `coel train` command, which computes the loss.
+    /// The process id of a `coel train` command, which computes the loss. `None` for a stage.
     pub process: Option<u32>,
     /// Cancelled when the machine runs out of memory.
     pub evicted: CancellationToken,

@@ -1,7 +1,8 @@
 //! The async threads of a node: one for the mesh, and two for clients' requests and commands.
 //!
-//! Workers of one tokio runtime wake each other whenever two tasks are ready, so the tasks that run on an idle node
-//! have a runtime with a single worker. This also keeps tokenizing and sampling from delaying heartbeats.
+//! Worker threads of one tokio runtime wake each other whenever two tasks are ready. To avoid those wakeups on an idle
+//! node, the mesh's tasks run on their own runtime with a single worker. The separation also keeps tokenizing and
+//! sampling from delaying heartbeats.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -74,7 +74,8 @@ impl Kind {
         }
     }
 
-    /// Whether `next` is the rest of a `value` that the shell has split, as in `--memory 8 GiB` or `--layer 1, 2`.
+    /// Whether the word `next` belongs to `value`, because the shell split one value at a space, as in `--memory 8 GiB`
+    /// or `--layer 1, 2`.
     fn continues(self, value: &str, next: &str, command: &Command) -> bool {
         let both = format!("{value} {next}");
         // A number of more than six digits is a byte count without a unit, so the next word is a separate argument.
@@ -82,7 +83,7 @@ impl Kind {
         let is_item = next == "-" || next.starts_with(|c: char| c.is_ascii_digit() || c == '–');
         match self {
             Self::Size | Self::Rate => is_unit && (both.parse::<Size>().is_ok() || both.parse::<Rate>().is_ok()),
-            // The `30` of `1 hour 30 min`.
+            // A number after a unit starts the next component of a duration, like the `30` in `1 hour 30 min`.
             Self::Time if value.ends_with(char::is_alphabetic) && next.parse::<u64>().is_ok() => true,
             Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::duration(&both, None).is_ok(),
             Self::Ranges if next.starts_with(',') => true,
@@ -130,7 +131,8 @@ fn flag(arg: &Arg) -> String {
 /// The variable's value without quotes and line endings left by an env file. `None` if it is empty, which counts as
 /// unset.
 fn from_variable(arg: &Arg, value: &str) -> Result<Option<String>, String> {
-    // Quotes may be part of a key, and an empty one must be refused rather than turn authentication off.
+    // API keys are an exception. Quotes may be part of the key, and an empty key must be rejected later, because
+    // treating it as unset would turn authentication off.
     if arg.get_id() == "api_key" {
         return Ok(Some(value.trim_end_matches(['\r', '\n']).to_owned()));
     }
@@ -145,7 +147,8 @@ fn take_if(words: &mut VecDeque<OsString>, is_wanted: impl FnOnce(&OsString) -> 
     words.front().is_some_and(is_wanted).then(|| words.pop_front())?
 }
 
-/// Whether the words between a flag and an invite were pasted with the invite, as `>`, `coel join` or `Invite:` are.
+/// Whether `text`, which stands between a flag and an invite, looks like something that was pasted along with the
+/// invite, such as `>`, `coel join` or `Invite:`.
 fn introduces_invite(text: &str) -> bool {
     let is_prose = |word: &str| word == "join" || word.ends_with([':', ',', '!']);
     invite::is_in(text) || !text.contains(char::is_alphanumeric) || text.split_whitespace().any(is_prose)
@@ -209,7 +212,8 @@ impl<'a> Line<'a> {
         Ok(line)
     }
 
-    /// Appends `word` to the invite if it is a piece of it. A piece may start with dashes, which base64url includes.
+    /// If `word` belongs to an invite that the shell has split, appends it to the invite and returns true. Such a word
+    /// may start with `-`, which is in the base64url alphabet.
     fn continues_invite(&mut self, word: &str) -> bool {
         let Some(at) = self.invite.filter(|_| self.flag(word).is_none()) else { return false };
         let so_far = self.words[at].to_string_lossy();
@@ -286,7 +290,8 @@ fn matches_in(
 ) -> Result<ArgMatches, clap::Error> {
     let line = Line::read(&command, args).map_err(without_invite)?;
     let wants_help = line.words.iter().any(|word| word == "--help" || word == "-h");
-    // clap reads variables itself, so one that needs rewriting is hidden from it and passed as a flag.
+    // clap reads environment variables directly. If a variable's value needs normalizing, hide the variable from clap
+    // and pass the normalized value as a flag instead.
     let (mut hidden, mut flags, mut sources) = (Vec::new(), Vec::new(), Vec::new());
     let is_open = |arg: &&Arg| !wants_help && !line.given.contains(arg) && Kind::of(arg) != Kind::Path;
     for arg in line.arguments().filter(|arg| !arg.is_positional()).filter(is_open) {

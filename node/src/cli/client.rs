@@ -28,7 +28,7 @@ pub async fn invite(client: ClientArgs, uses: u32, ttl: Duration, as_qr: bool) -
     }
     if as_qr {
         let code = QrCode::with_error_correction_level(&line, EcLevel::L)?;
-        // Dark on light, whatever the terminal's colours.
+        // Invert the colors, so that the code appears dark on light in a terminal with a dark background.
         writeln!(
             std::io::stdout(),
             "{}",

@@ -21,7 +21,7 @@ use coel_model::weights::input::fault::without_errno;
 const QUEUED_MAX: usize = 1024;
 /// A write that takes longer counts as stalled.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Enough for the route through a large mesh.
+/// The maximum length of a table cell. It is long enough to show the route through a large mesh.
 const CELL_CHARS_MAX: usize = 400;
 
 static BACKGROUND: OnceLock<BackgroundWriter> = OnceLock::new();
@@ -57,7 +57,8 @@ fn has_unsafe_value(error: &clap::Error) -> bool {
         || error.source().map(ToString::to_string).is_some_and(|cause| message(&cause) != cause)
 }
 
-/// The error without clap's colors, which cannot be told from escape sequences in the values that it quotes.
+/// Renders the error with control characters escaped. clap's colors are turned off, because their escape sequences
+/// cannot be distinguished from those in the user's values.
 fn escaped_usage(error: clap::Error) -> String {
     let mut error = error.with_cmd(&clap::Command::default().styles(Styles::plain()));
     for (kind, value) in error.context().map(|(kind, value)| (kind, value.clone())).collect::<Vec<_>>() {

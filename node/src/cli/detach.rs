@@ -17,12 +17,13 @@ use super::{ERROR_PREFIX, Failure, until_ctrl_c};
 use crate::control::{NodeFile, Scope};
 use crate::runtime;
 
-/// Set for the background process.
+/// The environment variable that tells a process that it is the background process.
 const MARKER: &str = "__COEL_DETACHED";
 const LOG_NAME: &str = "coel.log";
 /// A larger log is rotated to `coel.log.1` at startup.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// Time to watch a node that listens but is not ready. It checks its budgets against the model during this time.
+/// How long the launcher keeps watching a node that is listening but not yet ready. During this time the node checks
+/// its budgets against the model, and may exit with an error.
 const WATCH_PERIOD: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
@@ -38,11 +39,11 @@ pub struct DetachArgs {
 /// This process's role in a command that starts a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It runs the node on the user's terminal.
+    /// This process runs the node on the user's terminal.
     Foreground,
-    /// It starts the background process.
+    /// This process starts the background process.
     Launcher,
-    /// It runs the node for a launcher.
+    /// This process was started by a launcher, and runs the node.
     Background,
 }
 
@@ -88,7 +89,7 @@ struct Background<'a> {
 impl<'a> Background<'a> {
     fn spawn(data: &'a Path, input: &str) -> Result<Self, Failure> {
         fs::create_dir_all(data).map_err(fault::at(data))?;
-        // The log of a running node must not be touched.
+        // Fail if a node already runs on this folder, so that its log is neither rotated nor appended to.
         drop(runtime::lock(data)?);
         let log_path = data.join(LOG_NAME);
         let (writer, log) = open_log(&log_path).map_err(fault::at(&log_path))?;
@@ -134,7 +135,7 @@ impl<'a> Background<'a> {
     }
 }
 
-/// Opens the log for appending, and for reading what is appended.
+/// Opens the log twice. Returns a handle that appends, and a handle that reads from the current end of the file.
 fn open_log(path: &Path) -> io::Result<(File, File)> {
     if fs::metadata(path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
         durable::rename(path, path.with_extension("log.1"))?;

@@ -40,7 +40,8 @@ pub fn arrange(program: Command) -> Command {
     shorten(program).mut_subcommands(shorten).help_template(template)
 }
 
-/// clap has one heading for all commands, so this inserts headings into the list that clap renders.
+/// Renders the list of commands in groups. clap supports only one heading for all commands, so the group headings are
+/// inserted into clap's output.
 fn grouped_commands(program: &Command) -> String {
     let listed = || GROUPS.iter().flat_map(|(heading, names)| names.iter().map(move |name| (*heading, *name)));
     let rank = |command: &Command| listed().take_while(|(_, name)| *name != command.get_name()).count();

@@ -21,8 +21,8 @@ fn remote(model: &Path) -> Result<Option<Location>, Failure> {
     }
 }
 
-/// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is
-/// downloaded if necessary.
+/// Resolves a model argument to a local directory or GGUF file. The result is the argument itself, a file in Ollama's
+/// store, or a cached copy of a remote model, which is downloaded if necessary.
 pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
     if let Some(found) = paths::in_ollama(model)? {
         return Ok(found.file);

@@ -1,6 +1,7 @@
 //! Path arguments: cleans them when the command line is parsed, and prepares those that are sent to a node.
 //!
-//! A node has its own working directory and file descriptors, and requests to it must be UTF-8.
+//! A node has its own working directory and file descriptors, so a path sent to it must be absolute and must not refer
+//! to this process's streams. The path must also be valid UTF-8.
 
 use std::any::TypeId;
 use std::fs;
@@ -43,7 +44,8 @@ fn with_clean_path(mut arg: Arg) -> Arg {
     }))
 }
 
-/// Whether a model argument cannot be a Hub name: it exists here, or is below a link to a disk that is not mounted.
+/// Whether a model argument is a local path and not a Hub name. That is so if the path exists, or if its parent is a
+/// dangling symlink, such as one to an unmounted disk.
 pub fn is_local(model: &Path) -> bool {
     model.symlink_metadata().is_ok() || model.parent().is_some_and(|parent| parent.is_symlink() && !parent.exists())
 }
@@ -55,7 +57,8 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     let Some(text) = path.to_str().filter(|_| !is_local(path)) else {
         return Ok(path.to_owned().into());
     };
-    // If the first component exists here, treat it as a path, such as a mistyped `models/org/name`.
+    // An unrecognized argument whose first component exists locally is probably a mistyped path, such as
+    // `models/org/name`, so treat it as a path.
     let begins_here = path.iter().next().is_some_and(|first| Path::new(first).symlink_metadata().is_ok());
     match Location::from_argument(text) {
         Err(LocationError::Unknown(_)) if begins_here => Ok(cleaned.into()),
@@ -63,7 +66,7 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     }
 }
 
-/// The model that an argument names in Ollama's store. A path or a plain `ORG/NAME` never does.
+/// Looks up a model argument in Ollama's store. Paths and plain `ORG/NAME` Hub names are not looked up.
 pub(super) fn in_ollama(model: &Path) -> Result<Option<OllamaModel>, Failure> {
     let is_ollama_name = location(model).is_err() || (model.starts_with("hf.co") && !is_local(model));
     model.to_str().filter(|_| is_ollama_name).map_or(Ok(None), OllamaModel::find).map_err(Failure::new)
@@ -102,7 +105,7 @@ pub(super) fn checkpoint_for_node(path: &Path) -> Result<PathBuf, Failure> {
     let dir = folder_of(path);
     let failure: fn(_) -> Failure = match fs::metadata(dir) {
         Ok(found) if found.is_dir() => return for_node(dir),
-        // The node may run as another user.
+        // Let the node try: it may run as another user, who can read the path.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return for_node(dir),
         Ok(_) => Failure::usage,
         Err(_) => Failure::new,

@@ -110,7 +110,7 @@ impl Texts {
     }
 }
 
-/// Shows progress towards `tokens` until it is dropped.
+/// Returns a callback that shows how many of `tokens` are done. Dropping the callback clears the progress bar.
 fn progress_of(what: &'static str, tokens: u32) -> impl FnMut(usize) {
     let mut progress = Progress::new();
     move |done| progress.set(what, done as u64, tokens.into())

@@ -30,9 +30,9 @@ pub use status::status;
 
 /// Maximum expert moves listed in text output. JSON output has all the moves in the log.
 const MOVES_SHOWN: usize = 8;
-/// Longer cells wrap. With its padding, a column still holds a model id on one line.
+/// The maximum width of a table column; longer cells wrap. It fits a 64-character model id plus padding.
 const COLUMN_WIDTH_MAX: u16 = 66;
-/// A longer label would leave no room for its progress bar.
+/// The maximum length of a progress bar's label, which leaves room for the bar on the same line.
 const BAR_LABEL_CHARS_MAX: usize = 60;
 
 /// Prints one JSON document.

@@ -1,7 +1,7 @@
 //! A writable substitute for a data folder on a read-only disk.
 //!
-//! The index is copied, because the database must write. Blobs are read in place. The log is not copied, so the mesh's
-//! state is unavailable.
+//! The index is copied, because its database cannot be opened read-only. Blobs are read in place. The log is not
+//! copied, so the mesh's state is unavailable.
 
 use std::fs;
 use std::io;

@@ -40,7 +40,7 @@ pub struct Precision {
     client: ScopedArgs,
 }
 
-/// Bounds as typed. Parsing them needs the model's rungs.
+/// Precision bounds as the user typed them. They are parsed later, once the model's rung names are known.
 #[derive(Debug, Clone)]
 struct BoundsText(String);
 
@@ -108,7 +108,7 @@ pub struct Context {
     client: ScopedArgs,
 }
 
-/// Tokens, or 0 for `auto`.
+/// The minimum context length in tokens, or 0 for `auto`.
 #[derive(Debug, Clone, Copy)]
 struct Floor(u32);
 

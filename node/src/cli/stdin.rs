@@ -25,7 +25,8 @@ const BYTES_MAX: u64 = 16 << 20;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The text on stdin, a blank line and `prompt`; or only `prompt` if there is no text for this command. Blocks.
+/// Returns the text piped to stdin, followed by a blank line and `prompt`. Returns only `prompt` if stdin has no text
+/// for this command. Blocking.
 pub fn before_prompt(prompt: String, is_forced: bool) -> io::Result<String> {
     let text = piped_text(is_forced).map_err(failure)?;
     Ok(match (text.trim_end(), prompt.is_empty()) {
@@ -35,8 +36,8 @@ pub fn before_prompt(prompt: String, is_forced: bool) -> io::Result<String> {
     })
 }
 
-/// Reads the next line of stdin, given that `lines_read` lines came before. Empty at the end of the input. UTF-16 input
-/// is returned whole. Blocks.
+/// Reads the next line of stdin, or all of stdin if it is UTF-16. Returns an empty string at the end of the input.
+/// `lines_read` counts the earlier lines, for line numbers in errors. Blocking.
 pub fn next_lines(lines_read: u64) -> io::Result<String> {
     read_lines(io::stdin().lock(), lines_read).map_err(failure)
 }
@@ -87,7 +88,7 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
         waits
     })?;
     if kind == Kind::File && !is_forced {
-        // The offset is shared with the calling script, which may not have begun to read yet.
+        // Rewind, because the file offset is shared with the calling script, which may want to read the file later.
         stdin.rewind()?;
     }
     decode(&bytes, 0)
@@ -112,7 +113,7 @@ fn read_chunks(mut input: impl Read + Send + 'static) -> io::Result<Receiver<io:
             let chunk = match input.read(&mut buffer) {
                 Ok(0) => return,
                 Ok(bytes) => Ok(buffer[..bytes].to_vec()),
-                // Node.js and ssh pass on pipes in non-blocking mode.
+                // A pipe inherited from Node.js or ssh may be in non-blocking mode.
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
                     std::thread::sleep(Duration::from_millis(10));
                     continue;
@@ -127,7 +128,8 @@ fn read_chunks(mut input: impl Read + Send + 'static) -> io::Result<Receiver<io:
     Ok(chunks)
 }
 
-/// Concatenates the chunks. At the first gap of `timeout`, `keeps_waiting` is called with whether any data has arrived.
+/// Concatenates the chunks. The first time that none arrives within `timeout`, calls `keeps_waiting` with whether any
+/// data has arrived so far. If that returns true, waits without a timeout; otherwise stops reading.
 fn collect(
     chunks: &Receiver<io::Result<Vec<u8>>>,
     mut timeout: Duration,

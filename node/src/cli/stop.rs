@@ -48,7 +48,7 @@ impl Stop {
     }
 }
 
-/// Stops the node, if there is one, and waits until another can start on its folder.
+/// Stops the node, if one is running, and waits until it has released the data folder.
 async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
     let node = loop {
         let node = NodeFile::read(data);
@@ -68,6 +68,6 @@ async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
 }
 
 fn is_in_use(data: &Path) -> bool {
-    // Taking the lock would create its file.
+    // Check that the lock file exists first, because taking the lock would create it.
     data.join("lock").exists() && matches!(runtime::lock(data), Err(RunError::InUse(_)))
 }

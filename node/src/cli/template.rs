@@ -65,7 +65,7 @@ fn warn(template: &ModelTemplate) {
     }
 }
 
-/// The value of `--chat-template`.
+/// Reads the file that `--chat-template` names, if the flag was given.
 pub fn read(file: Option<&Path>) -> Result<Option<ChatFormat>, Failure> {
     file.map(|file| read_template(file).map(ChatFormat::new).map_err(Failure::new)).transpose()
 }

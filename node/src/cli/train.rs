@@ -24,7 +24,7 @@ use super::{Failure, block_on, template};
 use crate::control::training::Mesh;
 use crate::control::{Scope, adapters};
 
-/// Consecutive stage failures without a new checkpoint that are tolerated before the command gives up.
+/// The command gives up after more than this many lost stages without a new checkpoint in between.
 const LOSSES_MAX: usize = 3;
 /// Signals within this interval count as one, because `timeout` and `sudo` forward a signal that the process group also
 /// receives.
@@ -139,8 +139,8 @@ impl Train {
         self.data.dir.join("training").join(name)
     }
 
-    /// Loads the adapter of `--from`. Also returns the work folder that it has if it was trained on this machine. An
-    /// adapter in the mesh takes precedence over a folder of the same name.
+    /// Loads the adapter of `--from`, and returns it with the path of its work folder, which exists only if the adapter
+    /// was trained on this machine. An adapter in the mesh takes precedence over a folder of the same name.
     fn adapter_to_continue(&self, from: &str, target: &Target) -> Result<(Adapter, PathBuf), Failure> {
         let (name, path) = (from.split_once('@').map_or(from, |(name, _version)| name), clean(from)?);
         let is_name = coel_adapters::check_name(name).is_ok();
@@ -185,7 +185,8 @@ impl Train {
         }
     }
 
-    /// Opens the training pipeline. The inner error may be retryable: a stage that was lost right after it was opened.
+    /// Opens the training pipeline. The outer error is fatal. The inner error can be retried if it reports a stage that
+    /// was lost right after it was opened.
     fn pipeline(&self, run: &Run, target: &Target, stop: &Arc<AtomicBool>) -> Result<Result<Pipeline, Error>, Failure> {
         let (device, memory) = (self.device().map_err(Failure::usage)?, self.memory.map(|size| size.0));
         match target {
@@ -259,7 +260,8 @@ impl Train {
     }
 }
 
-/// `DIR.training`, beside the adapter's folder so that sharing the adapter does not share its examples.
+/// The work folder `DIR.training` for the output folder `DIR`. It is outside `DIR`, so that sharing the adapter does
+/// not also share its training examples.
 fn folder_work_dir(out: &Path) -> Result<PathBuf, Failure> {
     let out = if out.file_name().is_some() { out.components().collect() } else { canonicalize(out)? };
     let mut dir = out.into_os_string();

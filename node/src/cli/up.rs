@@ -61,7 +61,7 @@ pub struct Up {
 pub enum Lifetime {
     /// Until a signal stops it.
     UntilStopped,
-    /// Until the command's work is done. That work handles Ctrl-C.
+    /// Until the command's work is done. The command handles Ctrl-C, and the node ignores it.
     Command,
 }
 
@@ -110,8 +110,8 @@ impl Up {
         })
     }
 
-    /// Fails, without touching the data folder, if it should hold a mesh and does not. The exit code lets a service
-    /// manager retry.
+    /// Enforces `--require-mesh` and `--mesh-marker`: fails if the data folder holds no mesh, without modifying the
+    /// folder. The exit code is 1, so that a service manager retries.
     fn check_mesh(&self) -> Result<(), Failure> {
         let marker = self.mesh_marker.as_ref().filter(|marker| marker.exists());
         if !self.require_mesh && marker.is_none() || runtime::has_mesh(&self.data.dir) {
@@ -144,7 +144,8 @@ pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: Start
         invite.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(none))?.parse().map_err(Failure::usage)?;
     let startup = node.resolve(data).map_err(Failure::usage)?;
     if role == Role::Launcher {
-        // With `-`, the background process reads the invite from its standard input too.
+        // Pipe the invite to the background process. It reruns this command line, so it reads stdin if the invite
+        // argument was `-`.
         return block_on(detach::launch(&startup.config.data, &invite.to_string(), async { Ok(()) }));
     }
     block_on(with_node(&startup, Origin::Join(invite), Lifetime::UntilStopped, async { Ok(()) }))

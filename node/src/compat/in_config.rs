@@ -184,7 +184,7 @@ impl NodeArgs {
         if args.devices()?.len() > 1 {
             return Err(ConfigError::Value("--device: only the coel program can run a node on several devices".into()));
         }
-        // `Config` does not support `gate_kl`, so it must not conflict with `gate_bias`.
+        // `Config` does not support `gate_kl`. Clear it, so that validation reports no conflict with `gate_bias`.
         let config = Flags { gate_kl: None, ..args }.check(data)?;
         Ok(Config {
             data: config.data,
@@ -274,9 +274,9 @@ pub struct Config {
     pub name: String,
     /// Whether to look for peers on the LAN.
     pub mdns: bool,
-    /// Whether it relays for members that cannot reach one another.
+    /// Whether the node relays traffic for members that cannot reach one another.
     pub relay: bool,
-    /// Smallest load change that is gossiped, on a scale of 255.
+    /// The smallest change in load that is gossiped, on a scale of 1 to 255.
     pub load_threshold: u8,
 }
 

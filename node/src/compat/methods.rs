@@ -12,13 +12,13 @@ use crate::mesh::Quorum;
 use crate::monitor::status::{Status, StatusView};
 
 impl Quorum {
-    /// If the log cannot commit at the moment, the reason and the remedy.
+    /// Explains why the log cannot commit at the moment, and how to fix that. `None` if it can commit.
     pub fn missing(&self) -> Option<String> {
         self.why_missing(&NodeLabels::default())
     }
 
-    /// If the log cannot commit until a voter returns, the reason and the remedy. No election can help in that case, so
-    /// callers should not wait.
+    /// Explains why the log cannot commit until a voter returns, and how to fix that. No election can help in that
+    /// case, so callers should not wait. `None` if the quorum is not lost.
     pub fn lost(&self) -> Option<String> {
         self.why_lost(&NodeLabels::default())
     }

@@ -59,16 +59,17 @@ impl MeshView {
 }
 
 impl Exclusion {
-    /// Host side: the reason why this log excludes a peer that was member `node` of `mesh`. Removal is permanent,
-    /// because ids are never reused. Returns `None` if the peer is not excluded, or if a restored or lagging log does
-    /// not know the member yet.
+    /// Host side: why a peer that claims to be member `node` of `mesh` is excluded according to `state`. Removal is
+    /// permanent, because ids are never reused. Returns `None` if the peer is not excluded, or if a restored or lagging
+    /// log does not know the member yet.
     pub fn find(state: &State, voters: &BTreeSet<NodeId>, mesh: MeshId, node: NodeId, peer: &Peer) -> Option<Self> {
         Self::of(&convert(state), voters, mesh, node, peer)
     }
 }
 
 impl Handshake {
-    /// Host side: whether the log has the invite that `answer` proves. Another member may have issued it a moment ago.
+    /// Host side: whether the log contains the invite that the joiner used in `answer`. An invite that another member
+    /// has just issued may not have been replicated here yet.
     pub fn knows(&self, answer: &Message, state: &State) -> bool {
         self.has_invite(answer, &convert(state))
     }

@@ -23,7 +23,8 @@ pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, String> {
         if devices[..index].contains(device) {
             return refuse(format!("{device} is listed twice"));
         }
-        // CUDA and Vulkan number a card independently, so its memory could be budgeted twice.
+        // CUDA and Vulkan number GPUs independently, so a mixed list could name one GPU twice and count its memory
+        // twice.
         if std::mem::discriminant(device) != std::mem::discriminant(&devices[0]) {
             let first = devices[0];
             return refuse(format!("{first} and {device} use different APIs; list only cuda:N or only vulkan:N"));

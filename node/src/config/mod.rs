@@ -121,7 +121,7 @@ pub(crate) struct NodeConfig {
     pub upload_limit: Option<Rate>,
     /// The compute device, or the first of a list of GPUs.
     pub device: Device,
-    /// From `--priority`.
+    /// When the compute threads yield the CPU to other programs. Set by `--priority`.
     pub yields: Yields,
     /// Compute threads; 0 is one per physical core.
     pub threads: usize,
@@ -134,9 +134,9 @@ pub(crate) struct NodeConfig {
     pub name: String,
     /// Whether to look for peers on the LAN.
     pub mdns: bool,
-    /// Whether it relays for members that cannot reach one another.
+    /// Whether the node relays traffic for members that cannot reach one another.
     pub relay: bool,
-    /// Smallest load change that is gossiped, on a scale of 255.
+    /// The smallest change in load that is gossiped, on a scale of 1 to 255.
     pub load_threshold: u8,
     pub kv_tokens_is_default: bool,
     pub memory_is_default: bool,

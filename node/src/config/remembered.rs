@@ -1,7 +1,7 @@
 //! The settings that a node remembers between starts, in `settings.json` of its data folder.
 //!
-//! Values are stored as they were typed and parsed again as flags, so every flag is covered.
-//! Invariant: the file holds no secret.
+//! Values are stored as the user typed them, and go through the flag parser again when they are read, so a new flag
+//! needs no code here. Invariant: the file holds no secret.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,7 @@ const SECRETS: [&str; 1] = ["api_key"];
 #[serde(transparent)]
 pub(crate) struct Settings(BTreeMap<String, Vec<String>>);
 
-/// The flags, without their environment variables.
+/// A parser for the node's flags that ignores their environment variables.
 fn parser() -> Command {
     Flags::augment_args(Command::new("coel").no_binary_name(true)).mut_args(|arg| arg.env(None))
 }
@@ -36,7 +36,7 @@ pub(super) fn keys() -> Vec<String> {
     keys.filter(|key| !SECRETS.contains(key)).map(str::to_owned).collect()
 }
 
-/// `--kv-tokens` for `kv_tokens`.
+/// The flag for a key, such as `--kv-tokens` for `kv_tokens`.
 pub(super) fn flag(key: &str) -> String {
     format!("--{}", key.replace('_', "-"))
 }
@@ -46,7 +46,7 @@ impl Settings {
     pub(super) fn given(matches: &ArgMatches, sources: &[ValueSource]) -> Self {
         let given = keys().into_iter().filter_map(|key| {
             matches.value_source(&key).filter(|source| sources.contains(source))?;
-            // The next start may be from another working directory.
+            // Store paths as absolute, because the next start may be from another working directory.
             if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(&key)
                 && path.exists()
             {
@@ -104,7 +104,7 @@ impl Settings {
         self
     }
 
-    /// These settings, and those of `below` for all other keys.
+    /// Merges two layers: values in `self` override those in `below`.
     pub(super) fn over(self, mut below: Self) -> Self {
         below.0.extend(self.0);
         below

@@ -59,7 +59,8 @@ pub fn decimal(text: &str, unit: &str) -> Result<f64, String> {
     with_point.parse().map_err(|_| bad(text, "a number", BadNumber::Malformed, "write e.g. 0.5"))
 }
 
-/// Replaces the decimal comma of the number that starts `text`.
+/// If `text` starts with a number that has a decimal comma, replaces the comma with a point. Fails if the comma could
+/// be a thousands separator.
 fn decimal_point(text: &str) -> Result<String, BadNumber> {
     let Some((whole, rest)) = text.split_once(',') else { return Ok(text.to_owned()) };
     let decimals = rest.bytes().take_while(u8::is_ascii_digit).count();
@@ -100,7 +101,7 @@ pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, Stri
     }
     humantime::parse_duration(&bare).map_err(|error| match error {
         _ if Decimal::split(&bare) == Err(BadNumber::Negative) => refuse(BadNumber::Negative),
-        // The library reports a fraction that it cannot represent as an overflow too.
+        // humantime also reports `NumberOverflow` for a fraction that it cannot represent, which is not too large.
         humantime::DurationError::NumberOverflow if !bare.contains('.') => refuse(BadNumber::TooLarge),
         _ => refuse(BadNumber::Malformed),
     })

@@ -42,7 +42,7 @@ pub(crate) struct Startup {
     pub restored: Settings,
     /// The settings to remember once the start has succeeded.
     pub next: Settings,
-    /// Changes made to remembered settings, for the user.
+    /// Messages for the user about this start, such as remembered settings that were dropped.
     pub notes: Vec<String>,
     api_is_default: bool,
     listen_is_default: bool,
@@ -96,7 +96,7 @@ impl StartArgs {
         let File { args: file, keys: file_keys, document } = File::read(&path)?;
         let key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
         let explicit = Flags {
-            // `over` cannot tell `false` from absent.
+            // Merge the switches here, because `over` cannot distinguish an explicit `false` from an unset flag.
             store_only: if given.has("store_only") { args.store_only } else { file.store_only },
             strict_api: if given.has("strict_api") { args.strict_api } else { file.strict_api },
             api_pull: if given.has("api_pull") { args.api_pull } else { file.api_pull },
@@ -129,7 +129,7 @@ impl StartArgs {
         // These settings widen access to the API. Do not remember them if the key that guards it is not remembered.
         let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
-        // Show both units, because users write `mb/s` for either.
+        // Show the limit in both megabytes and megabits, because users write `mb/s` for either.
         notes.extend(
             args.upload_limit.map(|Rate(bytes)| {
                 format!("Upload limit: {} MB/s ({} Mbit/s)", bytes as f64 / 1e6, bytes as f64 / 125e3)
@@ -223,7 +223,7 @@ mod tests {
             args.resolve(self.0.path()).map_err(|error| error.to_string())
         }
 
-        /// A successful start.
+        /// Simulates a successful start: resolves the flags and saves the settings to remember.
         #[track_caller]
         fn start(&self, flags: &str) -> Startup {
             let startup = self.resolve(flags).unwrap();

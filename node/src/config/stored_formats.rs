@@ -1,7 +1,8 @@
 //! The versions of everything that a data folder stores, in its `formats.json`.
 //!
-//! Older formats are read in place, so an upgrade writes only this file, atomically and before anything of a newer
-//! format. Invariant: [`check`] runs before a database is opened, because opening one modifies it.
+//! Older formats are read without conversion, so an upgrade only has to update this file. That update is atomic, and
+//! precedes any write in a newer format. Invariant: [`check`] runs before a database is opened, because opening one
+//! modifies it.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -50,7 +51,7 @@ pub(crate) fn check(data: &Path) -> Result<(), String> {
     let recorded = match read(data) {
         Ok(Some(recorded)) => recorded,
         Ok(None) => return Ok(()),
-        // A command that needs the folder reports this with its own advice.
+        // Ignore these errors here. A command that needs the folder will hit them again, and give more specific advice.
         Err(error) if error.kind() == ErrorKind::PermissionDenied || !data.is_dir() => return Ok(()),
         Err(error) => {
             return Err(format!(

@@ -38,7 +38,7 @@ impl Document {
         }
     }
 
-    /// The text that the positions in [`Self::explain`] refer to.
+    /// The text after any repairs. The spans of errors passed to [`Self::explain`] must refer to this text.
     pub fn text(&self) -> &str {
         &self.0
     }
@@ -85,7 +85,8 @@ impl Document {
     }
 }
 
-/// Returns the line without its value if that may be a secret: the key suggests one, or the text resembles an invite.
+/// If the line may hold a secret, returns it with the value hidden. A line is treated as secret if its key has a name
+/// like one of [`SECRETS`], or if it contains text that resembles an invite.
 fn without_secret(line: &str) -> Option<String> {
     let key = line.trim_start().trim_start_matches("export ").split(['=', ':', ' ']).next().unwrap_or_default();
     let is_random = |word: &str| word.len() >= 32 && word.contains(|c: char| c.is_ascii_uppercase());
@@ -178,7 +179,7 @@ fn repair(text: &str) -> String {
                 (rest[..length].to_owned(), length)
             }
             (_, '"' | '\'') if rest[1..].starts_with("coel1") && rest[1..].contains(first) => {
-                // An invite that an email client has wrapped.
+                // An email client may have wrapped this invite over several lines, so make it a multi-line string.
                 let invite = rest[1..].split(first).next().unwrap_or_default();
                 (format!("'''{invite}'''"), invite.len() + 2)
             }

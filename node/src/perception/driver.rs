@@ -21,7 +21,7 @@ use crate::config::{Limits, Size};
 use crate::deployment::{Deployment, Deployments};
 use crate::placement::{Allowance, Governor};
 
-/// Time for training to free its memory before serving has to release any.
+/// After training is evicted, the time that it gets to free its memory before serving has to release memory too.
 const EVICTION_TIME: Duration = Duration::from_secs(1);
 
 /// Interval at which an idle node queries free GPU memory. The GPU driver may block, so the query runs on another
@@ -31,7 +31,7 @@ const IDLE_GPU_PERIOD: Duration = Duration::from_secs(3);
 /// The node's handles that perception uses.
 pub(crate) struct PerceptionHandles {
     pub data: PathBuf,
-    /// The node's whole budget. If a single model has all of it, that model's settled limits apply instead.
+    /// The node's whole budget. If a single model has the whole budget, that model's effective limits apply instead.
     pub limits: Limits,
     /// Whether load from other programs reduces the allowance. The status is gossiped either way.
     pub sheds: bool,
@@ -143,7 +143,7 @@ struct NodeUsage {
     usage: Usage,
     /// The usage of each GPU that an engine runs on.
     gpus: Vec<(Device, Usage)>,
-    /// The memory budget of each model, once it is settled.
+    /// The memory budget of each model; `None` until hosting has determined it.
     budgets: Vec<Option<u64>>,
 }
 
@@ -161,7 +161,8 @@ fn node_usage(whole: Limits, models: &[Deployment], cpu_threads: usize) -> NodeU
         }
         budgets.push(devices.iter().map(|(limits, _)| limits.memory_bytes).reduce(u64::saturating_add));
     }
-    // The governor's limit is a fraction of the budget, so the budget must not change with every load.
+    // Unless a single model has the whole budget, use at least the node's total. The governor's limit is a fraction of
+    // this budget, so it must not change whenever a model is loaded.
     let has_share = |model: &Deployment| model.offer.basis().is_some_and(|basis| basis.share_bytes.is_some());
     if budgets.iter().flatten().count() != 1 || models.iter().any(has_share) {
         let (whole, _) = device_usage(&whole, None, cpu_threads);
@@ -196,7 +197,7 @@ fn device_usage(limits: &Limits, engine: Option<&Engine>, cpu_threads: usize) ->
         );
     }
     let ledger = on_gpu.map(|engine| engine.memory());
-    // With CPU offload, the experts' share of the GPU is allocated before they are loaded.
+    // With CPU offload, GPU memory for experts is allocated up front, so count the unfilled part as used too.
     let reserved = on_gpu.map(|engine| engine.offload_stats().device);
     let unfilled_bytes = reserved.map_or(0, |reserved| reserved.budget_bytes.saturating_sub(reserved.bytes));
     let host_budget_bytes = limits.offload_bytes.unwrap_or(0);

@@ -1,7 +1,8 @@
 //! Turns readings into the two gossiped status bytes, for memory and compute. Pure: each call takes one sample.
 //!
-//! The memory byte is the share of its budget that the node could use now: what it holds plus what it could still
-//! allocate. The compute byte is the share of its threads' CPU time that other programs leave it.
+//! The memory byte is the fraction of the node's budget that it could use now: the memory that it holds plus the memory
+//! that it could still allocate. The compute byte is the fraction of CPU time that other programs leave to the node's
+//! threads.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,13 +11,13 @@ use coel_gossip::Status;
 
 use super::readings::{Gpu, Memory, Readings, Usage};
 
-/// The time between samples that the smoothing assumes. CPU counters are too coarse for a shorter one.
+/// The sampling interval that the smoothing filters assume. CPU counters are too coarse for a shorter interval.
 pub const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// Memory is thrashing if tasks stall for at least `STALLED` of the time in `STALLED_SAMPLES` consecutive samples,
-/// while less than a quarter of it is available. With more available, stalls come from compaction or from reading large
-/// files.
+/// The machine counts as thrashing if tasks stall on memory for at least the fraction `STALLED` of the time in
+/// `STALLED_SAMPLES` consecutive samples, while less than a quarter of the memory is available. If more memory is
+/// available, stalls come from compaction or from reading large files.
 const STALLED: f64 = 0.2;
 const STALLED_SAMPLES: usize = 10;
 /// The memory byte is the median of this many samples.
@@ -25,7 +26,8 @@ const MEMORY_SAMPLES: usize = 3;
 /// The compute byte follows a change of at least `JUMP` once it has lasted `JUMP_SAMPLES` samples.
 const JUMP: u8 = 102;
 const JUMP_SAMPLES: usize = 3;
-/// It follows a smaller change, of at least `DRIFT`, once the median of `DRIFT_SAMPLES` samples shows it.
+/// The compute byte follows a smaller change, of at least `DRIFT`, once the median of `DRIFT_SAMPLES` samples has moved
+/// that far.
 const DRIFT: u8 = 32;
 const DRIFT_SAMPLES: usize = 11;
 /// Light load is reported as idle (255), with hysteresis: the byte leaves 255 once the level is below `LOADED_BELOW`,
@@ -73,7 +75,8 @@ impl Usable {
             .saturating_sub(memory.used_bytes)
             .saturating_sub(reserve_bytes);
         let critical = held_bytes > 0 && (is_thrashing || memory.available_bytes() < reserve_bytes / 2);
-        // Once memory is full, readings cannot show how much more other programs need, so release a quarter.
+        // Once memory is full, readings cannot show how much more the other programs need, so the node releases at
+        // least a quarter of what it holds.
         Self { bytes: if critical { bytes.min(held_bytes - held_bytes / 4) } else { bytes }, critical }
     }
 
@@ -93,7 +96,7 @@ impl Estimator {
         self.observe_with(readings, usage, &[gpu])
     }
 
-    /// Like [`Self::observe`], for a node with these `gpus`. `usage` has their sums.
+    /// Like [`Self::observe`], for a node with any number of `gpus`. The GPU fields of `usage` are totals over them.
     pub(super) fn observe_with(&mut self, readings: &Readings, usage: Usage, gpus: &[Gpu]) -> Headroom {
         let (host, gpu) = (self.usable_on_host(readings, usage), self.usable_on_gpus(gpus, usage.gpu_budget_bytes));
         let budget_bytes = usage.host_budget_bytes as f64 + usage.gpu_budget_bytes as f64;
@@ -109,8 +112,8 @@ impl Estimator {
     }
 
     fn usable_on_host(&mut self, readings: &Readings, usage: Usage) -> Usable {
-        // Untouched KV pages, swapped pages and mapped files are in the ledger, but the system counts them as
-        // available.
+        // Cap the ledger at the resident anonymous memory. The ledger also counts untouched KV pages, swapped pages and
+        // mapped files, which the system reports as available, so they would be counted twice.
         let held_bytes = usage.host_bytes.min(readings.anonymous_bytes.unwrap_or(u64::MAX));
         let is_stalled =
             |memory: &Memory| memory.stalled >= STALLED && memory.available_bytes() < memory.limit_bytes / 4;
@@ -123,8 +126,8 @@ impl Estimator {
         each.fold(Usable::unlimited(usage.host_budget_bytes), Usable::tighter)
     }
 
-    /// The usable memory of all GPUs. The fullest one limits all, since they share one allowance in proportion to their
-    /// budgets.
+    /// The usable memory of all GPUs together. The node has one allowance, which is divided among its GPUs in
+    /// proportion to their budgets, so the GPU with the smallest usable fraction determines the total.
     fn usable_on_gpus(&mut self, gpus: &[Gpu], budget_bytes: u64) -> Usable {
         self.gpus.resize(gpus.len(), None);
         let each = gpus.iter().zip(&mut self.gpus).map(|(gpu, last)| {

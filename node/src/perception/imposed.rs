@@ -34,7 +34,7 @@ impl ImposedLoad {
 
     pub fn read(&mut self) -> Headroom {
         self.last = match std::fs::read(&self.file) {
-            // The test may be halfway through writing it.
+            // Keep the last value if the file does not parse: the test may be halfway through writing it.
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or(self.last),
             Err(_) => Load::default(),
         };

@@ -33,8 +33,8 @@ impl Sensor {
         self.system.count_as_own(processes)
     }
 
-    /// Reads the machine, and the memory of each of `gpus`. Blocks. CPU use is the mean since the last call, which must
-    /// be at least [`SAMPLE_PERIOD`](super::SAMPLE_PERIOD) ago.
+    /// Samples the machine, and the memory of each of `gpus`. Blocking. CPU use is the mean since the previous call, so
+    /// calls must be at least [`SAMPLE_PERIOD`](super::SAMPLE_PERIOD) apart.
     pub fn read(&mut self, gpus: &[Device]) -> (Readings, Vec<Option<Memory>>) {
         let sample = self.system.read();
         let convert = |sensor::Memory { limit_bytes, used_bytes, stalled }| Memory { limit_bytes, used_bytes, stalled };

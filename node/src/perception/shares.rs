@@ -2,9 +2,9 @@
 
 use crate::placement::Allowance;
 
-/// The allowance of a model with `budget_bytes`, on a node whose loaded models have `all_bytes` together. Memory that
-/// belongs to no model is given up first. Beyond that, the models shrink in proportion to their budgets. A model that
-/// has no budget yet gets the node's whole allowance.
+/// One model's part of the node's `allowance`. `budget_bytes` is that model's budget, and `all_bytes` is the sum over
+/// all loaded models. Memory that belongs to no model is given up first. Beyond that, the models shrink in proportion
+/// to their budgets. A model that has no budget yet gets the node's whole allowance.
 pub fn part_of(mut allowance: Allowance, budget_bytes: Option<u64>, all_bytes: u64) -> Allowance {
     if let Some((allowed_bytes, budget_bytes)) = allowance.memory_bytes.zip(budget_bytes) {
         let part = || (u128::from(allowed_bytes) * u128::from(budget_bytes) / u128::from(all_bytes)) as u64;

@@ -47,7 +47,7 @@ impl ApiPuller {
             }
         };
         let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
-        // Apps look for the name that they pulled in the list of models.
+        // Add the requested name as an alias, because clients look for it in the model list after the pull.
         if name != model.name {
             match self.importer.view.update_or_local(Update::Alias { name, model: Some(id) }).await {
                 Ok(()) => self.importer.view.until_applied_everywhere().await,

@@ -62,12 +62,13 @@ pub(super) async fn open_log(
             let former = own.map(|(_, mesh)| mesh).filter(|mesh| *mesh != invite.mesh);
             // The sole member of a mesh can abandon it, since no other node depends on it.
             let former = if former.is_some() && Log::is_alone(data).await? { None } else { former };
-            // Resume a join that was interrupted after the admission. Any other member without a log has lost it.
+            // A `joining` file means that a join was interrupted after the admission, and can be resumed. A member with
+            // neither that file nor a log has lost its log, and must join as a new node.
             let noted = std::fs::read(joining_path(data)).ok();
             let noted: Option<Readmitted> = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok());
             let resumes = own.is_none() && noted.is_some_and(|noted| noted.mesh == invite.mesh);
-            // An orphan's log has diverged, so it joins as a new node even if it gets its old id. The log is set aside
-            // only after the admission.
+            // A node that is marked as an orphan has a diverged log, so it starts with an empty log even if it gets its
+            // old id. The old log is set aside only after the admission has succeeded.
             let is_orphan = orphan::is_marked(data);
             let anew = is_orphan || !resumes && own.is_none_or(|(_, mesh)| mesh != invite.mesh);
             let me = Newcomer {
@@ -77,7 +78,7 @@ pub(super) async fn open_log(
                 anew,
             };
             let joining = protocol::join(gossip, &invite, me);
-            // A restarting member can continue without a reply.
+            // A node that is already a member can start without the inviter's reply, so it waits only briefly.
             let joined = match own {
                 Some((_, mesh)) if mesh == invite.mesh && !is_orphan => timeout(REJOIN_DEADLINE, joining)
                     .await
@@ -85,7 +86,8 @@ pub(super) async fn open_log(
                 _ => joining.await,
             };
             match (joined, own) {
-                // A restart with the same command line. The mesh may be down, and the invite may be used up.
+                // The next two arms handle a member that is restarted with its original `coel join` command. It resumes
+                // with its log even if the join fails, because the mesh may be down or the invite used up.
                 (Ok(Admitted { node, members, .. }), Some((same, mesh)))
                     if (node, invite.mesh) == (same, mesh) && !is_orphan =>
                 {
@@ -134,8 +136,8 @@ pub(super) async fn open_log(
     Ok(log)
 }
 
-/// Whether this node's possibly outdated log would accept Raft calls from an invite's `issuer`. Also true if the issuer
-/// is not among the current `members`.
+/// Whether this node, whose log may be outdated, would accept Raft RPCs from the invite's `issuer`. Also true if the
+/// issuer is not among the current `members`.
 async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greeted]) -> bool {
     let state = mesh_state(log).borrow().clone();
     let is_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
@@ -198,7 +200,7 @@ async fn open_existing(
     }
     let votes = log.voters().borrow().contains(&node);
     if !admitted && state.next_node_id > node.0 && !votes {
-        // It left the mesh, and was stopped before it deleted its log.
+        // The node left the mesh, but stopped before it had deleted its log.
         log.shutdown().await;
         forget_mesh(data)?;
         return Err(RunError::NoMesh(data.to_owned()));

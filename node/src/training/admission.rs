@@ -20,7 +20,7 @@ pub(super) struct MemoryBounds {
     pub gpu: Option<u64>,
 }
 
-/// The memory of one stage, and the bound that decided it.
+/// The memory granted to one stage, with a description of the tightest limit for error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Grant {
     pub bytes: u64,
@@ -83,7 +83,7 @@ impl Runs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fails if any stage runs here.
+    /// Fails if any training stage is running on this node.
     pub fn check_idle(&self, run: u64) -> Result<(), Fault> {
         self.current().check(run)
     }

@@ -41,10 +41,11 @@ pub(crate) enum Ask {
     Model,
     /// Like `Model`, for the model with this name, id or alias.
     NamedModel(String),
-    /// The replies are `Result<TrainingPlan, String>`: any number of reasons for waiting, then a [`TrainingPlan`].
+    /// The replies have the type `Result<TrainingPlan, String>`: any number of `Err`s that say why the node is still
+    /// waiting, and then one `Ok` with the [`TrainingPlan`].
     Plan(Job),
-    /// Requests one part of the trunk. The reply is the length of each of its blobs, then their verified bytes in any
-    /// number of messages.
+    /// Requests one part of the trunk. The first reply lists the lengths of the part's blobs. The blobs' verified bytes
+    /// follow in any number of messages.
     Trunk { model: ModelId, name: String, precision: Precision },
     /// Connects the command to the training protocol of a node, which may be this one.
     Stage(NodeId),
@@ -97,8 +98,8 @@ impl Training {
         }
     }
 
-    /// Sends the model's files, and keeps the model loaded until the command ends. The run's other connections take no
-    /// hold on it, because a second hold could queue behind a drain that is waiting for the first.
+    /// Sends the model's files, and holds the model loaded until the command ends. Only this connection of a run takes
+    /// a hold. A second hold could deadlock, by queueing behind a drain that waits for the first hold.
     async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let why =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
@@ -123,10 +124,12 @@ impl Training {
 }
 
 impl ModelTraining<'_> {
-    /// Holds the model loaded, retrying silently. [`Self::plan`] reports to the command if the model cannot be loaded.
+    /// Takes a hold that keeps the model loaded, and retries until it succeeds. Errors are ignored here, because
+    /// [`Self::plan`] tells the command if the model cannot be loaded.
     async fn keep_loaded(&self) -> Infallible {
         loop {
-            // Mark the model as kept first, so that the planner cancels any drain that the hold would wait for.
+            // Advertise first that this node keeps the model, so that the planner cancels any drain in progress.
+            // Otherwise the hold would wait for that drain.
             let kept = self.deployment.offer.keep();
             if let Ok(_hold) = self.deployment.hold().await {
                 return std::future::pending().await;
@@ -171,7 +174,8 @@ impl ModelTraining<'_> {
         Ok(())
     }
 
-    /// Sends a plan. Until there is one, it sends each new reason for waiting.
+    /// Retries planning until it succeeds, and sends the plan. Meanwhile it tells the command why it is waiting,
+    /// whenever the reason changes.
     async fn send_plan(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
         if job.precision.is_some_and(|precision| precision != Precision::Exact) {
             let sliced = async { self.node.view.until_sliced(self.model).await.map_err(Fault::Failed) };
@@ -216,8 +220,8 @@ impl ModelTraining<'_> {
         if is_whole { Ok(capacity) } else { Err(Fault::invalid("wrong number of layers")) }
     }
 
-    /// Fails until the model is loaded with all its experts, because a run uses the precisions at which they are
-    /// served.
+    /// Fails unless the model is loaded with all its experts. Training needs that, because by default it uses each
+    /// weight at the precision at which it is served.
     async fn check_loaded(&self) -> Result<(), Fault> {
         let (view, model) = (self.node.view.clone(), self.model);
         match self.deployment.state() {
@@ -280,8 +284,8 @@ impl ModelTraining<'_> {
         Ok(TrainingPlan { stages: ranges.iter().map(stage).collect(), embedding, head, nice: self.nice() })
     }
 
-    /// The cheapest route through the stages that `takes` accepts. `takes` receives a stage's node and whether the
-    /// stage is usable now.
+    /// The cheapest route that uses only stages for which `takes(node, is_usable)` returns true. Its arguments are the
+    /// stage's node and whether the stage is usable now.
     fn route(&self, deployed: &Topology, takes: impl Fn(NodeId, bool) -> bool) -> Result<Ranges, String> {
         let (mut topology, now) = (deployed.clone(), Instant::now());
         topology.stages.iter_mut().for_each(|stage| stage.is_usable = takes(stage.hop.slot.node, stage.is_usable));

@@ -1,4 +1,5 @@
-//! Pauses a training thread between layers while the node serves, and signals the end of its stage.
+//! Pauses a training thread between layers while the node is serving requests, and tells the thread when its stage has
+//! ended.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

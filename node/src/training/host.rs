@@ -40,8 +40,8 @@ type Call = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, StageError>>);
 /// A result that the worker's thread has yet to deliver.
 type Pending<T> = oneshot::Receiver<Result<T, StageError>>;
 
-/// The resources that a stage holds. Its thread drops this last, so the next run cannot begin while memory is still in
-/// use.
+/// The resources that a stage holds. The stage's thread drops the lease after the worker, so the next run cannot begin
+/// while the worker's memory is still in use.
 struct Lease {
     _weights: Pinned,
     counted: Counted,
@@ -72,7 +72,7 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Runs `work` while the other side waits, and sends its download progress as heartbeats.
+/// Runs `work`, and meanwhile sends heartbeats with the download progress to the other side of `link`.
 pub(super) async fn with_progress<T>(
     link: &mut Link,
     progress: &DiskProgress,
@@ -109,8 +109,8 @@ impl ModelTraining<'_> {
         }
     }
 
-    /// Fails if the weights that the node must serve do not fit its disk quota, which training's pinned blobs may
-    /// cause.
+    /// Fails if the weights that the node must serve no longer fit its disk quota. Training can cause that by pinning
+    /// blobs, so it has to give way.
     fn check_disk(&self) -> Result<(), Fault> {
         let LoadProgress { bytes_assigned, bytes_held, problem } = self.node.loaded.progress();
         let is_full = || self.node.blobs.usage().room_bytes().is_some_and(|room| bytes_held + room < bytes_assigned);
@@ -243,9 +243,9 @@ impl ModelTraining<'_> {
         Ok((calls, started))
     }
 
-    /// Keeps `gate` informed of whether any model's engine is busy. Fails once serving needs the disk space. The
-    /// training thread does not poll the engines itself, because at its low priority it could hold their lock for a
-    /// long time.
+    /// Polls whether any model's engine is busy, and updates `gate`. Fails once serving needs the disk space that
+    /// training uses. The training thread must not poll the engines itself: at its low priority it could be preempted
+    /// while holding an engine's lock.
     async fn follow_serving(&self, gate: &Gate) -> Result<Infallible, Fault> {
         loop {
             self.check_disk()?;

@@ -49,8 +49,8 @@ impl Link {
         Self::Command { stream, received: BytesMut::new(), unsent: Bytes::new() }
     }
 
-    /// Sends a packet. On a peer link, cancelling this loses the stream. On a command link it is cancel-safe: the next
-    /// call first sends the rest of the cancelled packet.
+    /// Sends a packet. On a peer link this is not cancel-safe: the stream is unusable after a cancellation. On a
+    /// command link it is cancel-safe, because the next call first sends the rest of the cancelled packet.
     pub async fn send(&mut self, packet: &Packet) -> Result<(), Fault> {
         match self {
             Self::Peer { stream, metrics, .. } => {
@@ -108,8 +108,8 @@ impl Link {
                     if let Some(message) = message.push(rest, &bytes)? {
                         return Ok(message);
                     }
-                    // On a slow link, the sender starts waiting for the reply while its request is still in flight, so
-                    // it needs heartbeats.
+                    // Send heartbeats while a long message arrives. On a slow link the sender already waits for the
+                    // reply while its request is still in flight, and would otherwise time out.
                     if told_at.get_or_insert_with(Instant::now).elapsed() >= HEARTBEAT {
                         told_at = None;
                         self.send(&Packet::Alive).await?;
@@ -143,7 +143,7 @@ impl Link {
     }
 
     /// Sends the fault in `result`, if any, and then discards incoming packets until the other side closes the stream.
-    /// Closing it here could discard the last packet before the other side has read it.
+    /// If this side closed the stream first, the last packet could be dropped unread.
     pub async fn finish(mut self, result: Result<(), Fault>) {
         if let Err(fault) = result
             && self.send(&Packet::Fault(fault)).await.is_err()

@@ -1,7 +1,7 @@
 //! Divides the layers among nodes when the model is not split into stages. Pure.
 //!
-//! Training needs all experts of a layer on one disk. Stages run one after the other, so more of them are no faster
-//! than one.
+//! Training needs all experts of a layer on one disk. Stages run sequentially, so splitting the model over more nodes
+//! does not speed training up.
 
 use std::ops::Range;
 
@@ -17,9 +17,9 @@ pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
     if let Some((node, _)) = nodes.iter().find(|(_, disk)| disk.missing_bytes.iter().all(|bytes| *bytes == 0)) {
         return vec![(*node, 0..layers)];
     }
-    // Prefer ranges in proportion to the bytes that each node has, so that no disk fills with the whole model.
-    // Otherwise use any ranges that fit the disks. The last resort ignores free space, and relies on nodes to discard
-    // weights that they were not assigned.
+    // Try three strategies in order. First, size each node's range in proportion to the bytes that it already has, so
+    // that no disk fills with the whole model. Second, use any ranges that fit the disks. Last, ignore free space, and
+    // rely on nodes to discard weights that they were not assigned.
     let preferred: Vec<_> = nodes.iter().collect();
     let mut by_holdings = preferred.clone();
     by_holdings.sort_by(|(_, a), (_, b)| centre_of_missing(b).total_cmp(&centre_of_missing(a)));

@@ -63,7 +63,8 @@ impl From<HostingError> for Fault {
 }
 
 impl ModelTraining<'_> {
-    /// The trunk and all experts of each layer, at the job's precision or else at the one at which they are served.
+    /// The trunk and all experts of each layer. They have the job's precision if it sets one, and otherwise the
+    /// precision at which they are served.
     pub(super) fn parts_by_layer<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<Vec<WantedPart<'a>>>, Fault> {
         let (view, loaded) = (&self.node.view, &self.node.loaded);
         let (state, down, held, stages) = (view.mesh(), view.down(), loaded.held(), loaded.stages());
@@ -86,8 +87,8 @@ impl ModelTraining<'_> {
         (0..meta.config.num_hidden_layers as u16).map(of_layer).collect()
     }
 
-    /// Records any missing hashes of `parts`, and returns the updated metadata. A job may ask for ranges of a ladder
-    /// that no node has read yet.
+    /// Records any missing hashes of `parts`, and returns the updated metadata. Hashes can be missing for a ladder,
+    /// because a job may need byte ranges of a rung's file that no node has read yet.
     pub(super) async fn with_hashes(
         &self,
         link: &mut Link,
@@ -97,7 +98,8 @@ impl ModelTraining<'_> {
         link.during(async { Ok(self.node.record_ranges(&parts).await?) }, || Packet::Alive).await
     }
 
-    /// The bytes of each layer that this node's disk lacks, with its held and free totals.
+    /// Reports how many bytes of each layer this node would have to fetch, how many it has in total, and how much disk
+    /// space is free.
     pub(super) async fn capacity(&self, meta: &ModelMeta, job: &Job) -> Result<Capacity, Fault> {
         if job.precision.is_some_and(|precision| precision != Precision::Exact) && self.node.view.lacks_slices(meta.id)
         {

@@ -1,7 +1,7 @@
 //! The packets of a training stream. Peers and the control socket use the same ones.
 //!
-//! A stream carries one request and its reply at a time, each cut into [`Packet::Data`]. The first request is a
-//! [`Hello`]. After an `Open`, requests and replies are those of `coel-train`.
+//! A stream carries one request and its reply at a time. Each message is split into [`Packet::Data`] chunks. The first
+//! request is a [`Hello`]. After `Hello::Open`, the stream carries the requests and replies of `coel-train`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const TEXT_CHARS_MAX: usize = 1500;
 pub(crate) const FRAME_BYTES_MAX: usize = 2 + HEADER_BYTES_MAX + CHUNK_BYTES;
 /// Size limit of a [`Hello`] and of its reply.
 pub(crate) const HELLO_BYTES_MAX: usize = 1 << 20;
-/// Interval between heartbeats from the working side.
+/// The interval between heartbeats, which a node sends while it processes a request.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// After this long without a packet, the other side counts as lost.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
@@ -63,7 +63,7 @@ impl Fault {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Packet {
-    /// A piece of a message, after which `rest` bytes follow.
+    /// A chunk of a message. `rest` is the number of the message's bytes that follow in later chunks.
     Data {
         rest: u64,
         #[serde(skip)]
@@ -196,7 +196,7 @@ pub(crate) struct Capacity {
     pub missing_bytes: Vec<u64>,
     /// The bytes that it has, over all layers.
     pub held_bytes: u64,
-    /// Bytes that it could fetch without discarding any.
+    /// The bytes that the node could fetch without evicting other weights.
     pub free_bytes: u64,
 }
 

@@ -12,7 +12,7 @@ use crate::cli::local::LocalArgs;
 use crate::cli::{Failure, print};
 use crate::config::Size;
 
-/// The value of `--model` if none was given.
+/// The placeholder value of `--model` when the user gave no model.
 pub(super) const NO_MODEL: &str = "(synthetic)";
 
 /// Prints the report. Fails after printing if the speed could not be measured.

@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A stream sends a chunk at least every 5 s. A timeout is needed because a machine that loses power closes no
-/// connections.
+/// The longest gap between chunks before a node counts as lost. A healthy node sends a chunk at least every 5 s. The
+/// timeout is needed because a machine that loses power does not close its connections.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -60,7 +60,7 @@ pub enum ReplyError {
     /// The conversation does not fit the context.
     #[error("{0}")]
     ContextFull(String),
-    /// The node cannot serve it now, but may later.
+    /// The node cannot serve the request now, but a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
     /// The node returned another error.
@@ -135,7 +135,7 @@ impl ChatApi {
     }
 }
 
-/// The response, or the error that it reports.
+/// Returns the response if its status is a success, and otherwise the error that the node sent.
 async fn accepted(response: Response, silence_max: Duration) -> Result<Response, ReplyError> {
     if response.status() == StatusCode::UNAUTHORIZED {
         return Err(ReplyError::Refused("the API key is missing or wrong; pass --api-key or set COEL_API_KEY".into()));
@@ -154,7 +154,7 @@ impl ReplyStream {
             let chunk = unless_silent(self.silence_max, self.response.chunk()).await;
             match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {
                 Ok(chunk) if !events.read(&chunk, &mut on_delta)? => {}
-                // An error after the finish reason loses only the usage, so it is ignored.
+                // Errors count only before the finish reason. After it, only the usage statistics can be lost.
                 Err(error) if !events.has_finish_reason => return Err(error),
                 _ => return Ok(events.finished),
             }

@@ -34,7 +34,7 @@ impl Failover {
         Some(Self { api, request, local, listed, learned: Vec::new(), current })
     }
 
-    /// Updates the list of the mesh's nodes, while the local node is in use.
+    /// Refreshes the list of fallback nodes from the local node. Does nothing after a failover to another node.
     pub async fn learn_nodes(&mut self) {
         if self.local.as_ref() == Some(&self.current)
             && let Some(nodes) = self.api.other_nodes(&self.current).await
@@ -97,7 +97,8 @@ impl Failover {
                 match &error {
                     ReplyError::Connection(_) => _ = lost_at.get_or_insert_with(Instant::now),
                     ReplyError::Unavailable(_) => not_ready = Some(said),
-                    // Another node may have another key, or an older release.
+                    // A fallback node may refuse because it has a different API key or an older release, so try the
+                    // next one.
                     ReplyError::Refused(_) if *node != self.current => refused = Some(said),
                     _ => return Err(error),
                 }

@@ -1,6 +1,6 @@
 //! Reads the chat's messages from a line editor on a terminal.
 //!
-//! Reads block, so each runs on its own thread. Invariant: abandoning a read leaves the terminal as it was.
+//! Reads block, so each runs on its own thread. Invariant: if a read is cancelled, the terminal's mode is restored.
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -39,8 +39,8 @@ impl LineEditor {
             Config::builder().max_history_size(HISTORY_LINES)?.history_ignore_space(true).auto_add_history(true);
         let mut editor = DefaultEditor::with_config(config.behavior(behavior).build())?;
         let history = data.join(HISTORY_FILE);
-        // Create the file here, because rustyline would change the umask of the process, in which a node may be
-        // running. The chat works without a history, so errors are ignored.
+        // Create the file here. If rustyline created it, it would change the process-wide umask, which would affect a
+        // node running in this process. The chat works without a history, so errors are ignored.
         let _ = open_private(&history, Open::Append);
         let _ = editor.load_history(&history);
         Ok(Self { editor: Arc::new(Mutex::new(editor)), history })

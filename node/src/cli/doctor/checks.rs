@@ -29,7 +29,7 @@ const CLOCK_OFFSET_MIN: Duration = Duration::from_secs(5);
 /// The name of the check that shows the node's warnings. These findings have no remedy, because warnings include their
 /// own advice and some only describe a risk.
 const WARNING: &str = "warning";
-/// The readiness check, under the name that it has in JSON.
+/// The name of the readiness check in JSON output. Text output calls it `serving`.
 const SERVING: &str = "answers";
 
 /// The result of one check.
@@ -133,8 +133,9 @@ pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
     }
 }
 
-/// Reports a GPU that works for this command, although the node runs on the CPU. That is not a problem: the model may
-/// not fit, or an integrated GPU may be faster only while the node loads the CPU.
+/// Reports a GPU that `coel doctor` would select, although the running node uses the CPU. The check passes, because
+/// there are harmless causes: the model may not fit the GPU, or an integrated GPU may have beaten the CPU only because
+/// the node is keeping the CPU busy.
 pub fn idle_gpu(device: Device) -> Finding {
     passed(device.to_string(), "works, but the running node chose the CPU; its log says why")
 }
@@ -238,8 +239,8 @@ pub struct Idle {
     pub is_dense: bool,
     /// The assignment of layers to nodes.
     pub deployment: DeploymentStatus,
-    /// Nodes that the planner skips as too slow, with the latency of an expert call there and on the others, in
-    /// seconds.
+    /// Nodes that the planner skips as too slow. Each has the latency of an expert call on that node, followed by the
+    /// latency on the other nodes, in seconds.
     pub slow: BTreeMap<NodeId, (f64, f64)>,
 }
 

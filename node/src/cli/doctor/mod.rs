@@ -144,7 +144,8 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let replies = replies.await;
     let (is_placed, deployment) = (status.model.is_some(), status.extra.deployment.clone());
     let models = &status.extra.model_details;
-    // The status describes one model, which explains a peer's role only if that model has every node's whole budget.
+    // The status has details for only one model. They fully explain a peer's role only if that model is loaded and does
+    // not share the nodes' memory with other models.
     let is_all =
         status.selected_summary().is_none_or(|it| it.state != ModelState::Unloaded && it.share_bytes.is_none());
     let mut idle = Idle {

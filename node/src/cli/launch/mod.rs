@@ -73,7 +73,8 @@ impl Launch {
         Err(Failure::new(format!("cannot start {}: {error}", path.display())))
     }
 
-    /// Reads the context length through the API, so that a wrong key fails here and not inside the agent.
+    /// Asks the node for its address, model and context length. The context length is read through the HTTP API, so
+    /// that a wrong API key is reported here instead of inside the agent.
     async fn target(&self) -> Result<Target, Failure> {
         let data = &self.data.dir;
         let status = Scope { data, model: self.model.as_deref() }.status().await?;

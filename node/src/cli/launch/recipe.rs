@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 /// Request timeout. The agents default to 5 or 10 minutes, and the first prefill on a CPU may take longer.
 const TIMEOUT_MS: u64 = 3_600_000;
-/// Claude Code and opencode reserve the maximum reply length in the context, and both default to 32,000 tokens.
+/// The cap on an agent's maximum reply length. Claude Code and opencode subtract that length from the usable context,
+/// and both default to 32,000 tokens.
 const REPLY_TOKENS_MAX: u64 = 8192;
 /// Dummy API key, for agents that require one when the node has none.
 const NO_KEY: &str = "unused";
@@ -34,7 +35,8 @@ const CLAUDE_UNSET: [&str; 11] = [
     "CLAUDE_CODE_USE_MANTLE",
     "CLAUDE_CODE_USE_VERTEX",
 ];
-/// Without these, subagents and background requests ask for a Claude model.
+/// Variables that select Claude Code's models. Unless all are set, subagents and background requests ask the node for a
+/// Claude model.
 const CLAUDE_MODELS: [&str; 7] = [
     "ANTHROPIC_MODEL",
     "ANTHROPIC_DEFAULT_FABLE_MODEL",
@@ -120,9 +122,9 @@ impl Agent {
         format!("{} is not on PATH; install it with `npm install -g {package}`", self.program())
     }
 
-    /// Minimum context length: the agent's first prompt, its reserved space, and a few files. The first prompt of Codex
-    /// and opencode has about 30 kB. That of Claude Code has 16,000 tokens, and it compacts when only 13,000 tokens
-    /// plus one reply are left.
+    /// The minimum context length, which must hold the agent's first prompt, the space that it reserves, and a few
+    /// files. The first prompts of Codex and opencode are about 30 kB. Claude Code's first prompt has 16,000 tokens,
+    /// and Claude Code compacts the conversation when only 13,000 tokens plus one reply are left.
     fn context_tokens_min(self) -> u64 {
         match self {
             Self::Codex | Self::Opencode => 16_384,
@@ -232,8 +234,8 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
         // Disables a line at the start of the prompt that changes between conversations and defeats the prefix cache.
         ("CLAUDE_CODE_ATTRIBUTION_HEADER", "0".into()),
     ]);
-    // The user's settings.json outranks variables, and `--settings` outranks that file. The variables still apply if
-    // the user passes a `--settings` that replaces this one.
+    // Pass the variables through `--settings` too, because the user's settings.json overrides the environment, and
+    // `--settings` overrides that file. The environment is the fallback if the user passes their own `--settings`.
     let mut all_args = vec!["--settings".into(), json!({ "env": set }).to_string().into()];
     all_args.extend_from_slice(args);
     set.extend([
@@ -243,7 +245,8 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
         ("ANTHROPIC_AUTH_TOKEN", target.api_key.as_deref().unwrap_or(NO_KEY).into()),
     ]);
     set.extend(CLAUDE_MODELS.map(|name| (name, target.model_for(Agent::Claude).into())));
-    // A tool that is loaded later changes the start of the prompt, and the whole conversation is prefilled again.
+    // Load all tools up front if they fit. Loading a tool later changes the start of the prompt, so the whole
+    // conversation would be prefilled again.
     if target.context_tokens >= CLAUDE_ALL_TOOLS_TOKENS && !inherited.contains_key("ENABLE_TOOL_SEARCH") {
         set.insert("ENABLE_TOOL_SEARCH", "false".into());
     }
@@ -256,7 +259,7 @@ fn opencode(target: &Target, args: &[OsString]) -> Recipe {
     let config = json!({
         "model": format!("coel/{model}"),
         "small_model": format!("coel/{model}"),
-        // Pruning rewrites old tool results, and everything after them is prefilled again.
+        // Disable pruning: it rewrites old tool results, so everything after them would be prefilled again.
         "compaction": { "prune": false },
         "provider": { "coel": {
             "npm": "@ai-sdk/openai-compatible",
@@ -274,7 +277,7 @@ fn opencode(target: &Target, args: &[OsString]) -> Recipe {
     Recipe { args: args.to_vec(), set: [("OPENCODE_CONFIG_CONTENT", config)].into(), ..Recipe::default() }
 }
 
-/// The value of `NO_PROXY` that keeps requests to the node away from a proxy, if it has to change.
+/// The value of `NO_PROXY` with the node's address added. `None` if no proxy is configured.
 fn proxy_exceptions(node: SocketAddr, inherited: &BTreeMap<String, String>) -> Option<String> {
     let values = |wanted: &'static str| {
         inherited.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())

@@ -46,7 +46,7 @@ pub struct LossyArgs {
 }
 
 impl LossyArgs {
-    /// The first of the flags that was given.
+    /// The name of the first of these flags that the user passed, if any.
     pub fn flag(&self) -> Option<&'static str> {
         let given = [
             ("--fuse", !self.fuse.is_empty()),
@@ -80,8 +80,8 @@ impl LossyArgs {
         or_unset(&self.fuse).into_iter().flat_map(with).filter(|_| self.flag().is_some()).collect()
     }
 
-    /// Returns the coarsest precision that `wire` allows for the model in `dir`, and the reduction that each fusion and
-    /// pruning setting gives on a slow link.
+    /// Returns the coarsest precision that `wire` allows for the model in `dir`. Also returns, for each combination of
+    /// `--fuse` and `--prune`, the reduction that a node would apply on a slow link.
     pub fn resolve(
         &self,
         wire: WireSetting,

@@ -1,7 +1,7 @@
 //! Policies that choose which experts get Q8 instead of Q4 within a byte budget.
 //!
-//! Invariant: every [`Policy`] uses the planner's own assignment ([`assign_precisions`]). Policies differ only in the
-//! expected loss that they give it. Nothing is measured here.
+//! Invariant: every [`Policy`] assigns precisions with the planner's [`assign_precisions`]. Policies differ only in the
+//! expected loss that they pass to that function. Nothing is measured here.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::placement::{ExpectedLoss, Popularity, assign_precisions};
 /// A mixed-precision policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// Upgrades about as many experts in every layer, evenly spread.
+    /// Upgrades about the same number of experts in every layer, evenly spread over the expert indices.
     Uniform,
     /// Upgrades random experts.
     Random {

@@ -28,7 +28,8 @@ pub(crate) fn relabel_plan(proposal: &mut Proposal, pipeline: &mut PipelinePlan,
     pipeline.routes.iter_mut().for_each(|route| labels.relabel(route.entry, &mut route.name));
 }
 
-/// Replaces the names of the machines in a `--nodes` file with labels. Their ids count from 1 in file order.
+/// Replaces the names of the machines in a `--nodes` file with unambiguous display labels. Machines get node ids from
+/// 1, in file order.
 pub(crate) fn label_machines(machines: &mut [Machine]) {
     let labels = NodeLabels::new((1..).map(NodeId).zip(machines.iter().map(|machine| machine.name.as_str())));
     for (node, machine) in (1..).map(NodeId).zip(machines) {

@@ -107,7 +107,7 @@ fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Optio
 /// Prints problems and work in progress. A cause that several sources report is shown once.
 fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
     let own = &status.extra.own;
-    // A node of an older release lists no progress.
+    // Fall back to `importing` for a node of an older release, whose status has no `progress` list.
     let importing = status.importing.as_ref().filter(|_| status.any_import().is_none()).map(ToString::to_string);
     let waiting = status.readiness.waiting_for.as_ref().filter(|_| model.is_some() || status.leader.is_none());
     let waiting = waiting.map(|reason| without_progress(reason).to_owned());

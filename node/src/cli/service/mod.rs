@@ -117,7 +117,7 @@ fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) 
         program: std::env::current_exe()?,
         owner: if scope.system { access::owner_id(&data) } else { None },
         variables: variables.map_err(Failure::usage)?,
-        // `--print` works without a home folder.
+        // Fall back to the data folder, so that `--print` works without a home folder.
         environment_file: manager.environment_path().unwrap_or_else(|_| data.join("coel.env")),
         flags: public_flags(flags).map_err(Failure::usage)?,
         data,
@@ -222,7 +222,7 @@ fn uninstall(manager: &dyn Manager) -> Result<(), Failure> {
     manager.check()?;
     let (path, environment) = (manager.path()?, manager.environment_path()?);
     if !path.exists() {
-        // The unit may have been deleted by hand.
+        // The unit may have been deleted by hand, leaving its environment file with the secrets behind.
         remove_if_present(&environment)?;
         return Err(not_installed(&path));
     }

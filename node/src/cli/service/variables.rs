@@ -43,7 +43,7 @@ pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path
             format!("{name} is not UTF-8 or has a byte order mark, which a service cannot use; correct it or unset it")
         })?;
         let value = with_absolute_paths(&name, value, folder);
-        // Units cannot hold control characters in variables.
+        // A unit file cannot hold control characters, so such a value also goes into the private environment file.
         let is_private = is_secret(&name, &value) || value.contains(char::is_control);
         if is_private { &mut variables.private } else { &mut variables.public }.push((name, value));
     }
@@ -65,12 +65,12 @@ fn holds_path(name: &str) -> bool {
 
 fn is_secret(name: &str, value: &str) -> bool {
     let is_named_so = name.split('_').any(|word| SECRET_WORDS.contains(&word)) && !holds_path(name);
-    // A proxy may be written without a scheme.
+    // Check proxies separately: `user:password@host` has no scheme, so `is_url_with_secret` would miss it.
     let has_login = name.to_ascii_uppercase().ends_with("_PROXY") && value.contains('@');
     !value.is_empty() && (is_named_so || has_login || is_url_with_secret(value))
 }
 
-/// Whether `text` has a URL with a login, or with a query, which may be a signature.
+/// Whether `text` contains a URL with credentials or a query string. A query may hold the signature of a presigned URL.
 pub fn is_url_with_secret(text: &str) -> bool {
     text.split_once("://").is_some_and(|(scheme, rest)| {
         // In a Hub address, `@` precedes the revision.

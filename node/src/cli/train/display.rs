@@ -48,7 +48,7 @@ impl Display {
         }
     }
 
-    /// Writes a line in place of the bar, which returns with the next step.
+    /// Clears the progress bar and writes a line. The bar reappears at the next step.
     pub fn pause(&mut self, line: impl std::fmt::Display) {
         self.clear();
         note(line);

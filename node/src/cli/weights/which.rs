@@ -73,7 +73,8 @@ impl Which {
         self.layer.iter().flat_map(|list| &list.0)
     }
 
-    /// Expands the ranges; `None` if that needs the model's [`Extent`]. The node checks that the parts exist.
+    /// Expands the ranges without knowing the model; the node later checks that the parts exist. Returns `None` if a
+    /// range spans layers of experts or reaches [`EXPANDED_MAX`], since expanding it needs the model's [`Extent`].
     pub fn expand(&self) -> Option<Selection> {
         let small = |number: u64| (number < EXPANDED_MAX).then_some(number as u16);
         let (mut experts, mut layers) = (BTreeSet::new(), BTreeSet::new());
@@ -88,7 +89,7 @@ impl Which {
         Some(Selection::These { experts: Vec::from_iter(experts), layers: Vec::from_iter(layers) })
     }
 
-    /// Expands the ranges within a model, which must contain both ends of each.
+    /// Expands the ranges to the parts that `model` has. Fails if a range reaches beyond the model.
     pub fn within(&self, model: &Extent) -> Result<Selection, String> {
         self.layers().try_for_each(|range| model.check_layer(*range.end()))?;
         let mut ends = self.experts().flat_map(|range| [range.start(), range.end()]);

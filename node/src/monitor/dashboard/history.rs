@@ -1,8 +1,8 @@
 //! The dashboard's list of recent mesh events.
 //!
-//! [`History`] derives events by comparing consecutive snapshots, so nothing has to report them. Invariants: at most
-//! [`EVENTS_MAX`] events are kept, and a continuing activity, such as loading experts, is merged into one event. Pure:
-//! time is an argument.
+//! [`History`] derives events by comparing consecutive snapshots, so other modules need not report events. Invariants:
+//! at most [`EVENTS_MAX`] events are kept, and a continuing activity, such as loading experts, is merged into one
+//! event. Pure: time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,7 +74,7 @@ pub struct Snapshot {
     leader: Option<NodeId>,
     down: BTreeSet<NodeId>,
     stages: Stages,
-    /// Only for nodes that have reported it.
+    /// The total bytes of weights that each node has fetched. Nodes that have sent no statistics are absent.
     fetched_bytes: BTreeMap<NodeId, u64>,
 }
 

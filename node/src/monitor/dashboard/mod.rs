@@ -109,7 +109,8 @@ struct MemberStats {
     stats: BTreeMap<NodeId, NodeStats>,
     experts: BTreeMap<NodeId, ExpertStats>,
     experts_asked: Option<Instant>,
-    /// The cached expert parts, and the state that they were built from. Cleared when expert statistics are polled.
+    /// The cached `layer/N` and `use/N` parts of the overview, with the state that they were built from. Cleared when
+    /// expert statistics are polled.
     shown: Option<(Arc<MeshState>, Overview)>,
     speeds: Speeds,
 }
@@ -137,7 +138,7 @@ impl MemberStats {
         }
     }
 
-    /// The overview's expert parts, from the cache if it is current.
+    /// The `layer/N` and `use/N` parts of the overview. They are rebuilt only if the cache is stale.
     fn parts(&mut self, state: &Arc<MeshState>) -> Overview {
         let shown = self.shown.take().filter(|(of, _)| Arc::ptr_eq(of, state));
         let (_, parts) =
@@ -154,12 +155,13 @@ struct Page {
 }
 
 impl Page {
-    /// Records new events, and returns the overview if it `is_watched`.
+    /// Records new events. If the dashboard has viewers (`is_watched`), also builds and returns the overview.
     async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
         let (Self { history, answers }, view) = (self, &status.view);
         answers.renew(own, view, is_watched).await;
         if is_watched {
-            // Update the census first. Otherwise building the warnings would compute it on this thread.
+            // Refresh the census of weights on disk first. Otherwise building the warnings would compute it
+            // synchronously, and block this thread.
             view.take_census().await;
         }
         let (state, leader) = (view.mesh(), view.leader());

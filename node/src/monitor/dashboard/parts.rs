@@ -32,7 +32,7 @@ use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
 use coel_api::service::{Audience, Overview, Readiness};
 
-/// Mean routing count per expert at which a layer's live statistics replace those of the import's calibration text.
+/// A layer's live routing counts replace those from calibration once they average this many per expert.
 const CHOICES_PER_EXPERT: u64 = 4;
 
 /// A machine's liveness.
@@ -223,8 +223,8 @@ fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
     }]
 }
 
-/// The routing frequency of each of a layer's experts, in tenths of their mean. It comes from all homes' recent tokens
-/// or, while those are few, from the import's calibration counts, `counted`.
+/// The routing frequency of each of a layer's experts, scaled so that the mean is 10. It is summed over the recent
+/// tokens of all homes. While there are too few such tokens, the calibration counts `counted` are used instead.
 fn uses(layer: u16, count: usize, counted: Option<&Vec<u32>>, said: &BTreeMap<NodeId, ExpertStats>) -> Vec<u64> {
     let mut chosen = vec![0; count];
     for uses in said.values().filter_map(|stats| stats.uses.get(&layer)) {

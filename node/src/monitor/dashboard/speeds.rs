@@ -16,7 +16,7 @@ impl Speeds {
     /// Records a node's total of `tokens` since it started.
     pub fn note(&mut self, node: NodeId, tokens: u64, now: Instant) {
         let counts = self.0.entry(node).or_default();
-        // The node has restarted, or has not been polled for a while.
+        // Discard the old samples if the node has restarted, or has not been polled for a while.
         let is_other =
             |(at, before): &(Instant, u64)| *before > tokens || now.saturating_duration_since(*at) > 2 * WINDOW;
         if counts.back().is_some_and(is_other) {

@@ -54,12 +54,12 @@ pub struct NodeStats {
     pub experts: Option<ExpertStats>,
 }
 
-/// A byte for each expert, by layer.
+/// Per-expert statistics. Each map has one row per layer, with one byte per expert.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpertStats {
     /// The number of this home's recent tokens that were routed to the expert.
     pub uses: BTreeMap<u16, ByteBuf>,
-    /// Its [`Tier`].
+    /// The expert's [`Tier`].
     pub tiers: BTreeMap<u16, ByteBuf>,
 }
 
@@ -179,8 +179,8 @@ pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, Node
     answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()
 }
 
-/// The clock offset of each responding member in milliseconds, positive if it is ahead of this node. The magnitude is a
-/// lower bound, since the round-trip time is excluded.
+/// The clock offset of each responding member in milliseconds, positive if its clock is ahead of this node's. The
+/// magnitude is a lower bound, because any difference that network delay could explain is left out.
 pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     let asked = now_ms();
     let answers = fan_out::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;
@@ -192,7 +192,8 @@ pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     answers.into_iter().filter_map(offset).collect()
 }
 
-/// The signed distance of `clock_ms` from the interval between a request and its response.
+/// How far a peer's `clock_ms` lies outside the local interval from `asked` to `answered`: negative before it, positive
+/// after it, and 0 within it.
 fn clock_offset_ms(clock_ms: u64, asked: u64, answered: u64) -> i64 {
     let nearest = clock_ms.clamp(asked, answered.max(asked));
     i64::try_from(i128::from(clock_ms) - i128::from(nearest)).unwrap_or(i64::MAX)

@@ -33,9 +33,9 @@ pub struct DeploymentStatus {
     pub kv_tokens: Option<u64>,
     /// The longest context of a request on any route, in tokens.
     pub context_tokens: Option<usize>,
-    /// Advice on raising that limit; `None` at the model's own limit.
+    /// Advice on raising `context_tokens`; `None` if that is already the model's maximum.
     pub context_advice: Option<String>,
-    /// The layout that nodes are downloading while this one serves.
+    /// The next layout, which nodes are downloading while the current one serves.
     pub pending: Option<PendingStatus>,
     /// The nodes on other machines that slow this node's requests, because other programs keep their CPUs busy.
     #[serde(skip_serializing_if = "Vec::is_empty")]

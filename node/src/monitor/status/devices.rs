@@ -35,8 +35,8 @@ pub(super) fn devices(loaded: &Loaded) -> Vec<DeviceStatus> {
     each.collect()
 }
 
-/// The total memory budget of a member's first device, which `offer` describes, and of the other devices for which
-/// `counts` is true.
+/// Sums a member's memory budget over its devices. The first device, which `offer` describes, is always included. Each
+/// other device is included if `counts` returns true for its index.
 pub(crate) fn budget_bytes(offer: &Offer, devices: Option<&Arc<StageOffer>>, counts: impl Fn(u8) -> bool) -> u64 {
     let others = (1..=u8::MAX).zip(devices.iter().flat_map(|offer| offer.devices.iter().skip(1)));
     let others = others.filter(|(device, _)| counts(*device));

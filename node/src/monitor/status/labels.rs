@@ -1,4 +1,5 @@
-//! Replaces the names in a status with labels that tell nodes apart. For text output only: JSON keeps the names.
+//! Replaces the node names in a status with labels, which are unique even if two nodes share a name. This is for text
+//! output only; JSON keeps the names.
 
 use coel_store::NodeLabels;
 

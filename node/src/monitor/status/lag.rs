@@ -18,7 +18,7 @@ const PERSISTENT: Duration = Duration::from_secs(30);
 struct Position<'a> {
     name: &'a str,
     applied: u64,
-    /// The age of the oldest entry that it lacks, capped at its uptime.
+    /// The age of the oldest log entry that the member has not applied, capped at the member's uptime.
     lag: Duration,
 }
 

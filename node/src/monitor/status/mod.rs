@@ -77,7 +77,7 @@ pub struct StatusDetails {
     /// Removed models whose weights some members have not yet deleted.
     #[serde(default)]
     pub removals: Vec<RemovalStatus>,
-    /// There is no quorum, and this node loads models by itself.
+    /// Whether this node is in local mode: the mesh has no quorum, so the node loads models on its own.
     #[serde(default)]
     pub local: bool,
     /// The models with weights that exist on one disk only.
@@ -112,12 +112,13 @@ pub struct OwnDetails {
     pub pressure_paged_experts: u64,
     /// The memory of the adapters that are loaded.
     pub adapter_bytes: u64,
-    /// Like [`OwnStatus::rss_before_bytes`], but without the executable's pages, whose number depends on the page
-    /// cache.
+    /// Like [`OwnStatus::rss_before_bytes`], but without the executable's resident pages, whose count varies with the
+    /// state of the page cache.
     pub data_before_bytes: u64,
 }
 
-/// The process's memory at the first call, without the executable's pages.
+/// The process's resident memory without the executable's pages. It is measured at the first call, during startup, and
+/// later calls return the same value.
 pub(crate) fn data_bytes_at_start() -> u64 {
     static BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     *BYTES.get_or_init(|| coel_os::process::data_bytes(std::process::id()).unwrap_or(0))
@@ -148,7 +149,8 @@ pub struct Status {
     pub state_hash: String,
     /// Version of the placement; 0 before the first.
     pub epoch: u64,
-    /// Flips that this node saw in the last hour. A flip is an expert's return to a node within an hour of leaving it.
+    /// The number of flips that this node saw in the last hour. A flip is an expert moving back to a node within an
+    /// hour of leaving that node.
     #[serde(default)]
     pub flips_last_hour: u64,
     /// The registered models.
@@ -163,11 +165,13 @@ pub struct Status {
     /// Fraction of the model's experts with a ready replica on a live node, as this node sees it. For a dense model, 1
     /// once this node has loaded it.
     pub coverage: f64,
-    /// Fewest such replicas of any expert. For a dense model, the fewest live nodes that have loaded any layer.
+    /// The smallest number of ready replicas on live nodes, over all experts. For a dense model, the smallest number of
+    /// live nodes that have loaded a layer, over all layers.
     pub replicas_min: usize,
     /// The reason why the placement is missing or partial. Only the leader reports it.
     pub planner: Option<String>,
-    /// Members that are down and expected back, whose experts therefore stay placed. Only the leader reports them.
+    /// Members that are down but expected to return, so their experts are not reassigned yet. Only the leader reports
+    /// them.
     #[serde(default)]
     pub awaited: Vec<NodeId>,
     /// Problems and risks to the quorum, each with its remedy.
@@ -193,7 +197,7 @@ impl Status {
     }
 }
 
-/// A member, as another one sees it.
+/// A member, as the reporting node sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Id in the log.
@@ -216,7 +220,7 @@ pub struct NodeStatus {
     pub heard_s: Option<f64>,
     /// Smoothed round-trip time.
     pub rtt_ms: Option<f64>,
-    /// The member that relays the reporting node's traffic to it, while there is no direct path.
+    /// The member that relays traffic between the reporting node and this member, while there is no direct path.
     #[serde(default)]
     pub relay: Option<String>,
     /// Fraction of its memory budget that it can use now: allocated memory plus the memory that it could still
@@ -285,7 +289,7 @@ impl std::fmt::Display for Counts {
 }
 
 impl Counts {
-    /// The text of `Display`, with the names of a ladder's rungs.
+    /// Formats the counts like `Display`, but with a ladder's rung names in place of `q4`, `q8` and `exact`.
     pub(crate) fn text(&self, rungs: &RungNames) -> String {
         let each = [(self.q4, Precision::Q4), (self.q8, Precision::Q8), (self.exact, Precision::Exact)];
         let each =
@@ -306,7 +310,7 @@ impl Counts {
     }
 }
 
-/// The figures that a node knows only about itself.
+/// The reporting node's own figures, which it does not know for other members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnStatus {
     /// Experts held.
@@ -324,12 +328,12 @@ pub struct OwnStatus {
     /// Damaged blobs that were replaced since the node started.
     #[serde(default)]
     pub blobs_repaired: u64,
-    /// The ledger: trunk, experts, KV cache and buffers, as reserved.
+    /// The memory reserved for the trunk, experts, KV cache and buffers.
     pub memory_bytes: u64,
     /// The breakdown of `memory_bytes`, summed over devices, once an engine runs.
     #[serde(default)]
     pub ledger: Option<Ledger>,
-    /// Resident memory of the process after startup and before it knew a model.
+    /// Resident memory of the process after startup, before any model was opened.
     pub rss_before_bytes: u64,
     /// The limit of `memory_bytes`.
     pub memory_budget_bytes: u64,
@@ -354,7 +358,7 @@ pub struct OwnStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct WireStatus {
-    /// The mode in use. A KL budget appears as the precision that it allows this model.
+    /// The mode in use. If a KL budget was set, this is the mode that the budget selects for this model.
     pub mode: WireMode,
     /// The mode's KL divergence on this model if every expert is remote. While calibration is pending, this is an
     /// assumed value. `None` if the model will not be calibrated.

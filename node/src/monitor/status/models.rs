@@ -92,7 +92,8 @@ impl FullStatus {
         self.extra.model_details.iter().find(|model| model.id == selected.id)
     }
 
-    /// Summaries of all models. For a node of an older release, one is built from the other fields.
+    /// Summaries of all models. A node of an older release sends none, so a summary of its only model is built from the
+    /// other fields.
     pub(crate) fn model_list(&self) -> Vec<ModelSummary> {
         let Some(only) = self.selected_model().filter(|_| self.extra.selected_model.is_none()) else {
             return self.extra.model_details.clone();

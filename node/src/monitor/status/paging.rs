@@ -16,8 +16,8 @@ pub(super) struct StagedNode<'a> {
 }
 
 impl StagedNode<'_> {
-    /// The bytes by which the node's experts exceed the memory left for experts on its devices in use. `None` if its
-    /// stages do not match its offer or the model.
+    /// The size of the node's experts, minus the memory that its active devices have left for experts. `None` if the
+    /// node's stages do not match its offer or the model.
     pub fn paged_bytes(&self, sizes: &ModelSizes, placement: &Placement, deployment: &DeploymentStatus) -> Option<u64> {
         let stages =
             deployment.stages_of(self.id).map(|stage| (stage.hop.device, stage.hop.range(), stage.trunk_wanted));

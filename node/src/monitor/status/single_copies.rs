@@ -27,7 +27,7 @@ pub(crate) struct SingleCopy {
 }
 
 impl SingleCopy {
-    /// Checks all models. Copies on offline members count.
+    /// Finds every model that has parts with a single copy. A copy on an offline member counts as a copy.
     pub fn all(view: &MeshView) -> Vec<Self> {
         let (census, state) = (view.census(), view.unscoped().mesh());
         let (facts, labels, mut all) = (&census.facts, state.labels(), Vec::new());
