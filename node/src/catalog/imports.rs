@@ -53,7 +53,7 @@ impl TryFrom<ProgressJson> for ImportProgress {
     }
 }
 
-/// `/models/a: cutting weights, 45 %`.
+/// For example, `/models/a: cutting weights, 45 %`.
 impl std::fmt::Display for ImportProgress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let what = self.what.split(',').next().unwrap_or_default();
@@ -84,7 +84,7 @@ struct Help {
     total: u64,
 }
 
-/// Marks this node as a helper of a pull until it is dropped.
+/// Marks this node as a helper of a pull for as long as the guard lives.
 #[derive(Debug)]
 pub(crate) struct HelpGuard(Arc<Help>);
 
@@ -175,7 +175,7 @@ impl Imports {
     pub(crate) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&ImportProgress)) {
         let (mut changes, mut last) = (self.0.work.changes(), None);
         while let Some(same) = self.helping().filter(|progress| progress.source == source) {
-            // `shown` may itself trigger a change notification.
+            // Call `shown` only if the progress has changed, because `shown` may itself trigger a change notification.
             if last.replace(same.done) != Some(same.done) {
                 shown(&same);
             }

@@ -8,7 +8,8 @@ use coel_store::{Blobs, Manifest, Segment};
 /// The hidden size and layer count of DeepSeek-V4-Flash and DeepSeek-V4-Pro.
 const PUBLISHED: [(usize, usize); 2] = [(4096, 43), (7168, 61)];
 
-/// Compares the model with its file if this node reads that in place, and otherwise with the published sizes. Blocks.
+/// Whether the model was registered with too few layers. If this node reads the GGUF file in place, the layer count is
+/// compared with the file's. Otherwise it is compared with the published model sizes. Blocking.
 pub(super) fn lacks_layers(spec: &ModelSpec, manifest: &Manifest, blobs: &Blobs) -> bool {
     if spec.family() != Family::DeepseekV4 || !spec.is_gguf() {
         return false;

@@ -1,6 +1,6 @@
 //! Persists models that were imported without a quorum, one file each, until the log has registered them.
 //!
-//! The file is named after the model's id, so its blobs are kept even if the file is damaged.
+//! Each file is named after its model's id, so the model's blobs are kept even if the file's contents are damaged.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,9 +23,10 @@ pub(crate) struct Unregistered {
     pub model: Model,
     pub details: ModelDetails,
     pub aliases: BTreeSet<String>,
-    /// Orders the imports, since the first model of a mesh becomes its default.
+    /// The time of the import. The order of imports matters, because the first model of a mesh becomes its default.
     pub imported_ms: u64,
-    /// The model was already registered, and only attachments were made locally. These never restore a removed model.
+    /// Whether the model was already registered, so that this record only adds attachments. Such a record never
+    /// registers the model again if it has since been removed.
     #[serde(default)]
     pub is_attachment: bool,
 }

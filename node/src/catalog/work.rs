@@ -10,7 +10,8 @@ use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// The rate is averaged over one to two windows, so that it follows changes in network or CPU load.
+/// The rate is averaged over a span of between one and two such windows, so that it follows changes in network or CPU
+/// load.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
 /// A rate over a shorter span is too noisy to use.
 const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
@@ -74,7 +75,8 @@ pub(crate) fn time_left(left: Duration) -> String {
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     what: String,
-    /// Two earlier samples. The rate is measured from the first, which the second replaces after each window.
+    /// Two earlier samples, oldest first. The rate is measured since the older one. After each window, the older one is
+    /// dropped and the current sample is added.
     marks: Option<[(Instant, u64); 2]>,
 }
 

@@ -43,7 +43,7 @@ pub(super) enum AdapterRequest {
     /// Replies with [`Published`].
     #[serde(rename = "adapter_rollback")]
     RollBack { reference: String },
-    /// Replies with [`Published`] if a version is left, and otherwise with nothing.
+    /// Replies with [`Published`] if the adapter has a version left, and otherwise with `null`.
     #[serde(rename = "adapter_remove")]
     Remove { reference: String },
 }
@@ -91,7 +91,7 @@ pub(super) async fn handle(
     })
 }
 
-/// Fails if the named adapter belongs to another model instead of the view's.
+/// Fails if the view's model has no adapter of this name, but another model has one.
 fn check_model(view: &MeshView, name: &str) -> Result<(), String> {
     let log = view.unscoped().mesh();
     let has_it = |id: ModelId| log.deployment(id).adapters.contains_key(name);

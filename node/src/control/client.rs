@@ -159,7 +159,7 @@ pub(super) async fn exchange<T: DeserializeOwned>(
     let mut lines = BufReader::new(stream).lines();
     while let Some(line) = lines.next_line().await.map_err(|error| broken(&error))? {
         match serde_json::from_str(&line).map_err(|error| broken(&error))? {
-            // Skip a retry notice that a node in this process has already logged on the same stderr.
+            // If the node runs in this process, it has already logged the retry notice to the same stderr, so skip it.
             Reply::Progress { what, .. }
                 if Wait::is_message(&what) && node.pid == std::process::id() && Wait::is_logged() => {}
             reply @ (Reply::Progress { .. } | Reply::Step(_)) => heard(reply),

@@ -57,7 +57,7 @@ pub struct CommandHandles {
     pub answers: AnswerGate,
     /// Model parts, derived locally or fetched.
     pub parts: PartStore,
-    /// Queues a blob that was found damaged for a check.
+    /// Queues a blob for verification after it was found damaged.
     pub complain: mpsc::Sender<BlobId>,
     /// Held while the node leaves.
     pub departure: Departure,
@@ -286,8 +286,8 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
         node if node == view.node() => Err("this node cannot kick itself; `coel leave` leaves the mesh".into()),
         node => {
             let_go(view, &Command::Kick { node }).await?;
-            // The member may still receive log entries, including the next invite, until the others stop replicating to
-            // it.
+            // Wait until replication to the removed member has stopped. Until then it could still receive log entries,
+            // including the next invite.
             let deadline = Instant::now() + PROPOSE_DEADLINE;
             sleep(2 * FAREWELL).await;
             while view.log().peers().contains_key(&node) {
@@ -402,7 +402,8 @@ async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> Result<String, String
     Ok(invite.to_string())
 }
 
-/// Evaluates the check `asked`, and retries while the facts that it needs are missing, up to [`PROPOSE_DEADLINE`].
+/// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever the view changes, for
+/// up to [`PROPOSE_DEADLINE`].
 pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     let mut changes = view.changes();
@@ -435,8 +436,8 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     if let Some(model) = view.plan_facts().model {
         model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
     }
-    // For a model that is unloaded or shares the nodes, check against the memory that it could get, not its current
-    // share.
+    // If the model is unloaded or shares its nodes with other models, check against the memory that it could get, not
+    // against its current share.
     match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
         Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
         None => once_known(view, || view.plan_facts().can_hold(bounds)).await?,

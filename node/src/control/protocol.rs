@@ -109,7 +109,7 @@ pub(super) enum Incoming {
 }
 
 impl Incoming {
-    /// Chooses the kind by the tag, so that an error names the faulty field.
+    /// Selects the request type by the `do` tag before parsing, so that a parse error names the faulty field.
     pub(super) fn parse(line: &str) -> serde_json::Result<Self> {
         #[derive(Deserialize)]
         struct Tag {

@@ -30,8 +30,8 @@ impl<'a> Scope<'a> {
         Self { data, model: Some(model) }
     }
 
-    /// Splits `[MODEL:]NAME[@VERSION]` into a scope and the rest of the reference. A model that the scope already names
-    /// takes precedence.
+    /// Splits `[MODEL:]NAME[@VERSION]` into a scope and the rest of the reference. If the scope already names a model,
+    /// both are returned unchanged.
     pub fn of_adapter(self, reference: &'a str) -> (Self, &'a str) {
         match reference.rsplit_once(':') {
             Some((model, rest)) if self.model.is_none() => (Self::new(self.data, model), rest),

@@ -52,7 +52,7 @@ impl Conversation {
             #[serde(default)]
             rungs: Vec<PathBuf>,
         }
-        // A malformed name must not select the default model.
+        // Reject a malformed `model` field. Ignoring it would apply the request to the default model.
         match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
             (Ok(_), Ok((request, Named { model, serve_first, exact_first, rungs }))) => {
                 (self.model, self.rungs) = (model, rungs);
@@ -81,7 +81,7 @@ impl Conversation {
         }
     }
 
-    /// The variables that came with the request.
+    /// The client's cloud environment variables, if the request included them.
     pub(super) fn environment(&self) -> Option<&Environment> {
         self.environment.as_ref()
     }

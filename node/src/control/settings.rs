@@ -1,7 +1,7 @@
 //! Control requests for the mesh settings that are stored in the log.
 //!
-//! [`Request`](super::Request) is an exhaustive public enum, so these have their own type. They share its socket and
-//! its `do` tag.
+//! [`Request`](super::Request) is an exhaustive public enum that cannot gain variants, so these requests have their own
+//! type. They use the same socket and the same `do` tag.
 
 use std::time::Duration;
 

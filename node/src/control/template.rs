@@ -22,7 +22,8 @@ pub(crate) struct ModelTemplate {
     pub problem: Option<String>,
 }
 
-/// Sets the template to `source`, if given. An empty one restores the checkpoint's.
+/// Returns the model's template, after setting it to `source` if that is given. An empty `source` restores the
+/// checkpoint's own template.
 pub(super) async fn handle(
     view: &MeshView,
     registry: &ModelRegistry,

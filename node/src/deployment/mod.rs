@@ -1,8 +1,8 @@
 //! This node's part in serving models: the weights it hosts, its stages, its expert calls and its requests.
 //!
-//! Each registered model has a [`Deployment`], over a view of the mesh that shows only that model. [`Deployments`] has
-//! them all. All state of the serving path is reached through these handles, and none of it is global. Status and the
-//! dashboard read it; nothing here imports them.
+//! Each registered model has a [`Deployment`], whose view of the mesh shows only that model. [`Deployments`] holds all
+//! of them. All state of the serving path is reached through these handles, and none of it is global. Status and the
+//! dashboard read that state, but this module does not depend on them.
 
 pub mod experts;
 pub(crate) mod gate;
@@ -177,7 +177,7 @@ impl Deployment {
         }
     }
 
-    /// Why the node's draft model is not used for this one.
+    /// The reason that the node's draft model cannot be used with this model, if any.
     pub fn draft_mismatch(&self) -> Option<String> {
         let draft = self.wiring.config.draft.as_ref()?;
         draft.check(&self.view.model_meta(self.model?)?.text.tokenizer).err()

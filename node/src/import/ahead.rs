@@ -39,7 +39,7 @@ const RETRY: Duration = Duration::from_millis(500);
 const TRIES: usize = 20;
 
 /// The importer's side of prefetching. For each peer, it holds a mask of the parts that the peer gets and a queue of
-/// blob lists. Keep it until the model is registered, or the peers delete what they have prefetched.
+/// blob lists. Do not drop it before the model is registered, or the peers delete what they have prefetched.
 #[derive(Default)]
 pub(super) struct Ahead {
     peers: Vec<(Vec<bool>, UnboundedSender<Vec<BlobEntry>>)>,
@@ -64,7 +64,7 @@ impl Ahead {
             info!(%node, ?layers, "sending a node its expected layers while hashing");
             let (sender, mut lists) = unbounded_channel::<Vec<BlobEntry>>();
             tokio::spawn(async move {
-                // A node that has just started serves no protocol yet.
+                // Retry, because a peer that has just started does not accept streams yet.
                 let mut stream = loop {
                     match gossip.open(peer, PROTOCOL).await {
                         _ if lists.is_closed() => return None,
@@ -90,8 +90,8 @@ impl Ahead {
         if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { 7 } else { NICE_FAIR }
     }
 
-    /// Sorts part indices so that the peers' parts are hashed first, interleaved so that no peer waits for all of
-    /// another's.
+    /// Sorts part indices so that the parts that peers need are hashed first. The peers take turns in blocks, so that
+    /// none has to wait until all parts of another peer are hashed.
     pub fn sort(&self, order: &mut [usize]) {
         const TURN_PARTS: usize = 128;
         let mut turns = BTreeMap::new();
@@ -103,7 +103,7 @@ impl Ahead {
         order.sort_by_key(|index| turns.get(index).copied().unwrap_or(usize::MAX));
     }
 
-    /// Announces parts that this node can serve now, by their indices.
+    /// Announces newly hashed parts, given with their indices, to the peers that need them.
     pub fn announce<'a>(&self, kept: impl Iterator<Item = (usize, &'a BlobEntry)> + Clone) {
         for (needs, sender) in &self.peers {
             let list: Vec<_> = kept.clone().filter(|(index, _)| needs[*index]).map(|(_, blob)| blob.clone()).collect();
@@ -113,7 +113,7 @@ impl Ahead {
         }
     }
 
-    /// Stops the peers' downloads, which would disturb the benchmarks that the real plan is based on.
+    /// Stops the peers' prefetching, which would otherwise disturb the benchmarks that the leader's plan is based on.
     pub fn stop(&self) {
         self.peers.iter().for_each(|(_, sender)| _ = sender.send(Vec::new()));
     }
@@ -133,7 +133,7 @@ pub(crate) async fn serve(mut incoming: Incoming, node: Importer) {
             Some((list, stream))
         });
         let (blobs, sources) = (node.blobs.clone(), [source(&node, peer)]);
-        // Half of the space stays free, in case the real plan needs other layers.
+        // Use at most half of the free space, in case the leader assigns other layers than the predicted ones.
         let room_bytes = run_blocking(move || blobs.space_bytes(0) / 2).await;
         let (node, sources) = (&node, &sources);
         let fetch = |blob: BlobEntry| {

@@ -21,12 +21,13 @@ use crate::catalog::registry::ModelMeta;
 pub(super) const STEP: &str = "calibrating, layers";
 /// Extra runs of the first window, which measure wire precisions, fusion and pruning.
 const TRIALS: usize = 6;
-/// Bytes per row element: the residual, the normed and the sent copy in f32, and the sum in f64.
+/// Bytes per row element: three f32 values (the residual, its normalized copy and the copy sent to experts) and one f64
+/// sum.
 const VALUE_BYTES: usize = 20;
 // The planner and the calibration must use the same reference error, since the planner scales losses relative to it.
 const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 
-/// All-zero popularity for an uncalibrated model. Its shape lists the experts.
+/// All-zero popularity counts for an uncalibrated model. Their shape still gives the number of experts in each layer.
 pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
     let config = &meta.config;
     (0..config.num_hidden_layers)
@@ -77,15 +78,15 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
     let trunk = Tensors::merge(trunk).map_err(|error| error.to_string())?;
     let measured = Calibration::measure(meta.sizes.spec().clone(), &trunk, &tokens, 0, &mut experts);
     experts.workspace.pause()?;
-    // The files may have changed during a pause.
+    // Verify the trunk again, because its files may have changed during a pause.
     for part in parts {
         verify(experts.workspace.blobs(), part)?;
     }
     measured.map_err(|error| error.to_string())
 }
 
-/// Verifies a trunk part. An n-gram table may have 100 GB, of which few rows are read, so it is hashed only if it has
-/// changed.
+/// Verifies a trunk part. An n-gram table can be 100 GB, and calibration reads only a few of its rows, so it is
+/// rehashed only if its file has changed.
 fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), String> {
     let verified = match table_layer(name) {
         Some(_) => verify_if_changed(blobs, &slices.exact),
@@ -151,7 +152,7 @@ impl SurveySource for Experts<'_> {
     }
 
     fn pause(&mut self) {
-        // A stop request is detected again at the next expert.
+        // Ignore a cancellation here. It is detected again before the next expert is read.
         let _ = self.workspace.pause();
     }
 

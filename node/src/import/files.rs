@@ -23,7 +23,8 @@ pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, String> {
     let (mut files, mut room) = (Files::new(), ModelDetails::FILE_BYTES_MAX);
     for (name, mut bytes) in checkpoint.read_files().map_err(|error| error.to_string())? {
         if is_extra(&name) {
-            // The log carries UTF-8 only. The other files keep their bytes, because the model's id depends on them.
+            // Convert extra files to UTF-8, which the log requires. The other files are left unchanged, because the
+            // model's id depends on their bytes.
             if let Ok(Cow::Owned(decoded)) = text::decode(&bytes) {
                 bytes = decoded.into_bytes();
             }
@@ -53,8 +54,8 @@ pub(super) fn extra(files: &Files) -> ExtraFiles {
     extra.map(|(name, bytes)| (name.clone(), String::from_utf8_lossy(bytes).into_owned())).collect()
 }
 
-/// The `imported` extra files plus the user's template from the `logged` ones. An empty result leaves the log's files
-/// unchanged.
+/// The `imported` extra files, plus the user's template if the `logged` files have one. If `imported` is empty, so is
+/// the result, and the log then keeps its current files.
 pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) -> ExtraFiles {
     let template = logged.get_key_value(USER_TEMPLATE).filter(|_| !imported.is_empty());
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()

@@ -23,8 +23,8 @@ const THREADS_MAX: usize = 4;
 const RUN_BYTES: u64 = 64 << 20;
 const RUN_PARTS: usize = 256;
 
-/// Read rate in bytes per second above which hashing bypasses the page cache, because reading the file again to load it
-/// is cheaper than filling the cache. SATA disks are slower than this.
+/// The read rate, in bytes per second, above which hashing bypasses the page cache. On such a disk, filling the cache
+/// costs more than reading the file a second time when the model loads. SATA disks are slower than this.
 const FAST_DISK: f64 = 8e8;
 /// After this many slow reads, a thread switches to the page cache, so that loading the weights need not read the disk
 /// again.

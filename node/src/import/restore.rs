@@ -20,7 +20,7 @@ use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 
 const NAME: &str = "model";
-/// Digits of the id that are appended to [`NAME`] if that is taken.
+/// The number of digits of the model id that are appended to [`NAME`] if that name is taken.
 const ID_DIGITS: usize = 8;
 
 /// Registers every unregistered model on this disk, so that `gc` and the disk quota keep their weights. The model with
@@ -81,7 +81,8 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
         importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
     }
     let (asker, called) = (importer.clone(), name.clone());
-    // Only a warning: nothing is downloaded, and registration protects the weights from deletion.
+    // Restore the model even if it does not fit: nothing has to be downloaded, and registering it protects its weights
+    // from deletion.
     if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
         warn!("{why}");
     }

@@ -23,7 +23,7 @@ pub(super) fn kept_or(
     measure: impl FnOnce() -> Result<Registration, String>,
 ) -> Result<Registration, String> {
     let Some(file) = FOLDER.get().map(|folder| folder.join(model.to_string())) else { return measure() };
-    // A file that another process is still writing does not decode.
+    // If another process is still writing the file, it fails to decode, and the model is measured again.
     match fs::read(&file).ok().and_then(|bytes| cbor::from_slice::<Registration>(&bytes, bytes.len()).ok()) {
         Some(kept) => Ok(kept),
         None => measure().inspect(|measured| _ = cbor::to_vec(measured).map(|bytes| fs::write(file, bytes))),

@@ -22,9 +22,9 @@ use crate::base::system::free_disk_bytes;
 use crate::catalog::blob_users::slices_key;
 use crate::config::Size;
 
-/// Batch size. It trades the work lost on interruption against one index sync per batch.
+/// The size of a batch. Larger batches need fewer index syncs, but lose more work when they are interrupted.
 const BATCH_BYTES: u64 = 64 << 20;
-/// Each part of a batch has two files open.
+/// Limits the parts in a batch, because each one keeps two files open.
 const BATCH_PARTS: usize = 32;
 /// Extra disk space for the blob index.
 const INDEX_BYTES: u64 = 4 << 20;
@@ -132,7 +132,7 @@ pub(super) fn complete(
 }
 
 fn keep(workspace: &mut dyn Workspace, batch: Vec<(&mut Slices, NewPart)>) -> Result<(), String> {
-    // Nothing is stored for a model that has been removed meanwhile.
+    // Check for cancellation first, so that nothing is stored for a model that has been removed meanwhile.
     workspace.pause()?;
     let (entries, parts): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
     let kept = workspace.blobs().keep(parts).map_err(|error| error.to_string())?;

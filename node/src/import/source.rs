@@ -8,8 +8,8 @@ use coel_model::weights::checkpoint::folder_of;
 use coel_model::weights::hub_cache;
 use coel_os::path::canonicalize;
 
-/// The real path of a checkpoint. A GGUF file keeps its name: in the Hugging Face cache it is a link to a blob, and its
-/// shards are found by that name.
+/// The canonical path of a checkpoint. For a GGUF file, only the folder is resolved. In the Hugging Face cache the file
+/// is a symlink to a blob, and the link's name is needed to find the other shards.
 pub(super) fn canonical(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(folder_of(path))?;
     match path.parent().zip(path.file_name()).filter(|_| path.is_file()) {
@@ -25,7 +25,7 @@ pub fn default_name(path: &Path) -> Option<String> {
     if !path.is_file() {
         return hub_cache::repository(&path).or(own);
     }
-    // A quantization may have a subfolder.
+    // The file may be directly in a Hugging Face snapshot folder, or in a subfolder for its quantization.
     let cached = path.ancestors().skip(1).take(2).find_map(|snapshot| {
         let repository: Location = format!("hf://{}", hub_cache::repository(snapshot)?).parse().ok()?;
         Some(repository.with_gguf(path.strip_prefix(snapshot).ok()?.to_str()?))

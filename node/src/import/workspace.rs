@@ -35,7 +35,7 @@ pub(super) trait Workspace: Send {
 /// `hosting` needs the blob itself.
 pub(crate) type Borrow = dyn Fn(BlobId) -> BoxFuture<'static, Option<OwnedRwLockWriteGuard<()>>> + Send + Sync;
 
-/// A blob that is deleted when this is dropped.
+/// A temporarily fetched blob, which is deleted when the loan is dropped.
 pub(super) struct Loan {
     blobs: Arc<Blobs>,
     id: BlobId,

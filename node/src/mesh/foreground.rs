@@ -1,5 +1,5 @@
-//! Tracks *foreground* work: work that a request or command from this machine is waiting for. It does not yield the CPU
-//! to other programs.
+//! Tracks *foreground* work: work that a request or command from this machine is waiting for. Such work does not yield
+//! the CPU to other programs.
 //!
 //! A node raises a [`Beacon`], a machine-wide flag, for each [`Need`] of a local client. The other members on the same
 //! machine read those flags, so the protocols need no priority field. See `docs/design/guest.md`.
@@ -26,7 +26,7 @@ pub(crate) enum Need {
     Training,
 }
 
-/// Keeps a [`Need`] in the foreground until it is dropped.
+/// Keeps a [`Need`] in the foreground for as long as this guard lives.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     _beacon: Option<Beacon>,
@@ -152,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    /// The first `members` of `count` nodes are in the mesh.
+    /// The waiters of `count` nodes, of which only the first `members` belong to the mesh.
     fn nodes(test: &str, count: u64, members: usize) -> Vec<Waiters> {
         let peers: Vec<_> = (0..count).map(|id| Peer(format!("{test}-{}-{id}", std::process::id()).into())).collect();
         let mut state = MeshState::default();

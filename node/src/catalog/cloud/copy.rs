@@ -1,7 +1,7 @@
 //! Downloads a GGUF model from a web server or a bucket, for commands that run without a node.
 //!
-//! A file is renamed into place once it is complete, and an interrupted download resumes. The copy is replaced if the
-//! server reports another version of the model, or reports none.
+//! A file is renamed into place once it is complete, and an interrupted download resumes. The local copy is downloaded
+//! again if the server reports a different version of the model, or does not report a version.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -31,7 +31,7 @@ pub(super) async fn download(
     let locked = dir.clone();
     let lock = run_blocking(move || {
         let folder = fs::create_dir_all(&locked).and_then(|()| folder_lock(&locked))?;
-        // Some network shares have no locks.
+        // Ignore a failure, because some network shares do not support locks.
         let _ = folder.lock();
         Ok(folder)
     });

@@ -1,6 +1,6 @@
 //! Opens the remote files of a ladder, which keep downloading after the pull command has ended.
 //!
-//! That command's credentials stay in this process's memory, and are used for these files only.
+//! The pull command's credentials stay in this process's memory, and are used for these files only.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,7 +31,8 @@ impl CloudModels {
         Self { node: self.node.clone(), client }
     }
 
-    /// Like [`Self::open`], but reads no weights along with the header, because a peer may have them.
+    /// Like [`Self::open`], but does not read ahead into the weights after the header, because a peer may already have
+    /// them.
     pub(crate) async fn open_rung(&self, rung: &Location) -> Result<Arc<CloudCheckpoint>, String> {
         if let Some((_, why)) = lock(&self.client.refusals).get(rung).filter(|(at, _)| at.elapsed() < DENIAL_TTL) {
             return Err(why.clone());
@@ -49,7 +50,7 @@ impl CloudModels {
         let why = format!(
             "{problem}; repeat the pull with {credentials} on that node, or restart the node with {credentials}"
         );
-        // The next attempt reads the token file again.
+        // Drop the cached checkpoint, so that the next attempt reads the token file again.
         self.opened().remove(rung);
         lock(&self.client.refusals).insert(rung.clone(), (Instant::now(), why.clone()));
         why

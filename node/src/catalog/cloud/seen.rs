@@ -1,7 +1,7 @@
 //! Detects which weight files of a checkpoint have changed since this node last pulled it.
 //!
-//! The versions are recorded in one small file per location. They are used only in messages, since pulled parts are
-//! found by their own keys. A lost or unreadable record only means that a changed file is not named.
+//! The versions are recorded in one small file per location. They are used only in messages, and do not decide which
+//! pulled parts are reused. If a record is lost or unreadable, the user is merely not told which file changed.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Decides which peers must hash their copies before this node gives up its own.
+//! Decides which peers must verify their copy of a blob, by hashing it, before this node deletes its own copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,8 @@ impl Checks {
         judged.copies.iter().filter(|copy| self.0.get(*copy) == Some(&true)).map(|(node, _)| *node).collect()
     }
 
-    /// The fewest further checks that could confirm every file with the verdict `Elsewhere`.
+    /// The checks to request next: just enough that, if all succeed, each file with the verdict `Elsewhere` has its
+    /// required number of confirmed copies.
     pub fn open(&self, judged: &[Judged]) -> Claims {
         let mut asked = Claims::new();
         for one in judged.iter().filter(|it| it.verdict == Verdict::Elsewhere) {
@@ -61,7 +62,7 @@ impl Checks {
         claims
     }
 
-    /// The blobs with a claim that has not failed its check.
+    /// The blobs that some peer claims to have, ignoring the claims that a check has disproved.
     pub fn unrefuted(&self, claims: &Claims) -> BTreeSet<BlobId> {
         self.without_refuted(claims.clone()).into_values().flatten().collect()
     }

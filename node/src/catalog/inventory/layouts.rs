@@ -1,4 +1,4 @@
-//! Reads from a model's current and pending layouts which blobs each node needs and serves.
+//! Derives the blobs that each node needs and serves from a model's current and pending layouts.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::parts::{ModelPart, PartName};
 use super::share::DiskShare;
 use super::spare::Verdict;
 
-/// One model's layouts. Not for ladders, whose placement does not tell which rungs a disk has.
+/// One model's layouts. Do not use it for a ladder, because the placement does not record which rungs are on each disk.
 pub(crate) struct Layouts<'a> {
     pub manifest: &'a Manifest,
     pub spec: &'a ModelSpec,
@@ -34,7 +34,8 @@ impl Layouts<'_> {
         share.blobs(self.manifest)
     }
 
-    /// The parts that `node` runs or is assigned. `trunk` is its precision in a layout without stages.
+    /// The parts that `node` runs or is assigned. `trunk` is the node's trunk precision, which applies to layouts
+    /// without stages.
     pub fn needed_by(&self, node: NodeId, trunk: Option<Precision>) -> DiskShare {
         let (mut share, pending) = (self.running(node), self.deployment.pending.as_ref().map(|it| &it.layout));
         for stages in pending.map(|layout| &layout.stages).into_iter().chain([&self.deployment.stages]) {
@@ -46,7 +47,7 @@ impl Layouts<'_> {
         share.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
         match self.placement {
             Some(placement) => share.add_experts(placement.of(node).map(|(expert, it)| (expert, it.precision))),
-            // The first placement may assign any expert.
+            // Nothing is placed yet, so this node may be assigned any expert at any precision.
             None => share.add_experts(self.manifest.experts.keys().flat_map(|id| Precision::ALL.map(|at| (*id, at)))),
         }
         share

@@ -6,8 +6,9 @@ use coel_store::{BlobId, Precision};
 
 use super::parts::{ModelPart, slot_of};
 
-/// The parts whose best precision would be lost without the blobs `here`: each part's index, and the precision to copy.
-/// That copy also covers the lower precisions, which can be derived from it. Each rung of a ladder counts separately.
+/// The parts whose best precision would be lost if the blobs in `here` disappeared. Returns each part's index and the
+/// precision to copy. Lower precisions need no copy, since they can be derived from that one. The rungs of a ladder
+/// cannot be derived, so each is listed separately.
 pub fn last_copies(
     parts: &[ModelPart<'_>],
     here: &BTreeSet<BlobId>,

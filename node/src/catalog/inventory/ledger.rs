@@ -1,4 +1,5 @@
-//! Gives every file on a node's disk its verdict. `gc`, eviction, `--disk` and `coel leave` all start from here.
+//! Decides for every weight file on a node's disk whether it may be deleted. `gc`, eviction, `--disk` and `coel leave`
+//! all use these verdicts.
 //!
 //! A blob is kept if any model needs it on this node, or if it is the last copy. Exact weights count as a copy of their
 //! slices, and a ladder's [disposable] ranges need no other copy. Verdicts use unverified claims about peers, so a
@@ -17,7 +18,7 @@ use super::share::DiskShare;
 use super::spare::{Verdict, WeightFile};
 use super::used::UsedBlobs;
 
-/// The blobs that each peer is said to have.
+/// The blobs that each peer reportedly has. The reports are unverified.
 pub type Claims = BTreeMap<NodeId, BTreeSet<BlobId>>;
 
 /// A registered model's use of one node's disk.
@@ -31,7 +32,7 @@ pub struct Tenant<'a> {
     pub used_at: u64,
 }
 
-/// The facts about one node's disk.
+/// The inputs for deciding which files on one node's disk may be deleted.
 #[derive(Default)]
 pub struct Ledger<'a> {
     /// The models whose parts may be deleted.
@@ -50,13 +51,15 @@ pub struct Ledger<'a> {
 pub struct Judged {
     pub file: WeightFile,
     pub verdict: Verdict,
-    /// The peers' copies, in the order in which to check them: the same blob, then its exact weights.
+    /// The peers' copies, in the order in which to check them: first copies of this blob, then copies of the exact
+    /// weights that it is derived from.
     pub copies: Vec<(NodeId, BlobId)>,
     /// The number of peers that must have checked their copy before this one is deleted.
     pub copies_wanted: usize,
-    /// The local exact weights from which it can be made again.
+    /// The local exact weights from which this file can be derived again.
     pub made_from: Option<BlobId>,
-    /// Whether it is the lowest rung of a part that is needed at a higher one. Only its own model may evict it.
+    /// Whether the file is the lowest rung of a part that this node needs at a higher rung. It may be evicted only to
+    /// free space for the same model.
     pub is_fallback: bool,
     used_at: u64,
 }
@@ -67,7 +70,8 @@ impl Judged {
         Self { file, verdict, copies, copies_wanted, made_from: None, is_fallback: false, used_at: 0 }
     }
 
-    /// Tightens the verdict for `gc`, which unlike an eviction keeps fallbacks and the number of `replicas`.
+    /// Makes the verdict stricter for `gc`. Unlike eviction, `gc` keeps fallback rungs and preserves the configured
+    /// number of `replicas`.
     pub fn keep_replicas(&mut self, worth: Option<Worth>, replicas: usize) {
         if self.is_fallback || (self.verdict == Verdict::Elsewhere && worth == Some(Worth::Replica)) {
             self.verdict = Verdict::Needed;
@@ -134,7 +138,7 @@ impl Ledger<'_> {
         self.evictable(files).iter().map(|it| it.file.bytes).sum()
     }
 
-    /// The files that may go, least recently used first, with fallback rungs last.
+    /// The files that may be evicted, least recently used first, with fallback rungs last.
     pub fn evictable(&self, files: &[WeightFile]) -> Vec<Judged> {
         let mut spare = self.judge(files);
         spare.retain(|it| it.verdict.may_go());
@@ -143,7 +147,7 @@ impl Ledger<'_> {
     }
 }
 
-/// The first deletable files that add up to `bytes`, or all of them if that is not enough.
+/// The first deletable files whose sizes add up to at least `bytes`, or all deletable files if their total is less.
 pub fn enough(judged: &[Judged], mut bytes: u64) -> Vec<Judged> {
     let is_wanted = |it: &&Judged| {
         let is_short = bytes > 0;

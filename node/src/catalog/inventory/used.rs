@@ -43,7 +43,8 @@ impl UsedBlobs {
         self.has(id) || self.pending.contains(&bytes)
     }
 
-    /// Adds the blobs of `model` that are not among the parts of its `manifest`, which may be older than `details`.
+    /// Adds the blobs of `model` that `manifest` does not list: the manifests themselves, the MTP layer and other
+    /// ladder ranges. `details` may be newer than `manifest`, and so have more ranges.
     pub fn add_unlisted(&mut self, model: ModelId, manifest: &Manifest, details: &ModelDetails) {
         let mut ranges = Self::default();
         ranges.add_ladder(details.ladder.as_deref());

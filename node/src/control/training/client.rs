@@ -28,7 +28,7 @@ use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
 
-/// Attempts to open a route when nodes fail before training begins.
+/// Maximum number of attempts to open a route. An attempt is repeated if a node is lost before training begins.
 const OPEN_TRIES: u32 = 3;
 const OPEN_PAUSE: Duration = Duration::from_secs(1);
 
@@ -37,7 +37,7 @@ type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
 /// A model of the node on a data folder.
 pub(crate) struct Mesh {
-    /// As in `/v1/models`.
+    /// The model's name, as listed by `/v1/models`.
     pub name: String,
     /// The model's id in hex.
     pub id: String,
@@ -120,7 +120,7 @@ impl Mesh {
         coel_os::priority::lower_to(plan.nice);
         let reads_tokens = self.spec.layers().iter().any(|layer| layer.reads_tokens());
         let tables = reads_tokens.then(|| self.tables(job, progress)).transpose()?;
-        // All nodes prepare at the same time.
+        // Send every open request before waiting for a reply, so that the nodes prepare in parallel.
         let mut remotes = Vec::new();
         for (node, name, open) in plan.stages {
             let (first, last) = (open.layers.start, open.layers.end.saturating_sub(1));
@@ -137,7 +137,8 @@ impl Mesh {
             description.push(format!("{} ({})", remote.place, single_line(&ready.description)));
             remote.limit = single_line(&ready.limit).into_owned();
         }
-        // A tied head is the embedding table, and the loss is more sensitive to its precision than the input is.
+        // With tied weights, the embedding table is also the output head. Load it at the head's precision, because the
+        // loss is more sensitive to the head than to the input embeddings.
         let embedding = if self.spec.config().tie_word_embeddings { plan.head } else { plan.embedding };
         let ends = [self.trunk("embeddings", embedding, progress)?, self.trunk("head", plan.head, progress)?];
         let base = Base::new(self.spec.clone(), self.text.clone(), Tensors::merge(ends)?)?;
@@ -177,7 +178,8 @@ impl Mesh {
     }
 }
 
-/// Waits until every stage is ready. Reads them round-robin, because unread heartbeats would block a long download.
+/// Waits until every stage is ready. The connections are read round-robin, because a stage whose heartbeats go unread
+/// would block during a long download.
 fn prepare(remotes: &mut [Remote], progress: Progress<'_>) -> Result<Vec<Ready>, Fault> {
     let mut ready: Vec<Option<Ready>> = vec![None; remotes.len()];
     let mut bytes = vec![(0, 0); remotes.len()];
@@ -208,9 +210,9 @@ fn prepare(remotes: &mut [Remote], progress: Progress<'_>) -> Result<Vec<Ready>,
 /// A training stage on any node, reached through the local node.
 struct Remote {
     connection: Connection,
-    /// Such as `layers 0-11 on node a`.
+    /// The stage's location, such as `layers 0-11 on node a`.
     place: String,
-    /// Describes its memory limit, for errors.
+    /// A description of the stage's memory limit, for error messages.
     limit: String,
 }
 

@@ -51,7 +51,7 @@ impl Regression {
         self.yy = self.yy * DECAY + dy * (y - self.y);
     }
 
-    /// The slope minus three standard errors, so that pure noise gives 0.
+    /// The slope minus three standard errors, clamped at 0, so that noise alone does not produce a positive slope.
     fn slope(&self) -> f64 {
         if self.weight < CALLS_MIN || self.xx < 1.0 {
             return 0.0;

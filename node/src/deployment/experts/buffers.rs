@@ -13,8 +13,8 @@ use serde::Serialize;
 
 /// Pool size: two batches, each with one frame for each of eight hosts.
 const POOL_BUFFERS_MAX: usize = 16;
-/// The largest buffer that is pooled. Computing the rows of a larger frame takes thousands of times as long as an
-/// allocation.
+/// The largest buffer that is pooled. Pooling larger ones gains nothing, because computing their rows takes thousands
+/// of times as long as an allocation.
 const POOLED_BYTES_MAX: usize = 256 << 10;
 /// Capacity reserved for a typical header.
 const HEADER_BYTES: usize = 64;

@@ -104,21 +104,22 @@ pub enum HostFailure {
     /// The deadline passed.
     #[error("did not respond within {0:?}")]
     Late(Duration),
-    /// It could not be reached, or the connection broke.
+    /// The host could not be reached, or the connection broke.
     #[error("is unreachable: {0}")]
     Transport(String),
-    /// Its reply is malformed or does not match the call.
+    /// The host's reply is malformed or does not match the call.
     #[error("sent an invalid reply: {0}")]
     InvalidReply(#[from] WireError),
-    /// Its not-held list names none of the requested experts, or it asked for unquantized rows after receiving them.
+    /// The host's `NotHeld` reply names none of the requested experts, or the host asked for unquantized rows although
+    /// it was sent them.
     #[error(
         "sent an invalid reply: it names only experts that it was not asked for, or asks for rows that it already has"
     )]
     Unasked,
-    /// It refused the call.
+    /// The host refused the call.
     #[error("refused the call: {0}")]
     Refused(String),
-    /// It does not hold some of the experts at the moment. This causes no cooldown, and it is still asked for its other
+    /// The host does not hold some of the experts at the moment. It gets no cooldown, and is still called for its other
     /// experts.
     #[error("no longer holds some of the experts")]
     NotHeld,
@@ -137,7 +138,7 @@ impl HostFailure {
 /// Why a layer could not be computed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// Some experts have no available host, and at least one of them is unlikely to get one: it is placed on no node,
+    /// Some experts have no available host, and waiting is unlikely to help: at least one of them is placed on no node,
     /// or only on nodes that failed permanently.
     #[error("{}", self.describe(&NodeLabels::default()))]
     Missing { missing: MissingExperts, failures: Vec<(NodeId, HostFailure)> },
@@ -263,7 +264,7 @@ impl LayerCall {
         Self { nesting, ..self }
     }
 
-    /// The requests of an open attempt's rows.
+    /// The requests that the rows of an open attempt belong to.
     pub(super) fn requests_of(&self, attempt: AttemptId) -> Option<&CallRequests> {
         self.attempts.get(&attempt).map(|attempt| &attempt.requests)
     }
@@ -569,8 +570,8 @@ impl LayerCall {
         experts.filter_map(|expert| self.replicas.usual_precision(expert)).collect()
     }
 
-    /// Reassigns the pairs of a host whose view of the placement briefly differs from this node's. The host is excluded
-    /// only for these experts.
+    /// Reassigns the pairs after a host reported that it does not hold `experts`, which happens while its view of the
+    /// placement differs from this node's. The host is excluded only for those experts.
     fn on_not_held(&mut self, assignment: Assignment, experts: Vec<u16>, turn: &mut Turn<'_, impl Rng>) {
         let host = assignment.host;
         self.excluded.absent.extend(experts.into_iter().map(|expert| (host, expert)));

@@ -69,8 +69,8 @@ impl Caller {
         Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement: Arc::default(), runtime }
     }
 
-    /// A caller for an engine that runs these layers. It shares this caller's host table, but has its own
-    /// [`Arrangement`], so that moving experts of other layers does not invalidate that engine's prefix cache.
+    /// A caller for an engine that runs only `layers`. It shares this caller's host table, but has its own
+    /// [`Arrangement`], so that the engine's prefix cache stays valid when experts of other layers move.
     pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
         let (handles, hosts, runtime) = (self.handles.clone(), self.hosts.clone(), self.runtime.clone());
         Self { handles, hosts, arrangement: Arc::new(KnownArrangement::new(layers)), runtime }
@@ -227,7 +227,7 @@ fn bytes(frame: &Frame) -> u64 {
 /// Converts a call's failure to the engine's error type.
 fn source_error(layer: u16, error: &CallError, view: &MeshView) -> SourceError {
     let why = error.describe(&view.mesh().labels());
-    // Entering or leaving local mode leaves experts unplaced for a moment.
+    // While the node enters or leaves local mode, experts are briefly unplaced, so treat missing ones as retryable.
     let is_replanning = view.places_alone() || (view.model().is_some() && view.mesh().placement().is_none());
     match error {
         CallError::Missing { .. } if !is_replanning => SourceError::Missing(why),

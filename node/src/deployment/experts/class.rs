@@ -2,7 +2,7 @@
 //!
 //! An example is `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if experts of both precisions took part. A node that
 //! computes on two devices joins two classes: `cuda/exact and cpu-avx512/q4`. Homes store the classes that their hosts
-//! report, so this module bounds that untrusted text: a class that passes [`check`] is short and printable.
+//! report. That text is untrusted, so [`check`] accepts only short, printable classes.
 
 use std::collections::BTreeSet;
 

@@ -11,8 +11,8 @@
 //! Otherwise the host with the lowest estimated latency is chosen. Near ties are broken by the power of two random
 //! choices, so that homes do not all pick the same host.
 //!
-//! Load from other programs, which hosts gossip, raises a host's estimate. It applies only among hosts of equal rank
-//! and kernels, so it never changes the output.
+//! Hosts gossip their load from other programs, which raises their estimated latency. That load is considered only when
+//! choosing among hosts with the same rank and kernels, so it never changes the output.
 //!
 //! Invariant: each pair is assigned to exactly one available holder, or its expert is reported missing.
 
@@ -287,7 +287,8 @@ pub fn assign(
     if !missing.is_empty() {
         return Err(MissingExperts { experts: missing });
     }
-    // Experts with the fewest choices first: they decide which hosts are contacted anyway.
+    // Assign the experts with the fewest candidate hosts first. Their hosts must be contacted anyway, so later experts
+    // can be grouped onto them.
     choices.sort_by_key(|(best, pairs)| (best.len(), pairs[0].expert));
     let mut assigned = BTreeMap::<NodeId, Vec<Pair>>::new();
     // A lower bound on the layer's latency, set by the hosts that are the only choice for some expert.

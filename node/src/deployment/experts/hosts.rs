@@ -31,11 +31,11 @@ const DEADLINE_MAX: Duration = Duration::from_secs(5);
 const DEADLINE_LAST_REPLICA: Duration = Duration::from_secs(30);
 /// The time for which a failed host ranks last. Gossip detects a dead node within it.
 const COOL_DOWN: Duration = Duration::from_secs(10);
-/// The time for which a host is sent unquantized rows after asking for them. By the end of it, the log lists the host's
-/// new precision, unless there is no quorum.
+/// The time for which a host is sent unquantized rows after asking for them. This is long enough for the log to record
+/// the host's new precision, provided that there is a quorum.
 const ROWS_WANTED_FOR: Duration = Duration::from_secs(10);
-/// The age at which a speed measurement is stale, and the host is tried again. One slow call per period costs little,
-/// and a host that was busy may now be the fastest.
+/// The age at which a speed measurement becomes stale, so that a slow host is tried again. This risks only one slow
+/// call per period, and a host that was busy may now be the fastest.
 const STALE_AFTER: Duration = Duration::from_secs(2);
 /// The estimate above which a host is overloaded: half of the longest deadline, beyond which a call is likely to time
 /// out.
@@ -74,7 +74,7 @@ struct HostRecord {
     /// Whether the measurements are stale, because the host has not replied recently.
     is_stale: bool,
     classes: Vec<Arc<str>>,
-    /// The share of its CPU that other programs leave it, while it is busy.
+    /// The fraction of the host's CPU that other programs leave free. `None` unless the host counts as busy.
     busy: Option<f64>,
 }
 
@@ -158,7 +158,7 @@ impl HostTable {
     pub fn age(&mut self, now: Instant) {
         let is_stale = |at: Instant| now.saturating_duration_since(at) > STALE_AFTER;
         for host in self.0.values_mut() {
-            // A host with rows in flight is still working on them.
+            // A host with rows in flight is not stale: it has not replied because it is still computing.
             host.is_stale = host.rows_in_flight == 0 && host.answered_at.is_some_and(is_stale);
         }
     }

@@ -29,8 +29,9 @@ impl CallRequests {
         Self { runs, differences }
     }
 
-    /// Describes a call from the engine. An adapter is named only if it changes an expert that the request's rows are
-    /// routed to, so hosts never load attention-only adapters. `adapters` has one entry for each row, or is empty.
+    /// Builds the description of a call that the engine has made. A request's adapter is named only if it changes an
+    /// expert that the request's rows are routed to, so hosts never load attention-only adapters. `adapters` has one
+    /// entry for each row, or is empty.
     pub(super) fn of(call: &ExpertCall, requests: &[usize], adapters: &[RowAdapter]) -> Self {
         let mut first = 0;
         let each = requests.iter().map(|&rows| {
@@ -68,7 +69,7 @@ impl CallRequests {
         *self == Self::default()
     }
 
-    /// Whether it is plain or covers exactly `rows` rows.
+    /// Whether the call is plain, or its runs are all non-empty and add up to exactly `rows` rows.
     pub(super) fn fits(&self, rows: usize) -> bool {
         let counts = || self.runs.iter().map(|run| usize::from(run.0));
         self.is_plain() || (counts().all(|count| count > 0) && counts().sum::<usize>() == rows)

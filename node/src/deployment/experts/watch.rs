@@ -1,7 +1,8 @@
 //! Tracks which nodes can compute a set of experts.
 //!
 //! [`ReplicaWatch`] and [`KnownArrangement`] combine the placement, gossip and the local engine's state, and make no
-//! decisions. Every arrangement that a call has observed counts as a change, however briefly it lasted.
+//! decisions. An *arrangement* identifies which peers compute the experts, and at which precision. Its change counter
+//! increases whenever a call observes a different arrangement, even a short-lived one.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

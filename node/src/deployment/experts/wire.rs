@@ -52,8 +52,8 @@ pub struct Call {
     pub experts: ExpertCall,
 }
 
-/// The model tag, layer, row format, sum format, row count and, unless they are plain, the requests. Serialized as a
-/// CBOR array, because field names would take more bytes than the values.
+/// The model tag, layer, row format, sum format, row count and [`CallRequests`]. The last is omitted for a plain call.
+/// Serialized as a CBOR array, because field names would take more bytes than the values.
 #[derive(Serialize, Deserialize)]
 struct CallHeader(
     u32,
@@ -74,7 +74,7 @@ pub enum ReplyHeader {
     /// The payload holds one sum for each row of the call.
     #[serde(rename = "D")]
     Done {
-        /// The [kernel class](super::class) that computed them.
+        /// The [kernel class](super::class) that computed the sums.
         #[serde(rename = "c")]
         class: String,
         /// Microseconds from the call's arrival to its reply. The home attributes the rest of its wait to the link.
@@ -112,8 +112,8 @@ fn header<T: DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
     cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| WireError::Header(error.to_string()))
 }
 
-/// Decodes a call's header. One without requests is read as a tuple, because the decoder would box a value as large as
-/// [`CallHeader`].
+/// Decodes a call's header. A header without requests is decoded as a smaller tuple. This avoids an allocation, since
+/// the decoder would box a value as large as [`CallHeader`].
 fn call_header(frame: &Frame) -> Result<CallHeader, WireError> {
     const CBOR_ARRAY_OF_FIVE: u8 = 0x85;
     if frame.header.first() != Some(&CBOR_ARRAY_OF_FIVE) {
@@ -128,8 +128,8 @@ pub fn encode_call(call: &Call) -> Frame {
     encode_call_with(call, &CallRequests::default())
 }
 
-/// Like [`encode_call`], with the requests of its rows. Differences require [`RowFormat::Rounded`] and
-/// [`SumFormat::Whole`].
+/// Like [`encode_call`], but also encodes which request each row belongs to. Difference coding requires
+/// [`RowFormat::Rounded`] and [`SumFormat::Whole`].
 pub fn encode_call_with(call: &Call, requests: &CallRequests) -> Frame {
     let Call { model, format, sums, experts: ExpertCall { layer, hidden, rows, routes, steps } } = call;
     let header = CallHeader(*model, *layer, *format, *sums, routes.len() as u16, requests.clone());
@@ -162,7 +162,7 @@ pub fn decode_call(frame: &Frame) -> Result<Call, WireError> {
     }
 }
 
-/// Like [`decode_call`], with the requests of its rows.
+/// Like [`decode_call`], but also returns which request each row belongs to.
 ///
 /// # Errors
 /// [`WireError`] if the frame is invalid.

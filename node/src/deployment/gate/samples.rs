@@ -20,8 +20,8 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Keeps the end of a finished sequence, which contains the reply. The gate mainly speeds up decode, which waits
-    /// for a round trip per layer and token.
+    /// Samples the last tokens of a finished sequence, which contain the reply. Replies matter most because the gate
+    /// mainly speeds up decode, where each token waits for one round trip per layer.
     pub fn add(&mut self, sequence: &[u32]) {
         let sample = &sequence[sequence.len().saturating_sub(SAMPLE_TOKENS)..];
         if self.recent.iter().any(|known| known == sample) {

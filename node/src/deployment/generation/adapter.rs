@@ -26,7 +26,7 @@ impl RequestAdapter {
         Ok(Arc::new(Self { id, usage, adapters: adapters.clone(), _pinned: adapters.pin(id).map_err(refusal)? }))
     }
 
-    /// The model with this version's chat templates.
+    /// The model's metadata with this adapter version's chat templates applied.
     pub async fn adapt(&self, meta: Arc<ModelMeta>) -> Result<Adapted, ServiceError> {
         let manifest = self.adapters.registry().map_err(refusal)?.manifest(self.id).await.map_err(refusal)?;
         run_blocking(move || Adapted::new(meta, &manifest)).await.map_err(refusal)

@@ -37,7 +37,7 @@ impl RequestHandles {
     /// The token limit for a request, and a hold that keeps this node's KV pool from shrinking while the request runs.
     pub(super) fn limit(&self, meta: &ModelMeta) -> (Limit, KvHold) {
         let kv = self.loaded.hold_kv();
-        // While the layout changes, the new pools are not known yet.
+        // While the layout changes, the sizes of the new KV pools are unknown, so fall back to the configured size.
         let pool = self.context(meta).unwrap_or_else(|| kv.limit(meta.sizes.kv_tokens(self.kv_tokens)));
         let limit = match meta.config.max_position_embeddings {
             context if context <= pool => Limit::Context(context),

@@ -25,7 +25,8 @@ const SHORT_BYTES: usize = 8 << 10;
 #[derive(Clone, Default)]
 pub(super) struct Guide {
     constraint: Option<Constraint>,
-    /// The constraint without tool calls, until [`Guide::choose_branch`] has decided between the two.
+    /// An alternative to `constraint` that forbids tool calls. It is kept until [`Guide::choose_branch`] has chosen one
+    /// of the two.
     answer_only: Option<Constraint>,
     /// The request field to name in errors.
     param: &'static str,
@@ -42,8 +43,8 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     ServiceError::Invalid { param: Some(param), message }
 }
 
-/// The constraint for tool calls that may replace a reply in the request's JSON schema. `None` for a grammar, a regular
-/// expression or a choice, because those describe the whole reply, including any calls.
+/// The constraint for the tool calls that the model may emit instead of a reply in the request's JSON schema. `None`
+/// for a grammar, a regular expression or a choice, because those describe the whole reply, including any calls.
 pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
     match (&request.prompt, request.form.as_ref()?) {
         (Prompt::Chat(chat), Form::Json(_)) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),

@@ -3,7 +3,7 @@
 use crate::deployment::Hold;
 use crate::deployment::hosting::{KvHold, Loaded};
 
-/// Until it is dropped, the model stays loaded and this node's KV pool stays large enough.
+/// While this guard lives, the model stays loaded, and this node's KV pool stays large enough for the completion.
 pub(super) struct Holds {
     _model: Hold,
     _kv: KvHold,

@@ -1,7 +1,8 @@
 //! The error for a prompt that does not fit.
 //!
-//! Clients recognize it by its wording, and then compact their history. Its first sentence is Anthropic's, which Claude
-//! Code and opencode look for. Its second is OpenAI's, which LiteLLM looks for.
+//! Clients recognize this error by its wording, and then compact their history. The first sentence of the message
+//! matches Anthropic's API, because Claude Code and opencode look for that text. The second matches OpenAI's API, for
+//! LiteLLM.
 
 use coel_api::service::ServiceError;
 
@@ -21,7 +22,8 @@ impl Limit {
         tokens
     }
 
-    /// Refuses a prompt that leaves no token for the completion. `messages` is 0 unless it is a chat.
+    /// Refuses a prompt that leaves no token for the completion. `messages` is the number of chat messages, or 0 if the
+    /// prompt is not a chat.
     pub fn check(self, prompt_tokens: usize, messages: usize) -> Result<(), ServiceError> {
         if prompt_tokens < self.tokens() { Ok(()) } else { Err(self.exceeded_by(prompt_tokens, messages)) }
     }

@@ -23,7 +23,8 @@ const MESSAGE_BYTES: usize = 32;
 /// The size limit for text to tokenize: about four million tokens. A larger request must consist mostly of images.
 const RENDERED_BYTES_MAX: usize = 16 << 20;
 
-/// The tag with which a template may open a reasoning block. If it does, the tag is prepended to the completion's text.
+/// The tag that opens a reasoning block. If the chat template has opened one, this tag is prepended to the completion's
+/// text.
 pub(super) const REASONING_OPEN: &str = "<think>";
 
 /// A tokenized prompt.

@@ -1,8 +1,8 @@
 //! A running completion's slot and KV cache, and backpressure from clients that stop reading.
 //!
 //! Invariant: a completion whose client is far behind releases its slot and pauses. Its KV pages stay in the prefix
-//! cache until they are evicted, and pausing does not change its output. After a timeout, it also releases its hold on
-//! the model.
+//! cache until they are evicted, and pausing does not change its output. After a timeout, a paused completion also lets
+//! the model be unloaded.
 
 use std::time::Duration;
 
@@ -18,14 +18,15 @@ use super::{Counted, Queue};
 
 /// The number of unread tokens at which a completion pauses. The socket buffers hold up to a few thousand more.
 const UNREAD_TOKENS_MAX: usize = 64;
-/// How long a paused completion keeps the model loaded. It loads the model again when it resumes.
+/// How long a paused completion keeps the model loaded. After a longer pause, resuming may have to load the model
+/// again.
 const UNREAD_HOLD_MAX: Duration = Duration::from_secs(10);
 
 /// The slot and backend of a running completion.
 pub(super) struct RunSlot<'a> {
     pub backend: Backend,
     _running: SemaphorePermit<'a>,
-    /// The admission permit, which also counts queued completions.
+    /// The admission permit. Queued completions hold one too, so these permits limit running and queued ones together.
     admitted: OwnedSemaphorePermit,
 }
 

@@ -9,8 +9,8 @@ use coel_store::Precision;
 
 use crate::deployment::experts::class;
 
-/// Records the classes of a local advance. `local` has the precisions of this node's experts, and `trunk` that of the
-/// other weights. `class_of` gives this node's class at given precisions.
+/// Records the kernel classes used by one step of a local session. `local` has the precisions of this node's experts,
+/// and `trunk` is the trunk's precision. `class_of` returns this node's class for a set of precisions.
 pub(super) fn add_local_classes(
     usage: &mut Usage,
     advanced: &Advanced,

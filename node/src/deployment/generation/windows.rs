@@ -1,4 +1,5 @@
-//! Verifies a completion's drafts on its backend, and counts the rows that became final.
+//! Verifies a completion's speculative draft tokens on its backend, and counts only the accepted rows towards its
+//! usage.
 
 use coel_api::service::ServiceError;
 use coel_model::internal::{DraftCounts, Speculation, Window};
@@ -52,8 +53,8 @@ impl Completion {
         let (rows, step) = (&tokens[window.positions.clone()], Step::Window(window.query.verify(window.verified)));
         let (advanced, sampled) = match self.step(local, rows, step).await {
             Ok(Some(stepped)) => stepped,
-            // The missing expert may be needed only by a draft. The ordinary decode step that follows fails if it needs
-            // the expert too.
+            // A missing expert is not an error here, because only a draft token may have needed it. An ordinary decode
+            // step follows, and fails if it needs that expert too.
             Ok(None) | Err(ServiceError::MissingExperts(_)) => return Ok(None),
             Err(error) => return Err(error),
         };

@@ -1,4 +1,5 @@
-//! Coalesces notifications of changes to the held experts, because subscribers rescan every expert after each. Pure.
+//! Coalesces notifications of changes to the held experts, because subscribers rescan every expert on each
+//! notification. Pure.
 
 /// The number of notifications into which one hosting action is divided.
 const PER_ACTION: usize = 8;

@@ -1,7 +1,7 @@
 //! Chooses among a device's benchmark results, and decides when to repeat the benchmark. Pure.
 //!
-//! Without repeats, routes would permanently avoid a device whose only benchmark had competed for the CPU, for example
-//! with the loading of another model.
+//! A benchmark is *disturbed* if it competed for the CPU, for example with the loading of another model. Unless it is
+//! repeated, the device looks slow, and routes avoid it permanently.
 
 use coel_model::serve::device::Device;
 
@@ -9,8 +9,8 @@ use crate::budget::DeviceOffer;
 
 /// Limits the repeats on a machine that is never idle.
 const REPEATS_MAX: u8 = 3;
-/// A process of at most this size holds almost no weights, so it may repeat the benchmark even if it exceeds its
-/// budget.
+/// A process whose resident size is at most this holds almost no weights. It may repeat the benchmark even when it is
+/// over its memory budget.
 const SMALL_PROCESS_BYTES: u64 = 128 << 20;
 
 /// Whether a node has the memory to repeat the benchmark. The memory ledger does not count the benchmark's weights.

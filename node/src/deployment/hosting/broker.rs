@@ -1,5 +1,5 @@
-//! Divides the node's memory among its models, so that they stay within its budget even if their shares in the log do
-//! not.
+//! Divides the node's memory among its models. Their total stays within the node's budget, even if their shares in the
+//! log add up to more.
 //!
 //! Each hosted model has a [`Lease`]. A lease grows only into unleased memory, by the full amount or not at all, and
 //! shrinks only after its model has freed the memory. Shrinking never waits for another model or node, so models that
@@ -32,7 +32,7 @@ impl Leases {
         self.held.get(&id).copied().unwrap_or(0)
     }
 
-    /// Raises the lease to `bytes` if they are free. Returns whether it has at least that many now.
+    /// Raises the lease to `bytes` if enough memory is free. Returns whether the lease is now at least `bytes`.
     fn grow(&mut self, id: u64, bytes: u64) -> bool {
         let free = self.budget_bytes - self.held.values().sum::<u64>();
         let missing = bytes.saturating_sub(self.bytes(id));
@@ -42,7 +42,7 @@ impl Leases {
         missing <= free
     }
 
-    /// Lowers the lease to `bytes`. Returns whether that freed any.
+    /// Lowers the lease to `bytes`. Returns whether that freed any memory.
     fn shrink(&mut self, id: u64, bytes: u64) -> bool {
         let frees = bytes < self.bytes(id);
         if bytes == 0 {
@@ -125,7 +125,8 @@ impl Lease {
         self.leases.borrow().bytes(self.id)
     }
 
-    /// Raises the lease to `bytes` if other models have left that much. Returns whether it has at least that many now.
+    /// Raises the lease to `bytes` if other models have left enough memory. Returns whether the lease is now at least
+    /// `bytes`.
     pub fn grow(&self, bytes: u64) -> bool {
         let mut has = false;
         self.leases.send_if_modified(|leases| {

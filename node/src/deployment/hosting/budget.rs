@@ -58,8 +58,9 @@ impl From<Limits> for Budget {
 }
 
 impl Budget {
-    /// Applies the budget `next` to a running engine that cannot free memory. Returns its new budget, or `None` if its
-    /// `peak_bytes` on the device do not fit. The engine keeps its KV cache and its scratch memory.
+    /// Applies the budget `next` to a running engine that cannot free memory. The engine keeps its KV cache and its
+    /// scratch memory. Returns the engine's new budget, or `None` if `next` has a smaller KV cache or is too small for
+    /// `peak_bytes`, the engine's peak memory on the device.
     ///
     /// With offload, the engine's partition of GPU memory is fixed, so the engine can be kept only if that partition
     /// holds every expert. In that case the caller passes the engine's peak host memory as `host_bytes`, and otherwise
@@ -86,9 +87,9 @@ impl Budget {
         }
     }
 
-    /// Lowers the budget of a GPU without offload to `ledger_bytes`, which turned out to be its real capacity. That
-    /// figure includes a KV cache of `kv_tokens`. The cache may have grown and cannot shrink, so the budget records its
-    /// size for the planner.
+    /// Lowers the budget of a GPU without offload to `ledger_bytes`, which turned out to be the GPU's real capacity.
+    /// `ledger_bytes` includes a KV cache of `kv_tokens`. That cache may have grown beyond the configured size and
+    /// cannot shrink, so the budget records `kv_tokens` for the planner.
     pub fn lowered_to(self, ledger_bytes: u64, kv_tokens: usize) -> Self {
         let bytes = self.granted.memory_bytes.min(ledger_bytes + self.scratch_bytes);
         Self { granted: on_gpu(Limits { kv_tokens, ..self.granted }, bytes, None), ..self }
@@ -139,7 +140,8 @@ impl Request {
         Self { limits, device, ..*self }
     }
 
-    /// Whether the CPU replaces a GPU that is too small for the whole trunk. Otherwise the GPU is offered for a stage.
+    /// Whether to fall back to the CPU when the GPU is too small for the whole trunk. If not, the GPU is offered for a
+    /// stage.
     pub fn gives_up_gpu(&self, sizes: &ModelSizes, split: Split) -> bool {
         let fits_cpu = || sizes.check_memory("", &self.budget(sizes, None).net()).is_ok();
         self.may_use_cpu() && (split == Split::Experts || (split != Split::Layers && fits_cpu()))
@@ -174,8 +176,8 @@ impl Request {
         }
     }
 
-    /// The limits of a model's share. The GPU's current free memory is only an upper bound, because other models use
-    /// part of the GPU, or will.
+    /// The limits of a model's share, which is a fraction of the device's limits at startup. The GPU's current free
+    /// memory only caps the result, because other models use part of the GPU or are about to.
     fn limits_within(&self, gpu: Option<GpuMemory>, portion: Portion) -> Limits {
         let whole = portion.device;
         match (gpu, whole.vram_bytes) {
@@ -183,7 +185,7 @@ impl Request {
                 let vram = gpu.budget(Some(portion.of(vram)));
                 on_gpu(self.limits, vram, whole.offload_bytes.map(|host| portion.of(host)))
             }
-            // Without a GPU, the default for --memory applies.
+            // The model has fallen back from the GPU to the CPU, so --memory or its default caps the budget.
             (None, Some(_)) => {
                 Limits { memory_bytes: portion.of(whole.memory_bytes.min(self.limits.memory_bytes)), ..self.limits }
             }
@@ -215,7 +217,8 @@ impl Request {
             scratch_bytes: overhead + executor_bytes(self.executor, sizes.spec(), kv_tokens),
         };
         let mut budget = with(limits, limits.kv_tokens);
-        // With several devices the trunk is split, so none has to shorten its context to fit the whole trunk.
+        // With several devices the trunk is split among them, so no device has to shorten its context to fit the whole
+        // trunk.
         let may_resize_kv = self.kv_tokens_is_default && self.devices == 1;
         if may_resize_kv && limits.vram_bytes.is_some() {
             for tokens in shorter_contexts(limits.kv_tokens) {
@@ -235,8 +238,8 @@ impl Request {
         {
             budget.granted = on_gpu(budget.granted, vram, None);
         }
-        // burn's working memory grows with the KV cache, so both are sized here. They grow only into memory that is
-        // left with the whole model loaded.
+        // With burn, working memory grows with the KV cache, so both are sized here. They may grow only into the memory
+        // that remains once the whole model is loaded.
         let is_bounded =
             gpu.is_none() || (budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none());
         if self.executor == ExecutorKind::Burn && may_resize_kv && is_bounded {
@@ -278,8 +281,8 @@ fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
         <= limits.fixed_budget().1
 }
 
-/// Whether offload is both possible and needed. It reserves the GPU's whole budget at once, so it stays off for a model
-/// that fits the GPUs.
+/// Whether offload is both possible and needed. Offload allocates the GPU's whole budget up front, so it stays off for
+/// a model that fits the GPUs.
 fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool {
     let together = on_gpu(*limits, limits.fixed_budget().1.saturating_mul(devices), None);
     let least = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());

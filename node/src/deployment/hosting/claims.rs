@@ -22,7 +22,7 @@ const GATHER: Duration = Duration::from_millis(200);
 /// The longest coalescing time while experts are loading, scaled up for large models. It is bounded so that peers can
 /// use the first experts before the last have arrived.
 const GATHER_MAX: Duration = Duration::from_secs(1);
-/// The delay before a failed report is retried without a leader.
+/// The delay before a failed report is retried, if the mesh has no leader.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Reports to the log until the node stops.
@@ -44,8 +44,8 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
             is_too_small: view.offer().stage_offer().is_some() && view.offer().trunk().is_none(),
         };
         for report in holding.reports(&state) {
-            // Without a leader, a report can wait for a long time. Rebuild it after any change, so that a node which
-            // restarted during an election does not withdraw weights that it has since reloaded.
+            // Without a leader, a report can stay pending for a long time, so rebuild it after any change. Otherwise a
+            // node that restarted during an election would withdraw weights that it has since reloaded.
             let reported = tokio::select! {
                 reported = view.update(report) => reported,
                 Ok(()) = batches.changed(), if view.leader().is_none() => continue 'reports,
@@ -72,8 +72,9 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
     }
 }
 
-/// Waits to coalesce more changes, because every log entry makes each member scan every expert. It returns early when
-/// requests may be waiting: once the node holds all of its assigned experts, or all of those that no peer serves.
+/// Waits to coalesce more changes, because every log entry makes each member scan every expert. Since requests may be
+/// waiting for the report, it returns early once the node holds all of its assigned experts, or at least those that no
+/// peer serves.
 async fn gather(view: &MeshView, loaded: &Loaded) {
     let (began, longest) = (Instant::now(), scale::period(GATHER_MAX, view.expert_count()));
     let (mut batches, mut model) = (loaded.batches(), loaded.model_changes());
@@ -137,7 +138,8 @@ mod tests {
         ExpertId::new(0, index)
     }
 
-    /// A placement of experts on the node, each assigned at Q8, with the precision at which the log has it as ready.
+    /// A placement that assigns these experts to the node at Q8. Each entry has an expert's index, and the precision at
+    /// which the log lists it as ready.
     fn placed(experts: &[(u16, Option<Precision>)], trunk: bool) -> State {
         let replica = |ready| BTreeMap::from([(NODE, Replica { precision: Precision::Q8, ready })]);
         let replicas = experts.iter().map(|&(index, ready)| (expert(index), replica(ready))).collect();

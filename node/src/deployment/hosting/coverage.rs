@@ -19,7 +19,7 @@ pub(super) struct Hosts<'a> {
 /// The experts of one layer.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Layer {
-    /// The count and bytes of experts, by host and precision. `None` is this node.
+    /// The count and bytes of experts, by host and precision. The host `None` stands for this node.
     pub hosted: BTreeMap<(Option<NodeId>, Precision), (usize, u64)>,
     pub paged_bytes: u64,
     pub missing: usize,

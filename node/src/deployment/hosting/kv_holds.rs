@@ -1,8 +1,8 @@
-//! Tracks the KV cache capacity that running requests were admitted with, so that they keep it when the model's memory
-//! share shrinks.
+//! Tracks the KV cache capacity that each running request was admitted with, called its *hold*. Requests keep that
+//! capacity even if the model's memory share shrinks.
 //!
-//! Before a pool shrinks, hosting sets a ceiling for new requests and waits for the holds above it. The wait ends,
-//! because no new hold exceeds the ceiling.
+//! Before a pool shrinks, hosting sets a ceiling for new requests, and waits until all larger holds are released. The
+//! wait is finite, because no new hold can exceed the ceiling.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Holds {
 #[derive(Debug, Default)]
 pub(super) struct KvHolds(Arc<watch::Sender<Holds>>);
 
-/// Keeps the KV pools large enough for one request until it is dropped.
+/// While this guard lives, the KV pools stay large enough for one request.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct KvHold {
@@ -53,7 +53,7 @@ impl KvHolds {
         self.0.borrow().limit(tokens)
     }
 
-    /// Limits new requests to the next size of the device's pool. `None` lifts the limit.
+    /// Caps new requests at `tokens`, the size that the device's pool is about to shrink to. `None` lifts the cap.
     pub fn set_ceiling(&self, device: u8, tokens: Option<usize>) {
         self.0.send_if_modified(|holds| {
             match tokens {

@@ -41,7 +41,7 @@ pub struct LoadedModel {
 }
 
 impl LoadedModel {
-    /// Whether the engine runs any layers. One without only serves expert calls.
+    /// Whether the engine runs any layers. An engine without layers only serves expert calls.
     pub fn has_layers(&self) -> bool {
         !self.engine.layers().is_empty()
     }
@@ -117,7 +117,8 @@ pub struct Loaded(Arc<Inner>);
 #[derive(Clone)]
 pub struct WeakLoaded(Weak<Inner>);
 
-/// The cache key of the coverage: the batch number, the state, the model, and the members that are down or unheard.
+/// The cache key of the coverage: the batch number, the mesh state, the model, the members that are down, and those not
+/// heard from yet.
 type CoverageInputs = (u64, Version<MeshState>, Option<Version<ModelMeta>>, [BTreeSet<NodeId>; 2]);
 
 #[derive(Default)]
@@ -137,7 +138,7 @@ struct Inner {
     progress: watch::Sender<LoadProgress>,
     released: watch::Sender<Released>,
     budgets: watch::Sender<BTreeMap<u8, Budget>>,
-    /// The total budget before the share changed, kept until the model is within the new one.
+    /// The total budget from before the model's share changed. It is kept until the model's memory fits the new share.
     former: watch::Sender<Option<Limits>>,
     /// The peak of each device's ledger since its engine started.
     peaks: watch::Sender<BTreeMap<u8, u64>>,
@@ -151,8 +152,8 @@ struct Inner {
     profiles: watch::Sender<()>,
 }
 
-// `Loaded` is unwind safe in the released API. The adapters' async locks guard no data that a panic could leave
-// inconsistent.
+// The released API requires `Loaded` to be unwind safe. That is sound, because the adapters' async locks guard no data
+// that a panic could leave inconsistent.
 impl std::panic::RefUnwindSafe for Inner {}
 
 /// Results that outlive the engines, so that the next load can reuse them.
@@ -173,7 +174,7 @@ impl WeakLoaded {
 }
 
 impl Loaded {
-    /// Nothing is loaded yet.
+    /// Creates a handle with nothing loaded.
     pub(crate) fn new(wire: WireMode, is_gate_biased: bool) -> Self {
         Self(Arc::new(Inner { wire, is_gate_biased, ..Inner::default() }))
     }
@@ -183,7 +184,7 @@ impl Loaded {
         self.0.wire
     }
 
-    /// Whether its routers prefer the experts that it holds.
+    /// Whether routing on this node is biased towards the experts that the node holds.
     pub(crate) fn is_gate_biased(&self) -> bool {
         self.0.is_gate_biased
     }
@@ -208,7 +209,7 @@ impl Loaded {
         used.filter_map(|model| self.budget(model.device).map(|budget| (model, budget.net()))).collect()
     }
 
-    /// The budget that a device was given, or lowered to since.
+    /// The current budget of a device, which may be lower than its initial one.
     pub(super) fn budget(&self, device: u8) -> Option<Budget> {
         self.0.budgets.borrow().get(&device).copied()
     }
@@ -263,8 +264,8 @@ impl Loaded {
         self.0.remembered.send_modify(note);
     }
 
-    /// The highest ledger total of the device that any call of this function has seen. The peak matters because a GPU
-    /// does not return the memory of dropped weights.
+    /// Samples the device's ledger total, and returns the highest sample so far. The peak matters because a GPU does
+    /// not release the memory of dropped weights.
     pub(super) fn peak_bytes(&self, device: u8) -> u64 {
         let now = self.0.engines.borrow().get(&device).map_or(0, |model| model.engine.memory().total());
         let peak = now.max(self.0.peaks.borrow().get(&device).copied().unwrap_or(0));

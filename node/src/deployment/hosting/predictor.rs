@@ -1,7 +1,8 @@
 //! Selects each engine's expert predictor, and persists the trained predictor in the data folder.
 //!
-//! An engine holds the trained predictor only while it offloads experts. The file is loaded whenever it was trained on
-//! more tokens than the engine's predictor, as after a restart. The file is a cache: one that is damaged is replaced.
+//! An engine holds the trained predictor only while it offloads experts. The stored predictor is loaded whenever it was
+//! trained on more tokens than the engine's, for example after a restart. The file is only a cache, so it is replaced
+//! if it is damaged.
 //!
 //! Each model has its own files, because two models of the same shape route differently. The first default model that a
 //! node hosts uses the plain file name, as in a mesh of one model. The file names of other models end in the model's
@@ -24,7 +25,7 @@ use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
 
-/// Suffix of the file that records which model owns the predictor files without an id.
+/// Suffix of the file that records which model owns the predictor files whose names have no model id.
 const OWNER_SUFFIX: &str = "model";
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 /// The file is saved after this many new training tokens, and at most once per period.
@@ -65,7 +66,7 @@ fn owns_plain_name(data: &Path, model: ModelId) -> bool {
     std::fs::read_to_string(owner_file(data)).is_ok_and(|owner| owner.trim() == model.to_string())
 }
 
-/// The file of a device. The default model claims the plain name if no model has it.
+/// The predictor file of a device. The default model claims the plain file name, unless a model already owns it.
 fn file_of(data: &Path, model: ModelId, is_default: bool, device: u8) -> PathBuf {
     if is_default && !owner_file(data).exists() {
         // If this write fails, the model uses a file name with its id.
@@ -99,7 +100,8 @@ fn default_model(view: &MeshView) -> Option<ModelId> {
 pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, view: MeshView) {
     let (mut models, mut files) = (loaded.model_changes(), BTreeMap::<u8, Stored>::new());
     if let Some(default) = default_model(&view).filter(|_| data.join(FILE_NAME).exists()) {
-        // Claim a file from an earlier release now, before the default model can change.
+        // A file from an earlier release has no owner. Claim it for the default model now, before the default can
+        // change.
         file_of(&data, default, true, 0);
     }
     loop {

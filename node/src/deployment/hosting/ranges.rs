@@ -1,8 +1,9 @@
 //! Downloads a ladder's *pending* byte ranges, which have no hashes yet, from the cloud, and records their hashes in
 //! the log. Each range is downloaded once for the whole mesh.
 //!
-//! A node claims a group of neighboring parts among its live peers, and holds the claim until the hashes are committed.
-//! The next node to claim the group catches up with the log first, so it reads only what is still pending.
+//! Before downloading a group of neighboring parts, a node obtains an exclusive claim on the group from its live peers,
+//! and holds the claim until the hashes are committed. The next node to claim the group catches up with the log first,
+//! so it downloads only the ranges that are still pending.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ use crate::config::Size;
 
 /// The number of parts that are claimed together. Each has two open files while it is downloaded.
 const GROUP_PARTS: usize = 32;
-/// The time for which downloads are collected into one batch, scaled up for large models. Each batch makes every member
-/// scan every expert.
+/// The time for which downloaded hashes are collected into one batch for the log, scaled up for large models. Batching
+/// matters because each commit makes every member scan every expert.
 const BATCH_PERIOD: Duration = Duration::from_secs(2);
 
 /// Pending parts of one rung, by their position in the manifest.
@@ -41,8 +42,8 @@ pub(super) struct Pending<'a> {
     pub entry: &'a BlobEntry,
 }
 
-/// The part at this rung, if it is pending. A local file's ranges do not count, because only their importer can read
-/// them.
+/// The part's range at this rung, if it is pending. Ranges of a local file are excluded, because only the node that
+/// imported the file can read them.
 pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision) -> Option<Pending<'a>> {
     let (trunk, experts) = meta.sizes.is_ladder().then_some((&meta.manifest.trunk, &meta.manifest.experts))?;
     let (index, slices) = match kind {
@@ -57,7 +58,8 @@ pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision)
     (entry.is_pending() && meta.sizes.rungs().get(rung)?.is_in_cloud).then_some(Pending { index, rung, entry })
 }
 
-/// Those of `parts` that are pending in the cloud, by rung and group number, in the order of each group's first part.
+/// Groups the pending ones among `parts` by rung and group number. The groups are ordered by their first appearance in
+/// `parts`.
 fn groups(meta: &ModelMeta, parts: &[(PartKind, Precision)]) -> Vec<((Precision, usize), Group)> {
     let (mut positions, mut groups) = (BTreeMap::new(), Vec::new());
     for (kind, rung) in parts {

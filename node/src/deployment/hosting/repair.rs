@@ -73,7 +73,8 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
 }
 
 impl RepairHandles {
-    /// Repairs a blob from the sources of any registered model that has it. Returns whether nothing is left to do.
+    /// Repairs a blob from the sources of any registered model that has it. Returns `false` if the repair must be
+    /// retried.
     async fn repair_in_any(&self, blob: BlobId) -> bool {
         let mut is_done = true;
         for model in self.view.mesh().models.keys() {
@@ -90,7 +91,8 @@ impl RepairHandles {
         is_done
     }
 
-    /// Checks a blob and repairs it, or deletes it if it is [disposable]. Returns whether nothing is left to do.
+    /// Checks a blob. A damaged one is repaired, or deleted if it is [disposable]. Returns `false` if the repair must
+    /// be retried.
     async fn repair(&self, meta: &ModelMeta, blob: BlobId) -> bool {
         let parts = ModelPart::all(&meta.manifest);
         let found = parts.iter().find_map(|part| {

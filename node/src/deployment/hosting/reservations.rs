@@ -1,4 +1,4 @@
-//! Reserves memory for weights from before they are read until the engine counts them.
+//! Reserves memory for weights that are being loaded, until the engine's ledger counts them.
 //!
 //! A reservation either fits beside the others or was forced with [`Reservations::take_anyway`]. The caller decides
 //! what fits.
@@ -63,8 +63,8 @@ impl Reservations {
 }
 
 impl Reservation<'_> {
-    /// Marks the weights as passed to the engine, whose ledger counts them even before its reply arrives. They stay
-    /// reserved, but [`Reservations::uncounted_bytes`] excludes them.
+    /// Marks the weights as passed to the engine, whose ledger may count them before the load call returns. They stay
+    /// reserved, but [`Reservations::uncounted_bytes`] excludes them, so that they are not counted twice.
     pub(super) fn hand_over(&mut self) {
         if !std::mem::replace(&mut self.is_handed_over, true) {
             self.from.1.fetch_add(self.bytes, Ordering::AcqRel);

@@ -1,8 +1,8 @@
 //! Makes slices locally from exact weights, instead of fetching them.
 //!
-//! Slicing is deterministic, so [`make`] keeps a slice only if it matches the manifest. The exact weights therefore
-//! need no verification beforehand, and are verified only after a failure, to find its cause. Memory use does not grow
-//! with the size of the part. The caller decides whether to slice or to fetch.
+//! Slicing is deterministic, so a correct slice matches its hash in the manifest, and [`make`] keeps no other. The
+//! exact weights therefore need no verification beforehand, and are verified only after a failure, to find its cause.
+//! Memory use does not grow with the size of the part. The caller decides whether to slice or to fetch.
 
 use std::convert::Infallible;
 use std::io::{self, Write};

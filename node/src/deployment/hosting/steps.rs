@@ -38,8 +38,8 @@ pub fn to_load(
     [smaller, other]
 }
 
-/// Whether a live node other than `node` serves the expert and will keep it loaded. If two nodes are both due to reload
-/// it, the one with the lower id counts as keeping it, so they never both drop it.
+/// Whether a live node other than `node` serves the expert and will keep it loaded. If two nodes must both reload the
+/// expert, only the one with the lower id counts as keeping it. This tie-break prevents both from dropping it at once.
 pub(super) fn stays_elsewhere(state: &MeshState, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
     let replicas = state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
     let mut others =

@@ -19,7 +19,8 @@ pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<De
     match never {}
 }
 
-/// Once the model is known, advertises the scratch memory that it needs on a device in addition to its ledger.
+/// Once the model is known, advertises the scratch memory that the model needs on a device. The engine's ledger does
+/// not count that memory.
 async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Device>) {
     if node.offer.get().store_only {
         return;

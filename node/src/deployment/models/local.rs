@@ -12,12 +12,12 @@ use crate::deployment::Deployment;
 use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::planning::residency::Inputs;
 
-/// The time without a leader, while a member is down, after which the quorum counts as lost. This node's list of voters
-/// may be too outdated to show that. Elections take up to 3 s.
+/// The quorum counts as lost once there has been no leader for this long while a member is down. A timeout is needed
+/// because this node's list of voters may be too outdated to reveal the loss. Elections take up to 3 s.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 /// The polling interval while a decision depends on time, and after a failure to catch up with the log.
 const RETRY: Duration = Duration::from_millis(250);
-/// The longest that a locally loaded model stays in memory while it waits for the leader to load it.
+/// After local mode ends, the longest that this node keeps a model in memory while waiting for the leader to load it.
 const HANDOVER_MAX: Duration = Duration::from_secs(30);
 
 impl Deployments {
@@ -71,7 +71,8 @@ impl Deployments {
         true
     }
 
-    /// Holds the models that this node has loaded by itself, unless a peer has used another model more recently.
+    /// Takes a hold on each model that this node loaded in local mode, unless a peer has used another model more
+    /// recently.
     fn hold_local_loads(&self) -> Vec<(Deployment, Hold)> {
         let facts = self.view().model_inputs();
         let hold = |deployment: Deployment| {

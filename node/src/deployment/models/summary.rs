@@ -74,7 +74,7 @@ pub struct ModelSummary {
     pub default: bool,
     /// Whether it is never evicted.
     pub pinned: bool,
-    /// There is no quorum, and this node serves it by itself.
+    /// Whether this node serves the model by itself, because the mesh has no quorum.
     pub local: bool,
     /// It was imported on this node without a quorum, and the mesh does not know it yet.
     pub unregistered: bool,
@@ -82,7 +82,7 @@ pub struct ModelSummary {
     pub state: ModelState,
     /// The reason that a load has not finished yet.
     pub waiting_for: Option<String>,
-    /// A fault that waiting does not fix, or why it cannot be loaded.
+    /// A fault that waiting does not fix, or the reason that the model cannot be loaded.
     pub problem: Option<String>,
     /// The type of a quantized source, such as `Q4_K_M`, or `Q2_K..Q8_0` for a ladder.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,7 +108,7 @@ pub struct ModelSummary {
     pub requests_running: u32,
     /// Requests that wait for it to be loaded.
     pub requests_waiting: u32,
-    /// The number of times that this node has loaded it since it started.
+    /// The number of times that this node has loaded the model since the node started.
     pub loads: u64,
 }
 

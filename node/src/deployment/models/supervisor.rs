@@ -1,5 +1,5 @@
-//! Runs each deployment's tasks for as long as its model is registered, and carries out the [duties](Duty) of its
-//! admission.
+//! Runs each deployment's tasks for as long as its model is registered, and performs each [`Duty`] that admission
+//! control requests: starting hosting, stopping it, and reporting a drain.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -62,7 +62,8 @@ impl Supervisor {
 async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), String> {
     let model = deployment.model.expect("the placeholder is not supervised");
     let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
-    // Wait for earlier deployments of a re-registered model to end, because they share its offer and its files.
+    // If the model was removed and registered again, wait for its earlier deployments to end, because they use the same
+    // offer and files as this one.
     let is_first = |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == Some(model)).is_none_or(is_this);
     let _ = deployments.0.retired.subscribe().wait_for(is_first).await;
 

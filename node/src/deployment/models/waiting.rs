@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use coel_api::service::{LOAD_SILENCE, ServiceError};
 
-/// The timeout without progress while there is a known problem. At each load, the leader waits 30 s before it plans
-/// around an absent host.
+/// The timeout without progress while there is a known problem. It must exceed the 30 s that the leader waits, at each
+/// load, before it plans around an absent host.
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
-/// The time for which a reason to refuse must persist, because this node learns with a delay that a pin or a training
-/// run has ended, or that a voter is back. It is well below the time at which a response stream begins, so the refusal
-/// can still set the HTTP status.
+/// A request is refused only once the reason has persisted for this long, because this node learns with a delay that a
+/// pin or a training run has ended, or that a voter is back. The period ends well before a response stream begins, so
+/// the refusal can still set the HTTP status.
 const REFUSAL_GRACE: Duration = Duration::from_secs(LOAD_SILENCE.as_secs() / 2);
 /// The timeout without progress while there is no known problem.
 const STALLED_MAX: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ pub(super) struct Observed {
     pub blocked: Option<String>,
     /// Why the live members cannot hold or obtain the model.
     pub unloadable: Option<String>,
-    /// The model is not loaded and no member is down, so a retry would meet the same `unloadable`.
+    /// The model is not loaded and no member is down, so a retry would fail with the same `unloadable` reason.
     pub is_refusal_final: bool,
 }
 

@@ -16,8 +16,8 @@ use super::{StageFailure, Stages};
 use crate::base::ids;
 use crate::deployment::experts::class;
 
-/// A decode step is late after this time plus twice the request's slowest step. Its nodes are then probed, because QUIC
-/// does not report a process that has died.
+/// A decode step counts as late after this time plus twice the request's slowest step so far. The route's nodes are
+/// then probed, because QUIC does not report that a peer's process has died.
 const LATE_AFTER: Duration = Duration::from_millis(150);
 
 /// One request on the mesh's stages. Dropping it closes its sessions.
@@ -47,7 +47,8 @@ struct Sent {
 #[derive(Debug)]
 pub(crate) struct StageReply {
     pub answer: Answer,
-    /// Tokens that every stage had in its prefix cache. Replays never count.
+    /// The number of tokens that every stage had in its prefix cache. Tokens that are replayed after a failure never
+    /// count.
     pub cached_tokens: usize,
     /// (row, expert) pairs that this node's stages computed themselves.
     pub pairs_local: u64,

@@ -1,8 +1,8 @@
 //! The stage streams between this node and its peers.
 //!
-//! There is one persistent outgoing stream for each peer and loaded model. Peers open the incoming ones. A link never
-//! retransmits: when it breaks, its queue is dropped and the state machines are notified. The next message opens a new
-//! link.
+//! There is one persistent outgoing stream for each peer and loaded model. Streams are one-way, so each peer opens its
+//! own stream to this node. A link never retransmits: when it breaks, its queue is dropped and the state machines are
+//! notified. The next message opens a new link.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -140,7 +140,7 @@ impl Stages {
     /// Passes the current topology to the state machines.
     fn refresh(&self) {
         let StageHandles { view, loaded, .. } = &self.0.node;
-        // Read under the lock, so that an older view never replaces a newer one.
+        // Read the topology while holding the lock, so that an older snapshot never replaces a newer one.
         let mut switchboard = self.switchboard();
         switchboard.update(topology::of_served_model(view, loaded), &view.down());
     }

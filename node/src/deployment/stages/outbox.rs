@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use coel_pipeline::Message;
 
-/// The largest message that shares a frame with others. Larger ones get their own. It fits a decode step of the widest
-/// model.
+/// The largest message that may share a frame with others. A larger message gets a frame of its own. The limit is large
+/// enough for a decode step of the widest model.
 const SMALL_BYTES_MAX: usize = 132 << 10;
 const FRAME_BYTES_MAX: usize = 256 << 10;
 /// The queue's size limit, which guards against a peer that stops reading. The sessions' flow-control windows normally
@@ -17,7 +17,7 @@ const BYTES_MAX: usize = 256 << 20;
 pub(super) struct Outbox {
     queue: VecDeque<Message>,
     bytes: usize,
-    /// Whether the oldest message goes next, so that small ones cannot starve it.
+    /// Whether the oldest message must be sent next, so that small messages cannot starve a large one.
     is_oldest_due: bool,
 }
 

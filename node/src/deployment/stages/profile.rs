@@ -1,4 +1,4 @@
-//! Describes a stage of this node for routers: its speed and precision, which depend on where its experts are.
+//! Describes a stage of this node for request routing. Its speed and precision depend on where its experts are hosted.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ const LOSSY_CALLS: u16 = 50;
 /// The locations of the experts of a stage's layers.
 #[derive(Default)]
 struct Experts {
-    /// The count and bytes of experts, by host and precision. `None` is this node.
+    /// The count and bytes of experts, by host and precision. The host `None` stands for this node.
     hosted: BTreeMap<(Option<NodeId>, Precision), (usize, u64)>,
     paged_bytes: u64,
     /// For each layer with remote experts: their count, and the longest round trip to their hosts in whole
@@ -63,8 +63,8 @@ impl Experts {
 
 /// A device's decode time per byte of weights, and its prefill time per row in one feed-forward block, in seconds.
 ///
-/// Both come from its benchmark. With speeds measured under load, an unused device would look faster than an identical
-/// busy one.
+/// Both come from the device's benchmark. Speeds measured while serving are not used, because they would make an idle
+/// device look faster than an identical busy one.
 fn rates(device: Option<&DeviceOffer>, precision: Precision, sizes: &ModelSizes) -> (f64, f64) {
     let Some((device, speed)) = device.and_then(|device| Some((device, device.speed?))) else {
         return (1.0 / BYTES_S_UNKNOWN, sizes.block_weights() as f64 / MACS_S_UNKNOWN);

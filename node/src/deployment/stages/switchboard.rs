@@ -23,7 +23,8 @@ use super::profile;
 use super::worker::{self, Worker};
 use crate::mesh::advert::StageLoad;
 
-/// In a mesh of at most this many nodes, a stage opens links to all of them ahead of need.
+/// In a mesh of at most this many nodes, a node that runs a stage opens links to all others before any request needs
+/// them.
 const EAGER_NODES_MAX: usize = 16;
 /// The minimum interval between two updates of the load that this node gossips.
 const LOAD_PERIOD: Duration = Duration::from_secs(1);
@@ -258,7 +259,7 @@ impl Locked<'_> {
     }
 
     fn link(&mut self, node: NodeId) -> Option<&Link> {
-        // A client may be dropped while the runtime shuts down.
+        // Opening a link spawns a task, which is impossible if a client is dropped while the runtime shuts down.
         let can_spawn = !self.board.is_stopped && tokio::runtime::Handle::try_current().is_ok();
         can_spawn.then(|| &*self.board.links.entry(node).or_insert_with(|| Link::open(self.stages, node)))
     }
@@ -342,7 +343,7 @@ impl Locked<'_> {
         let load = |(&device, hosted): (&u8, &Hosted)| {
             let kv_tokens = node.loaded.kv_tokens_offered(&node.loaded.stage(device)?.engine) as u64;
             let entries = occupancy(&hosted.host, &self.board.entry).into_iter();
-            // A stage has at most a few hundred sessions, each of at most 2^21 tokens.
+            // The casts cannot overflow: a stage has at most a few hundred sessions, each of at most 2^21 tokens.
             let entries: Vec<_> = entries.map(|(node, it)| (node, it.sessions as u16, it.tokens as u32)).collect();
             let sessions = entries.iter().map(|(_, sessions, _)| sessions).sum();
             Some(StageLoad { sessions, entries, kv_tokens, ..hosted.profile.clone()? })

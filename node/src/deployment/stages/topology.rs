@@ -21,13 +21,14 @@ pub(super) fn model_tag(model: ModelId) -> u64 {
     u64::from_le_bytes(*model.0.first_chunk().expect("an id has 32 bytes"))
 }
 
-/// The layers of an engine. A model has fewer than 2^16.
+/// The layers of an engine. They fit in `u16`, because a model has fewer than 2^16 layers.
 pub(super) fn layers_of(model: &LoadedModel) -> Range<u16> {
     let layers = model.engine.layers();
     layers.start as u16..layers.end as u16
 }
 
-/// Whether this node serves every request that fits its own copy, instead of routing to peers.
+/// Whether this node serves every request on its own copy of the model if the request fits, instead of routing it to
+/// peers.
 pub(crate) fn stays_home(view: &MeshView) -> bool {
     let state = view.mesh();
     state.members.len() == 1 || state.settings.split == Split::Experts
@@ -70,7 +71,7 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     if !deployment.is_staged() {
         stages.extend(state.members.keys().filter_map(|&node| whole_node(view, &state, &meta, node, peer(node))));
     }
-    // A complete copy on this node needs no entry in the log, which may lack a quorum.
+    // Use a complete copy on this node even if the log does not list it, since nothing can be logged without a quorum.
     for (device, _) in loaded.stages().into_iter().filter(|(_, own)| layers_of(own) == (0..layers)) {
         let slot = Slot::new(view.node(), device);
         stages.retain(|stage| stage.hop.slot != slot);
@@ -155,8 +156,8 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
     (stage.calls_peers, stage.expert_loss, stage.kv_bits) = (load.calls_peers, load.expert_loss, load.kv_bits);
 }
 
-/// This node's round trips to its peers. During a recent download they are capped at twice the minimum, because the
-/// download's queueing delay ends once a request runs.
+/// This node's round trips to its peers. After a recent download from a peer, the round trip is capped at twice its
+/// minimum. Downloads add queueing delay, but they yield to requests, so a request would not see that delay.
 fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
     const DRAINS_WITHIN: Duration = Duration::from_secs(5);
     let (state, peers) = (view.mesh(), view.peers());
@@ -169,8 +170,8 @@ fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
 }
 
 /// The round trips between this node and its peers, and between consecutive stages. Only the leader has reports on the
-/// links between other nodes. Without a report, the estimate is the difference of this node's round trips to both ends,
-/// which is accurate if they share a site.
+/// links between other nodes. Without a report, a link is estimated as the difference between this node's round trips
+/// to its two ends. That is accurate if both ends are at the same site.
 fn round_trips(view: &MeshView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeId), Duration> {
     let (own, reports) = (own_round_trips_us(view), view.reports());
     let mut round_trips: BTreeMap<_, _> = own.iter().map(|(&node, &us)| ((view.node(), node), us)).collect();

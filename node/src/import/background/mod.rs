@@ -53,7 +53,8 @@ pub(crate) struct Background {
     /// For each failed job: the time of the failure, and the backoff until its next attempt.
     failures: BTreeMap<Job, (Instant, Duration)>,
     pace: watch::Sender<Throttle>,
-    /// The memory budget, if the user has set it. The default budget leaves enough headroom.
+    /// The memory budget, if the user has set it. A default budget is not enforced here, because it leaves enough of
+    /// the machine's memory free.
     memory_bytes: Option<u64>,
 }
 
@@ -112,7 +113,8 @@ impl Background {
                 let has_all = member.offer.is_some_and(|offer| offer.has_all_of(job.1));
                 (node, (has_all, view.budget_of(node).unwrap_or(0)))
             });
-            // Without a quorum, another node's result would not arrive.
+            // Without a quorum, this node makes urgent slices itself, because another node's result could not reach it
+            // through the log.
             let is_own = worker(preparation.importer, &live.collect()) == Some(view.node())
                 || (job.0 == Kind::UrgentSlices && view.is_local());
             // Importing the model again clears its recorded problem, which resets the backoff.
@@ -230,7 +232,8 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
             loads = Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
         }
     }
-    // A command that waits for a model may also be waiting for its replicas, or for the next plan.
+    // Also count a command that waits for a model as a load: even once the model is ready, the command may be waiting
+    // for replicas or for the next plan.
     (loads.or(view.waiters().has_command().then_some(0)), has_requests)
 }
 
@@ -285,7 +288,7 @@ impl JobThread {
             if since.elapsed() >= PERIOD {
                 show(step);
             }
-            // Calibration yields to other programs by itself.
+            // Only slicing has to yield to other programs here. Calibration does so internally.
             if self.kind == Kind::Slices {
                 give_way(1, may_rest);
             }
@@ -317,7 +320,8 @@ impl JobThread {
         let ids: Vec<_> = missing.iter().map(|(_, exact)| exact.id).collect();
         let held = self.runtime.block_on(self.importer.disk().held_by_peers(&ids));
         let lost = missing.iter().find(|(_, exact)| !held.values().any(|blobs| blobs.contains(&exact.id)));
-        // The cloud may have it. Otherwise the failed fetch gives the error.
+        // If no peer has a part, try to fetch it anyway: the cloud may have it, and otherwise the fetch provides the
+        // error message.
         lost.map_or(Ok(()), |(part, exact)| workspace.obtain(part, exact).map(drop))
     }
 

@@ -10,12 +10,13 @@ use coel_store::NodeId;
 const SETTLE: Duration = Duration::from_secs(2);
 /// A load that has made no progress for this long is not waited for.
 const STALLED: Duration = Duration::from_secs(30);
-/// While requests run, work pauses for this multiple of its run time, so that it also finishes on a mesh that is never
-/// idle.
+/// While requests run, background work pauses for this multiple of the time that it has just run. The pause is finite,
+/// so the work finishes even on a mesh that is never idle.
 const REST_FACTOR: u32 = 19;
 
 /// Chooses the importer if it is among the `live` members. Otherwise prefers a member that has all the weights, and
-/// then the one with the most memory. `live` maps each member to those two values.
+/// then the one with the most memory. `live` maps each member to whether it has all the weights, and to its memory
+/// budget.
 pub(super) fn worker(importer: NodeId, live: &BTreeMap<NodeId, (bool, u64)>) -> Option<NodeId> {
     live.iter().max_by_key(|(node, merits)| (**node == importer, **merits, Reverse(**node))).map(|(node, _)| *node)
 }
@@ -30,7 +31,8 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// `loads` is set while a model is imported or loaded, and changes with the progress.
+    /// Records the mesh's current activity. `loads` is a progress counter, or `None` if no model is being imported or
+    /// loaded.
     pub fn observe(&mut self, loads: Option<u64>, has_requests: bool, now: Instant) {
         self.loads =
             loads.map(|progress| self.loads.filter(|(before, _)| *before == progress).unwrap_or((progress, now)));

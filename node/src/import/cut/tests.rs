@@ -165,7 +165,8 @@ fn out_of_range_weights_get_no_slices() {
     let without = slices.iter().filter(|slices| slices.base.is_none()).count();
     assert_eq!((without, slices.last().unwrap().base.is_none()), (1, true));
 
-    // An infinity in the next group of the same row, which slicing no longer reaches.
+    // Add an infinity in the next group of the same row. It must be reported even though slicing stops at the
+    // out-of-range value.
     let dir = modified_fixture(|header, data| {
         let at = start(header, EXPERT);
         data[at..][..2].copy_from_slice(&[0x80, 0x71]);

@@ -41,7 +41,8 @@ impl Offered<'_> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Memory {
     pub total_bytes: u64,
-    /// The memory left if some nodes are down: the larger of the largest node's and the sum of all the others'.
+    /// The memory that remains in a partial outage: either the largest node alone, or all nodes except the largest,
+    /// whichever has more.
     pub reduced_bytes: u64,
 }
 
@@ -83,8 +84,8 @@ pub(super) fn lowest(files: &[Offered], memory: Memory) -> Option<usize> {
         .or_else(|| best(files, |file, _| fits(file).then_some(file.bytes as f64)))
 }
 
-/// The file between the lowest and highest of `rungs` whose size is nearest to their geometric mean, or to `bytes_max`
-/// if that is less.
+/// Among the files between the lowest and the highest of `rungs`, the one nearest to a target size. The target is the
+/// geometric mean of those two rungs' sizes, capped at `bytes_max`.
 fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<usize> {
     let (low, high) = (files[*rungs.first()?], files[*rungs.last()?]);
     let target = (low.bytes as f64 * high.bytes as f64).sqrt().min(bytes_max).max(low.bytes as f64);
@@ -101,8 +102,8 @@ pub(super) fn of_range(files: &[Offered], mut rungs: BTreeSet<usize>, slots: usi
     rungs
 }
 
-/// Adds the rungs that suit the memory to `rungs`, up to `slots`. The top rung does not depend on the memory: unused
-/// ranges cost nothing, and nodes may join.
+/// Adds the rungs that suit the memory to `rungs`, up to a total of `slots`. The top rung does not depend on the
+/// memory, because its ranges are downloaded only when used, and more nodes may join later.
 pub(super) fn of_memory(
     files: &[Offered],
     mut rungs: BTreeSet<usize>,

@@ -22,13 +22,14 @@ const SAMPLES_PER_GROUP: usize = 10;
 const SAME_FLOATS: f64 = 1e-10;
 /// Maximum relative squared distance between different float types: the worst rounding error of BF16.
 const ROUNDED_FLOATS: f64 = 2e-5;
-/// Tolerances, as multiples of the nominal distance: for a group's median, and for all of its samples but one. Outlier
-/// weights and importance matrices both raise the unweighted error.
+/// Tolerances, as multiples of the distance that the quantization types predict. The first applies to a group's median.
+/// The second applies to single samples, of which one per group may exceed it. Both are loose, because outlier weights
+/// and importance matrices raise the unweighted error.
 const MEDIAN_EXCESS_MAX: f64 = 4.0;
 const EXCESS_MAX: f64 = 16.0;
 /// Absolute limit on the distance, for any types. Unrelated weights are at a distance of 2.
 const DISTANCE_MAX: f64 = 1.0;
-/// The mean square of weights that vanish because a block's F16 scale underflows.
+/// The squared error tolerated per element for tiny weights, which become zero when their block's F16 scale underflows.
 const UNDERFLOW: f64 = 1e-8;
 
 /// Checks everything but the weights' values. Chat templates and sampling defaults may differ.
@@ -75,7 +76,8 @@ pub(super) struct Sample {
     group: Group,
 }
 
-/// An n-gram table has far more weights than the rest of the trunk, but a token reads only a few of its rows.
+/// Whether the part is an n-gram table. Tables are left out of samples and error estimates: they have far more weights
+/// than the rest of the trunk, but a token reads only a few of their rows.
 fn is_table(part: &Part) -> bool {
     table_layer(&part.kind.to_string()).is_some()
 }
@@ -92,7 +94,7 @@ fn nominal_error(tensor: &TensorRange) -> f64 {
 }
 
 impl Sample {
-    /// The samples for `files`, whose headers agree.
+    /// Chooses the samples to compare. The headers of `files` must already agree.
     pub fn choose(files: &[&[Part]]) -> Vec<Self> {
         let mut groups: [Vec<Self>; 4] = Default::default();
         for (part, own) in files[0].iter().enumerate().filter(|(_, own)| !is_table(own)) {

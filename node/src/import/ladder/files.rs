@@ -27,7 +27,8 @@ impl RungFile {
         if !headers.is_gguf() {
             return Err(format!("{location} is not a GGUF file; only GGUF files can be rungs of a ladder"));
         }
-        // The file name distinguishes mixes that have the same type in their metadata.
+        // Prefer the tag in the file name, because different quantization mixes can have the same type in their
+        // metadata.
         let tag = Quantization::tag_of(location.gguf().unwrap_or(location.name()));
         let tag = tag.and_then(|tag| tag.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-').next());
         let largest = || checkpoint.parts().iter().flat_map(|part| &part.tensors).max_by_key(|tensor| tensor.bytes);
@@ -133,7 +134,7 @@ mod tests {
         merges.swap(0, 1);
         retokenized.metadata.insert("tokenizer.ggml.merges", merges);
         for (other, cause) in [
-            // One step of BF16 in one element of each norm.
+            // Change one element of each norm by one BF16 ulp.
             (with_tensors("norm", |bytes| bytes[2] ^= 1), "unquantized tensor"),
             (with_tensors("_exps", |bytes| bytes.rotate_left(34)), "more than quantization explains"),
             (longer, "max_position_embeddings"),

@@ -71,7 +71,7 @@ fn ladders(state: &MeshState) -> Vec<(ModelId, Arc<Ladder>)> {
 pub async fn run(importer: Importer) {
     let (mut log, mut pause) = (importer.view.watch_mesh(), RETRY_MIN);
     loop {
-        // An import writes its note after it has registered the model.
+        // Wait for running imports, because an import writes its `Note` only after it has registered the model.
         importer.imports.until_idle().await;
         let (seen, mut failed) = (ladders(&importer.view.mesh()), Vec::new());
         for (model, ladder) in &seen {

@@ -22,7 +22,7 @@ use crate::import::pull::is_file_of;
 use crate::import::registration::describe;
 use crate::placement::Liveness;
 
-/// The file of a registered model, to which the other files are added.
+/// The file that an already registered model was imported from. The other files are added to that model as rungs.
 pub(super) struct Anchor {
     pub model: KnownModel,
     pub location: Location,
@@ -44,7 +44,7 @@ async fn memory(importer: &Importer, file: &Arc<CloudCheckpoint>) -> Memory {
     let mut others = view.model_inputs().nodes;
     others.retain(|node, facts| *node != view.node() && facts.liveness != Liveness::Down);
     let budgets = others.values().filter_map(|facts| Some(facts.budget?.memory_bytes));
-    // A node that has just started has not advertised its budget.
+    // A node that has just started has not advertised its budget yet, so fall back to the configured limit.
     let own = view.budget_of(view.node()).unwrap_or(limits.memory_bytes);
     let budgets = Vec::from_iter(budgets.chain([own]));
     memory_of(&budgets, limits, file).await
@@ -137,7 +137,8 @@ pub(super) async fn resolve(
     Ok((files, anchor))
 }
 
-/// The sizes of the model that a pull of a range or `auto` would give a new mesh of these `machines`. Needs no node.
+/// The model's sizes if a new mesh of these `machines` pulled `location`, which selects a range of quantizations or
+/// `auto`. Works without a running node.
 pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> Result<ModelSizes, String> {
     let open =
         async |location: &Location| standalone::headers(location).await.map(Arc::new).map_err(|it| it.to_string());

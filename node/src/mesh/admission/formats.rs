@@ -42,7 +42,7 @@ pub fn check(theirs: &str, they: &str, we: &str) -> Result<(), String> {
     if theirs == ours {
         return Ok(());
     }
-    // Untrusted text that will be logged.
+    // Sanitize the peer's text, because it is untrusted and will be logged.
     let theirs: String = theirs.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(200).collect();
     Err(format!("{they} uses {theirs}; {we} uses {ours}: run the same release of coel on all nodes"))
 }

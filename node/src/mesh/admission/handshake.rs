@@ -95,8 +95,8 @@ pub enum Exclusion {
 impl Exclusion {
     /// Host: why `peer`, formerly `node` of `mesh`, is excluded according to this log.
     ///
-    /// A removal is final, because ids are never reused. A restored or lagging log that does not know the member yet
-    /// gives no reason.
+    /// A removal is final, because node ids are never reused. Returns `None` if this log does not know the member yet,
+    /// because it lags or was restored from a backup.
     pub(crate) fn of(
         state: &MeshState,
         voters: &BTreeSet<NodeId>,
@@ -124,8 +124,8 @@ pub struct Newcomer {
     pub name: String,
     /// Its network addresses.
     pub addresses: Vec<String>,
-    /// The mesh that its data folder belongs to, if any. If set, the mesh to join must have been recovered from that
-    /// one.
+    /// The mesh that the joiner's data folder belongs to, if any. If set, the node may join only a mesh that was
+    /// recovered from this former one.
     pub former: Option<MeshId>,
     /// It has no log of the mesh that it joins.
     pub anew: bool,

@@ -35,8 +35,8 @@ const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The mean delay between those attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The time for which only TCP is dialled. Members keep this first connection, and TCP suits it better than QUIC: it
-/// reports a killed process at once, and its ACKs do not wake the process.
+/// The time for which only TCP is dialled. This first connection stays in use after the join, and TCP is better for it
+/// than QUIC: TCP reports a killed peer process at once, and the kernel handles its ACKs without waking the process.
 const TCP_HEAD_START: Duration = Duration::from_millis(500);
 
 /// Minimum interval between warnings about refused peers, so that repeated attempts cannot fill the disk.
@@ -88,14 +88,14 @@ pub async fn serve(mut incoming: Incoming, view: MeshView) {
         let (view, slots, warned) = (view.clone(), slots.clone(), warned.clone());
         tokio::spawn(async move {
             let Some(proven) = slot.run_until_cancelled(receive_proof(&mut stream, peer_id, &view)).await else {
-                // Evicted. Closing without a reply makes the peer retry.
+                // A newer handshake has taken this slot. Closing without a reply makes the peer retry.
                 return;
             };
             lock(&slots).release(peer_id, &slot);
             let outcome = match proven {
                 Ok(Some(join)) => admit(&mut stream, &view, join).await,
                 Ok(None) => return,
-                // Without a leader, this node's log may be missing the invite.
+                // Without a leader, this node's log may be missing the invite, so the refusal is only temporary.
                 Err(reason) => Err(Refused { reason, for_now: view.leader().is_none() }),
             };
             match outcome {
@@ -176,7 +176,8 @@ async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Resu
 async fn welcome_members(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
     let mut state = mesh_state(log);
     let applied = state.wait_for(|state| state.members.contains_key(&newcomer));
-    // A follower applies shortly after the leader. On timeout, the joiner learns the rest from the log.
+    // A follower applies the admission shortly after the leader. After a timeout the list may be incomplete, and the
+    // joiner learns the other members from the log.
     let _ = timeout(MESSAGE_DEADLINE, applied).await;
     Greeted::all(log)
 }
@@ -244,7 +245,7 @@ async fn try_join(
     let tcp: Vec<_> =
         addresses.iter().filter(|address| address.protocol_stack().any(|it| it == "tcp")).cloned().collect();
     if (1..addresses.len()).contains(&tcp.len()) {
-        // The next dial uses this connection, or reports why there is none.
+        // Ignore the result: the dial below reuses this connection, or reports why there is none.
         let _ = gossip.dial(tcp, None, TCP_HEAD_START).await;
     }
     let host = match gossip.dial(addresses, None, WELCOME_DEADLINE).await {
@@ -348,8 +349,8 @@ pub fn new_invite(view: &MeshView) -> Invite {
     let others = state.members.iter().filter(|(node, member)| **node != own && !down.contains(node) && !member.awaited);
     let others = others.filter_map(|(_, member)| Some((ids::peer_id(&member.peer)?, split_relayed(&member.addresses))));
     let mut others: Vec<_> = others.collect();
-    // A joiner cannot use a relay before it is a member, but any member can admit it. This node's relays go first,
-    // since they are reachable even if this node is not.
+    // A joiner cannot use a relay until it is a member, but any member can admit it. So list this node's relays first
+    // among the fallback members, since they are directly reachable even if this node is not.
     others.sort_by_key(|(peer, (relayed, _))| (!relays.contains(peer), !relayed.is_empty()));
     for (peer, (_, direct)) in others.into_iter().take(FALLBACK_MEMBERS) {
         let best = direct.into_iter().take(ADDRESSES_PER_FALLBACK);

@@ -1,7 +1,7 @@
 //! Finds the other members' API addresses, for client failover.
 //!
-//! Clients send their API key to these addresses, so a member is listed only if its address is known to reach it: it
-//! runs on this machine, or its API listens on the IP address at which this node is connected to it.
+//! Clients send their API key to these addresses, so an address is listed only if it certainly belongs to the member.
+//! Either the member runs on this machine, or its API listens on the IP address of this node's connection to it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids;
 use crate::mesh::{MeshView, advert};
 
-/// Equal for processes that share a loopback interface.
+/// A machine id, which is equal for all processes that share a loopback interface.
 static MACHINE: LazyLock<Option<u64>> = LazyLock::new(|| {
     let hash = blake3::hash(coel_os::machine::loopback_id()?.as_bytes());
     hash.as_bytes().first_chunk().copied().map(u64::from_le_bytes)

@@ -39,8 +39,8 @@ pub use publisher::publish;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Advert {
     pub(crate) offer: Offer,
-    /// The mesh, node id and progress of its log. The field is renamed because older releases send `log` with another
-    /// kind of digest, which each side would mistake for a divergence.
+    /// The member's mesh, node id and log progress. The field is serialized as `log2`, because older releases send a
+    /// different kind of digest as `log`, and each side would mistake the other's digest for a divergence.
     #[serde(default, rename = "log2")]
     log: Option<(MeshId, NodeId, Progress)>,
     /// Its log was lost or rolled back, so it may not vote. Absent from older releases.
@@ -54,19 +54,20 @@ pub(crate) struct Advert {
     /// Listen addresses that the log may not have: see `publisher::unlogged`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     addresses: Vec<String>,
-    /// The part of its offer that other programs leave available. Absent without such load, and from older releases.
+    /// The part of the member's offer that other programs leave available. Absent if other programs cause no load, and
+    /// in adverts of older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     allowance: Option<Allowance>,
     /// The precisions that its trunk may change to. Absent if the trunk is fixed, and from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     trunk_accepts: Option<Bounds>,
-    /// Absent until it has measured its devices, and if it only stores weights.
+    /// Absent until the member has measured its devices, and always absent for a store-only member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stage_offer: Option<StageOffer>,
     /// One for each device that runs a stage.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     stage_loads: Vec<StageLoad>,
-    /// Absent if it takes no requests, and from older releases.
+    /// Absent if the member accepts no API requests, and in adverts of older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     api: Option<ApiAddress>,
     /// The memory that its models share. Absent from older releases.
@@ -108,7 +109,7 @@ pub(crate) struct StageLoad {
     pub class: String,
     /// The number of its open requests. Older releases cannot decode an advert without this field.
     pub sessions: u16,
-    /// Its KV pool, which may have grown beyond the offer.
+    /// The capacity of the stage's KV pool in tokens, which may have grown beyond the size in the node's offer.
     pub kv_tokens: u64,
     /// For each entry node, the number of its requests on this stage and the tokens of their prompts.
     pub entries: Vec<(NodeId, u16, u32)>,
@@ -146,7 +147,8 @@ pub(crate) fn decode(view: &PeerView) -> Option<Advert> {
     decoded(view).as_deref().cloned()
 }
 
-/// Decodes an advert through a small cache. Gossip republishes the same bytes with every round-trip measurement.
+/// Decodes an advert through a small cache, because gossip republishes the same bytes after every round-trip
+/// measurement.
 fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
     const KEPT: usize = 32;
     static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());

@@ -77,19 +77,21 @@ impl ModelAdvert {
         Self { demand: self.demand.aged(age), speed_age_s, ..self }
     }
 
-    /// Whether it was made for `wanted`. An advert without a basis is for the whole budget.
+    /// Whether the advert was made for the load and share in `wanted`. An advert without a basis counts as made for the
+    /// whole budget.
     pub fn is_for(&self, wanted: Basis) -> bool {
         self.offer.store_only || self.basis.map_or(wanted.share_bytes.is_none(), |basis| basis == wanted)
     }
 
-    /// Whether plans, routes or refusals would differ between the two.
+    /// Whether the two adverts differ in anything that affects plans, routes or refusals.
     fn offers_other_than(&self, other: &Self) -> bool {
         (&self.offer, self.basis, &self.stage_offer) != (&other.offer, other.basis, &other.stage_offer)
             || self.demand.kept != other.demand.kept
     }
 }
 
-/// A member's adverts for all models. They arrive by gossip and directly, so they are numbered.
+/// A member's adverts for all models. They are numbered, because they arrive both by gossip and directly, in either
+/// order.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ModelAdverts {
     /// Random for each run of the node.

@@ -20,14 +20,15 @@ use crate::mesh::admission::formats;
 use crate::mesh::membership::members::own_addresses;
 use crate::placement::Allowance;
 
-/// Time for which adverts stay urgent after a change that the leader is waiting for. Gossip keeps only the latest
-/// advert and its urgency, so a non-urgent advert right after that change would delay it.
+/// After a change that the leader is waiting for, all adverts are marked urgent for this long. Gossip keeps only the
+/// latest advert, so a non-urgent one that followed immediately would replace the urgent one and delay the change.
 const URGENT_FOR: Duration = Duration::from_secs(2);
 
 /// Whether this node's log progress must be advertised at once.
 ///
-/// Peers use it to detect a restored disk, which is dangerous only on a voter. In a large mesh every advert reaches
-/// every member, so non-voters send their progress with their next offer instead.
+/// Peers use the progress to detect a disk that was restored from a backup, which is dangerous only on a voter. Adverts
+/// are expensive in a large mesh, since each one reaches every member. Non-voters in such a mesh therefore delay their
+/// progress until their next offer.
 fn is_progress_urgent(log: &Log) -> bool {
     log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
 }
@@ -148,7 +149,8 @@ fn encode_within_limit(facts: &mut Advert) -> Bytes {
 /// The advert without the fields that come from the log.
 fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
     let mut offer = Offer::clone(&own.get());
-    // Any holdings that remain belong to an import whose model is about to be registered.
+    // Remove the holdings of models that have their own section. Any that remain belong to an import whose model is
+    // about to be registered.
     offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
     offer.complete_models.retain(|id| !models.each.contains_key(id));
     Advert {
@@ -196,7 +198,8 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             addresses: unlogged(&log, own_addresses(&gossip, &announced)),
             ..facts(&own, said.adverts.clone())
         };
-        // Peers detect a voter's rollback by comparing with its last advertised progress.
+        // A voter's adverts are always urgent, because peers detect its rollback by comparing with the progress that it
+        // last advertised.
         let is_urgent =
             voters.borrow().contains(&log.node_id()) || !latest.1.addresses.is_empty() || said.at < said.urgent_until;
         latest.gossip(is_urgent);

@@ -34,8 +34,8 @@ pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     steps
 }
 
-/// Resolves when an advert is due for the `changes` since the last one, which carried `said`. Sets no timer until there
-/// is a change.
+/// Resolves when the work's progress has changed and the next advert is due. The previous advert carried `said`, and
+/// was sent at `said_at`. No timer runs until there is a change.
 pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, said: &[Step], said_at: Instant) {
     let _ = changes.changed().await;
     let mut due = said_at;

@@ -1,7 +1,7 @@
 //! Determines whether a majority of the log's voters is available. No I/O.
 //!
-//! [`Quorum::lost`] depends on gossip's failure detector and not on leadership, so callers wait out an election. A
-//! voter whose state is not known yet counts as neither up nor down.
+//! [`Quorum::lost`] depends only on gossip's failure detector. The absence of a leader does not count as a lost quorum,
+//! so callers keep waiting during an election. A voter whose state is not known yet counts as neither up nor down.
 
 use std::collections::BTreeSet;
 

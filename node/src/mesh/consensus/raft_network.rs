@@ -1,7 +1,7 @@
 //! Carries Raft RPCs over gossip's pooled streams.
 //!
 //! No RPC is sent until gossip has confirmed that no other process runs with this node's identity. Two such processes
-//! would be two logs sharing one vote.
+//! would have separate logs but vote as the same member, which breaks Raft's safety.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tracing::debug;
 use crate::base::beat;
 use crate::base::ids;
 
-/// Raft's calls carry log entries and snapshots, both bounded by the store.
+/// The protocol for Raft RPCs. They carry log entries and snapshots, whose sizes the store limits.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);
 
 /// A call may take this long plus a second per KiB. This is only a backstop: the log has shorter timeouts for every

@@ -11,7 +11,8 @@ use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError};
 
 /// Time a command waits for other members to apply its update. Slower members catch up later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time to wait for this node to apply committed entries. It applies nothing while its disk is full.
+/// The longest wait for this node to apply committed entries. A timeout is needed because a node with a full disk
+/// applies nothing.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 /// Why the log did not apply an update.

@@ -96,7 +96,8 @@ impl Fork {
     }
 }
 
-/// Applies an update as if `node` were the leader. It records no new model removals, because those delete files.
+/// Applies an update as if `node` were the leader. New model removals are not recorded, because they would cause files
+/// to be deleted.
 pub(super) fn apply(state: &mut MeshState, node: NodeId, update: &Update) -> Result<Outcome, UpdateRefusal> {
     let removed = state.removed.clone();
     let outcome = state.apply_update(update, Some(Origin { author: node, leader: node }));

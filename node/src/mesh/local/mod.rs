@@ -75,7 +75,8 @@ impl MeshView {
         let _ = self.local.fork.subscribe().wait_for(holds).await;
     }
 
-    /// A planner's view. Its proposals fail once a fork has begun or ended, and then the planner has to start over.
+    /// A view for a planner. Proposals through this view fail once a fork has begun or ended, and the planner must then
+    /// start over with a new view.
     pub(crate) fn for_planner(&self) -> Self {
         let mut view = self.clone();
         view.era = Some(self.fork(|fork| fork.era));
@@ -117,8 +118,8 @@ impl MeshView {
         })
     }
 
-    /// The residency inputs, without the offers of members that have lost the files of some part, for example after a
-    /// checkpoint was moved.
+    /// The residency planner's inputs, without a member's offer to a model if that member has lost the files of one of
+    /// the model's parts, for example because a checkpoint was moved.
     fn intact_inputs(&self) -> ResidencyFacts {
         let mut facts = self.model_inputs();
         for (id, manifest) in &facts.manifests {

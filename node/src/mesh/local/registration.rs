@@ -50,7 +50,8 @@ impl MeshView {
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
             Update::RegisterModel { details, .. } if details.replaces().is_some() => return Err(refusal()),
-            // Save it even if this node's log lists the model, because the mesh may have removed it meanwhile.
+            // Save the registration even if this node's log already lists the model, because the rest of the mesh may
+            // have removed the model meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
                 if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {
                     return Err(refusal());

@@ -21,7 +21,8 @@ fn fingerprint_path(data: &Path) -> PathBuf {
     data.join("fingerprint")
 }
 
-/// The identity file's inode and change time, which a file copy cannot preserve. A disk clone or snapshot does.
+/// The identity file's inode and change time. Copying the file changes them, whereas a disk clone or snapshot preserves
+/// them.
 fn fingerprint(data: &Path) -> Option<String> {
     let Stamp { inode, changed_ns, .. } = Stamp::of(&data.join("identity.key")).ok()?;
     Some(format!("{inode} {}.{:09}\n", changed_ns / 1_000_000_000, changed_ns % 1_000_000_000))

@@ -3,8 +3,8 @@
 //! After a removal or a recovery, members treat this node as a non-member and stop replicating to it, so it may never
 //! receive the log entry that says so. It therefore queries the members that reject it.
 //!
-//! The node stops only if a majority of the other voters that it knows confirm the removal. A single member that was
-//! itself removed or restored from a backup cannot stop it.
+//! The node stops only if a majority of the other known voters confirm the removal. This prevents a single member,
+//! which may itself have been removed or restored from a backup, from stopping the node.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -93,9 +93,9 @@ fn has_remote_leader(view: &MeshView) -> bool {
     is_heard && view.leader().is_some_and(|leader| leader != view.node())
 }
 
-/// Whether to skip querying a member. After the first rounds, a leader with an intact log (`leads`) skips members that
-/// gossip cannot dial. Being marked down is not enough: a member that rejects this node is marked down too, but accepts
-/// connections.
+/// Whether to skip querying a member. After the first rounds, a leader with an intact log (`leads`) skips the members
+/// that gossip cannot dial. Gossip's `Down` state alone does not show that: a member that rejects this node is also
+/// marked down, but still accepts connections.
 fn is_skipped(peer: &PeerView, round: u32, leads: bool, now: Instant) -> bool {
     let is_silent = peer.last_heard.is_none_or(|at| now > at + 2 * PERIOD);
     leads && round >= FIRST_ROUNDS && peer.liveness == Liveness::Down && !peer.connected && is_silent

@@ -24,8 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Time a removed member stays admitted, so that it receives its removal from the log and stops.
 pub const FAREWELL: Duration = Duration::from_secs(2);
-/// Lifetime of an admission that other members vouched for. It expires because they may not know yet that the peer was
-/// removed.
+/// The time for which a peer stays admitted after other members have vouched for it. The admission must expire, because
+/// those members may not have known that the peer was already removed.
 const VOUCH_TTL: Duration = Duration::from_secs(30);
 
 /// The error with which a removed node stops.
@@ -58,7 +58,7 @@ fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward:
     let (mut relayed, direct): (Vec<_>, Vec<_>) = news.partition(|address| relay_of(address).is_some());
     let (mut direct, others): (Vec<_>, Vec<_>) =
         direct.into_iter().partition(|address| address_rank(address, outward) == 0);
-    // A second network card or a VPN must not be displaced by container bridges.
+    // Rank the other addresses, so that container bridges do not push a second network card or a VPN off the list.
     direct.extend(rank_addresses(others));
     relayed.sort_by_key(|address| !is_global(address));
     let mut relays = BTreeMap::<_, usize>::new();
@@ -68,9 +68,11 @@ fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward:
         *known <= ADDRESSES_PER_RELAY
     });
     relayed.truncate(RELAYED_MAX);
-    // Invites list only the first few, and port 443 passes the most firewalls.
+    // Put port 443 first within each rank, because it passes the most firewalls and invites list only the first few
+    // addresses.
     direct.sort_by_key(|address| (address_rank(address, outward), !address.to_string().ends_with("/tcp/443")));
-    // On a peer without IPv6, dialling `::1` would look like a local fault.
+    // Omit `::1` if there is any other address. On a peer without IPv6, dialling it would look like a fault of that
+    // peer's own network.
     let is_loopback = |address: &Multiaddr| address.to_string().starts_with("/ip6/::1/");
     if !direct.iter().all(is_loopback) {
         direct.retain(|address| !is_loopback(address));
@@ -127,8 +129,8 @@ impl AdmissionCache {
     }
 }
 
-/// Minimum interval between checks of gossiped addresses. Each new one is dialled, and a member can keep sending new
-/// ones.
+/// Minimum interval between checks of gossiped addresses. This rate-limits dialling, because every new address is
+/// dialled and a member could keep sending new ones.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The inputs of [`gossiped_addresses`], comparable without decoding.
@@ -200,11 +202,11 @@ pub async fn follow(gossip: Handle, log: Log) {
     }
 }
 
-/// Stops the node once `peer` is no longer a member: it was removed, or was stopped while leaving. It first waits until
-/// it is no longer a voter, since stopping earlier could break the quorum.
+/// Stops this node, whose identity is `peer`, once it is no longer a member: it was removed, or was stopped while
+/// leaving. The node keeps running for as long as it is a voter, since stopping earlier could break the quorum.
 pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     let (mut state, node) = (mesh_state(&log), log.node_id());
-    // A peer that is a member under another id has been readmitted.
+    // Look up the peer instead of the node id, because a readmitted node is still a member under a new id.
     let removed = state.wait_for(|state| state.next_node_id > node.0 && state.node_of(&peer).is_none());
     let is_removed = removed.await.is_ok();
     if is_removed && !lifecycle.is_leaving() {

@@ -1,9 +1,9 @@
 //! Detects that this node is an orphan: its admission is in a part of the log that the mesh lost when other members
 //! were restored from a backup.
 //!
-//! An orphan cannot be readmitted automatically, because only members may write to the log. It needs a new invite. The
-//! verdict never stops the node: it produces a warning, and a marker that makes the next `coel join` start with an
-//! empty log. Without the marker, an orphan that is given its old id again would resume its diverged log.
+//! An orphan cannot be readmitted automatically, because only members may write to the log. It needs a new invite.
+//! Detection never stops the node. It only reports the problem, and writes a marker that makes the next `coel join`
+//! start with an empty log. Without the marker, an orphan that is given its old id again would resume its diverged log.
 
 use std::path::{Path, PathBuf};
 

@@ -148,7 +148,7 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
         }
         Err(error) => lifecycle.fail(format!("{}: {error}", data.display())),
     }
-    // A task that returns is treated as a failure.
+    // Never return, because a task that ends is treated as a failure.
     std::future::pending().await
 }
 

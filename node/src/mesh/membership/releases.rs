@@ -1,7 +1,8 @@
 //! Detects members that run another release of coel.
 //!
-//! Such a member can neither vote nor serve with this node, so [`Releases`] lists it as down for everything that routes
-//! work. It is reported separately, so that it is not replaced and the operator is not told to recover the mesh.
+//! Such a member can neither vote nor serve together with this node, so [`Releases`] lists it as down wherever work is
+//! routed. It is also listed separately from the members that are really down, so that it is not replaced and the
+//! operator is not told to recover the mesh.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -34,7 +35,8 @@ impl OtherRelease {
         if let Some((release, versions)) = agent.split_once("; ") {
             return Self::new(release, versions);
         }
-        // If the agent string has no versions, use the protocol names. That list is incomplete while the peer starts.
+        // If the agent string has no versions, derive them from the peer's protocol names. A peer that is still
+        // starting does not list all its protocols yet.
         let version = |name: &str| protocols.iter().find_map(|protocol| protocol.strip_prefix(name));
         let gossip = version("/coel/gossip/").filter(|_| !protocols.iter().any(|name| name == GOSSIP_PROTOCOL))?;
         let others = [("expert calls", "/coel/expert/"), ("weights", "/coel/weights/")];

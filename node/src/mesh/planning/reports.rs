@@ -43,7 +43,7 @@ struct Own {
     recent: RecentTraffic,
     written: Written,
     routing: Arc<RoutingWindow>,
-    /// The latest routing window from each peer, which sends it to this node while this node leads.
+    /// The latest routing window from each peer. Peers send their windows to the node that they consider the leader.
     received: BTreeMap<PeerId, Arc<RoutingWindow>>,
     /// Incremented when `recent` changes. It starts at a random value in each process.
     version: u64,

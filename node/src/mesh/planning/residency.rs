@@ -66,8 +66,8 @@ async fn plan(view: &MeshView) {
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
         // If the planner asks for the same wait twice in a row, it is polling, not waiting for a deadline. The polling
-        // interval then grows to an eighth of the time since the last change, so a timer that started at that change
-        // may fire up to an eighth late.
+        // interval then grows to an eighth of the time since the last change. A timer that started at that change may
+        // thus fire late by up to an eighth of its duration.
         let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
         let (wait, stretched) = (again_in.unwrap_or_default(), POLL_MAX.min(changed_at.elapsed() / 8));
         let due = async {

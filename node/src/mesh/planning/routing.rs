@@ -49,7 +49,7 @@ pub(crate) async fn receive(
     fan_out::serve_frames(incoming, keep).await;
 }
 
-/// Sends and commits the routing counts of one model, until it is dropped.
+/// Sends and commits the routing counts of one model, until the future is dropped.
 pub(crate) async fn follow(own: &OwnMeasurements) {
     tokio::join!(send(own), commit(own));
 }

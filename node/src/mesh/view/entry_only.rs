@@ -8,10 +8,11 @@ use coel_store::NodeId;
 use crate::mesh::MeshView;
 
 impl MeshView {
-    /// The members that have made an offer but cannot hold the whole trunk, excluding store-only nodes. Unless they get
-    /// a stage, they are entry-only.
+    /// The members that have made an offer but cannot hold the whole trunk, excluding store-only nodes. Unless such a
+    /// member is assigned a stage, it is *entry-only*: it accepts requests, but runs no layers.
     pub(crate) fn too_small_for_trunk(&self) -> BTreeSet<NodeId> {
-        // A node sets its trunk offer before its stage offer, so one that has a stage offer and no trunk is too small.
+        // A node sets its trunk offer before its stage offer. A stage offer without a trunk offer therefore means that
+        // the trunk does not fit, not that the offer is incomplete.
         let PlanFacts { stage_offers: offered, members, .. } = self.plan_facts();
         let is_too_small = |node: &NodeId| {
             let offer = members.get(node).and_then(|member| member.offer.as_ref());

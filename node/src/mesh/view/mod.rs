@@ -180,7 +180,8 @@ impl MeshView {
         self.quorum_of(voters)
     }
 
-    /// The quorum that tolerates the fewest failures. During a change of voters, that may be the old configuration's.
+    /// Of the quorums that a commit needs, the one that tolerates the fewest failures. During a change of voters, that
+    /// may be the quorum of the old configuration.
     pub fn weakest_quorum(&self) -> Quorum {
         let (all, old) = (self.quorum(), self.quorum_of(self.log.settled_voters()));
         if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
@@ -248,7 +249,8 @@ impl MeshView {
                 changed = voters.changed() => changed,
             };
             if changed.is_err() {
-                // The node is shutting down, which the log reports to the caller.
+                // The node is shutting down. Never resolve, because the caller's proposal fails with the log's own
+                // error.
                 return std::future::pending().await;
             }
         }
@@ -308,8 +310,8 @@ impl MeshView {
         voters.len() == 1 && voters.contains(&self.node())
     }
 
-    /// The explanation and remedy if a member rejects this node, because it recovered the mesh without this node or no
-    /// longer knows it.
+    /// The explanation and remedy if a member rejects this node, either because the mesh was recovered without this
+    /// node or because that member no longer has a record of it.
     pub fn exclusion(&self) -> Option<String> {
         self.exclusion.borrow().clone()
     }
@@ -519,8 +521,8 @@ impl MeshView {
         known.filter(|(peer, _)| peers.get(peer).is_some_and(|view| liveness(view) == Liveness::Up)).collect()
     }
 
-    /// For each expert, the number of nodes that could compute it now: this node if it is in `held`, and live nodes
-    /// with a ready replica.
+    /// For each expert, the number of nodes that could compute it now: this node if the expert is in `held`, and each
+    /// live peer with a ready replica.
     pub fn live_replicas(
         &self,
         placement: &Placement,

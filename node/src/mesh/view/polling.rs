@@ -68,7 +68,7 @@ impl Quiet {
     }
 
     /// Whether to poll now. The pause is an eighth of the time since the last change, so a caller's timer that started
-    /// at that change fires at most an eighth late.
+    /// at that change fires late by at most an eighth of its duration.
     fn is_due(&mut self, has_news: bool, now: Instant) -> bool {
         if has_news {
             *self = Self::new(now);

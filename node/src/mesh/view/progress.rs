@@ -70,7 +70,8 @@ impl WorkStatus {
         format!("{} on {}, {}", self.phase, self.name, self.unit.as_deref().unwrap_or_default())
     }
 
-    /// The load step that a single progress bar shows: the largest transfer, or without one, the largest other step.
+    /// The load step that a single progress bar shows: the largest transfer, or the largest other step if nothing is
+    /// being transferred.
     pub fn leading<'a>(all: &'a [Self], model_id: &str) -> Option<&'a Self> {
         let loads = all.iter().filter(|work| work.is_for(WorkKind::Load, model_id) && work.total > 0);
         loads.max_by_key(|work| (work.phase == phase_and_unit(TRANSFERRING).0, work.total))
@@ -137,8 +138,8 @@ impl MeshView {
         steps.filter_map(status).collect()
     }
 
-    /// Describes an import running on any member. In a mesh that has models, only one that may register the `asked`
-    /// name counts.
+    /// Describes an import that is running on any member. If the mesh already has models, only an import that may
+    /// register the `asked` name counts.
     pub(crate) fn import_progress(&self, asked: Option<&str>) -> Option<String> {
         let asked = asked.filter(|_| !self.unscoped().mesh().models.is_empty());
         let is_meant = |work: &WorkStatus| asked.map_or(work.kind == WorkKind::Import, |name| work.may_register(name));

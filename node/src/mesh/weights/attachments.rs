@@ -23,7 +23,7 @@ impl MeshView {
             || (details.attached.is_some() && self.registry().get_with(model, details.attached).is_none())
     }
 
-    /// Whether any model lacks slices, in which case a blob in no known manifest may be one of them.
+    /// Whether any model lacks slices. If so, a blob that no known manifest lists may be one of those slices.
     pub(crate) fn lacks_any_slices(&self) -> bool {
         let whole = self.unscoped();
         whole.mesh().models.keys().any(|model| whole.lacks_slices(*model))
@@ -48,8 +48,8 @@ impl MeshView {
             let Some(preparation) = record.details.preparation.as_ref().filter(|_| self.lacks_slices(model)) else {
                 break;
             };
-            // With a full disk, neither the slices nor their failure can be committed. Do not wait, since the caller
-            // may be the command that frees space.
+            // With a full disk, the log can record neither the slices nor a failure to make them. Fail instead of
+            // waiting, since the caller may be the command that frees space.
             if let Some(full) = self.log().full_disk() {
                 return Err(format!("cannot register the model's slices: {full}"));
             }

@@ -38,8 +38,8 @@ impl MeshView {
         sources
     }
 
-    /// Like [`Self::blob_sources`], for a slice of a part. Where the model is split by layers, a part of the trunk is
-    /// on the nodes whose stages load it, and only those take turns to read it from the cloud.
+    /// Like [`Self::blob_sources`], for a slice of a part. If the model is split by layers, only the nodes whose stages
+    /// need a trunk part have that part, and only they take turns downloading it from the cloud.
     pub(crate) fn part_sources(
         &self,
         state: &MeshState,
@@ -104,8 +104,8 @@ impl MeshView {
             holds.zip(index).is_some_and(|(holds, index)| holds.has(index, slice))
         };
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
-        // Any member may have just downloaded a range of a ladder. Ranking all as `Derives` makes the fetch wait for
-        // their replies before it reads the cloud.
+        // For a ladder, any member may have just downloaded the range. Ranking every member at least as `Derives` makes
+        // the fetch wait for their replies before it reads the cloud.
         let is_ladder = nesting(state, model) == Nesting::Separate;
         let labels = state.labels();
         let source = |(node, facts): (&NodeId, &MemberFacts)| {

@@ -832,7 +832,8 @@ impl History {
         match step {
             Step::Done(pick) => self.end(self.pick(pick), Got::done),
             Step::NotHeld(pick, expert) => self.end(self.pick(pick), |got| {
-                // A requested expert, except that a peer sometimes names an unrequested one.
+                // Report one of the requested experts as not held. Occasionally a peer reports an unrequested one
+                // instead.
                 let asked = got.pairs[usize::from(expert) % got.pairs.len()].1;
                 got.not_held(if expert == 6 && got.node != HOME { 99 } else { asked })
             }),

@@ -27,10 +27,11 @@ impl<T> Default for Cache<T> {
 }
 
 impl<T> Cache<T> {
-    /// An entry of the version `id` that has these layers.
+    /// A cached adapter of the version `id` that covers at least `layers`.
     pub fn get(&mut self, id: BlobId, layers: &Range<usize>, now: Instant) -> Option<Arc<T>> {
         let covers = |entry: &&mut Entry<T>| entry.layers.start <= layers.start && layers.end <= entry.layers.end;
-        // Prefer the newest entry, so that entries with fewer layers, from before a change of layers, become idle.
+        // Prefer the newest entry. Older entries, loaded before this node's layers changed, then go idle and can be
+        // evicted.
         let entry = self.entries.iter_mut().filter(|entry| entry.id == id).rfind(covers)?;
         entry.used = now;
         Some(entry.adapter.clone())

@@ -11,7 +11,7 @@ use crate::catalog::registry::ModelMeta;
 
 /// A model's metadata with an adapter's chat format applied.
 pub(crate) struct Adapted {
-    /// With the adapter's chat templates and end token, if it has any.
+    /// The model's metadata, with the adapter's chat templates and end token if the adapter has any.
     pub meta: Arc<ModelMeta>,
     /// Warnings for the user who publishes the adapter.
     pub warnings: Vec<String>,

@@ -2,8 +2,8 @@
 //!
 //! The planner does not count adapters, so that using one never changes the precision of the base model. A load first
 //! takes free memory, then evicts idle adapters. If it needs more, it raises the
-//! [reservation](super::Adapters::reserved). Hosting then shrinks a KV pool that has grown, and pages the least popular
-//! experts from disk.
+//! [reservation](super::Adapters::reserved). To free that memory, hosting shrinks the KV pool if it has grown, and
+//! moves the least popular experts to disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use super::{AdapterError, Registry};
 use crate::base::system::run_blocking;
 use crate::config::Size;
 
-/// An adapter that was used this recently is probably still needed by a running request. Expert calls hold it only
-/// briefly, so a reference count cannot show that.
+/// An adapter that was used within this time counts as still needed by a running request. The reference count is not
+/// enough, because an expert call holds the adapter only while it computes.
 const IN_USE_FOR: Duration = Duration::from_secs(5);
 /// An adapter is unloaded after this long without a request.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -32,7 +32,7 @@ const FREEING_POLL: Duration = Duration::from_millis(20);
 /// The memory available to adapters, including what they already hold.
 struct Available {
     now: u64,
-    /// The amount once hosting has freed all that it can.
+    /// The bytes that would be available once hosting has freed all the memory that it can.
     most: u64,
 }
 
@@ -53,7 +53,8 @@ impl Registry {
         let manifest = self.manifest(id).await?;
         manifest.base.check(self.meta.sizes.spec())?;
         let sizes = manifest.layers.iter().filter(|entry| layers.contains(&entry.layer)).map(|entry| entry.bytes);
-        // Kernels may add a BF16 copy to the stored f32 weights, and a layer is in memory twice while it is packed.
+        // Reserve 1.5 times the stored size, because kernels may add a BF16 copy of the f32 weights. Add the largest
+        // layer, because each layer is in memory twice while it is packed.
         self.reserve(id, sizes.clone().sum::<u64>().saturating_mul(3) / 2 + sizes.max().unwrap_or(0)).await?;
         let mut adapter = self.pack(id, &manifest, layers.start).await?;
         for layer in layers.clone().skip(1) {
@@ -144,8 +145,8 @@ impl Registry {
         Available { now: now.saturating_sub(loaded.reservations().bytes()), most }
     }
 
-    /// Unloads idle adapters, and returns their memory to hosting. A removed version is unloaded as soon as no request
-    /// uses it.
+    /// Unloads idle adapters, and returns their memory to hosting. A removed version is unloaded after only
+    /// [`IN_USE_FOR`] without use.
     pub(super) fn unload_idle(&self) {
         let Ok(_no_load) = self.adapters.0.loading.try_lock() else { return };
         // Skip this if no adapter is loaded, because computing the available memory visits every expert.

@@ -42,7 +42,7 @@ pub use registry::{AdapterStatus, VersionStatus};
 pub(crate) use registry::{Published, Registry};
 pub(crate) use storage::AdapterBlobs;
 
-/// The longest that a load may take. The layers that it has fetched by then stay on disk for the next one.
+/// The timeout of a load. Layers that were fetched before the timeout stay on disk, so the next attempt resumes.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a version of an adapter cannot be used on this node.

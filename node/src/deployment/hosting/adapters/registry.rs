@@ -47,11 +47,12 @@ pub struct AdapterStatus {
     pub model: String,
     /// The number of the current version.
     pub version: u32,
-    /// In the order of publication.
+    /// All versions, in the order of publication.
     pub versions: Vec<VersionStatus>,
 }
 
-/// One version of an adapter. The fields from its manifest are empty until this node has fetched it.
+/// One version of an adapter. Fields that come from the version's manifest are empty until this node has fetched that
+/// manifest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct VersionStatus {
@@ -67,11 +68,12 @@ pub struct VersionStatus {
     pub rank: Option<usize>,
     /// The tokens that it was trained on, if known.
     pub tokens: Option<u64>,
-    /// Figures from training.
+    /// Metrics recorded during training.
     pub figures: BTreeMap<String, f64>,
     /// The memory that it takes on this node.
     pub loaded_bytes: u64,
-    /// The live nodes that have all of it on disk. Only `coel adapter ls` asks them.
+    /// The number of live nodes that have the complete version on disk. Only `coel adapter ls` queries the nodes for
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<usize>,
 }
@@ -85,7 +87,7 @@ pub(crate) struct Published {
     pub version: u32,
     /// The hash of the version's manifest.
     pub id: String,
-    /// The live nodes that have it so far.
+    /// The number of live nodes that have a copy so far.
     pub copies: usize,
     pub warnings: Vec<String>,
 }
@@ -194,7 +196,7 @@ impl Registry {
         let only = only.map(|reference| self.find(reference)).transpose()?;
         let ids: Vec<_> = self.listed().into_keys().collect();
         for id in &ids {
-            // A version that no live node has is listed without copies.
+            // Ignore a failure: a version that no live node has is still listed, with 0 copies.
             let _ = self.manifest(*id).await;
         }
         let (copies, mut adapters) = (self.copies(&ids).await, self.statuses());
@@ -212,8 +214,8 @@ impl Registry {
         let (now_ms, manifest) = (now_ms(), Arc::new(manifest));
         let was_listed = self.listed().contains_key(&id);
         let current = self.change(name, |versions| Ok(versions::publish(versions, id, bytes, now_ms))).await?;
-        // Record the manifest only after the commit. The blobs of a recorded version that the log does not list are
-        // deleted, and an update that timed out may still be committed later.
+        // Add the manifest to `manifests` only after the commit. A version that is in `manifests` but not in the log
+        // has its blobs deleted, which must not happen while a timed-out update could still be committed.
         self.adapters.manifests().insert(id, manifest.clone());
         if !was_listed {
             let top_k = self.meta.config.num_experts_per_tok;
@@ -230,7 +232,8 @@ impl Registry {
         Ok(published)
     }
 
-    /// Makes the version that `reference` names current, or else the one before the current one.
+    /// Rolls back to the version that `reference` names. If it names no version, rolls back to the one published before
+    /// the current one.
     pub async fn roll_back(&self, reference: &str) -> Result<Published, String> {
         let (name, asked) = self.parse(reference);
         let current = self.change(name, |versions| {

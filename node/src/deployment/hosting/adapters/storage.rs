@@ -72,8 +72,8 @@ impl Registry {
         if let Some(manifest) = known {
             return Ok(manifest);
         }
-        // A version that was removed during a request has no size in the log. Assume one chunk, which nearly every
-        // manifest fits.
+        // If the version was removed while a request was using it, the log no longer has its manifest's size. Assume at
+        // most one chunk, which is enough for nearly every manifest.
         let listed = self.listed().get(&id).map(|version| version.manifest_bytes);
         let bytes = listed.unwrap_or(CHUNK_BYTES as u64).min(MANIFEST_BYTES_MAX as u64);
         let manifest = Arc::new(Manifest::decode(&self.blob(id, id, bytes).await?)?);
@@ -168,8 +168,8 @@ impl Registry {
         self.restore(version.unwrap_or(id), id, bytes).await
     }
 
-    /// The free space that `--disk` must have to store `bytes` more of adapters. It includes the assigned weights that
-    /// are still missing, and one spare expert for a change of precision.
+    /// The free space that the `--disk` quota must have before another `bytes` of adapter blobs are stored. This leaves
+    /// space for the assigned weights that are still missing, and for one spare expert during a change of precision.
     pub(super) fn disk_needed(&self, bytes: u64) -> u64 {
         let progress = self.node.loaded.progress();
         let exchange = self.meta.sizes.largest_expert_bytes(coel_store::Precision::Exact);

@@ -23,8 +23,8 @@ use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
 use crate::mesh::foreground::Need;
 
-/// The wait for running requests ends once the engines have been idle this long, which means that the clients are not
-/// reading.
+/// Stop waiting for running requests once the engines have been idle this long, because that means that their clients
+/// have stopped reading.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALL_PERIOD: Duration = Duration::from_millis(100);
 
@@ -262,8 +262,8 @@ impl Driver {
             Ok(trunk)
         };
         let ((), trunk) = tokio::try_join!(ahead, read)?;
-        // An engine that is loading its first trunk is not in the node's ledger yet, so the reservation must keep
-        // counting those bytes.
+        // An engine that is loading its first trunk is not yet counted in the node's memory total, so its bytes must
+        // stay counted as a reservation. Hand them over only if the engine already serves.
         if self.is_serving(model.device) {
             reserved.hand_over();
         }

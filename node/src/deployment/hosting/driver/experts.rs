@@ -38,7 +38,7 @@ async fn engine_drop(model: &Hosted, expert: ExpertId) -> Result<(), HostingErro
 }
 
 impl Driver {
-    /// Loads the likeliest experts first. A failed load does not block the others.
+    /// Loads experts, starting with those that are most likely to be used. A failed load does not block the others.
     pub(super) async fn load_experts(
         &self,
         index: u8,
@@ -86,7 +86,7 @@ impl Driver {
         let size = |precision| meta.sizes.expert_bytes(expert, precision);
         let largest = Precision::ALL.into_iter().map(size).max().unwrap_or(0);
         let _tight = if node.disk_is_tight(largest) { Some(self.disk.lock().await) } else { None };
-        // A download takes no memory, so it needs no slot.
+        // Download before taking a load permit, because a download needs no memory.
         self.interruptible(node.hold(&wanted, state, meta)).await??;
         let _slot = self.interruptible(self.loads.acquire()).await?;
         if is_paged {
@@ -116,13 +116,13 @@ impl Driver {
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
         } else if before.is_some() && total() > most && is_spare() {
-            // Drop the old copy first, since another replica serves meanwhile. A sole replica is kept instead, and
-            // exceeds the budget during the exchange.
+            // Both copies together would exceed the budget, so drop the old one first. Another replica serves
+            // meanwhile. A sole replica is never dropped first, so it may briefly exceed the budget.
             self.drop_experts(model, &[expert]).await?;
         }
         let mut reserved = match reservations.take(bytes, |others| total() + others <= most).await {
             Some(reserved) => reserved,
-            // Other experts may have been loaded meanwhile.
+            // Check `fits` again, because other experts may have been loaded during the wait.
             None if exchanging.is_some() && fits() => reservations.take_anyway(bytes),
             None => return Err(no_room().into()),
         };

@@ -20,9 +20,9 @@ pub(super) struct Count {
     all: u64,
     /// Bytes that are loaded or downloaded. For the trunk, this includes blobs that were already on disk.
     here: u64,
-    /// Read into memory.
+    /// Bytes that have been read into memory.
     loaded: u64,
-    /// Received from others since the node started.
+    /// Bytes that have been downloaded since the node started.
     arrived: u64,
     has_partial_blob: bool,
 }

@@ -15,8 +15,8 @@ use super::{Driver, Hosted, HostingError, Stop};
 use crate::base::ids;
 
 const DOWNLOADING: &str = "downloading further precisions, bytes";
-/// The time that running requests have to finish on the old rungs. Those still running then continue on the new
-/// engines.
+/// The time that running requests get to finish after the model's rungs have changed. Any that take longer continue on
+/// the restarted engines.
 const OLD_RUNGS_MAX: Duration = Duration::from_secs(60);
 
 impl Driver {
@@ -54,7 +54,8 @@ impl Driver {
         }
     }
 
-    /// Loads the experts whose hashes are known while the next batch of the others is downloaded.
+    /// Loads the experts whose hashes are known. Concurrently, it downloads the next batch of experts without hashes,
+    /// and repeats until all are loaded.
     pub(super) async fn load_in_batches(
         &self,
         index: u8,
@@ -87,8 +88,8 @@ impl Driver {
     }
 
     /// Waits until the model's rung files differ from those of `ladder`, and then for the running requests to end.
-    /// Watching the load number is not enough, because a node that leaves local mode keeps its engines. Returns `false`
-    /// if the log stops.
+    /// Watching the model's load sequence number would miss some changes, because a node that leaves local mode keeps
+    /// its engines. Returns `false` if the log stops.
     pub(super) async fn until_other_rungs(&self, ladder: Option<&Ladder>) -> bool {
         let differs = |state: &Arc<MeshState>| match (&state.default_record().details.ladder, ladder) {
             (Some(now), Some(then)) => !now.has_same_files(then),

@@ -12,8 +12,8 @@ use crate::base::beat;
 use crate::base::system::{cpu_time, resident_bytes};
 use crate::budget::DeviceOffer;
 
-/// The number of batches after which an engine that reused an earlier speed measurement runs its own benchmark. An
-/// engine tracks its speed under load only after its own benchmark.
+/// An engine that reused an earlier speed measurement runs its own benchmark after this many batches. It needs that
+/// benchmark before it can track its speed under load.
 const BATCHES_UNMEASURED_MAX: u64 = 4096;
 /// A benchmark is disturbed if it waits for a CPU for more than this share of its time.
 const WAIT_SHARE_MAX: f64 = 0.25;

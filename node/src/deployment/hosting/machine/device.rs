@@ -19,8 +19,8 @@ pub(super) enum DeviceStep {
     /// before the previous batch.
     PageExcess(usize),
     GrowCache,
-    /// Offers the trunk precision that suits the mesh, if that is an upgrade (`Greater`) or a downgrade (`Less`) of the
-    /// current offer.
+    /// Offers the trunk precision that suits the mesh, but only if it differs from the current offer in this direction:
+    /// `Greater` for an upgrade, and `Less` for a downgrade.
     ReconsiderTrunk(Ordering),
     SwapTrunk,
     BeginPaging,
@@ -38,7 +38,7 @@ pub(super) enum DeviceStep {
 use DeviceStep as S;
 
 impl DeviceStep {
-    /// The phases of a pass. Every device frees memory before any downloads. A larger trunk, a larger KV pool and
+    /// The phases of a pass. All devices free memory before any download starts. A larger trunk, a larger KV pool and
     /// higher rungs are optional, so they come last.
     pub const PASS: [&[Self]; 7] = [
         &[S::FirstTrunk],
@@ -67,7 +67,7 @@ impl EngineState {
         experts.iter().map(|(expert, precision)| self.sizes.expert_bytes(*expert, *precision)).sum()
     }
 
-    /// Whether the device holds weights. The first device does even if it runs no layers.
+    /// Whether the device holds weights. The first device always does, even if it runs no layers.
     fn is_in_use(&self) -> bool {
         self.index == 0 || self.role != Role::NoLayers
     }
@@ -81,7 +81,7 @@ pub(super) struct DeviceView<'a> {
     pub engine: &'a EngineState,
     pub index: u8,
     pub is_gpu: bool,
-    /// The limits of its ledger, without memory pressure.
+    /// The limits on the engine's memory ledger, ignoring memory pressure.
     pub limits: Limits,
     pub is_placed: bool,
     pub assigned: &'a HeldExperts,
@@ -179,7 +179,7 @@ impl<'a> DeviceView<'a> {
         }
     }
 
-    /// The device's limits with the memory that other programs and adapters leave it.
+    /// The device's limits, reduced by memory pressure from other programs and by the memory reserved for adapters.
     pub fn allowed(&self) -> Limits {
         let (EngineState { sizes, trunk, held, .. }, limit) = (self.engine, self.machine.limit());
         let withheld = match limit.memory_bytes {

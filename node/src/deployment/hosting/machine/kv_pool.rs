@@ -1,8 +1,8 @@
 //! Sizes the KV pool of a node that was not given `--kv-tokens`.
 //!
-//! The planner leaves memory for the reserved context, and the pool also takes any memory that the plan does not use.
-//! The pool shrinks before weights are loaded into that memory. If the reserved context grows, the pool follows once
-//! experts have been moved out of the way.
+//! The planner reserves memory for a minimum context length. The pool takes that memory, plus any that the plan leaves
+//! unused, and shrinks again before weights are loaded into the latter. If the reserved context grows, the pool grows
+//! once experts have been moved to free the memory.
 
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
@@ -52,11 +52,11 @@ impl Machine {
 }
 
 impl DeviceView<'_> {
-    /// Gives the pool the memory that the assigned experts and the planned trunk leave.
+    /// Resizes the pool to the memory that remains after the assigned experts and the planned trunk.
     pub fn fit_kv_pool(&self) -> Vec<Action> {
         let (machine, EngineState { sizes, role, kv_tokens: now, .. }) = (self.machine, self.engine);
-        // A GPU's pool can shrink but not grow. It is final only if the GPU runs all layers and has no adapters: a
-        // stage may still need memory for a larger trunk or for experts of other layers.
+        // A GPU's pool can shrink but not grow. Its size is final if the GPU runs all layers and has no adapters. The
+        // pool of a stage may still have to shrink, for a larger trunk or for experts of other layers.
         let is_final = self.is_gpu && *role == Role::Whole && machine.limit().adapter_bytes == 0;
         if !machine.grows_kv() || *role == Role::NoLayers || is_final {
             return vec![Action::SetKvPool(self.index, None)];
@@ -67,7 +67,8 @@ impl DeviceView<'_> {
             sizes.fixed_bytes_with(reserved, limits.kv, trunk) + expert_bytes + self.exchanged_bytes()
                 <= sizes.memory_bytes(limits, trunk)
         };
-        // Paging under memory pressure is temporary, so it does not shrink the pool, which would fail long requests.
+        // A device that pages experts gets only the minimum pool, unless it pages because of memory pressure. Pressure
+        // is temporary, and shrinking the pool would fail long requests.
         let fitting = |limits| match self.engine.cache_bytes == 0 || machine.is_shedding() {
             true if holds_reserved(&limits) => sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved),
             true => sizes.grown_kv_tokens(&limits, trunk, expert_bytes),
@@ -75,15 +76,14 @@ impl DeviceView<'_> {
         };
         // Memory pressure only limits the pool's growth, whereas adapters can shrink it.
         let (most, allowed) = (fitting(self.beside_adapters(self.limits)), fitting(self.allowed()));
-        // With offload, stay within the reservation, because a larger trunk would need that GPU memory.
+        // With offload, cap the pool at the reserved context, because a larger trunk may need the remaining GPU memory.
         let most = if self.limits.offload_bytes.is_some() { most.min(reserved) } else { most };
         if *now > most {
             let wait = (!self.blocks_requests() && !machine.limit().critical)
                 .then_some(Action::AwaitLongRequests(self.index, most));
             return wait.into_iter().chain([Action::SetKvPool(self.index, Some(most))]).collect();
         }
-        // A resize makes running requests recompute their KV cache, so the pool grows only in a pass that finds it
-        // unused.
+        // A resize makes running requests recompute their KV cache, so grow the pool only while no request uses it.
         let may_grow = self.is_placed && !self.is_gpu && self.engine.pool.pages_used == 0 && !machine.is_shedding();
         vec![Action::SetKvPool(self.index, (*now < allowed && may_grow).then_some(allowed))]
     }

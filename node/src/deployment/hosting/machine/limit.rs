@@ -48,7 +48,7 @@ impl Tracker {
     pub fn observe(&mut self, allowance: Allowance, now: Instant) -> Limit {
         let Allowance { memory_bytes, critical, .. } = allowance;
         if memory_bytes.unwrap_or(u64::MAX) < self.memory_bytes.unwrap_or(u64::MAX) {
-            // A limit that keeps falling does not extend a running grace period.
+            // Further reductions of the limit do not extend a grace period that has already begun.
             self.grace_ends.get_or_insert(now + GRACE);
         }
         self.grace_ends.take_if(|ends| now >= *ends || critical || memory_bytes.is_none());
@@ -57,8 +57,8 @@ impl Tracker {
     }
 }
 
-/// The members whose experts fill or exceed their allowance. Having an allowance is not enough, since it is often above
-/// the node's usage.
+/// The members whose assigned experts nearly fill or exceed their memory allowance. An allowance alone does not show a
+/// shortage, since it is often above the node's usage.
 pub fn short_members(facts: &PlanFacts) -> BTreeSet<NodeId> {
     let Some(ModelFacts { id, sizes, .. }) = &facts.model else { return BTreeSet::new() };
     let deployment = facts.state.deployment(*id);

@@ -1,7 +1,7 @@
 //! Loads the multi-token prediction (MTP) layer into otherwise unused memory.
 //!
-//! The planner does not count the layer. It is unloaded before experts, adapters or other models need its memory. An
-//! engine also drops it when its trunk or KV pool is replaced.
+//! The planner does not count the layer, so it is unloaded whenever experts, adapters or other models need the memory.
+//! An engine also drops the layer when the trunk or the KV pool is replaced.
 
 use coel_store::Precision;
 
@@ -12,7 +12,7 @@ impl DeviceView<'_> {
     fn has_spare(&self, bytes: u64) -> bool {
         let EngineState { sizes, ledger, trunk, cache_bytes, .. } = self.engine;
         let experts = self.peak_expert_bytes() + sizes.largest_expert_bytes(Precision::Exact);
-        // Under CPU offload, the experts have all of the GPU's memory.
+        // With CPU offload there is no spare memory, because experts take all that remains on the GPU.
         self.limits.offload_bytes.is_none()
             && *cache_bytes == 0
             && ledger.total() - ledger.expert_bytes + experts + bytes <= sizes.memory_bytes(&self.allowed(), *trunk)
@@ -24,7 +24,7 @@ impl DeviceView<'_> {
 
     pub fn load_mtp(&self, downloads: bool) -> Option<Action> {
         let (machine, Mtp::Needs(bytes)) = (self.machine, self.engine.mtp) else { return None };
-        // Under --memory, leave the free memory to a pending calibration.
+        // If --memory was given, leave the free part of that budget to a pending calibration.
         let is_reserved = !machine.setup.request.memory_is_default
             && machine.around.facts.state.record(self.model.id).details.awaits_calibration();
         let is_due = self.is_placed && machine.fault.is_none() && !machine.is_shedding() && !is_reserved;

@@ -1,8 +1,8 @@
 //! Decides which of the assigned experts are in memory, and which are paged from disk.
 //!
 //! If a node with `--disk` is assigned more experts than fit in memory, it pages all of them through a cache that takes
-//! all of its expert memory. Any node also pages the experts that exceed its [limit](super::limit) or a shrunken
-//! budget, until the leader replans.
+//! all of its expert memory. With or without `--disk`, a node also pages the experts that exceed its
+//! [limit](super::limit) or a reduced budget, until the leader replans.
 
 use std::collections::BTreeSet;
 
@@ -57,8 +57,8 @@ impl DeviceView<'_> {
         // A GPU that has run out of memory has none for a cache either.
         let can_begin =
             self.expert_room() >= self.paging_bytes_min() && !self.machine.gpu_bytes_max.contains_key(&self.index);
-        // If experts were paged under memory pressure, keep paging: they still exceed the budget after the pressure
-        // ends.
+        // If memory pressure has already paged some experts, paging may continue even where it could not begin, because
+        // the experts still exceed the budget after the pressure ends.
         let can_page = can_begin || !paged.is_empty();
         let is_planned = self.pages_all() && !self.machine.is_shrinking();
         (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
@@ -91,8 +91,8 @@ impl DeviceView<'_> {
         Some(to_page(each.collect(), room, self.least_cache()))
     }
 
-    /// Moves the excess experts to disk at their current precision. Stops if the previous batch freed nothing, which
-    /// happens when their files are damaged.
+    /// Moves the next batch of excess experts to disk at their current precision. Stops if the previous batch freed
+    /// nothing, which happens when the experts' files are damaged.
     pub fn page_excess(&self, left_before: usize) -> (Vec<Action>, Option<DeviceStep>) {
         let (EngineState { sizes, held, paged, ledger, .. }, machine) = (self.engine, self.machine);
         let Some(excess) = self.excess().filter(|excess| !excess.is_empty()) else { return (Vec::new(), None) };
@@ -115,8 +115,8 @@ impl DeviceView<'_> {
         let free = machine.around.leased_bytes.saturating_sub(machine.used_bytes(self.engines));
         let mut cache_bytes = free + ledger.disk_cache_bytes_reserved;
         let mut actions = if cache_bytes < two_experts {
-            // A cache this small cannot serve a request, so the first experts are dropped from memory to enlarge it,
-            // and then paged.
+            // A cache this small cannot serve a request. Drop just enough experts from memory to enlarge it, and only
+            // then register them as paged.
             experts.retain(|(expert, at)| {
                 let is_needed = cache_bytes < two_experts;
                 cache_bytes += if is_needed { sizes.expert_bytes(*expert, *at) } else { 0 };

@@ -62,14 +62,14 @@ pub struct EngineState {
     /// The sizes of the role's layers, and of the experts that the device may be given.
     pub sizes: Arc<ModelSizes>,
     pub trunk: Precision,
-    /// Whether its first [`Action::LoadTrunk`] has succeeded.
+    /// Whether the engine's first [`Action::LoadTrunk`] has succeeded.
     pub is_serving: bool,
     pub ledger: Ledger,
     /// The peak of the ledger. A GPU does not return the memory of dropped weights.
     pub peak_bytes: u64,
     pub kv_tokens: usize,
     pub pool: Activity,
-    /// The budget of the cache for paged experts; 0 unless it pages.
+    /// The budget of the cache for paged experts; 0 if the engine pages none.
     pub cache_bytes: u64,
     /// The GPU memory for experts under CPU offload.
     pub gpu_expert_bytes: u64,
@@ -96,7 +96,7 @@ pub enum Mtp {
 pub struct Offering {
     pub load: u64,
     pub share: Option<u64>,
-    /// The limits of the first device, and the maximum for its ledger.
+    /// `granted` has the limits of the first device, and `memory_bytes` is the maximum total of that device's ledger.
     pub granted: Limits,
     pub memory_bytes: u64,
     /// `None` if the whole trunk does not fit.
@@ -122,19 +122,19 @@ fn uncached_bytes(ledger: &Ledger) -> u64 {
 }
 
 impl ExpertBudget {
-    /// Whether a resident expert of `bytes` fits if it replaces `freed` bytes of `ledger`. It may not, because the
-    /// placement may have been made for a larger budget or a smaller trunk.
+    /// Whether a resident expert of `bytes` fits the budget if it replaces `freed` bytes of `ledger`. Even an assigned
+    /// expert may not fit, if the placement was made for a larger budget or a smaller trunk.
     pub fn admits(&self, ledger: &Ledger, bytes: u64, freed: u64) -> bool {
         bytes <= freed || uncached_bytes(ledger) + bytes - freed <= self.ledger_bytes_max
     }
 
-    /// The size for the cache of paged experts, given the resident experts in `ledger` and `more` bytes of additional
-    /// ones.
+    /// The size for the cache of paged experts. It leaves memory for the resident experts in `ledger`, and for another
+    /// `more` bytes of experts that are about to become resident.
     pub fn cache_bytes(&self, ledger: &Ledger, more: u64) -> u64 {
-        // The KV pool may be larger than the limits say.
+        // Derive the free memory from the ledger, because the KV pool may have grown beyond its size in the limits.
         let free = self.ledger_bytes_max.saturating_sub(uncached_bytes(ledger) + more);
-        // The cache may drop below its minimum for an expert that becomes resident, because the budget may not hold
-        // both.
+        // While an expert becomes resident, the cache may shrink below its minimum, because the budget may not hold
+        // both that expert and the minimum cache.
         let least = if more > 0 { self.cache_bytes_min.min(free) } else { self.cache_bytes_min };
         self.sizes.paging_room(&self.allowed, self.trunk, ledger, more).min(free).max(least)
     }
@@ -165,22 +165,23 @@ pub enum Action {
     Recheck,
     /// Discard blobs until the disk is within its quota.
     TrimDisk,
-    /// Select these devices, measure their free memory and offer the disk: [`Event::Probed`].
+    /// Select these devices, measure their free memory and advertise the disk space. The result is [`Event::Probed`].
     Probe(Vec<Device>),
     /// Raise the lease, if that many bytes are still free.
     GrowLease(u64),
-    /// Shrink the lease to this many bytes, which the model is now within.
+    /// Shrink the lease to this many bytes. The model has already freed the excess.
     SettleLease(u64),
     SetBudgets(Vec<Budget>),
     Offer(Box<Offering>),
     Withdraw,
-    /// Start an engine without weights: [`Event::Started`].
+    /// Start an engine without weights. The result is [`Event::Started`].
     Start(Box<EngineStart>),
     /// Shut every engine down. Their requests continue on the engines that start next.
     StopEngines,
     /// Limit new requests to this many tokens, and wait for the running ones to end or stall.
     AwaitRequests(usize),
-    /// Limit new requests to this many tokens, and wait for the running ones that were admitted with more.
+    /// Limit new requests to this many tokens, and wait for the running requests that were admitted with a higher
+    /// limit.
     AwaitLongRequests(u8, usize),
     /// Resize the KV pool if a size is given, and lift the limit on new requests.
     SetKvPool(u8, Option<usize>),
@@ -199,7 +200,7 @@ pub enum Action {
     Drop(u8, Vec<ExpertId>),
     /// Drop the paged experts whose files are gone.
     DropMissing(u8),
-    /// Move resident experts to disk. Each is served throughout.
+    /// Move resident experts to disk. They stay available during the move.
     PageOut(u8, Vec<(ExpertId, Precision)>),
     /// Record the paged ones among these experts as freed under memory pressure.
     CountReleased(Vec<(ExpertId, Precision)>),
@@ -207,7 +208,7 @@ pub enum Action {
     BeginPaging(u8, Vec<(ExpertId, Precision)>, ExpertBudget),
     SetCache(u8, u64),
     Load(u8, Vec<ExpertLoad>, ExpertBudget),
-    /// Fetch again the files of loaded weights that are gone from the disk.
+    /// Restore the files of loaded weights, if those files have disappeared from the disk.
     RestoreFiles(u8),
     /// Offer the device's stage to routes.
     Announce(u8),
@@ -223,7 +224,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// The number of held experts that it may change.
+    /// The number of held experts that the action may change.
     pub(crate) fn experts(&self) -> usize {
         match self {
             Self::Load(_, experts, _) => experts.len(),
@@ -253,11 +254,11 @@ pub struct EngineStart {
 #[derive(Debug, Clone)]
 pub enum Event {
     Done,
-    /// It was abandoned at the machine's request.
+    /// The action was abandoned at the state machine's request.
     Interrupted,
     /// Each selected device, with its memory if it is a GPU.
     Probed(Vec<(Device, Option<GpuMemory>)>),
-    /// The engine runs, at this speed.
+    /// The engine has started. The offer has its measured speed.
     Started(DeviceOffer),
     Failed(Fault, String),
 }

@@ -1,7 +1,8 @@
 //! Upgrades (*raises*) a ladder's trunk and experts to their planned rungs while they serve.
 //!
 //! Raising comes last in a pass and is optional: a failure is logged and retried later. It waits for the model's
-//! calibration, which needs the free memory, and after which the planner would lower many of the experts again.
+//! calibration for two reasons: calibration needs the free memory, and the plan that follows it would downgrade many of
+//! the raised experts again.
 
 use std::time::{Duration, Instant};
 
@@ -47,8 +48,8 @@ impl Machine {
         self.around.facts.model.as_ref().is_some_and(|model| model.sizes.is_ladder())
     }
 
-    /// The sources that rungs can be loaded from. A listed copy may be unreadable, so while passes keep failing, they
-    /// alternate between trying all rungs and only the lowest.
+    /// The sources that rungs can be loaded from. An advertised copy may be unreadable, so after repeated failures,
+    /// passes alternate between trying all rungs and trying only the lowest.
     pub(super) fn sources(&self) -> Sources<'_> {
         let sources = Sources::of(&self.around.facts);
         if (self.failures.0 / super::FAILURES_MAX) % 2 == 1 { sources.lowest_only() } else { sources }
@@ -74,8 +75,8 @@ impl DeviceView<'_> {
         settings.frozen.is_some() || is_at_best || !self.machine.latest.is_provisional
     }
 
-    /// Whether the mesh already serves the whole model, so that an upgrade does not compete with essential downloads
-    /// for the link to the cloud.
+    /// Whether upgrades may download from the cloud. They must wait until the mesh serves the whole model, so that they
+    /// do not compete with essential downloads.
     fn may_use_cloud(&self) -> bool {
         let facts = &self.machine.around.facts;
         let down = facts.down();
@@ -86,7 +87,7 @@ impl DeviceView<'_> {
         facts.state.deployment(self.model.id).pending.is_none() && self.model.sizes.experts().keys().all(is_served)
     }
 
-    /// Raises the trunk. It goes before the experts, because every token reads all of it.
+    /// Raises the trunk. This precedes raising the experts, because every token uses the whole trunk.
     pub fn raise_trunk(&self) -> Vec<Action> {
         if self.engine.role == Role::NoLayers || !self.may_raise() {
             return Vec::new();

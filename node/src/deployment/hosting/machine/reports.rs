@@ -13,7 +13,7 @@ pub struct Holding<'a> {
     /// The stages that routes may use, by device.
     pub stages: BTreeMap<u8, RunningStage>,
     pub experts: &'a HeldExperts,
-    /// The model of its first engine, once that serves.
+    /// The model on the node's first engine, once that engine serves.
     pub serving: Option<ModelId>,
     /// Whether the node runs all layers.
     pub is_whole: bool,
@@ -29,7 +29,7 @@ impl Holding<'_> {
         let is_open = |id: &ModelId| state.resident(*id).is_some() && state.members.contains_key(&node);
         let Some(model) = state.default.filter(is_open) else { return Vec::new() };
         let deployment = state.deployment(model);
-        // An empty list of stages also withdraws the whole trunk.
+        // Reporting an empty list of stages also withdraws the node's claim to have the whole trunk ready.
         let is_listed = state.placement().is_some_and(|placement| placement.trunk_ready.contains(&node));
         let lost_trunk = (is_listed && is_too_small && !deployment.is_staged()).then(BTreeMap::new);
         let stages = stage_correction(deployment, node, stages).or(lost_trunk);
@@ -61,8 +61,8 @@ pub(crate) fn correction_with(
     serving: Option<ModelId>,
     trunk: bool,
 ) -> Option<Command> {
-    // A node that has left must not report. Each report would be refused but still add a log entry, which would trigger
-    // the next.
+    // A node that has left must not report. The report would be refused but still add a log entry, and that entry would
+    // trigger another report, forever.
     let placement = state.placement().filter(|_| state.members.contains_key(&node))?;
     let serves = serving == Some(placement.model);
     let holds = |expert: &ExpertId| if serves { held.get(expert).copied() } else { None };

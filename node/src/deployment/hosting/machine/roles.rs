@@ -1,8 +1,8 @@
 //! Decides from the log which layers each device of this node runs. Pure.
 //!
-//! A deployment without stages means that every node runs all layers. But a deployment also has no stages before the
-//! leader has seen a joining node's offer. A joining node therefore waits for a plan that has considered its offer, so
-//! that it downloads only its own part.
+//! If a deployment has no stages, every node runs all layers. However, the leader may introduce stages once it sees a
+//! joining node's offer. A joining node therefore waits for a plan that has considered its offer, so that it downloads
+//! only its own part.
 
 use std::fmt;
 use std::ops::Range;
@@ -69,7 +69,7 @@ pub(super) struct Situation<'a> {
     pub deployment: &'a Deployment,
     pub split: Split,
     pub devices: usize,
-    /// The first device and the disk hold the whole trunk.
+    /// The whole trunk fits both the first device and the disk.
     pub fits_whole: bool,
     /// The first device currently has [`Role::Whole`].
     pub is_whole: bool,
@@ -82,8 +82,8 @@ pub(super) struct Situation<'a> {
 }
 
 impl Situation<'_> {
-    /// The role of each device. A stage that no longer `fits`, because the node restarted with a smaller budget, is
-    /// left to the leader to replace.
+    /// The role of each device. A stage is skipped if it no longer `fits`, because the node restarted with a smaller
+    /// budget. The leader then replaces that stage.
     pub fn roles(&self, fits: impl Fn(u8, &Stage) -> bool) -> Vec<Role> {
         let mut roles = vec![Role::NoLayers; self.devices];
         for (device, stage) in self.deployment.stages_of(self.node) {

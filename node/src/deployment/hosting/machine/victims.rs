@@ -1,7 +1,7 @@
 //! Chooses what a node frees under memory pressure. Pure.
 //!
-//! A victim is paged, not dropped. It keeps serving from disk, so the choice needs no agreement with the leader or with
-//! other holders, and a stale view of the mesh costs speed only.
+//! Evicted experts are paged, not dropped, so they keep serving from disk. The choice therefore needs no agreement with
+//! the leader or with other holders, and a stale view of the mesh can only cost speed.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,8 @@ pub(super) fn to_page(mut experts: Vec<Assigned>, room: u64, cache_bytes: u64) -
 }
 
 /// Whether to empty the KV pool to free the prefix cache. `allowed_pages` is the pool size that the memory limit
-/// allows. Running requests are recomputed afterwards, so their pages must be few compared with the cached ones.
+/// allows. A flush makes running requests recompute their KV cache, so it is done only if they use far fewer pages than
+/// the prefix cache does.
 pub(super) fn flushes_prefix_cache(pool: &Activity, allowed_pages: usize, critical: bool) -> bool {
     let tolerated = if critical { allowed_pages / 8 } else { allowed_pages };
     pool.pages_cached > 2 * pool.pages_used && pool.pages_cached + pool.pages_used > tolerated
