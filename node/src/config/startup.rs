@@ -172,11 +172,15 @@ fn wire_setting(given: &Settings, file: &Document, restored: &Settings) -> Optio
 /// The remembered keys that cannot be combined with `explicit`, each with the setting that displaces it.
 fn conflicts(remembered: &Flags, explicit: &Flags) -> Vec<(&'static str, &'static str)> {
     let is_cpu = |args: &Flags| args.device.as_ref().is_some_and(|device| matches!(device.parse(), Ok(Device::Cpu)));
+    let sets_bias = |args: &Flags| args.gate_bias.iter().any(|strength| *strength > 0.0);
+    let fits_bias = |args: &Flags| args.gate_kl.is_some_and(|budget| budget.nats() > 0.0);
     let rules = [
         (remembered.vram.is_some() && is_cpu(explicit), "vram", "--device cpu"),
         (remembered.vram.is_some() && explicit.store_only, "vram", "--store-only"),
         (explicit.vram.is_some() && is_cpu(remembered), "device", "--vram"),
         (explicit.vram.is_some() && remembered.store_only, "store_only", "--vram"),
+        (sets_bias(remembered) && fits_bias(explicit), "gate_bias", "--gate-kl"),
+        (fits_bias(remembered) && sets_bias(explicit), "gate_kl", "--gate-bias"),
     ];
     rules.into_iter().filter_map(|(applies, key, other)| applies.then_some((key, other))).collect()
 }
@@ -405,12 +409,25 @@ mod tests {
             ("--vram 1GiB --device cuda:0", "--device cpu", "--device cpu"),
             ("--vram 1GiB", "--store-only", "--store-only"),
             ("--device cpu --store-only", "--vram 1GiB", "--vram 1GiB"),
+            ("--gate-bias 0,0.5", "--gate-kl 0.01", "--gate-kl 0.01"),
+            ("--gate-kl 0.01", "--gate-bias 0,0.5", "--gate-bias 0,0.5"),
         ] {
             let folder = Folder::new();
             folder.start(before);
             let startup = folder.start(now);
             assert_eq!(startup.next.to_string(), remembered);
             assert!(startup.notes[0].contains(now.split(' ').next().unwrap()), "{:?}", startup.notes);
+        }
+    }
+
+    #[test]
+    fn a_gate_setting_of_zero_causes_no_conflict() {
+        for (bias, kl) in [("--gate-bias 0.5", "--gate-kl 0"), ("--gate-bias 0", "--gate-kl 0.01")] {
+            for (before, now) in [(bias, kl), (kl, bias)] {
+                let folder = Folder::new();
+                folder.start(before);
+                assert_eq!(folder.start(now).next.to_string(), format!("{bias} {kl}"));
+            }
         }
     }
 
