@@ -1,9 +1,9 @@
 //! The generation loop: forward pass, token mask, sampling and output, repeated until a sequence ends.
 //!
-//! The local tools and the node both call [`generate`]. What differs between them is behind two traits: a [`Driver`]
-//! runs the forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled. With
-//! speculation, a pass verifies a window of draft tokens and can yield several tokens. These are processed one by one,
-//! so stop strings and parsers behave as they do without speculation.
+//! The local tools and the node both call [`generate`], and customize it through two traits: a [`Driver`] runs the
+//! forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled. With speculation, a
+//! pass verifies a window of draft tokens and can yield several tokens. These are processed one by one, so stop strings
+//! and parsers behave as they do without speculation.
 //!
 //! The loop needs no async runtime, and its future is `Send` if the driver's futures are. To cancel a generation, drop
 //! its future.
@@ -62,9 +62,9 @@ pub trait Driver {
         None
     }
 
-    /// Starts verifying `windows` of `tokens`, and returns the verdict on the oldest window in flight. A window or step
-    /// that does not continue the windows in flight cancels them. Returns `None` if the session was lost, like
-    /// [`try_advance`](Self::try_advance).
+    /// Starts verifying `windows` of `tokens`, and returns the verdict on the oldest window in flight. The windows in
+    /// flight are cancelled if a new window or an ordinary step does not start where they end. Returns `None` if the
+    /// session was lost, like [`try_advance`](Self::try_advance).
     #[doc(hidden)]
     fn verify(
         &mut self,
@@ -98,7 +98,7 @@ pub trait Driver {
 
 /// Restricts the tokens of a completion, for example to a grammar. `E` is the driver's error type.
 pub trait Guide<E>: Send + 'static {
-    /// Whether it never restricts a token. The engine may then return only the top logits.
+    /// Whether the guide always allows every token. The engine may then return only the top logits.
     fn is_free(&self) -> bool;
 
     /// The tokens that may come next, or `None` if all may.
@@ -110,8 +110,8 @@ pub trait Guide<E>: Send + 'static {
         false
     }
 
-    /// The constraint whose masks [`allowed`](Self::allowed) returns. A guide that is not free needs one for
-    /// speculation.
+    /// The constraint whose masks [`allowed`](Self::allowed) returns. A guide that restricts tokens must return `Some`
+    /// to support speculation.
     #[doc(hidden)]
     fn constraint(&self) -> Option<&Constraint> {
         None

@@ -3,8 +3,8 @@
 //! Pure arithmetic. [`serve::scratch`](crate::serve::scratch) measures a device.
 
 const MIB: u64 = 1 << 20;
-/// A default budget leaves headroom for the driver and the desktop: the GPU's memory divided by this, but at most
-/// [`HEADROOM_MAX`].
+/// The default budget leaves headroom for the driver and the desktop. The headroom is the GPU's total memory divided by
+/// this constant, up to [`HEADROOM_MAX`].
 const HEADROOM_DIVISOR: u64 = 32;
 const HEADROOM_MAX: u64 = 512 * MIB;
 

@@ -12,7 +12,8 @@ pub(crate) fn rounded_down(bytes: &u64) -> String {
     format(*bytes, |_| 9)
 }
 
-/// Formats `bytes` with one decimal, rounded down after adding `bias(unit)` tenths of a byte.
+/// Formats `bytes` with one decimal place. `bias(unit)` selects the rounding: it is added, in tenths of a byte, before
+/// the value is truncated.
 fn format(bytes: u64, bias: fn(u128) -> u128) -> String {
     let (bytes, units) = (u128::from(bytes), [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)]);
     let Some((name, unit)) = units.into_iter().find(|(_, unit)| bytes >= *unit) else { return format!("{bytes} B") };

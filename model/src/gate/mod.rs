@@ -1,9 +1,9 @@
 //! Fits a [`CostGate`] to sample texts under a KL budget (docs/design/placement.md).
 //!
-//! The gate's KL is modelled as the square of the routing weight that it displaces, times a sensitivity for each band
-//! of layers. [`Fitter::new`] measures the sensitivities. [`Fitter::fit`] sets prices from that model and corrects them
-//! by measurement, so a gate that it returns was measured to be within the budget. Measurements run in sessions of
-//! their own and do not change the output of other requests.
+//! A gate's KL divergence is modelled as the square of the routing weight that the gate displaces, times a sensitivity
+//! for each band of adjacent layers. [`Fitter::new`] measures the sensitivities. [`Fitter::fit`] sets prices from that
+//! estimate and corrects them by measurement, so any returned gate was measured to be within the budget. Measurements
+//! run in separate sessions and do not change the output of other requests.
 
 mod prices;
 mod replay;

@@ -8,8 +8,8 @@ use crate::nn::{
 /// Adjacent layers are grouped into bands that share a sensitivity, since each measurement costs a pass over the
 /// samples.
 pub(super) const BANDS: usize = 4;
-/// A probe gate has this fraction of the largest possible [`load`] in its band. A smaller effect would be lost in
-/// rounding noise.
+/// A probe gate, which measures one band's sensitivity, has this fraction of the largest possible [`load`] in that
+/// band. A smaller effect would be lost in rounding noise.
 const PROBED_SHARE: f64 = 0.25;
 /// The minimum sensitivity of a band relative to the mean, since its measurement may rest on few rows.
 const SENSITIVITY_MIN: f64 = 0.25;

@@ -78,7 +78,7 @@ impl Prediction {
             kl += p.exp() * (p - q);
             rest = [rest[0] - p.exp(), rest[1] - q.exp()];
         }
-        // The floor is the rounding error of the sums.
+        // Clamp the remaining probabilities, since values below 1e-6 are only rounding errors of the sums.
         let [p, q] = rest.map(|rest| rest.max(1e-6));
         kl + p * (p / q).ln()
     }

@@ -1,5 +1,5 @@
-//! The body of the generation loop. A round is one forward pass, either an ordinary step or the verification of a
-//! window of drafts, and the tokens that it yields.
+//! The body of the generation loop. Each round runs one forward pass and emits the resulting tokens. The pass is either
+//! an ordinary decode step or the verification of a window of drafts.
 
 use super::{Driver, Guide};
 use crate::{

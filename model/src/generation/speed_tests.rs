@@ -21,7 +21,7 @@ thread_local!(static NOW: Cell<Instant> = Cell::new(Instant::now()));
 struct Setup {
     stages: u32,
     link_ms: u32,
-    /// The first row of a pass takes 20 ms, and each further one this long.
+    /// The compute time of each row after the first. The first row of a pass takes 20 ms.
     row_ms: u32,
     load: usize,
     /// Whether the MTP layer drafts correctly, or `None` if there is no such layer. A draft takes 2 ms.

@@ -1,4 +1,5 @@
-//! A model's calibrated savings and KL cost of fusion and pruning, compared with coarser rounding.
+//! The bytes that fusion and pruning save and the KL divergence that they cause, as calibrated for a model. `auto` uses
+//! them only where they do better than coarser rounding.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ const EFFECT: f32 = 0.02;
 /// The only lossy reductions that are calibrated, and that `auto` can choose: fusion of similar rows, and pruning.
 pub(crate) const CALIBRATED: [Reduction; 2] =
     [Reduction::OFF.with_fusion(SIMILARITY), Reduction::OFF.with_pruning(EFFECT)];
-/// The smallest fraction of bytes saved that exceeds calibration noise.
+/// The smallest saving that counts, as a fraction of the bytes. Smaller savings are within calibration noise.
 const GAIN_MIN: f32 = 0.03;
 
 /// Keys in the stored calibration, which also has the keys of [`WireCosts`].
@@ -44,7 +45,7 @@ impl LossyCosts {
         Self { differences: differences.max(0.0), merging, pruning }
     }
 
-    /// Entries to store beside those of [`WireCosts::to_map`]. Empty if the calibration overflowed.
+    /// Entries to store beside those of [`WireCosts::to_map`]. Empty if any calibrated value is not finite.
     pub fn to_map(&self) -> BTreeMap<String, f32> {
         let Self { differences, merging, pruning } = *self;
         let values = [differences, merging.saved, merging.nats, pruning.saved, pruning.nats];
@@ -72,7 +73,8 @@ impl LossyCosts {
         [may_fuse, may_prune]: [bool; 2],
     ) -> Reduction {
         let mut chosen = Reduction::OFF;
-        // Difference coding needs integer rows. With exact rows, any rounding saves more than dropping rows would.
+        // Choose nothing unless rows are rounded to integers. Difference coding needs integers, and for unrounded rows,
+        // any rounding would save more than dropping rows.
         let WirePrecision::Bits(_) = precision else { return chosen };
         if may_fuse && self.differences >= GAIN_MIN {
             chosen = chosen.with_fusion(1.0);
@@ -104,7 +106,7 @@ fn saved_by_rounding(rounding: &WireCosts, precision: WirePrecision, more: f32) 
     let coarser = curve.iter().position(|(coarser, _)| *coarser > nats + more).unwrap_or(curve.len() - 1).max(1);
     let ((low, most), (high, least)) = (curve[coarser - 1], curve[coarser]);
     if high <= low {
-        // Coarser rounding is free.
+        // Coarser rounding adds no divergence here, so no reduction can do better.
         return 1.0;
     }
     let share = ((nats + more) / low).ln() / (high / low).ln();

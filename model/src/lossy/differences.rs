@@ -80,7 +80,8 @@ fn encode_request(rows: &[f64], width: usize, header: &mut BytesMut, blocks: &mu
             for (predicted, number) in difference.iter_mut().zip(row) {
                 *predicted = number - *predicted;
             }
-            // The search minimizes squares, but Rice codes grow with magnitudes.
+            // The search minimizes the squared error, but the size of a Rice code depends on absolute values. Drop the
+            // prediction if it does not reduce their sum.
             if magnitude(&difference) >= magnitude(row) {
                 references.clear();
             }

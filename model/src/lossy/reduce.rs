@@ -94,7 +94,7 @@ impl From<usize> for Model {
 struct Merged {
     row: usize,
     into: usize,
-    /// The ratio of their total routing weights.
+    /// The total routing weight of `row`, divided by that of `into`.
     scale: f32,
 }
 
@@ -107,8 +107,8 @@ pub(crate) struct ReducedCall {
 }
 
 impl ReducedCall {
-    /// Clears the routes of the rows of `call` that need not be sent, and removes their pairs from `slots`, which has
-    /// an entry for each pair.
+    /// Reduces `call` in place, by clearing the routes of the rows that need not be sent. `slots` has an entry for each
+    /// (row, expert) pair, and the entries of the cleared rows are removed.
     pub(crate) fn new(call: &mut ExpertCall, slots: &mut Vec<u32>, spans: &[Span], model: impl Into<Model>) -> Self {
         let model = model.into();
         let mut reduced = Self::default();
@@ -137,7 +137,7 @@ impl ReducedCall {
         ReducedPrompt { reduction, end }: ReducedPrompt,
         Model { layers, router_scale }: Model,
     ) -> ReducedRows {
-        // The first token is the attention sink, on which every later one depends.
+        // Never reduce the first token: it is the attention sink, on which every later token depends.
         let positions = span.position.max(1)..end.min(span.position + span.rows);
         let remaining = layers.saturating_sub(usize::from(call.layer) + 1) as f32 / layers as f32;
         let (mut counts, mut sent) = (ReducedRows::default(), Vec::new());
@@ -151,7 +151,8 @@ impl ReducedCall {
                 continue;
             }
             let weight = route_product(routes, routes).sqrt();
-            // Later tokens see a prompt row only through the keys and values of the layers that remain.
+            // Scale by the fraction of layers that remain, because an error in a prompt row reaches later tokens only
+            // through the keys and values of those layers.
             if reduction.prunes_below().is_some_and(|least| weight / router_scale * remaining < least) {
                 call.routes[row].clear();
                 counts.pruned += 1;

@@ -124,7 +124,7 @@ impl LossySettings {
         Self { fuse, prune }
     }
 
-    /// The reduction that applies on every link. Only settings with an explicit threshold contribute.
+    /// The reduction that applies whatever the link's speed. Only settings with an explicit threshold contribute.
     pub fn fixed(self) -> Reduction {
         Reduction {
             similarity: self.fuse.and_then(|fuse| fuse.0.fixed()),

@@ -30,7 +30,7 @@ const CHECKED: &str = "the adapter fits the model";
 pub struct LoadedAdapter {
     version: [u8; 32],
     base: BaseModel,
-    /// The layers that it was loaded with. Some may have no updates.
+    /// The indices of the loaded layers, including those that the adapter does not change.
     loaded: BTreeSet<usize>,
     layers: BTreeMap<usize, Layer>,
 }
@@ -85,7 +85,7 @@ impl LoadedAdapter {
         self.version
     }
 
-    /// Whether it was loaded with all of `layers`.
+    /// Whether all of `layers` are loaded.
     pub fn covers(&self, mut layers: Range<usize>) -> bool {
         layers.all(|layer| self.loaded.contains(&layer))
     }
@@ -232,8 +232,8 @@ impl BatchAdapters {
     }
 }
 
-/// Partitions `0..rows` by their LoRA terms for a dense block or shared expert. The parts are ascending, and there is
-/// only one if no row has terms.
+/// Splits `0..rows` into ascending runs that use the same LoRA terms for a dense block or shared expert. Returns a
+/// single run if no row has such terms.
 pub(super) fn block_rows<'a>(rows: usize, adapted: &[AdaptedRows<'a>]) -> Vec<(Vec<u32>, Option<&'a GatedPairs>)> {
     let (mut parts, mut next) = (Vec::new(), 0);
     for (run, pairs) in adapted.iter().filter(|(_, pairs)| pairs.block.is_some()) {

@@ -126,9 +126,9 @@ pub struct Batch {
     /// The angles of the rows' positions, for each rotary embedding of the trunk.
     pub(super) angles: Vec<Angles>,
     pub(crate) adapters: BatchAdapters,
-    /// One per chunk, or empty.
+    /// The cost gate of each chunk. May be empty if no chunk has one.
     pub(super) gates: Vec<Option<Arc<CostGate>>>,
-    /// One per chunk, or empty.
+    /// The journal of each chunk. May be empty if no chunk has one.
     pub(crate) journals: Vec<Option<Journaled>>,
     pub(super) layer: usize,
     pub(crate) stream: Stream,

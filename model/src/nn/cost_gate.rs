@@ -1,8 +1,8 @@
 //! A gate that trades routing weight against the time spent waiting for expert hosts. Does no I/O.
 //!
-//! A layer's calls run in parallel, so a row waits for its slowest host. Avoiding a host therefore pays only if the row
-//! gives up every expert that is at least as slow. The gate does that when the time saved exceeds the price of the
-//! displaced weight.
+//! A layer's calls run in parallel, so a row waits for its slowest host. Avoiding a host therefore saves time only if
+//! the row also avoids every host that is at least as slow. The gate does that when the time saved exceeds the layer's
+//! price times the square of the displaced weight, which is the total routing weight of the replaced experts.
 
 use std::hash::{Hash, Hasher};
 
@@ -12,7 +12,7 @@ use super::router::{Route, Selector};
 /// entries.
 pub type ExpertCosts = Vec<Vec<f32>>;
 
-/// A routing policy for one node. It changes the output.
+/// One node's policy for routing around slow hosts. It is lossy: it changes the model's output.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CostGate {
     costs: ExpertCosts,

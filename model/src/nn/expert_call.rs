@@ -20,7 +20,7 @@ pub struct ExpertCall {
     pub rows: Vec<f32>,
     /// For each row its routes, ascending by expert.
     pub routes: Vec<Vec<Route>>,
-    /// The step that each row's outputs are rounded to before summing.
+    /// The fixed-point unit that each row's outputs are rounded to before summing.
     pub steps: Vec<SumStep>,
 }
 

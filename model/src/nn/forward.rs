@@ -221,7 +221,7 @@ impl ForwardContext<'_> {
     fn route(&mut self, batch: &mut Batch, experts: &Experts) {
         let (blocks, selector) = (&self.trunk.blocks, self.trunk.selector(batch.layer));
         let near = self.gate_bias.and_then(|bias| bias.of(batch.layer));
-        // A hashed router has no alternative experts for a gate to prefer.
+        // Gates do not apply to a hashed router, because the token id alone determines its experts.
         let fixed = selector.experts_of(batch.tokens());
         let is_plain = fixed.is_some() || (near.is_none() && batch.gates.iter().all(Option::is_none));
         let block =

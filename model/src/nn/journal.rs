@@ -1,8 +1,8 @@
-//! The inputs of recurrent layers for rows that may be rolled back.
+//! Records the inputs of recurrent layers for draft rows, so that those rows can be rolled back.
 //!
-//! Recurrent state cannot be truncated, and a slot for each draft would take too much memory. The state after any
-//! journaled row is instead rebuilt from the committed slot. That runs only the recurrence, reads no weight matrix, and
-//! gives the same bits.
+//! Recurrent state cannot be truncated, and a state slot for each draft would take too much memory. Instead, the state
+//! after any journaled row is rebuilt by replaying the recorded inputs from the committed state. A replay runs only the
+//! recurrence, reads no weight matrix, and is bit-exact.
 
 use std::{
     array,
@@ -27,7 +27,8 @@ pub(crate) struct Journal(Arc<Mutex<Layers>>);
 #[derive(Clone)]
 pub(crate) struct Journaled {
     pub(crate) journal: Journal,
-    /// The position of the state that the chunk reads. The journal has the rows from there to the chunk.
+    /// The position of the committed state that the chunk starts from. The journal holds the rows between this position
+    /// and the chunk's first row.
     pub(crate) start: usize,
 }
 

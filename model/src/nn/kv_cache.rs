@@ -81,7 +81,7 @@ pub(crate) struct CachePlan {
     windows: Vec<Window>,
     groups: Vec<Group>,
     first_layer: usize,
-    /// For each layer, the groups that it is in, with its index in each.
+    /// For each layer, a `(group, index within the group)` pair for each of its caches.
     slots: Vec<Vec<(usize, usize)>>,
 }
 

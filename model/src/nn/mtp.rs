@@ -23,7 +23,8 @@ use super::{
     trunk::Trunk,
 };
 
-/// Drafts after the first are computed from the layer's own output, so their accuracy soon drops.
+/// The most drafts per proposal. Drafts after the first are computed from the layer's own output, so their accuracy
+/// soon drops.
 const DRAFTS_MAX: usize = 8;
 /// Drafting stops once the drafts' joint probability is below this, since each draft reads the output head. Not tuned.
 const PROBABILITY_MIN: f32 = 0.3;
@@ -53,7 +54,7 @@ pub(crate) struct Mtp {
     layer: usize,
     /// Set if the trunk has no embedding table.
     embed: Option<Embedding>,
-    /// The norms of the embedding and of the final row.
+    /// The RMS norm weights for the token embedding and for the model's final hidden state.
     norms: [Vec<f32>; 2],
     projection: DeviceMatrix,
     blocks: Fused,
@@ -95,7 +96,8 @@ impl Mtp {
         })
     }
 
-    /// Stores the layer's keys and values for `chunks`, given their `rows` after the model's final norm.
+    /// Stores the layer's keys and values for `chunks`. `rows` are the chunks' hidden states after the model's final
+    /// norm.
     pub(crate) fn follow(
         &mut self,
         kernels: &mut dyn DynKernels,
@@ -145,8 +147,8 @@ impl Mtp {
         drafts
     }
 
-    /// The logits for a chunk of one token. `row` is the previous position's final row, and is replaced with this
-    /// layer's output.
+    /// The logits for a chunk of one token. `row` is the previous position's final hidden state, and is replaced with
+    /// this layer's output.
     fn step(
         &mut self,
         kernels: &mut dyn DynKernels,
@@ -190,8 +192,8 @@ impl Mtp {
         Some(self.blocks.feed_forward(kernels, self.layer, stream, experts, &[]))
     }
 
-    /// The layer's input, from the chunks' tokens. `before` has the final row of the position before each token. `None`
-    /// if an embedding cannot be read.
+    /// Computes the layer's input from the chunks' tokens. `before` has the final hidden state of the position before
+    /// each token. `None` if an embedding cannot be read.
     fn enter(
         &self,
         kernels: &mut dyn DynKernels,

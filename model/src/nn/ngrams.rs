@@ -24,9 +24,9 @@ use coel_weights::{
 
 use super::batch::{DecodeError, SequenceChunk};
 
-/// A prompt needs thousands of small reads, which an SSD serves in parallel.
+/// The most reader threads. A prompt needs thousands of small reads, which an SSD serves in parallel.
 const READERS_MAX: usize = 16;
-/// The minimum number of tokens per reader thread, to amortize its start.
+/// The minimum number of tokens per reader thread, to amortize the cost of spawning the thread.
 const READER_TOKENS_MIN: usize = 8;
 
 /// The number of tokens before a chunk that its n-grams need.

@@ -1,8 +1,9 @@
 //! Granite's multipliers, folded into constants that every device's kernels already take.
 //!
-//! The residual stream is held divided by `residual_multiplier`, so block outputs are added as they are. RMS norm
-//! ignores that factor once its epsilon is divided by the factor's square. Attention's scale goes into the rotary
-//! tables, which multiply queries and keys alike, and the scale of logits into the final norm's weights.
+//! The residual stream is stored divided by `residual_multiplier`, so block outputs can be added without scaling. An
+//! RMS norm of that stream gives the same result if its epsilon is divided by the square of the multiplier. The
+//! attention scale is folded into the rotary tables, which multiply both queries and keys. The logit scale is folded
+//! into the final norm's weights.
 
 use coel_weights::config::ModelSpec;
 
@@ -35,12 +36,13 @@ impl Scaling {
         eps / self.residual.powi(2)
     }
 
-    /// Multiplies attention scores, in layers that pass their scale to the kernels.
+    /// The factor on attention scores, for layers that pass their scale to the kernels.
     pub(crate) fn scores(self, head_dim: usize) -> f32 {
         self.attention.unwrap_or(1.0 / (head_dim as f32).sqrt())
     }
 
-    /// Multiplies rotated queries and keys. Kernels divide scores by `sqrt(head_dim)`.
+    /// The factor on both rotated queries and rotated keys. It also cancels the kernels' division of scores by
+    /// `sqrt(head_dim)`.
     pub(crate) fn rotary(self, head_dim: usize) -> f32 {
         self.attention.map_or(1.0, |scale| (scale * (head_dim as f32).sqrt()).sqrt())
     }

@@ -33,7 +33,7 @@ pub struct Trunk {
     pub(crate) embed: Option<Embedding>,
     pub(super) tables: NgramTables,
     pub(crate) blocks: Box<dyn Blocks>,
-    /// For each layer of the range; `None` for a dense one.
+    /// The expert selector of each layer in the range; `None` for a dense layer.
     selectors: Vec<Option<Selector>>,
     precision: Precision,
     bytes: u64,
@@ -139,7 +139,8 @@ pub(crate) fn needed_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<Tens
     layout::range_tensors(spec, layers).into_iter().chain(tables).collect()
 }
 
-/// Takes the weights of expert `id` from `tensors`, which must hold it and nothing else. In place: no byte is copied.
+/// Takes the weights of expert `id` from `tensors` without copying them. `tensors` must hold that expert and nothing
+/// else.
 pub fn expert_weights(config: &ModelConfig, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert(config, id))?;
     gated(tensors, LayerNames::new(config, usize::from(id.layer)).expert(config, id.index))
@@ -151,7 +152,7 @@ pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensor
     refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
     let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
     if !gate.is_mapped() {
-        // The pages that were copied would otherwise stay resident too.
+        // The weights were copied, so release the source pages, which would otherwise stay resident too.
         tensors.release();
     }
     Ok(Gated { gate, up, down })

@@ -120,7 +120,7 @@ impl WireCosts {
         Self(DIVERGENCES.map(|(precision, nats)| (precision, (nats * UNCALIBRATED) as f32)))
     }
 
-    /// The divergences, keyed by the name of the precision. Empty if the calibration overflowed.
+    /// The divergences, keyed by the name of the precision. Empty if any divergence is not finite.
     pub fn to_map(&self) -> BTreeMap<String, f32> {
         let is_valid = self.0.iter().all(|(_, nats)| nats.is_finite());
         self.0.iter().filter(|_| is_valid).map(|(precision, nats)| (precision.to_string(), *nats)).collect()

@@ -1,8 +1,8 @@
 //! Eviction priorities from the predicted next use of each expert.
 //!
-//! Decoding visits the layers in a cycle. An expert's worth is its expected hits divided by the time that it would
-//! occupy memory to get them. An unlikely expert is therefore evicted just after its layer has run, not just before it
-//! runs again.
+//! Decoding visits the layers in a cycle. An expert's *worth* is its expected number of cache hits, divided by the time
+//! that it must stay in memory for those hits. An unlikely expert is therefore evicted just after its layer has run,
+//! not just before the layer runs again.
 
 use coel_weights::layout::ExpertId;
 
@@ -38,8 +38,8 @@ impl Forecast {
         self.cycle = self.outlooks.len() - self.outlooks[..self.current].iter().take_while(|of| of.is_empty()).count();
     }
 
-    /// The expert's expected hits divided by the cycles that it would stay in memory. It is assumed to stay until its
-    /// next use, but for at most two visits of its layer. Returns 0 if it has no outlook.
+    /// The expert's expected cache hits divided by the cycles that it would stay in memory. The expert is assumed to
+    /// stay until its next use, but for at most two visits of its layer. Returns 0 for an expert without an outlook.
     pub(super) fn worth(&self, id: ExpertId) -> f32 {
         let layer = usize::from(id.layer);
         let outlook = self.outlooks.get(layer).and_then(|outlooks| outlooks.get(usize::from(id.index)));

@@ -41,7 +41,7 @@ pub(crate) struct Prediction {
     pub layer: usize,
     /// Per row, predicted before any expert of the previous layer was computed.
     pub early: Vec<Vec<Route>>,
-    /// Per row, predicted from the resident experts while others were still loading.
+    /// Each row's routes, predicted from the resident experts' outputs while the other experts were still loading.
     pub late: Vec<Vec<Route>>,
 }
 

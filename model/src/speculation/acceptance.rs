@@ -11,8 +11,8 @@ const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
 const HIT_RATE_ASSUMED: f32 = 0.7;
 /// The most drafts that a model is asked for at once.
 const DRAFTS_MAX: usize = 8;
-/// An unprofitable drafter gets this many calls between pauses. The first call is slow, since the drafter must catch up
-/// with the sequence.
+/// An unprofitable drafter gets this many trial calls between pauses. One would not be enough: the first call is slow,
+/// since the drafter must catch up with the sequence.
 const TRIAL_CALLS: usize = 4;
 /// The length of the first pause, in tokens. Each further pause is twice as long.
 const PAUSE_TOKENS: usize = 48;

@@ -9,12 +9,14 @@ const SLOPE_ASSUMED: f32 = 0.4;
 const SLOPE_MIN: f32 = 0.02;
 /// Later rows cost less, because they share experts with earlier ones.
 const ROWS_EXPONENT: f32 = 0.8;
-/// Above this slope, rows share few weights, so the excess is charged linearly for every row.
+/// A slope above this value means that rows share few weights. The part of the slope above it is therefore charged in
+/// full for every extra row.
 const SLOPE_SHARED: f32 = 0.5;
 /// After this many single-row passes, a high slope is measured again with two rows. Otherwise a temporary slowdown
 /// would disable speculation permanently.
 const PROBE_PASSES: usize = 32;
-/// The estimated cost of cancelling a stale window, in steps. Stages stop at the end of a layer.
+/// The estimated cost of cancelling a stale window, as a fraction of a single-row pass. A stage can stop only at the
+/// end of a layer.
 const CANCEL_STEPS: f32 = 0.1;
 /// The target amount of work in flight, relative to the minimum that keeps the slowest stage busy.
 const FILL: f32 = 1.25;
@@ -92,8 +94,9 @@ impl Measurements {
                 self.slope.add(SLOPE_ASSUMED);
             }
         } else if let Some(step) = self.step.get().filter(|_| load <= 1) {
-            // Use the latency minus the usual link time if that exceeds the compute time. Extra rows take longer to
-            // send on slow links, and stages can precompute single steps but not windows.
+            // Use the latency minus the usual link time if that exceeds the compute time. Compute time alone can
+            // understate a window's cost: extra rows take longer to send on slow links, and stages can precompute
+            // single steps but not windows.
             let cost = pass.latency.zip(self.link.get()).map_or(compute, |(latency, link)| compute.max(latency - link));
             self.slope.add(slope_of(cost / step, pass.rows).max(SLOPE_MIN));
             self.single_passes = 0;
@@ -106,7 +109,7 @@ impl Measurements {
         let (step, slope, link, share) = (self.step.get()?, self.slope.get()?, self.link.get()?, self.share.get()?);
         let is_probe = slope > 2.0 * SLOPE_ASSUMED && self.single_passes >= PROBE_PASSES && load <= 1;
         let (slope, rows_max) = if is_probe { (SLOPE_ASSUMED, 2) } else { (slope, usize::MAX) };
-        // Under load, other requests fill the time in which a stage would be idle.
+        // Do not overlap windows under load, since other requests already fill the stages' idle time.
         Some(Costs { step, slope, rows_max, link, share, load: load.max(1), overlaps: overlaps && load <= 1 })
     }
 }
@@ -144,8 +147,8 @@ impl Costs {
         if self.overlaps { (1.0 - self.share) * self.compute(rows) + self.link } else { 0.0 }
     }
 
-    /// The best number of rows for a window whose first row is followed by drafts with these acceptance `chances`. Each
-    /// draft that has not been made yet costs `drafting` seconds.
+    /// The window size, in rows, that yields the most tokens per second. `chances` are the acceptance probabilities of
+    /// the drafts after the first row. `drafting` is the time to generate each draft, or 0 if the drafts already exist.
     pub fn best_rows(&self, chances: &[f32], rows_max: usize, drafting: f32) -> usize {
         let (mut best, mut tokens, mut reach) = ((0.0, 1), 0.0, 1.0);
         for (rows, chance) in (1..=rows_max.min(self.rows_max)).zip(chances.iter().chain(&[0.0])) {

@@ -1,7 +1,7 @@
 //! Drafts from a small model with the target's vocabulary, which runs on an engine of its own.
 //!
-//! Its KV cache has a fixed size and serves one completion at a time. It sees only the tail of a long sequence, so a
-//! draft never waits for pages or for a long prefill.
+//! The draft model's KV cache has a fixed size and serves one completion at a time. The model sees only the tail of a
+//! long sequence, so a draft never waits for pages or for a long prefill.
 
 use std::{
     error::Error,
@@ -36,8 +36,8 @@ use crate::{
 
 /// The size of the KV cache. A session that would outgrow it restarts from the latest half of its context.
 const CONTEXT_TOKENS: usize = 2048;
-/// The number of tokens sampled to compare two vocabularies. Every request compares them, and a missed difference costs
-/// only speed.
+/// The number of tokens sampled to compare two vocabularies. A sample is used because the comparison runs for every
+/// request, and a missed difference costs only speed.
 const SAMPLED_TOKENS: usize = 1024;
 /// Tolerance for vocabulary differences, since models of one family differ in their padding and special tokens.
 const DIFFERING_PERCENT_MAX: usize = 1;
@@ -95,7 +95,7 @@ impl DraftModel {
         let (threads, low_priority) = (threads_or_default(setup.threads), setup.low_priority);
         let options = EngineOptions { kv_tokens, kv, threads, low_priority, ..EngineOptions::default() };
         let engine = Engine::start_with_spec(device, spec.clone(), options)?;
-        // The command that starts the node is waiting for this load.
+        // Treat the load as foreground work, because the command that starts the node is waiting for it.
         engine.set_foreground(Foreground::new(favors_foreground));
         block_on(engine.load_trunk_tensors(folder.trunk(Precision::Exact)?))?;
         for id in layout::experts(config) {

@@ -1,8 +1,8 @@
 //! Exact speculative decoding: which tokens to guess, and how many to verify at once. See `docs/design/speculation.md`.
 //!
-//! Every row of a window is sampled as usual, and a draft is kept only if it equals the sample before it. So nothing
-//! here can change a token: drafters, estimates and the clock decide only the speed. The [generation
-//! loop](crate::generation) sends the windows.
+//! Every row of a window is sampled as usual, and a draft is accepted only if it equals the token sampled from the
+//! previous row. Nothing here can therefore change the output: drafters, estimates and the clock affect only the speed.
+//! The [generation loop](crate::generation) sends the windows.
 
 mod acceptance;
 mod costs;

@@ -16,7 +16,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub struct Verifier {
     pub vocab: usize,
-    /// The most drafts in flight, which the backend's sessions share.
+    /// The most drafts that may be in flight. This limit is shared among the backend's sessions.
     pub unverified_max: usize,
     /// The most positions that the session can hold.
     pub capacity: usize,

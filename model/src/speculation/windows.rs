@@ -63,8 +63,8 @@ struct Guess {
 #[derive(Clone, Copy)]
 struct Shape {
     rows: usize,
-    /// The number of MTP drafts to return with the window's verdict. They follow its last sample, so no other window
-    /// can be sent before that verdict arrives.
+    /// The number of MTP drafts to return with the window's verdict. These drafts continue from the window's last
+    /// sampled token, so no other window can be sent before that verdict arrives.
     proposals: usize,
 }
 
@@ -149,7 +149,7 @@ impl Speculation {
         self.in_flight.front().map(|oldest| self.verified - 1..self.verified - 1 + oldest.rows)
     }
 
-    /// The verified tokens, then the drafts in flight. It is current after a [`plan`](Self::plan).
+    /// The verified tokens, then the drafts in flight. [`plan`](Self::plan) brings this list up to date.
     pub(crate) fn tokens(&self) -> &[u32] {
         &self.tokens
     }
@@ -219,7 +219,8 @@ impl Speculation {
         self.measurements.add(pass, verifier.load);
     }
 
-    /// Whether to send another window, which is useful only if the first `guesses` guesses are accepted.
+    /// Whether to send another window. That window is useful only if the leading drafts are accepted, and `guesses` is
+    /// their number.
     fn may_send(&self, costs: Costs, guesses: usize) -> bool {
         let windows = || self.in_flight.iter().chain(&self.planned);
         let Some(last) = windows().next_back() else { return true };
@@ -228,7 +229,8 @@ impl Speculation {
         last.proposals == 0 && rows.len() < WINDOWS_MAX && costs.may_follow(&rows, reach)
     }
 
-    /// Drafts by lookup and, if worthwhile, with the model. Returns the drafts with more expected accepted tokens.
+    /// Drafts by lookup and, if worthwhile, also with the model. Returns whichever list of drafts is expected to yield
+    /// more accepted tokens.
     async fn draft(&mut self, costs: Costs, count: usize) -> Vec<Guess> {
         let found = self.ask(LOOKUP, count).await;
         let wanted = if self.uses_mtp { count } else { self.records[MODEL].wanted(costs, self.verified).min(count) };

@@ -22,8 +22,8 @@ use super::throttle::Throttle;
 
 /// The minimum time between two reads of a CPU clock, since each is a system call.
 const SLICE: Duration = Duration::from_millis(2);
-/// The longest pause of background work. Work in a thread pool is charged the whole process's CPU time, so unrelated
-/// work could otherwise inflate its pauses.
+/// The longest pause of background work. Work in a thread pool is charged the whole process's CPU time, so without this
+/// limit, unrelated work in the process could make the pauses very long.
 const BACKGROUND_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// The nice value of threads that may do foreground work. They get 80 % of a normal thread's scheduling weight.
@@ -123,8 +123,8 @@ pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 /// CPU accounting for one thread that drives low-priority work.
 pub(crate) struct Guest {
     throttle: Throttle,
-    /// Whether this thread does an equal share of the work, so that its CPU time is representative. Otherwise the work
-    /// is charged the whole process's CPU time.
+    /// Whether this thread does an equal share of the work, so that its CPU time stands for that of each thread. If
+    /// not, the work is charged the whole process's CPU time.
     takes_part: bool,
     resumed: Duration,
     used: Option<Duration>,

@@ -1,14 +1,14 @@
 //! Decides how many threads low-priority work uses, and when it pauses for other programs. Does no I/O.
 //!
-//! The CPU usage of other programs shows their demand only if a CPU is idle or this work is paused. So while all CPUs
-//! are busy and other programs use some of them, the work pauses once a second to probe their demand. See
-//! `docs/design/guest.md`.
+//! While this work competes for the CPUs, other programs may get less CPU time than they want. Their usage shows their
+//! true demand only if a CPU is idle or this work is paused. So while all CPUs are busy and other programs use some of
+//! them, the work pauses once a second to probe that demand. See `docs/design/guest.md`.
 
 use std::time::Duration;
 
 use coel_os::cores::Ticks;
 
-/// Long enough to span many of the kernel's 10 ms accounting ticks.
+/// The time between two readings of the CPU counters. It spans many of the kernel's 10 ms accounting ticks.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 const PROBE: Duration = Duration::from_millis(50);
 /// Other programs are ignored while they use less than this fraction of one CPU.
@@ -113,7 +113,8 @@ impl Throttle {
             .map(|(after, before)| after.saturating_sub(before) as f64);
         let total = spent.iter().sum::<f64>().max(1.0);
         let [normal, niced, idle] = spent.map(|ticks| ticks / total * self.cpus());
-        // Exclude niced threads and this process. The kernel does not report how much the two overlap.
+        // Exclude niced threads and this process. The kernel does not report how much of this process's time was niced,
+        // so subtract whichever of the two is larger.
         let others = (normal + niced - own.saturating_sub(own_before).div_duration_f64(elapsed)).min(normal).max(0.0);
         self.is_unsure = others >= NOISE && idle < 0.5;
         self.wanted = if self.is_unsure && !self.is_probing { self.wanted.max(others) } else { others };
@@ -125,8 +126,8 @@ mod tests {
     use super::*;
 
     /// Simulates busy nodes with a thread per CPU, in steps of 1 ms, beside a program that wants `wanted(second)` CPUs.
-    /// Each process has the same weight, as in a session of its own. Returns the CPUs that all nodes and the program
-    /// use in seconds 10 to 20.
+    /// Each process has the same scheduling weight, as if it ran in its own session. Returns the mean number of CPUs
+    /// used from second 10 to 20, by all nodes together and by the program.
     fn simulate(cpus: usize, nodes: usize, wanted: impl Fn(u64) -> f64) -> (f64, f64) {
         #[derive(Default)]
         struct Node {

@@ -169,7 +169,8 @@ fn sparse_layers(config: &ModelConfig) -> u64 {
     layout::experts(config).filter(|ExpertId { index, .. }| *index == 0).count() as u64
 }
 
-/// The embedding table's share of a trunk. It assumes one type for all matrices, so it is an estimate for a GGUF file.
+/// The bytes of the embedding table within a trunk of `trunk_bytes`. This assumes one element type for all matrices, so
+/// it is only an estimate for a GGUF file.
 fn embedding_bytes(model: &ModelSpec, trunk_bytes: u64) -> u64 {
     let elements = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>();
     let all: u64 = layout::trunk_tensors(model).iter().map(|spec| elements(&spec.shape)).sum();

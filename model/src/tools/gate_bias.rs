@@ -1,8 +1,9 @@
 //! Fits per-layer router biases towards *near* experts, which need no remote call, within a bound on KL divergence.
 //!
-//! Layers differ in what a bias saves and costs, so each is measured separately. Strengths are then chosen greedily by
-//! saving per unit of divergence, as if divergences were additive. Invariant: the result was measured to be within the
-//! bound on held-out text. The caller decides which experts are near.
+//! A bias saves more calls or causes more divergence in some layers than in others, so each layer is measured
+//! separately. Strengths are then chosen greedily by saving per unit of divergence, as if divergences were additive.
+//! Invariant: the result was measured to be within the bound on held-out text. The caller decides which experts are
+//! near.
 
 use std::{ops::Range, path::Path};
 

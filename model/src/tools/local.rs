@@ -274,7 +274,7 @@ impl Loader<'_> {
         }
         let plan = match MemoryPlan::on_gpu(options, self.context(), gpu, |tokens| self.needs(tokens)) {
             Ok(plan) => plan,
-            // Raising --vram would not help.
+            // The limit is the GPU's free memory, so replace the usual error, which suggests raising --vram.
             Err(DeviceTooSmall { budget, least, trunk, kv, buffers }) if is_measured => {
                 let [budget, least, trunk, kv, buffers] = [budget, least, trunk, kv, buffers].map(mib);
                 let missing = format!(
@@ -447,7 +447,7 @@ fn check_slicing(
     let (config, inventory) = (folder.config(), Inventory::of(folder));
     let kv_tokens = options.kv_tokens.unwrap_or(config.max_position_embeddings);
     check_pool(folder.spec(), kv_tokens, options.kv)?;
-    // Tensors that cannot be sliced are reported by name during slicing.
+    // If the trunk cannot be sliced, count it as 0 bytes here. Slicing will fail later and name the tensor.
     let trunk = inventory.trunk.at(options.trunk).unwrap_or_default();
     let mut least = 0;
     if is_sliced_on_load(folder, options.trunk) {
@@ -485,7 +485,7 @@ fn needs(
     let tied = config.tie_word_embeddings;
     let on_disk = table.filter(|table| table.bytes.is_mapped() && !tied).map_or(0, |table| table.data_bytes());
     let table = table.map_or(0, |table| table.data_bytes());
-    // An expert is read in whole pages, from up to three ranges.
+    // An expert is read from up to three file ranges, and page alignment can add a page at both ends of each.
     let whole_pages = |bytes: u64| bytes + 3 * 2 * PAGE as u64;
     Needs {
         process,
@@ -495,10 +495,10 @@ fn needs(
         device_trunk: trunk.data_bytes() - if tied { 0 } else { table },
         kv: Footprint::of_spec(folder.spec()).kv_bytes(kv, kv_tokens),
         buffers: inventory.buffer_bytes + scratch::executor_bytes(executor, folder.spec(), kv_tokens),
-        // An unavailable precision is rejected during loading.
+        // An unavailable precision counts as 0 bytes here, since loading rejects it later.
         experts: inventory.experts.at(experts).unwrap_or_default(),
         expert: inventory.expert.at(experts).filter(|bytes| *bytes > 0).map_or(0, whole_pages),
-        // While one row's experts are computed, those of another batch are read.
+        // Two rows' experts must fit, so that one batch's experts can be read while another's are computed.
         experts_least: 2 * config.num_experts_per_tok,
     }
 }

@@ -129,7 +129,8 @@ pub fn train(
     progress: impl FnMut(usize),
 ) -> Result<RecallReport, EvalError> {
     let predictor = model.engine.predictor();
-    // This copy fits in the buffer budget, since batches of `BATCH_ROWS` use only a fraction of that budget.
+    // This copy of the predictor fits in the budget for buffers, since batches of `BATCH_ROWS` use only a fraction of
+    // that budget.
     let mut mean: Option<Network> = None;
     let report = run_windows(model, files, tokens_max, progress, |share| {
         predictor.with(|network| mean.get_or_insert_with(|| network.clone()).blend(network, share));
@@ -140,7 +141,7 @@ pub fn train(
     Ok(report)
 }
 
-/// `after_window` gets the window's share of the tokens so far.
+/// Implements [`run_texts`]. After each window, calls `after_window` with the window's fraction of all tokens so far.
 fn run_windows(
     model: &LocalModel,
     files: &[PathBuf],

@@ -60,8 +60,8 @@ pub struct Survey {
 }
 
 /// An expert's mean relative error at each precision. For each row, the squared error of the weighted output is divided
-/// by the summed energies of that output and the residual. For an expert that is already quantized, the weight errors
-/// of the slices are simulated.
+/// by the sum of the squared norms of that output and of the residual. For an expert that is already quantized, the
+/// weight errors of the slices are simulated.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Loss {
     pub q4: f32,
@@ -249,8 +249,8 @@ fn run(
     Ok(found)
 }
 
-/// Computes, counts and measures one layer's experts in turn, and returns each batch's outputs. The last batches
-/// simulate `wires`, one each, and are not counted.
+/// Runs one layer's experts one at a time, and records each expert's usage and quantization error. Returns each batch's
+/// outputs. `batches` ends with one batch for each of `wires`, and those batches are left out of the statistics.
 fn measure(
     context: &mut ForwardContext<'_>,
     spec: &ModelSpec,
@@ -378,7 +378,8 @@ mod tests {
         assert_eq!(ordinary, 0.05);
         let beside_sink = error(&[1.0, 1.0], &[1.5, 1.5], &[(1.0, 4.0), (1.0, 1e12)], 1);
         assert!((beside_sink - ordinary / 2.0).abs() < 1e-9, "{beside_sink}");
-        // The expert that creates the sink: 10 % off on an output that dwarfs the residual.
+        // For the expert that creates the sink, the output dwarfs the residual, so a 10 % error gives a relative
+        // squared error of 0.01.
         let creator = error(&[1e4], &[1.1e4], &[(1.0, 4.0)], 1);
         assert!((creator - 0.01).abs() < 1e-6, "{creator}");
     }

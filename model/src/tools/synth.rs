@@ -113,8 +113,8 @@ impl SynthSpec {
             1 => "model.safetensors".to_owned(),
             count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
         };
-        // Marks the folder as incomplete. It is also the temporary file for `config.json`, so the last rename removes
-        // it.
+        // This file marks the folder as incomplete. It is also the temporary file for `config.json`, so the final
+        // rename to `config.json` removes the marker.
         let marker = out.join("config.json.partial");
         if !marker.exists() {
             let index = (shards.len() > 1).then(|| "model.safetensors.index.json".to_owned());
@@ -222,7 +222,7 @@ fn special_fills(model: &ModelSpec, seed: u64) -> BTreeMap<String, Fill> {
 enum Fill {
     Ones,
     Gauss(u64),
-    /// Rows of `top_k` consecutive experts out of `count`, from a random first one.
+    /// A hashed router's table. Each row lists `top_k` consecutive experts out of `count`, starting at a random expert.
     Experts {
         key: u64,
         count: u64,

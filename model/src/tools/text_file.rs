@@ -165,7 +165,8 @@ impl<'a> TextTokens<'a> {
 
     fn next_piece(&mut self, path: &Path) -> Result<Vec<u32>, EvalError> {
         let (splicer, tokenizer) = (&mut self.splicer, self.tokenizer);
-        // The tokenizer caches words per thread, up to tens of megabytes, and frees them only when the thread ends.
+        // Tokenize on a temporary thread. The tokenizer caches words per thread, up to tens of megabytes, and frees
+        // them only when the thread ends.
         let piece = std::thread::scope(|scope| scope.spawn(|| next_tokens(splicer, tokenizer)).join());
         piece.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(|error| match error {
             SpliceError::Encode(error) => TextError::from(error).into(),

@@ -177,7 +177,7 @@ impl Model {
         self.part(self.layers(), |_| true)
     }
 
-    /// The logits of `sequences`, whose prompts are one batch.
+    /// Returns the logits of `sequences`. Their prompts are prefilled together in one batch.
     fn together(&self, engine: &Engine, sequences: &[(u32, RowAdapter)]) -> Vec<Vec<f32>> {
         let open =
             |(salt, adapter): &(u32, RowAdapter)| (engine.open_session_with(32, with(adapter)).unwrap(), tokens(*salt));

@@ -59,7 +59,7 @@ fn a_stored_tied_head_must_equal_the_embeddings() {
 
     let other = folder(tied, |tensors| {
         head(tensors);
-        // One bit of one weight.
+        // Make the head differ from the embeddings in a single bit.
         *tensors.last_mut().unwrap().bytes.last_mut().unwrap() ^= 1;
     });
     check_refused(

@@ -177,7 +177,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
     load(Precision::Q4);
     for precision in [Precision::Q8, Precision::Exact, Precision::Q4] {
         let found = follow(&engine);
-        // A difference in the last bit may move an activation to the next int8 step.
+        // The tolerance is loose, because a difference in the last bit may move an activation to the next int8 step.
         check_close(&found, &follow(&whole), 2e-2);
         load(precision);
         assert!(engine.held().values().all(|held| *held == precision));

@@ -97,8 +97,8 @@ fn any_budget_gives_the_same_bits() {
         assert_eq!(stats.on_disk, 144, "{stats:?}");
         assert!(stats.in_memory as u64 * engine.footprint().expert_bytes <= experts * EXPERT, "{stats:?}");
         assert!(stats.misses > 0 && stats.bytes_read > 0, "{stats:?}");
-        // 36 batches decode one row each. A layer is predicted only if the layer before it waits, so each batch
-        // predicts up to five layers.
+        // 36 batches decode one row each. A layer's experts are predicted only if the previous layer waits for the
+        // disk, so each batch predicts up to five layers.
         let pairs: u64 = stats.recall.iter().map(|layer| layer.late.pairs).sum();
         let most = (12 + 1 + 20 + 3) * 5 * 4;
         assert!(if experts == 1 { pairs == most } else { (1..=most).contains(&pairs) }, "{stats:?}");

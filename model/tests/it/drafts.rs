@@ -165,7 +165,7 @@ fn drafts_survive_the_loss_of_their_pages_and_leave_a_cached_prefix() {
         }
         assert_eq!(session.take_decoded_routes().last().unwrap().len(), 40 - 21);
         drop(session);
-        // The drafts were right, but were never confirmed.
+        // The drafts were correct but never confirmed, so their pages must not be in the prefix cache.
         let next = block_on(engine.open_session(LENGTH).unwrap().advance(&tokens, Want::Last)).unwrap();
         assert_eq!(next.cached_tokens, cached, "{name}");
         assert!(next.logits == logits[LENGTH - 1], "{name}");
@@ -192,7 +192,7 @@ impl ExpertSource for Peer {
     }
 }
 
-/// Prefetching runs the next layer on incomplete rows, which must not stay in the journal.
+/// To prefetch experts, lookahead runs the next layer on incomplete rows. Those rows must not stay in the journal.
 #[test]
 fn drafts_work_with_experts_on_disk_and_on_a_peer() {
     ["qwen3_5-moe", "qwen3-next", "qwen3-vl-moe", "kimi-k2", "minimax-m2", "qwen4-exp", "deepseek-v4"]

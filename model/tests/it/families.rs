@@ -135,7 +135,8 @@ fn quantized_safetensors_match_transformers() {
         ("gpt-oss-mxfp4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
         ("deepseek-v4-fp4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
         ("kimi-k2-int4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
-        // The 4-bit kernels round their inputs to 8 bits, which also changes a close routing decision.
+        // The tolerance is loose, because the 4-bit kernels round their inputs to 8 bits, which also flips a nearly
+        // tied routing decision.
         ("gpt-oss-mxfp4", ExecutorKind::Tuned, 0.1),
         ("deepseek-v4-fp4", ExecutorKind::Tuned, 0.1),
         ("kimi-k2-int4", ExecutorKind::Tuned, 0.1),
@@ -207,7 +208,8 @@ fn tokens_and_logits(name: &str, file: &str) -> (Vec<u32>, Vec<f32>) {
     (tokens.collect(), reference.floats("logits").unwrap().1)
 }
 
-/// The sessions advance in steps of different sizes, so in a shared batch only some complete a pooled group.
+/// The sessions advance in steps of different sizes, so in a shared batch only some of the sessions complete a pooled
+/// group.
 #[test]
 fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
     for name in ["qwen4-exp", "deepseek-v4"] {

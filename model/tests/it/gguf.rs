@@ -66,7 +66,7 @@ fn editable(name: &str) -> Writer {
 #[track_caller]
 fn check(file: &Path, checkpoint: &Path) {
     let opened = Checkpoint::open(file).unwrap();
-    // burn computes quantized weights in f32, where the tuned kernels round activations to int8.
+    // Use burn for quantized files: it computes in f32, whereas the tuned kernels round activations to int8.
     let executor = if opened.source_type().is_some() { ExecutorKind::Burn } else { ExecutorKind::Tuned };
     let report = compare(&opened, &checkpoint.join("reference.safetensors"), executor);
     assert!(report.passed && report.max_rel_logit_error <= 1e-5, "{}: {report:?}", checkpoint.display());
@@ -80,7 +80,7 @@ fn files_of_llama_cpp_match_transformers() {
     }
 }
 
-/// Early versions of llama.cpp's converter kept this matrix in the checkpoint's layout.
+/// Early versions of llama.cpp's converter kept the fused `in_proj_qkvz` matrix in the checkpoint's layout.
 #[test]
 fn an_early_qwen3_next_file_matches_transformers() {
     let (dir, mut early) = (tempfile::tempdir().unwrap(), editable("qwen3-next"));
@@ -143,7 +143,8 @@ fn the_other_families_match_transformers() {
     }
 }
 
-/// Pulling a remote model opens a sparse file that has only these bytes.
+/// When a remote model is pulled, its configuration is read from a sparse file that has only the header and the small
+/// ranges.
 #[test]
 fn header_and_small_ranges_give_the_whole_configuration() {
     let dir = tempfile::tempdir().unwrap();

@@ -84,7 +84,7 @@ fn the_newer_families_match_transformers() {
     if gpu().is_none() {
         return;
     }
-    // The MXFP4 kernel rounds its inputs to 8 bits.
+    // The MXFP4 model has a loose tolerance, because its kernel rounds the inputs to 8 bits.
     for (name, error_max) in [
         ("qwen3_5-moe", 1e-4),
         ("gpt-oss", 1e-4),
@@ -153,7 +153,7 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
         return;
     }
     let [q4, _, exact] = Precision::ALL;
-    // A shared expert of another precision takes two launches of its own.
+    // A shared expert whose precision differs from the routed experts' needs two extra launches.
     let bundled = [(q4, q4, 12), (exact, exact, 12), (exact, q4, 14)].map(|case| (whole::fixture(), case));
     let others = ["qwen3-moe", "olmoe", "mixtral"].map(|name| (families::family(name), (exact, exact, 12)));
     for (dir, (trunk, experts, of_layer)) in bundled.into_iter().chain(others) {
@@ -270,7 +270,7 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
         block_on(session.advance(&[5, 17, 200], Want::Last)).unwrap();
         let before = engine.activity().device;
         let draft = block_on(session.propose(3, 9, 1))[0];
-        // The second window follows unverified rows, which recurrent layers prepend to the window's own.
+        // The second window follows unverified rows, so recurrent layers must prepend those rows to the window.
         for at in [3, 5] {
             block_on(session.verify(at, &[9, 7], Verify::new(4, 2, None))).unwrap();
         }

@@ -212,7 +212,8 @@ fn surviving_stages_repeat_one_step_while_a_lost_one_is_rebuilt() {
     }
 }
 
-/// Priming a standby reads the earlier stages' rows from their prefix caches, while the request still runs there.
+/// A standby is primed with the output rows of the earlier stages. These come from the stages' prefix caches, while the
+/// request is still running on them.
 #[test]
 fn a_running_session_offers_its_last_page_to_a_standby() {
     for case in Case::all(has_state) {

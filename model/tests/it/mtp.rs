@@ -49,7 +49,7 @@ fn prompt(tokens: u32) -> Vec<u32> {
     (0..tokens).map(|at| 3 + at * 37 % 300).collect()
 }
 
-/// The drafts after a prompt, and how much of it was cached.
+/// Returns the drafts after `prompt`, and the number of prompt tokens found in the prefix cache.
 fn drafts(engine: &Engine, prompt: &[u32]) -> (Vec<(u32, f32)>, usize) {
     let mut session = engine.open_session(128).unwrap();
     let cached = block_on(session.advance(prompt, Want::Last)).unwrap().cached_tokens;

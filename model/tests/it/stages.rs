@@ -193,7 +193,8 @@ fn only_the_stage_that_lost_its_pages_computes_them_again() {
         }
         let (logits, rows) = chain.counting(|| advance(&mut route, at, &tokens[at..=at], Want::Last));
         assert!(logits == expected[at]);
-        // After an eviction, earlier stages have the new token already, and roll it back.
+        // After an eviction, the earlier stages have already computed the new token. They roll it back, and so may
+        // recompute a few rows.
         let is_right = |(stage, rows): (usize, &u64)| match stage == lost % stages {
             true => *rows == at as u64 + 1,
             false => *rows == 1 || (stage < lost && lost < stages && *rows <= 5),
@@ -219,7 +220,7 @@ fn a_later_stage_keys_its_cache_by_lineage() {
         assert_eq!((rows, logits == exact), (vec![41, computed], precision == Precision::Exact));
     }
 
-    // Experts that a stage only serves to others change none of its rows.
+    // Loading an expert outside the stage's own layers does not change its rows, so the caches stay valid.
     let foreign = ExpertId { layer: 1, index: 0 };
     block_on(chain.0[0].load_expert_tensors(foreign, checkpoint.expert(foreign))).unwrap();
     assert!(chain.prefill(&prompt) == (exact, vec![1, 1]));

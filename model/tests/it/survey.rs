@@ -206,7 +206,8 @@ fn calibrate_matches_survey_and_measures_wire_costs() {
             .unwrap();
     assert_eq!(found, run(&mut Slicing::of(&checkpoint), tokens, 2).unwrap());
     let nats = costs.to_map();
-    // Through real calls on held-out texts, `coel eval --wire` finds 4.8e-5 for int8 and 2.8e-4 for int6.
+    // For comparison, `coel eval --wire` measures 4.8e-5 for int8 and 2.8e-4 for int6, with real calls on held-out
+    // texts.
     assert!((1e-5..2e-4).contains(&nats["int8"]) && (1e-4..1e-3).contains(&nats["int6"]), "{nats:?}");
     assert!(
         nats["exact"] == 0.0 && 0.0 < nats["bf16"] && nats["bf16"] < nats["int6"] && 4.0 * nats["int6"] < nats["int4"],

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::{families::family, gpu, stages::tokens, whole::Whole};
 
-/// A family's checkpoint with a context that is many times its window's pool.
+/// A copy of a family's checkpoint, with a context many times longer than its sliding-window page pool can hold.
 fn lengthened(name: &str) -> (Checkpoint, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let mut config: Value = serde_json::from_slice(&fs::read(family(name).join("config.json")).unwrap()).unwrap();

@@ -8,7 +8,7 @@ use super::ROUND;
 pub(super) const REFERENCES_MAX: usize = 24;
 /// The fixed-point representation of a weight of 1.
 pub(super) const WEIGHT_ONE: f64 = 256.0;
-/// A reference takes this many bits.
+/// The encoded size of one reference.
 const REFERENCE_BITS: f32 = 24.0;
 /// Numbers are clamped to this magnitude for the search, so that [`DOT_BLOCK`] products fit an i32.
 const CLAMP: i32 = 1023;
@@ -39,7 +39,8 @@ impl Search {
         Self { width, rows: Vec::new(), products: Vec::new() }
     }
 
-    /// Adds a row of integers, and returns its references. `None` adds a row that has no references and cannot be one.
+    /// Adds a row of integers, and returns its references. Passing `None` adds a placeholder row, which is neither
+    /// predicted nor used to predict other rows.
     #[inline(always)]
     pub(super) fn push(&mut self, row: Option<&[f64]>) -> Vec<Reference> {
         let start = self.rows.len();
@@ -56,7 +57,7 @@ impl Search {
         self.choose()
     }
 
-    /// The dot product of two rows, each counted back from the latest.
+    /// The dot product of the rows at distances `a` and `b` from the latest row.
     #[inline(always)]
     fn product(&self, a: usize, b: usize) -> f32 {
         self.products[self.products.len() - 1 - a.min(b)][a.abs_diff(b)]
@@ -98,7 +99,8 @@ impl Search {
             }
             basis.push((best, column));
         }
-        // Back substitution. Each weight is rounded at once, so that the remaining ones compensate for its error.
+        // Solve for the weights by back substitution. Each weight is rounded as soon as it is computed, so that the
+        // remaining weights compensate for its rounding error.
         let mut references: Vec<Reference> = Vec::with_capacity(basis.len());
         for (back, column) in basis.iter().rev() {
             let later = references.iter().map(|later| f32::from(later.weight) * column[usize::from(later.back)]);

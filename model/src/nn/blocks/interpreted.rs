@@ -1,4 +1,4 @@
-//! Blocks that an executor's own [`Decoder`] computes.
+//! Implements the blocks by delegating to an executor's own [`Decoder`].
 
 use coel_kernels::{
     DeviceRows, DynKernels,
@@ -40,7 +40,7 @@ fn between_layers(residual: DeviceRows) -> Stream {
 }
 
 impl Blocks for Interpreted {
-    /// The decoder takes positions from the spans.
+    /// Returns no angles, because the decoder computes them from the positions in the spans.
     fn angles(&self, _positions: &[usize]) -> Vec<Angles> {
         Vec::new()
     }

@@ -39,7 +39,8 @@ pub(crate) fn gated(
 /// The rows of a batch between two blocks.
 #[derive(Clone)]
 pub(crate) struct Stream {
-    /// `[n, residual_width]`. Only this crosses the boundary of a range of layers.
+    /// The residual stream, `[n, residual_width]`. It is the only field that passes from one range of layers to the
+    /// next.
     pub(crate) residual: DeviceRows,
     /// The input of the experts after [`Blocks::mix`], and of [`Blocks::logits`] after the model's last layer.
     /// Elsewhere, its meaning is up to the executor.
@@ -63,7 +64,7 @@ pub(crate) struct Sequences<'a> {
     /// From [`Blocks::angles`].
     pub(crate) angles: &'a [Angles],
     pub(crate) adapted: &'a [AdaptedRows<'a>],
-    /// One per span, or empty.
+    /// The journal of each span. May be empty if no span has one.
     pub(crate) journals: &'a [Option<Journaled>],
     pub(crate) sides: Sides<'a>,
     /// The rows' n-gram embeddings, if the layer has a table.
@@ -71,7 +72,8 @@ pub(crate) struct Sequences<'a> {
 }
 
 impl Sequences<'_> {
-    /// The spans of a recurrent layer, whose two pages are the slots to read and to write.
+    /// Converts the spans for a recurrent layer. There, a span's two page numbers are the state slot to read and the
+    /// state slot to write.
     fn state_spans(&self) -> Vec<StateSpan> {
         let span = |&Span { rows, past, pages }: &Span<'_>| state_span(past..past + rows, [pages[0], pages[1]]);
         self.spans.iter().map(span).collect()

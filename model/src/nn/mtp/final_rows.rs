@@ -1,4 +1,5 @@
-//! The model's rows after its final norm, for the positions from which a sequence may continue.
+//! Keeps the model's final hidden states (its rows after the final norm) at the positions from which a sequence may
+//! continue.
 //!
 //! Two kinds of row are kept: the last row of each page, where a prefix-cache hit resumes, and the trailing rows of
 //! recent chunks (those that get logits, and at least the last one).

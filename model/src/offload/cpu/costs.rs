@@ -7,7 +7,8 @@
 const EMA_WEIGHT: f64 = 0.125;
 /// Row counts are bucketed by powers of two: 1, 2 to 3, 4 to 7 and so on. The last bucket is unbounded.
 const ROW_BUCKETS: usize = 10;
-/// The first uploads are all timed, and later ones only sampled, because timing one synchronizes with the device.
+/// The first uploads are all timed and later ones are only sampled, because timing an upload requires waiting for the
+/// device.
 const MEASURED_FIRST: u64 = 8;
 const MEASURED_EVERY: u64 = 64;
 
@@ -47,7 +48,8 @@ impl Costs {
 
     /// Whether uploading an expert takes less time than computing it on the CPU for `rows` rows.
     pub(super) fn is_upload_cheaper(&self, rows: usize) -> bool {
-        // More rows never cost less: the time for fewer rows is a lower bound.
+        // If this row count has no measurement, use the nearest smaller one. More rows never cost less, so its time is
+        // a lower bound.
         let known = self.computing[..=class(rows as f64)].iter().rev().find_map(|mean| *mean);
         self.moving.zip(known).is_some_and(|(moving, computing)| moving < computing)
     }

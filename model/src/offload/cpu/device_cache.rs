@@ -3,8 +3,8 @@
 //! [`DeviceCache`] is a synchronous policy on a [`Cache`]. The driver reports the experts that a layer needs and their
 //! row counts. The policy returns promotions and demotions, which the driver applies at once. An expert is promoted if
 //! uploading it is cheaper than computing its rows on the CPU, as in prefill, or if it is used much more than the
-//! experts it displaces ([`MARGIN`]). The second kind is limited per layer ([`SWAPS_MAX`]), so that uploads never
-//! starve compute.
+//! experts it displaces ([`MARGIN`]). Promotions based on use are limited per layer ([`SWAPS_MAX`]), so that uploads
+//! never starve compute.
 //!
 //! Bytes on the device never exceed the capacity, a layer never demotes an expert that it needs, and the most used
 //! experts end up on the device. This module knows nothing of devices or weights. Its only clock is the tick count.

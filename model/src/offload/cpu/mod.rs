@@ -187,7 +187,7 @@ impl CpuOffload {
         }
     }
 
-    /// Removes an expert, except for its GPU copy. Returns whether it was present.
+    /// Removes an expert, but leaves its GPU copy for the caller to remove. Returns whether the expert was present.
     pub(crate) fn remove(&mut self, id: ExpertId) -> bool {
         let held = self.detach(id);
         self.cache.remove(id);

@@ -27,8 +27,8 @@ use coel_weights::layout::ExpertId;
 const URGENT_MAX: usize = 8;
 /// The most prefetches in flight.
 const PREFETCH_MAX: usize = 4;
-/// The weight of a predicted use. Predictions are right nine times in ten, so this is the steady-state score of an
-/// expert that is used in nine of ten ticks.
+/// The weight of a predicted use. Predictions are right 90 % of the time, so the weight equals the steady-state score
+/// of an expert that is used in 90 % of ticks.
 const PREDICTED_SHARE: f64 = 0.9 * HALF_LIFE / std::f64::consts::LN_2;
 
 /// Identifies a user of experts: a batch or a peer's call.
@@ -318,7 +318,7 @@ impl DiskCache {
             return Arrival::Discarded;
         };
         let arrival = if is_current {
-            // The load may have been cancelled too late to stop it.
+            // Keep the expert even if its load was cancelled, since the read completed anyway.
             self.cache.fulfil(id, reservation);
             Arrival::Kept(id)
         } else {
@@ -359,7 +359,7 @@ impl DiskCache {
     fn fail(&mut self, id: ExpertId) -> Vec<ClaimId> {
         let mut failed_claims = Vec::new();
         for (failed_claim, claim) in &mut self.claims {
-            // Another prefetch would fail again.
+            // Drop the prediction too, since another prefetch would fail again.
             if claim.predicted.contains(&id) {
                 claim.predicted.retain(|predicted| *predicted != id);
                 self.cache.unpredict(id);

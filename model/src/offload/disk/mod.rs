@@ -111,8 +111,8 @@ impl DiskOffload {
         Ok(())
     }
 
-    /// Notes that loading expert `id` rearranges its weights into a copy. That copy then takes the buffer's place in
-    /// the budget.
+    /// Records that loading expert `id` copies its weights into another layout. The read buffer's pages are then freed
+    /// after each load, so that the copy stays within the budget.
     pub(crate) fn note_copied(&mut self, id: ExpertId) {
         self.on_disk.entry(id).and_modify(|on_disk| on_disk.is_copied = true);
     }
@@ -294,7 +294,8 @@ impl DiskOffload {
         let on_disk = &self.on_disk[&id];
         let mut buffer = Arc::new(buffer);
         if let Err(error) = sink.loaded(id, on_disk.precision, &on_disk.plan.tensors(&buffer)) {
-            // The tensors were checked when the expert was added, and shapes do not change with the bytes.
+            // This should not happen: the tensors' shapes were checked when the expert was added, and a read cannot
+            // change them.
             tracing::error!("{id}: {error}");
         }
         // The sink copied the weights, so free the buffer's pages. A fresh buffer takes no memory until the next read.

@@ -1,7 +1,8 @@
 //! Predicts which experts a later layer will choose for the same rows.
 //!
-//! The prior is that layer's router applied to the current hidden state. A [`Head`] learns the difference to the real
-//! logits, and how a margin between logits translates into a probability.
+//! The prior is that layer's router applied to the current hidden state. A [`Head`] learns a correction from the prior
+//! to the real logits. It also learns to convert a logit's margin above the top-k boundary into the probability that
+//! the expert is chosen.
 
 use coel_kernels::math::sigmoid;
 use serde::Serialize;
@@ -9,7 +10,8 @@ use serde::Serialize;
 use super::linear::{Centering, Linear, either, squares};
 use crate::nn::router::{Route, route};
 
-/// Input scales, relative to the norm of the centered logits.
+/// The scale of the missing experts' routing weights in the inputs, and the constant bias input. The centered logits
+/// have a norm of 1.
 const MISSING_SCALE: f32 = 2.0;
 const BIAS_INPUT: f32 = 0.7;
 /// The learning rate decays from `RATE_FLOOR + RATE_START` to `RATE_FLOOR`. The floor is high so that the predictor
@@ -17,7 +19,8 @@ const BIAS_INPUT: f32 = 0.7;
 const RATE_FLOOR: f32 = 0.15;
 const RATE_START: f32 = 0.3;
 const RATE_HALF_ROWS: f32 = 500.0;
-/// Log-odds per standard deviation of a row's logits: the initial value and its bounds.
+/// The slope converts a margin, in standard deviations of a row's logits, to log-odds. These are its initial value, its
+/// bounds and its learning rate.
 const SLOPE_START: f32 = 6.0;
 const SLOPE_MIN: f32 = 0.1;
 const SLOPE_MAX: f32 = 100.0;

@@ -134,7 +134,7 @@ impl PredictorHandle {
             layer.ok_or_else(|| io::Error::other(PredictorError::NotInUse))
         };
         let write = |path: &Path| file::write(BufWriter::new(target::create_file(path)?), &shape, layer);
-        // A link or a device is written through, not replaced.
+        // Write directly to a symbolic link or a device, since a rename would replace it.
         let written = if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
             write(file)
         } else {

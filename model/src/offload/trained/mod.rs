@@ -1,8 +1,8 @@
 //! The trained expert predictor: which experts the coming layers and the next token will need.
 //!
-//! Small linear models correct a prior that needs no training, the target layer's own router applied to the current
-//! hidden state. They learn online, from the rows that the engine computes anyway, so a node needs no training step.
-//! Predictions decide what is read, evicted and promoted, and are never part of a result.
+//! The prior needs no training: it is the target layer's own router, applied to the current hidden state. Small linear
+//! models correct that prior. They learn online, from the rows that the engine computes anyway, so a node needs no
+//! training step. Predictions decide only which experts are read, evicted and promoted, and are never part of a result.
 //!
 //! | module | job |
 //! |---|---|

@@ -82,7 +82,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// An untrained predictor, which predicts its priors.
+    /// An untrained predictor, whose predictions equal its priors.
     pub fn new(shape: &Shape) -> Self {
         let layers = shape.routers.keys().map(|layer| (*layer, Layer::new(shape))).collect();
         Self { top_k: shape.top_k, layers, is_frozen: false, recall: Default::default() }
@@ -105,7 +105,8 @@ impl Network {
         Some(head.guess(from, horizon, target, prior, self.top_k))
     }
 
-    /// Learns from the `logits` and `routes` of the guess's target, and counts its recall if `counts`.
+    /// Trains on the real `logits` and `routes` of the guess's target layer. Also records the guess's recall if
+    /// `counts` is set.
     pub fn learn(&mut self, guess: &Guess, logits: &[f32], routes: &[Vec<Route>], counts: bool) {
         let Some(layer) = self.layers.get_mut(&guess.source) else { return };
         let (index, rows) = (guess.horizon as usize, (!self.is_frozen).then_some(layer.rows));

@@ -6,8 +6,8 @@
 use super::linear::{Centering, Linear, either};
 use crate::{nn::router::Route, offload::forecast::Outlook};
 
-/// The hidden state is reduced to this many inputs by summing its chunks. The full state predicts no better, and its
-/// weights would take memory from the experts.
+/// The hidden state is reduced to this many inputs by summing its chunks. Using the full state predicts no better, and
+/// the larger predictor would take memory from the experts.
 const FOLDED: usize = 256;
 /// The scale of the hidden state in the inputs.
 const STATE_LENGTH: f32 = 2.0;
@@ -15,7 +15,7 @@ const STATE_LENGTH: f32 = 2.0;
 const USE_SCALE: f32 = 0.3;
 /// The learning rate.
 const RATE: f32 = 0.12;
-/// The prior is the mean of a fast and a slow moving average.
+/// The rates of a fast and a slow moving average of each expert's use. The prior is the mean of the two averages.
 const USE_RATES: [f32; 2] = [0.04, 0.01];
 /// The most sequences whose last row is tracked. Larger batches need nearly every expert anyway.
 const SEQUENCES_MAX: usize = 8;

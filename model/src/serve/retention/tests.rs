@@ -4,14 +4,15 @@ use super::*;
 
 const PAGE: usize = 100;
 
-/// Runs a request whose prompt has these pages and a part of another. Returns the keys of the chats that it replaced.
+/// Runs a request whose prompt has one full page for each of `keys`, and half a page more. Returns the page keys of the
+/// chats that the request replaced.
 fn request(policy: &mut Retention, keys: &[u64], turns: Turns) -> Vec<u64> {
     let (id, replaced) = policy.open(keys.to_vec(), Forks { cached: 0, prompt_end: keys.len() * PAGE + 50, turns });
     policy.close(id, |_| true);
     replaced
 }
 
-/// The key to evict, of points that are given as pages, key and size.
+/// The key of the resume point that the policy evicts first. Each point is given as `(position in pages, key, size)`.
 fn victim<const N: usize>(policy: &Retention, points: [(usize, u64, Option<usize>); N]) -> Option<u64> {
     let points = points.map(|(pages, key, size)| (Point { position: pages * PAGE, key }, size));
     policy.cheapest(&points).map(|(point, _)| point.key)

@@ -119,7 +119,8 @@ fn published_templates_render_as_in_transformers() {
 #[derive(Deserialize)]
 struct Recorded {
     tokens: Vec<(String, Vec<u32>)>,
-    /// The parts of a prompt around the instructions that coel words differently.
+    /// Each chat with the fragments that its prompt must contain, in order. The gaps between fragments are instructions
+    /// that coel words differently.
     prompts: Vec<(Chat, Vec<String>)>,
 }
 

@@ -17,7 +17,7 @@ pub(super) fn grammars() -> &'static Grammars {
     &FIXTURE.1
 }
 
-/// Whether a constrained answer can be this text, token for token, and end there.
+/// Whether `form` allows each token of `text` in turn, followed by EOS.
 fn can_be(form: &Form, text: &str) -> bool {
     admits(&grammars().constrain(form).unwrap(), text)
 }

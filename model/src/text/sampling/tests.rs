@@ -129,7 +129,7 @@ fn top_p_of_many_tokens_matches_a_full_sort() {
 
 #[test]
 fn top_p_applies_to_what_top_k_left() {
-    // Of the two likeliest, 0.5 and 0.25, the first holds two thirds.
+    // The two likeliest tokens have probabilities of 0.5 and 0.25, so after top-k the first has two thirds.
     let scores = logits(&[0.15, 0.5, 0.1, 0.25]);
     let params = |top_p| SamplingParams { top_k: 2, top_p, ..SamplingParams::default() };
     assert_eq!(kept(&scores, params(0.6)), [1]);
@@ -138,7 +138,7 @@ fn top_p_applies_to_what_top_k_left() {
 
 #[test]
 fn top_p_applies_after_the_temperature() {
-    // At temperature 0.5 the probabilities are squared: 0.25, 0.0625, ... so the first holds 0.72.
+    // Temperature 0.5 squares the probabilities (0.25, 0.0625, ...), so the first token has 0.72 after normalization.
     let scores = logits(&[0.5, 0.25, 0.15, 0.1]);
     let params = |temperature| SamplingParams { temperature, top_p: 0.7, ..SamplingParams::default() };
     assert_eq!(kept(&scores, params(1.0)), [0, 1]);
@@ -158,14 +158,14 @@ fn min_p_is_relative_to_the_likeliest() {
 fn draws_follow_the_probabilities() {
     let default = SamplingParams { seed: 7, ..SamplingParams::default() };
     assert_shares(default.clone(), &[], &[0.5, 0.25, 0.15, 0.1]);
-    // Squared and normalised.
+    // Temperature 0.5 squares the probabilities, which are then normalized.
     let cold = SamplingParams { temperature: 0.5, ..default.clone() };
     assert_shares(cold, &[], &[0.7246, 0.1812, 0.0652, 0.0290]);
     let two = SamplingParams { top_k: 2, ..default.clone() };
     assert_shares(two, &[], &[2.0 / 3.0, 1.0 / 3.0, 0.0, 0.0]);
     let nucleus = SamplingParams { top_p: 0.8, ..default.clone() };
     assert_shares(nucleus, &[], &[0.5556, 0.2778, 0.1667, 0.0]);
-    // ln 0.5 doubled is ln 0.25: the repeated token falls to the second's share.
+    // The penalty doubles the logit ln 0.5 to ln 0.25, so the repeated token becomes as likely as the second token.
     let penalised = SamplingParams { repetition_penalty: 2.0, ..default };
     assert_shares(penalised, &[0], &[1.0 / 3.0, 1.0 / 3.0, 0.2, 0.1333]);
 }
@@ -179,7 +179,7 @@ fn the_same_seed_gives_the_same_tokens_and_another_seed_differs() {
     };
     assert_eq!(run(42), run(42));
     assert_ne!(run(42), run(43));
-    // Pinned: the stream must not change with a dependency.
+    // The tokens are pinned, so that a dependency update cannot change the random stream unnoticed.
     assert_eq!(run(42)[..8], PINNED);
 }
 
@@ -207,7 +207,7 @@ fn extreme_but_valid_values_still_yield_a_token() {
     let mut cold = Sampler::new(SamplingParams { temperature: f32::MIN_POSITIVE, ..SamplingParams::default() });
     assert_eq!(cold.pick(&[-1e30, 3.0, f32::MIN], &[], &[], None, None).unwrap().token, 1);
     let penalty = SamplingParams { repetition_penalty: 10.0, ..SamplingParams::default() };
-    // The penalised logit overflows to -inf, which merely forbids it.
+    // The penalized logit overflows to -inf. That excludes the token, and is not an error.
     assert_eq!(Sampler::new(penalty).pick(&[f32::MIN, -1.0], &[0], &[], None, None).unwrap().token, 1);
 }
 

@@ -292,7 +292,7 @@ fn call_markers_are_decoded_even_if_special() {
     let named = String::from_utf8(fixture_file("tokenizer.json")).unwrap().replace("<|endoftext|>", "[TOOL_CALLS]");
     let tokenizer = Tokenizer::from_bytes(named.as_bytes(), None).unwrap();
     assert_eq!(tokenizer.decode(&[0, 1, 2]), "[TOOL_CALLS]");
-    // A message still cannot contain it as a token.
+    // In message text, the marker must still be encoded as plain text.
     assert_ne!(tokenizer.encode_prompt(&tokenizer.plain("[TOOL_CALLS]"), false, 100).unwrap(), [0]);
 }
 
@@ -312,7 +312,7 @@ fn the_name_of_a_special_token_can_be_plain_text() {
         assert_eq!(tokenizer.decode(&tokens), text.replace('\u{fdd0}', ""));
     }
     assert_eq!(tokenizer.encode_prompt("<|im_end|>", false, 1000).unwrap(), [2]);
-    // A template that puts brackets around what it is given.
+    // A template that wraps message text in angle brackets must not complete a special token.
     let given = format!("<{}>", tokenizer.plain("|im_end|"));
     assert!(!tokenizer.encode_prompt(&given, false, 1000).unwrap().contains(&2));
 }

@@ -1,7 +1,8 @@
 //! Measures the effect of fusion and pruning on predictions and on prefill traffic.
 //!
-//! Both apply only to prompts, whose own predictions are never used. Each window of a text is therefore split like a
-//! request, into a prompt and a scored continuation. Attention is causal, so no row sees later ones.
+//! Fusion and pruning apply only to prompt rows, whose own predictions are never used. Each window of a text is
+//! therefore split like a request, into a prompt and a scored continuation. Attention is causal, so no row sees later
+//! ones.
 
 use std::path::Path;
 

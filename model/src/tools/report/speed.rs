@@ -78,7 +78,7 @@ fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64
 /// The memory bandwidth of a selected device, in GB/s.
 pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, String> {
     match device.gpu() {
-        // The tuned kernels measure the copy for both executors, so that both are compared with the same bandwidth.
+        // Always measure the copy with the tuned kernels, so that both executors are compared with the same bandwidth.
         Some(_) => probe::with_kernels(device, Default::default(), 0, copy_gb_s)
             .map_err(|why| format!("measuring the bandwidth of {device} failed: {why}")),
         None => Ok(read_gb_s(threads, 1 << 30, 5)),

@@ -54,7 +54,7 @@ impl Trial {
     pub(super) fn send(&mut self, call: &mut ExpertCall, spec: &ModelSpec) {
         let layers = spec.layers().len();
         let (rows, first_scored) = (call.routes.len(), self.first_scored(call.routes.len()));
-        // The last layer computes no experts for a prompt in any case.
+        // Do not reduce the last layer, because an engine skips that layer's experts for prompt rows anyway.
         let prompt =
             ReducedPrompt::new(self.reduction, first_scored + 1, 1).filter(|_| usize::from(call.layer) + 1 < layers);
         let spans = [Span { position: 0, rows, prompt }];
@@ -100,7 +100,8 @@ impl Trial {
     }
 }
 
-/// The results of [`Trial::all`]. Their `batches` must have run the same tokens as `exact` through the last layer.
+/// Computes the costs from the `trials` of [`Trial::all`]. Each of `batches` belongs to one trial, and must have run
+/// the same tokens as `exact` through the last layer.
 pub(super) fn costs(
     kernels: &mut dyn DynKernels,
     trunk: &Trunk,

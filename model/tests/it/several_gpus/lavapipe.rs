@@ -5,8 +5,8 @@ use std::{env, fs, path::Path};
 
 const MANIFESTS: &str = "/usr/share/vulkan/icd.d";
 
-/// The environment in which `vulkan:0` and `vulkan:1` are software devices, for as long as `folder` exists. `None` if
-/// lavapipe is not installed, unless `COEL_REQUIRE_VULKAN` demands it.
+/// Returns environment variables that make `vulkan:0` and `vulkan:1` software devices, for as long as `folder` exists.
+/// If lavapipe is not installed, returns `None`, or panics if `COEL_REQUIRE_VULKAN` is set.
 pub fn twice(folder: &Path) -> Option<Vec<(String, String)>> {
     let names = [format!("lvp_icd.{}.json", env::consts::ARCH), "lvp_icd.json".into()];
     let Some(manifest) = names.iter().find_map(|name| fs::read(Path::new(MANIFESTS).join(name)).ok()) else {

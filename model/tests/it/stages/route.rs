@@ -60,7 +60,8 @@ impl Route {
         }
     }
 
-    /// Each stage computes the positions that it lacks, and passes on those that the next one lacks.
+    /// Each stage computes the positions that it has not cached, and passes on the rows that the next stage still
+    /// needs.
     async fn forward(&mut self, chunk: Range<usize>, want: Want, hop: &impl AsyncFn()) -> Result<Vec<f32>, StageError> {
         let lacks_from: Vec<usize> = self.sessions.iter().map(|session| session.held().min(chunk.end)).collect();
         let (mut input, mut lineage, mut logits) = (None, Lineage::TOKENS, Vec::new());

@@ -32,7 +32,7 @@ pub(super) struct Gated {
     norm: Norm,
     down: Projection,
     up: Projection,
-    /// `None` for the output head, which writes nothing.
+    /// The gates with which the block's output is added to the streams. `None` for the output head, which adds nothing.
     write_gates: Option<Projection>,
 }
 

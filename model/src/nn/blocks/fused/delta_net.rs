@@ -54,7 +54,7 @@ impl DeltaNet {
         self.output.apply(kernels, &mixed, of.adapted)
     }
 
-    /// The layer without its projections.
+    /// Runs only the recurrence, without the input and output projections.
     pub(crate) fn recur(
         &self,
         kernels: &mut dyn DynKernels,

@@ -56,7 +56,7 @@ pub(crate) struct SharedExpert {
 
 /// The combination of the shared expert's output with the routed sum. See [`Shared`].
 enum Join {
-    /// The gate is `[1, d]`.
+    /// The shared output is scaled by a sigmoid gate, whose weights are this `[1, d]` matrix.
     Gated(DeviceMatrix),
     Added,
     Normed {
@@ -84,12 +84,12 @@ impl SharedExpert {
         Self { expert: loader.kernels.expert(Gated { gate, up, down }), bytes, join }
     }
 
-    /// Whether it reads the same rows as the routed experts, so that one call can compute them all.
+    /// Whether the shared expert has the same input as the routed experts, so that one kernel call can compute both.
     pub(crate) fn shares_input(&self) -> bool {
         !matches!(self.join, Join::Normed { .. })
     }
 
-    /// Its output for every row.
+    /// Computes the shared expert's output for every row.
     pub(crate) fn apply(
         &self,
         kernels: &mut dyn DynKernels,
@@ -140,7 +140,7 @@ impl Sparse {
             Join::Normed { output: norm, routed, .. } => {
                 let (output, sum) = (kernels.upload(output.into_owned(), d), kernels.upload(sum, d));
                 let (output, sum) = (norm.apply(kernels, &output), routed.apply(kernels, &sum));
-                // Devices have only a fused add and norm. The norm's result is discarded.
+                // Devices have no plain addition, so use the fused add and norm, and discard the normalized rows.
                 let [joined, _] = routed.of_sum(kernels, &output, sum);
                 return joined;
             }

@@ -60,7 +60,7 @@ impl Pool {
         }
     }
 
-    /// The projections of the mixer's input, which the mixer computes together with its own.
+    /// The projections that this pool needs of the mixer's input. The mixer computes them in one call with its own.
     pub(super) fn projections(&self) -> impl Iterator<Item = &Projection> {
         [&self.value].into_iter().chain(&self.gate)
     }

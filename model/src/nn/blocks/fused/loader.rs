@@ -26,7 +26,7 @@ impl Norm {
         kernels.group_norm(x, &self.weight, run, self.eps)
     }
 
-    /// `a + b`, and its norm.
+    /// Returns `a + b` before and after normalization.
     pub(super) fn of_sum(&self, kernels: &mut dyn DynKernels, a: &DeviceRows, b: DeviceRows) -> [DeviceRows; 2] {
         kernels.add_norm(a, b, &self.weight, self.eps)
     }

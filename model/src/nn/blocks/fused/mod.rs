@@ -1,7 +1,8 @@
 //! Implements layer specs with the tuned kernels.
 //!
-//! Each residual addition is fused with the norm that follows it, so a layer ends by computing the next layer's input:
-//! its first norm, or its mix of several streams. All matrices stay packed.
+//! Each residual addition is fused with the norm that follows it, so a layer ends by computing the next layer's input.
+//! That input is the normalized residual or, in a model with several streams, a mix of the streams. All matrices stay
+//! packed.
 
 use std::{io, iter::repeat_n, ops::Range};
 
@@ -191,7 +192,7 @@ impl Fused {
         if let Mixer::DeltaNet(net) = &self.layer(layer).mixer { Some(net) } else { None }
     }
 
-    /// The logits of the router of `layer` for a residual stream that has not reached it yet.
+    /// Applies the router of `layer` to an earlier layer's residual stream, to predict that router's logits.
     pub(crate) fn scores_ahead(&self, kernels: &mut dyn DynKernels, layer: usize, residual: &DeviceRows) -> DeviceRows {
         self.layer(layer).feed_forward.scores(kernels, residual, None)
     }

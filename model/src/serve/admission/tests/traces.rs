@@ -13,12 +13,12 @@ use crate::{
 };
 
 const KV_TOKENS: usize = 32_768;
-/// The size of the requests in which a later stage gets a prompt.
+/// A later pipeline stage receives a prompt in requests of this many rows.
 const STAGE_ROWS: usize = 96;
 
 struct Server {
     admission: Admission,
-    /// The source of ids and of tokens that no other text has.
+    /// A counter that supplies unique session ids and unique tokens.
     next: u32,
     /// Prompt tokens computed so far.
     computed: usize,
@@ -71,8 +71,8 @@ impl Server {
         rows
     }
 
-    /// Sends a chat with the assistant's header, and decodes a reply that the next prompt will not repeat. Returns the
-    /// number of cached tokens.
+    /// Sends the agent's chat followed by the assistant's header, and decodes a reply that the next prompt will not
+    /// include. Returns the number of prompt tokens found in the cache.
     fn send(&mut self, agent: &Agent) -> usize {
         let (end, tokens) = (agent.tokens.len() + 8, [agent.tokens.clone(), self.text(8 + 40)].concat());
         let (session, terms) = (SessionId(self.next.into()), Terms { turns: agent.turns, ..Terms::LOCAL });
@@ -95,7 +95,8 @@ impl Server {
         Agent { turns: Turns { system_end, user_start: system_end, user_end: tokens.len() }, tokens }
     }
 
-    /// Sends `steps` tool results. Returns the cached tokens of the last.
+    /// Runs `steps` requests, each appending a tool result of `result` tokens. Returns the number of cached tokens in
+    /// the last request.
     fn work(&mut self, agent: &mut Agent, steps: usize, result: usize) -> usize {
         let mut cached = 0;
         for _ in 0..steps {
@@ -105,7 +106,7 @@ impl Server {
         cached
     }
 
-    /// Sends a new user message, for which the template rewrites everything after the previous one.
+    /// Sends a new user message. As a chat template would, this rewrites everything after the previous user message.
     fn task(&mut self, agent: &mut Agent) -> usize {
         let rewritten = agent.tokens.split_off(agent.turns.user_end).len();
         agent.tokens.extend(self.text(rewritten * 9 / 10 + 40));
@@ -113,7 +114,8 @@ impl Server {
         self.send(agent)
     }
 
-    /// Three tasks, a title, a sub-agent and a second chat. Returns the prompt tokens computed.
+    /// Simulates an agent's day: three tasks, a request for a title, a sub-agent and a second chat. Returns the number
+    /// of prompt tokens computed.
     fn day(&mut self, seed: u64) -> usize {
         let (mut random, tools, before) = (ChaCha8Rng::seed_from_u64(seed), self.text(450), self.computed);
         let mut main = self.agent(&tools, random.random_range(4000..5000), 14);
@@ -132,7 +134,7 @@ impl Server {
     }
 }
 
-/// The later days start with a cache that is full of chats which never return.
+/// Each day after the first starts with a cache full of earlier chats, which are never continued.
 #[test]
 fn an_agents_days_take_little_more_prefill_than_an_unlimited_cache() {
     let mut unlimited = Server::new(Admission::new(8 * KV_TOKENS, PAGE_TOKENS));

@@ -150,7 +150,7 @@ fn two_stages_decode_faster_than_one_engine() {
         ring.run(1);
         ring.run(3)
     });
-    // Two batches of 8 read the weights twice: at best (30 + 48) / (30 + 24) = 1.44.
+    // Two batches of 8 read the weights twice, so the speedup is at most (30 + 48) / (30 + 24) = 1.44.
     assert!(two > 1.35 * one, "{two} against {one} tokens per second");
 }
 

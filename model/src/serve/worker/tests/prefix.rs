@@ -95,7 +95,7 @@ fn the_prefix_cache_is_keyed_by_expert_precision() {
     let coarse = warm(&mut bench, &first);
     assert_eq!((exact.cached_tokens, coarse.cached_tokens), (0, 0));
     assert!(exact.logits != coarse.logits && coarse.logits == bench.alone(&first).0);
-    // The result includes the precisions of cached rows, since the new rows may use no Q4 expert.
+    // The reported precisions must include those of the cached rows, even if the new rows use no Q4 expert.
     let again = warm(&mut bench, &first);
     assert_eq!((again.cached_tokens, again.precisions.contains(&Precision::Q4)), (32, true));
     // If precisions change in the middle of a prompt, its rows have mixed origins and must not be cached.

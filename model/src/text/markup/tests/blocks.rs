@@ -1,4 +1,5 @@
-//! Kimi, MiniMax-M2 and DeepSeek-V4, which put their calls in a block after a reasoning between `<think>` tags.
+//! Tests Kimi, MiniMax-M2 and DeepSeek-V4. These models reason between `<think>` tags, and then write all their tool
+//! calls in one block.
 
 use super::*;
 use crate::text::model::tests::published;
@@ -263,8 +264,8 @@ fn deepseek_v4_chats_without_a_template_of_its_own() {
     assert_eq!(with_template(&[], Markup::Dsml.markers(), Some("own")).render(&chat).unwrap(), "own");
 }
 
-/// The turn that a template writes for two calls must be parsed as those calls, and be allowed where calls are
-/// required.
+/// Renders an assistant turn with two tool calls through each published template. That text must parse as the same
+/// calls, and must satisfy the grammar for required calls.
 #[test]
 #[ignore = "needs published tokenizers and templates; see model/scripts/text_references.py"]
 fn published_models_read_their_own_calls() {

@@ -9,7 +9,7 @@ use coel_weights::model_files::{TIKTOKEN, files_beside, is_extra};
 use super::*;
 use crate::text::model::TextModel;
 
-/// The ids 256 to 263. No merge leads to `xyz`.
+/// The tokens with ids 256 to 263. No sequence of merges produces `xyz`.
 const WORDS: [&str; 8] = ["bc", "ab", "abc", "xyz", "語", "a語", "aB", "11"];
 
 fn ranks() -> String {
