@@ -5,6 +5,6 @@ pub mod cloud;
 pub(crate) mod imports;
 pub mod inventory;
 pub mod registry;
-mod truncated;
+pub(crate) mod truncated;
 pub(crate) mod unregistered;
 pub(crate) mod work;

@@ -36,6 +36,7 @@ use super::turn::Turn;
 use super::{Hashed, ImportProgress, Importer, Until, ladder, load_text, read_files, register};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, unchecked_notice};
+use crate::catalog::truncated::lacks_last_layer;
 use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use download::{Download, Downloaded, Slicing};
@@ -241,11 +242,15 @@ pub(super) async fn recheck(
     let (manifest, provenance) = (&model.meta.manifest, state.record(id).details.provenance.as_deref());
     let source = state.record(id).registration.source.as_ref().and_then(|source| source.parse::<Location>().ok());
     let source = source.filter(|source| source.without_revision() == opened.location().without_revision());
-    let Some(source) = source.filter(|_| !provenance.is_some_and(|it| it.is_checked)) else { return Ok(info) };
+    let Some(source) = source else { return Ok(info) };
+    // An earlier release may have left out a layer. Other differences in an unpinned source may be a new version.
+    let is_same_file = source.is_pinned() || lacks_last_layer(model.meta.sizes.spec(), opened.headers().spec());
+    let is_misread = is_same_file && source == *opened.location() && !are_parts_of(manifest, opened.parts());
+    if !is_misread && provenance.is_some_and(|it| it.is_checked) {
+        return Ok(info);
+    }
     let (name, what) = (model.name.clone(), "pulling weights to check them, bytes".into());
     let mut download = Download { name, what, model: Some(id), ..Download::default() };
-    // An earlier release may have left out a layer.
-    let is_misread = source.is_pinned() && source == *opened.location() && !are_parts_of(manifest, opened.parts());
     let checked = async {
         let checkpoint = match source == *opened.location() {
             true => opened.clone(),
