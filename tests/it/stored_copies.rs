@@ -88,6 +88,8 @@ async fn gc_without_a_quorum_keeps_unknown_weights() {
     assert!(mesh.node(1).stop().await && mesh.node(0).stop().await);
     let data = mesh.nodes()[1].data();
     let id = Blobs::open(&data).unwrap().put(b"a pulled part").unwrap().id;
+    let stopped = coel_at(&data, ["weights", "gc"]).await;
+    assert!(stopped.printed().contains("unknown weights kept"), "{stopped:?}");
     mesh.node(1).start(&Start::Again).await.unwrap();
     let ended = coel_at(&data, ["weights", "gc"]).await;
     assert!(ended.printed().contains("unknown weights kept"), "{ended:?}");

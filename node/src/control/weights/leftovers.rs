@@ -36,7 +36,7 @@ pub(super) fn keep_unknown(blobs: &Blobs, files: &[WeightFile], ledger: &mut Led
             bytes += file.bytes;
         }
     }
-    let why = "this node cannot sync with the mesh, which may have a new model. To free it anyway, stop the node first";
+    let why = "the mesh may have a new model. Repeat the command when this node is running and has a quorum";
     (bytes > 0).then(|| format!("{} of unknown weights kept: {why}", Size(bytes)))
 }
 

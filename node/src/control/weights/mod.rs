@@ -341,11 +341,16 @@ pub(crate) async fn run_stopped(
 ) -> Result<serde_json::Value, String> {
     let wanted = model.map_or(if task.covers_disk() { Wanted::All } else { Wanted::Default }, Wanted::Named);
     let in_folder = |why: &str| format!("{}: {why}", data.display());
-    let Some(mut stocks) = Stocks::open(folder, wanted).await? else {
+    let (log, node) = stocks::read_log(folder).await;
+    // The other members may have registered a model since this node stopped.
+    let has_peers = log.members.len() > 1 && node.is_some_and(|node| log.members.contains_key(&node));
+    let is_stale = has_peers && matches!(task, Task::Gc { .. });
+    let Some(mut stocks) = Stocks::with_log(folder, log, node, wanted).await? else {
         let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(stock::NO_MODEL))?;
         let blobs = run_blocking(move || Blobs::open(folder)).await.map_err(|error| error.to_string())?;
-        return leftovers::run(blobs.into(), false, false, task, talk).await.map_err(|why| in_folder(&why));
+        return leftovers::run(blobs.into(), false, is_stale, task, talk).await.map_err(|why| in_folder(&why));
     };
+    stocks.is_stale = is_stale;
     stocks.models.iter_mut().for_each(|(stock, _)| stock.data = data.to_owned());
     run_on(&stocks, task, talk).await
 }

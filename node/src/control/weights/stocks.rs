@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coel_store::internal::MeshState;
 use coel_store::internal::Recovery;
-use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId};
+use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId};
 use tracing::warn;
 
 use super::stock::NO_MODEL;
@@ -24,7 +24,7 @@ pub(crate) struct Stocks {
     pub(super) models: Vec<(Stock, Shares)>,
     /// The error of the first model that could not be opened.
     pub skipped: Option<String>,
-    /// Whether a running node could not confirm that it knows every registered model.
+    /// Whether the node could not confirm that it knows every registered model.
     pub is_stale: bool,
     /// A stopped node's whole log, if that lists models.
     logged: Option<Arc<MeshState>>,
@@ -62,16 +62,12 @@ impl Stocks {
     /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, models are found by their
     /// manifests, and the default is the one with the most bytes on disk. `None` if there is no model.
     pub async fn open(data: &Path, wanted: Wanted<'_>) -> Result<Option<Self>, String> {
-        let (log, node) = match Log::exists(data) {
-            false => Default::default(),
-            true => match Recovery::open(data).await {
-                Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
-                Err(error) => {
-                    warn!(%error, "cannot read this node's assignment from the log");
-                    Default::default()
-                }
-            },
-        };
+        let (log, node) = read_log(data).await;
+        Self::with_log(data, log, node, wanted).await
+    }
+
+    /// Like [`Self::open`], with the result of [`read_log`].
+    pub(super) async fn with_log(data: &Path, log: Arc<MeshState>, node: Option<NodeId>, wanted: Wanted<'_>) -> Result<Option<Self>, String> {
         let (folder, whole) = (data.to_owned(), log.clone());
         let opened = run_blocking(move || {
             let blobs = Blobs::open(&folder).map_err(|error| error.to_string())?;
@@ -170,6 +166,20 @@ impl Stocks {
             _ => Step { part: format!("{}: {}", stock.model_name(), step.part), ..step },
         }
     }
+}
+
+/// A stopped node's state and id. Both are empty if it has no readable log.
+pub(super) async fn read_log(data: &Path) -> (Arc<MeshState>, Option<NodeId>) {
+        match Log::exists(data) {
+            false => Default::default(),
+            true => match Recovery::open(data).await {
+                Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
+                Err(error) => {
+                    warn!(%error, "cannot read this node's assignment from the log");
+                    Default::default()
+                }
+            },
+        }
 }
 
 /// The models of a stopped node, the default first, each with its manifest if that is here.

@@ -169,6 +169,13 @@ impl HostingHandles {
         }
     }
 
+    /// Whether other members may commit log entries that do not reach this node.
+    fn is_cut_off(&self) -> bool {
+        let view = &self.view;
+        let has_leader = view.leader().is_some_and(|it| it == view.node() || view.plan_facts().up().contains(&it));
+        view.mesh().members.len() > 1 && (!has_leader || view.is_local() || view.quorum_lost().is_some())
+    }
+
     /// The members that advertise every blob of the model.
     fn complete_peers(&self, model: ModelId) -> BTreeSet<NodeId> {
         let members = self.view.plan_facts().members.into_iter();
@@ -186,6 +193,7 @@ impl HostingHandles {
         // Check for imports and slicing before reading the log and the manifest. Work that has ended by then is
         // already listed in them.
         let is_importing = self.imports.is_running() || view.has_unlisted_blobs();
+        let is_cut_off = self.is_cut_off();
         let manifest = &*self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
         let (mut reserved, state) = (disk.used_by_others(Some(model)), view.mesh());
         let (placement, deployment) = (state.placement_of(model), state.deployment(model));
@@ -218,9 +226,11 @@ impl HostingHandles {
             view.others(model).0.into_iter().filter(|node| view.is_staying(*node)).map(claim),
         ));
         let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
-        let is_importing = is_importing || adapters.has_unknown;
+        // Unknown files may be parts of a pull whose registration this node has missed.
+        let keeps_unknown = is_cut_off && files.iter().any(|it| it.is_whole && !own.contains(&it.id) && !reserved.has(&it.id));
+        let is_importing = is_importing || adapters.has_unknown || keeps_unknown;
         let mut judged = Ledger { tenants, reserved, is_importing, claims, here: BTreeSet::new() }.judge(&files);
-        if !spares_last_copies {
+        if !spares_last_copies && !keeps_unknown {
             let is_in_cloud = state.registration(model).is_some_and(|it| it.source.is_some());
             layouts.release(&mut judged, is_in_cloud, |id| blobs.has(id));
         }
