@@ -66,7 +66,9 @@ pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
 
 /// `coel leave`.
 pub async fn leave(data: DataArgs) -> Result<(), Failure> {
-    ask::<()>(&data.dir, &Request::Leave, |_, _, _| ()).await?;
+    let mut progress = print::Progress::new();
+    let shown = move |what: &str, done, total| progress.set(what, done, total);
+    ask::<()>(&data.dir, &Request::Leave, shown).await?;
     note("Left the mesh.");
     Ok(())
 }

@@ -166,7 +166,7 @@ pub(crate) async fn converse_with(
         Request::Precision { bounds, preference } => {
             async { json(&precision(&scoped()?.view, bounds, preference).await?) }.await
         }
-        Request::Leave => match leave(&node, deployments).await {
+        Request::Leave => match run_leave(&mut conversation, &node, deployments).await {
             Ok(()) => {
                 node.lifecycle.set_left();
                 conversation.say(&Reply::Done(Value::Null)).await;
@@ -202,6 +202,18 @@ where
     };
     let work = work(Box::new(note));
     forward_replies(conversation, progress, waits, async { json(&work.await?) }).await
+}
+
+/// Leaves the mesh and sends the progress. It continues if the client disconnects.
+async fn run_leave(conversation: &mut Conversation, node: &CommandHandles, deployments: Option<&Deployments>) -> Result<(), String> {
+    let (talk, mut said) = weights::Talk::new();
+    let forward = async {
+        while let Some(reply) = said.recv().await {
+            conversation.say(&reply).await;
+        }
+    };
+    let (left, ()) = tokio::join!(Box::pin(leave(node, deployments, talk)), forward);
+    left
 }
 
 /// Runs a `coel weights` task. It is cancelled if the client disconnects.

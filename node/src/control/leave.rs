@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
 use super::handover::Handover;
-use super::weights;
+use super::weights::{self, Talk};
 use crate::catalog::inventory::checks::Checks;
 use crate::deployment::Deployments;
 use crate::mesh::MeshView;
@@ -88,18 +88,18 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
 }
 
 /// Copies to other nodes the weights and adapters that only this one has.
-async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks) -> Result<(), String> {
+async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, talk: &Talk) -> Result<(), String> {
     for model in models {
         if let Ok(adapters) = model.status.loaded.adapters().registry() {
             adapters.hand_over().await?;
         }
-        weights::hand_over(model, checks).await?;
+        weights::hand_over(model, checks, talk).await?;
     }
     Ok(())
 }
 
 /// Hands over this node's weights, then leaves. If the others lack the capacity, it fails before changing anything.
-pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deployments>) -> Result<(), String> {
+pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deployments>, talk: Talk) -> Result<(), String> {
     let (view, log) = (&handles.view, handles.view.log());
     let node = view.node();
     if !view.is_member(&view.mesh()) {
@@ -132,7 +132,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
         }
     }
     let mut checks = Checks::default();
-    hand_over_last_copies(&models, &mut checks).await?;
+    hand_over_last_copies(&models, &mut checks, &talk).await?;
     let handovers: Vec<_> = models.iter().map(|model| handed_over(&model.view, runs_layers(&model.view))).collect();
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
@@ -150,7 +150,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     check_nobody_stranded(view).inspect_err(|_| handles.answers.open())?;
     loop {
         let before = view.unscoped().mesh();
-        hand_over_last_copies(&handles.of_each_model(deployments), &mut checks)
+        hand_over_last_copies(&handles.of_each_model(deployments), &mut checks, &talk)
             .await
             .inspect_err(|_| handles.answers.open())?;
         if view.unscoped().mesh().models.keys().eq(before.models.keys()) {

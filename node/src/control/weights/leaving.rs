@@ -13,7 +13,7 @@ use crate::catalog::blob_users::manifest_of;
 use crate::catalog::imports::rungs_path;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::inventory::leaving::last_copies;
-use crate::catalog::inventory::ledger::{Ledger, Tenant};
+use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
@@ -23,6 +23,8 @@ use crate::mesh::weights::quota::Disk;
 
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;
+/// The number of files checked between two progress reports.
+const FILES_PER_REPORT: usize = 64;
 
 /// Copies to peers each part of the model whose best precision exists only on this node. A peer's copy counts once
 /// it has passed one of the `checks`.
@@ -30,7 +32,7 @@ const ATTEMPTS: usize = 3;
 /// # Errors
 /// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a
 /// ladder's disposable ranges may be left behind.
-pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks) -> Result<(), String> {
+pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: &Talk) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
     // Weights arrive after the manifest, so without it there is nothing to hand over.
@@ -57,8 +59,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks) -> Res
         let ledger =
             Ledger { tenants: vec![tenant.clone()], claims: disk.held_by_peers(&ids).await, ..Ledger::default() };
         checks.forget_failures();
-        // Ask for no promises: the peers may have to free space in order to take over.
-        disk.confirm(checks, &ledger.judge(&files), |_| false).await;
+        confirm(&disk, checks, &ledger.judge(&files), talk).await;
         // Sync the log first. A peer that starts to leave after this entry will find these copies on its disk, and hand
         // them over in turn.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
@@ -98,6 +99,22 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks) -> Res
         parts.len(),
         Size(bytes)
     ))
+}
+
+/// Has the peers hash their copies, and reports the progress. Only the check of a single blob has a time limit.
+async fn confirm(disk: &Disk, checks: &mut Checks, judged: &[Judged], talk: &Talk) {
+    if checks.open(judged).is_empty() {
+        return;
+    }
+    let what = "checking peers' copies, bytes";
+    let (mut done, total) = (0u64, judged.iter().map(|it| it.file.bytes).sum::<u64>());
+    talk.progress(what, done, total);
+    for some in judged.chunks(FILES_PER_REPORT) {
+        // Ask for no promises: the peers may have to free space in order to take over.
+        disk.confirm(checks, some, |_| false).await;
+        done += some.iter().map(|it| it.file.bytes).sum::<u64>();
+        talk.progress(what, done, total);
+    }
 }
 
 /// Refuses while a rung that was imported here has ranges without a hash, which no peer can fetch.
