@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, import_note};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelId, PartKey};
 
@@ -43,6 +43,25 @@ impl UsedBlobs {
             }
         }
         used
+    }
+
+    /// Replaces the lengths of pending ranges by the ids of those that this node has downloaded, so that a leftover of
+    /// the same length does not count as used. `state` must list every model. The lengths stay while a local rung is
+    /// being hashed, or if a record cannot be read.
+    pub(crate) fn resolve_pending(&mut self, state: &MeshState, blobs: &Blobs) {
+        for (model, record) in &state.models {
+            let Some(ladder) = record.details.ladder.as_deref() else { continue };
+            self.add_ladder(Some(ladder));
+            let is_hashing = ladder.iter().any(|(_, rung)| rung.location.is_none() && rung.pending().next().is_some());
+            let manifest = manifest_of(*model, None, blobs, None).filter(|it| !is_hashing && ladder.fits(it));
+            let Some(manifest) = manifest else { return };
+            let combined = ladder.combine(&manifest);
+            for blob in combined.blobs().filter(|blob| blob.is_pending()) {
+                let Ok(note) = import_note(blobs, &blob.id.0) else { return };
+                self.ids.extend(note.map(|slices| slices.exact.id));
+            }
+        }
+        self.pending.clear();
     }
 }
 

@@ -145,6 +145,13 @@ impl Stocks {
             let needed = shares.needed(stock);
             ledger.tenants.push(Tenant { manifest: &stock.manifest, ladder: stock.ladder(), needed, used_at: 0 });
         }
+        let Stock { data, blobs, running, .. } = self.any();
+        if !ledger.reserved.pending.is_empty()
+            && unregistered::ids(data).is_empty()
+            && let Some(log) = running.as_ref().map(|it| it.view.unscoped().mesh()).or_else(|| self.logged.clone())
+        {
+            ledger.reserved.resolve_pending(&log, blobs);
+        }
         ledger
     }
 
