@@ -1,6 +1,7 @@
 //! Loss of voters and logs: the warnings, the service that continues, and the operator's recovery steps.
 
 use std::path::Path;
+use std::time::Duration;
 
 use coel_node::control::{NodeFile, Request};
 use coel_node::service::ModelInfo;
@@ -11,7 +12,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, fixture, guarded, last_words, lone_node, mesh, spec, turn, until,
+    Copy, MODEL, QUESTION, coel_at, fixture, guarded, is_down, last_words, lone_node, mesh, spec, turn, until,
 };
 
 const ANSWER: &str = "The capital of France is Paris.";
@@ -383,4 +384,26 @@ async fn a_member_that_was_offline_while_the_founder_was_replaced_can_rejoin() {
     let knows = |status: &Status| status.nodes.len() == 2 && status.nodes.iter().any(|node| node.name == "successor");
     until(&mut mesh, LAPTOP, "the new members", knows).await;
     coel_at(&mesh.nodes()[LAPTOP].data(), ["invite"]).await.printed();
+}
+
+#[tokio::test]
+async fn a_restarted_founder_may_leave_once_the_offline_member_has_seen_its_successor() {
+    let _turn = turn().await;
+    let mut mesh = mesh_with_an_outdated_laptop().await;
+    let (founder, laptop) = (mesh.nodes()[0].data(), mesh.nodes()[LAPTOP].data());
+    mesh.node(LAPTOP).start(&Start::Again).await.unwrap();
+    until(&mut mesh, LAPTOP, "three members", |status| status.nodes.len() == 3).await;
+    coel_at(&laptop, ["invite"]).await.printed();
+    // The founder learns and saves the laptop's progress in the background, and no status shows that.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    mesh.node(LAPTOP).stop().await;
+    coel_at(&founder, ["invite"]).await.printed();
+    mesh.node(0).stop().await;
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 0, "only the laptop is away", |status| {
+        let has_successor = status.nodes.iter().any(|node| node.name == "successor" && node.liveness == "up");
+        status.leader.is_some() && has_successor && is_down(status, "laptop")
+    })
+    .await;
+    coel_at(&founder, ["leave"]).await.printed();
 }
