@@ -205,7 +205,11 @@ where
 }
 
 /// Leaves the mesh and sends the progress. It continues if the client disconnects.
-async fn run_leave(conversation: &mut Conversation, node: &CommandHandles, deployments: Option<&Deployments>) -> Result<(), String> {
+async fn run_leave(
+    conversation: &mut Conversation,
+    node: &CommandHandles,
+    deployments: Option<&Deployments>,
+) -> Result<(), String> {
     let (talk, mut said) = weights::Talk::new();
     let forward = async {
         while let Some(reply) = said.recv().await {

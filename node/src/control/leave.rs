@@ -99,7 +99,11 @@ async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, t
 }
 
 /// Hands over this node's weights, then leaves. If the others lack the capacity, it fails before changing anything.
-pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deployments>, talk: Talk) -> Result<(), String> {
+pub(super) async fn leave(
+    handles: &CommandHandles,
+    deployments: Option<&Deployments>,
+    talk: Talk,
+) -> Result<(), String> {
     let (view, log) = (&handles.view, handles.view.log());
     let node = view.node();
     if !view.is_member(&view.mesh()) {

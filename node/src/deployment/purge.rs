@@ -23,6 +23,7 @@ use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_blobs, mani
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::{Imports, rungs_path};
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
+use crate::mesh::weights::quota::Disk;
 
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -94,6 +95,10 @@ impl PurgeHandles {
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
+        let disk = Disk::new(view.unscoped(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone());
+        if disk.lacks_successor(model, &removed.name).await {
+            return Err("the live members lack its new version; `coel model restore` lists the old one again".into());
+        }
         let (node, record) = (self.clone(), removed.clone());
         let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();

@@ -17,6 +17,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, models_on_disk};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
 use crate::mesh::consensus::updates::UpdateError;
+use crate::mesh::weights::quota::Disk;
 use coel_api::service::ModelInfo;
 
 const NAME: &str = "model";
@@ -44,8 +45,15 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
     let mut found = run_blocking(move || find(&blobs)).await;
     let (is_first, node) = (log.models.is_empty(), importer.view.node());
+    let disk = Disk::of(&importer.view, importer.blobs.clone(), importer.fetcher.clone());
+    let mut purged = Vec::new();
+    for (id, removed) in &log.removed {
+        if removed.awaits(node) && !disk.lacks_successor(*id, &removed.name).await {
+            purged.push(*id);
+        }
+    }
     found.retain(|model| {
-        let is_purged = log.removed.get(&model.id).is_some_and(|removed| removed.awaits(node));
+        let is_purged = purged.contains(&model.id);
         let is_registered = log.ids().any(|(id, _)| id == model.id || model.attached.is_some_and(|it| it.id == id));
         !is_registered && !is_purged && (is_first || model.experts + model.trunk > 0)
     });

@@ -161,6 +161,6 @@ fn judge_files(stocks: &Stocks) -> Result<(Vec<Judged>, Option<String>), BlobErr
     for (stock, shares) in stocks.models.iter().filter(|(stock, _)| stock.running.is_some()) {
         shares.holders(stock).add_claims(&stock.manifest, &mut ledger.claims);
     }
-    let notice = if stocks.is_stale { keep_unknown(&stocks.any().blobs, &files, &mut ledger) } else { None };
+    let notice = if stocks.is_stale { keep_unknown(&files, &mut ledger) } else { None };
     Ok((ledger.judge(&files), notice))
 }

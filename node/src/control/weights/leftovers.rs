@@ -25,10 +25,10 @@ pub(super) async fn catch_up(view: &MeshView) -> bool {
     is_alone || (!view.is_local() && matches!(timeout(SYNC_TIMEOUT, view.update(Update::Sync)).await, Ok(Ok(()))))
 }
 
-/// Reserves the complete files that no manifest on the disk lists, and returns a notice if there are any. With a stale
+/// Reserves the complete files that belong to no registered model, and returns a notice if there are any. With a stale
 /// log, they may be the only copy of a model that this node helped to pull.
-pub(super) fn keep_unknown(blobs: &Blobs, files: &[WeightFile], ledger: &mut Ledger<'_>) -> Option<String> {
-    let mut known = used_on_disk(blobs);
+pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut Ledger<'_>) -> Option<String> {
+    let mut known = UsedBlobs::default();
     known.ids.extend(ledger.tenants.iter().flat_map(|it| it.manifest.blobs()).map(|blob| blob.id));
     let mut bytes = 0u64;
     for file in files {
@@ -63,7 +63,7 @@ pub(super) async fn run(
     let found = run_blocking(move || {
         let files = stored_files(&store)?;
         let mut ledger = Ledger { reserved: used_on_disk(&store), is_importing, ..Ledger::default() };
-        let notice = if is_stale { keep_unknown(&store, &files, &mut ledger) } else { None };
+        let notice = if is_stale { keep_unknown(&files, &mut ledger) } else { None };
         Ok::<_, BlobError>((ledger.judge(&files), notice))
     });
     let (judged, notice) = found.await.map_err(|error| error.to_string())?;

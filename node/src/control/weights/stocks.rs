@@ -67,7 +67,12 @@ impl Stocks {
     }
 
     /// Like [`Self::open`], with the result of [`read_log`].
-    pub(super) async fn with_log(data: &Path, log: Arc<MeshState>, node: Option<NodeId>, wanted: Wanted<'_>) -> Result<Option<Self>, String> {
+    pub(super) async fn with_log(
+        data: &Path,
+        log: Arc<MeshState>,
+        node: Option<NodeId>,
+        wanted: Wanted<'_>,
+    ) -> Result<Option<Self>, String> {
         let (folder, whole) = (data.to_owned(), log.clone());
         let opened = run_blocking(move || {
             let blobs = Blobs::open(&folder).map_err(|error| error.to_string())?;
@@ -177,16 +182,16 @@ impl Stocks {
 
 /// A stopped node's state and id. Both are empty if it has no readable log.
 pub(super) async fn read_log(data: &Path) -> (Arc<MeshState>, Option<NodeId>) {
-        match Log::exists(data) {
-            false => Default::default(),
-            true => match Recovery::open(data).await {
-                Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
-                Err(error) => {
-                    warn!(%error, "cannot read this node's assignment from the log");
-                    Default::default()
-                }
-            },
-        }
+    match Log::exists(data) {
+        false => Default::default(),
+        true => match Recovery::open(data).await {
+            Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
+            Err(error) => {
+                warn!(%error, "cannot read this node's assignment from the log");
+                Default::default()
+            }
+        },
+    }
 }
 
 /// The models of a stopped node, the default first, each with its manifest if that is here.

@@ -227,7 +227,8 @@ impl HostingHandles {
         ));
         let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
         // Unknown files may be parts of a pull whose registration this node has missed.
-        let keeps_unknown = is_cut_off && files.iter().any(|it| it.is_whole && !own.contains(&it.id) && !reserved.has(&it.id));
+        let keeps_unknown =
+            is_cut_off && files.iter().any(|it| it.is_whole && !own.contains(&it.id) && !reserved.has(&it.id));
         let is_importing = is_importing || adapters.has_unknown || keeps_unknown;
         let mut judged = Ledger { tenants, reserved, is_importing, claims, here: BTreeSet::new() }.judge(&files);
         if !spares_last_copies && !keeps_unknown {

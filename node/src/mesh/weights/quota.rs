@@ -23,6 +23,7 @@ use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
 use crate::catalog::inventory::parts::{ModelPart, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
+use crate::catalog::inventory::succession::successor;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 use crate::mesh::MeshView;
@@ -250,6 +251,25 @@ impl Disk {
         let asked = self.staying_peers().into_iter();
         let asked = asked.map(|(node, peer)| async move { (node, self.fetcher.held_by(peer, blobs).await) });
         join_all(asked).await.into_iter().collect()
+    }
+
+    /// Whether the removed model `old` was replaced by a version that needs weights from a member that is away.
+    pub async fn lacks_successor(&self, old: ModelId, name: &str) -> bool {
+        let log = self.log();
+        let Some(new) = successor(&log, old, name) else { return false };
+        let up = self.view.plan_facts().up();
+        let are_all_up = log.members.keys().all(|node| *node == self.view.node() || up.contains(node));
+        if are_all_up || log.record(new).registration.source.is_some() || self.view.others(new).1 {
+            return false;
+        }
+        let Some(meta) = self.registry.get(new) else { return true };
+        let ids = Vec::from_iter(meta.manifest.blobs().map(|blob| blob.id));
+        let (held, blobs) = (self.held_by_peers(&ids).await, self.blobs.clone());
+        run_blocking(move || {
+            let is_live = |id: &BlobId| held.values().any(|ids| ids.contains(id)) || blobs.has(id);
+            !meta.manifest.slices().all(|slices| slices.blobs().any(|blob| is_live(&blob.id)))
+        })
+        .await
     }
 
     fn staying_peers(&self) -> Vec<(NodeId, PeerId)> {
