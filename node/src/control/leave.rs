@@ -168,7 +168,7 @@ pub(super) async fn leave(
             handles.answers.open();
             return Err(why);
         }
-        // The node has left, even if the reply was lost.
+        // This includes an error after which the node is no longer a member: only the reply was lost.
         _ => {}
     }
     // A voter that stops before it is replaced could cost the mesh its quorum. If this node is stopped anyway, the

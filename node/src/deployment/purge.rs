@@ -102,7 +102,7 @@ impl PurgeHandles {
         let (node, record) = (self.clone(), removed.clone());
         let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();
-        // A log that is catching up may show a removal that a later import has undone.
+        // Sync first: a log that is still catching up may show a removal that a later import has undone.
         view.update(Update::Sync).await.map_err(|error| error.to_string())?;
         let (node, log, removal) = (self.clone(), self.log(), removed.number);
         if !is_pending(&log, model, removal) {

@@ -57,7 +57,7 @@ pub(super) struct ImportContext {
     pub has_rungs: bool,
     /// Set if the checkpoint was named as a model in Ollama's store.
     pub ollama: Option<OllamaModel>,
-    /// The checkpoint's location, and the registered model that came from there.
+    /// The checkpoint's location, and the registered model from that location that it would replace.
     pub provenance: Provenance,
     pub origin: Origin,
     /// Whether the predecessor is a damaged download of the same version.

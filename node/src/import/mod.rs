@@ -238,7 +238,7 @@ fn cut(
     let mut ahead = Ahead::default();
     if candidates.is_empty() {
         context.check_new(importer, checkpoint, true)?;
-        // An update copies nothing until every disk is known to have room.
+        // Send blobs to peers during hashing only for a new model. An update must first check the space on every disk.
         if context.predecessor().is_none() {
             ahead = Ahead::plan(importer, checkpoint, cut.parts());
         }

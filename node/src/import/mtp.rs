@@ -64,7 +64,7 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
     }
 }
 
-/// Downloads the layer to this node, if that leaves `reserved_bytes` of disk.
+/// Downloads the layer to this node. Fails if less than `reserved_bytes` of disk would remain free.
 pub(super) async fn download(
     importer: &Importer,
     mut puller: PartPuller,

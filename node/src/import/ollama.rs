@@ -128,7 +128,8 @@ fn read_manifest(manifest: &Path) -> Result<Manifest, String> {
     json::parse(&bytes).map_err(|error| format!("{}: {error}", manifest.display()))
 }
 
-/// The GGUF file of a manifest, or of a list's first usable entry. Ollama downloads only the entries that it runs.
+/// The GGUF file of a manifest. For a manifest list, that of the first usable entry, since Ollama downloads only the
+/// entries that it runs.
 fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
     let Manifest { layers, manifests, .. } = read_manifest(manifest)?;
     let mut entries = manifests.unwrap_or_default();
@@ -213,7 +214,7 @@ mod tests {
             assert!(find("bad").unwrap_err().contains(cause), "{cause}");
         }
 
-        // The newer tree wins over the broken manifest that the last case left.
+        // `manifests-v2` takes precedence over the broken manifest that the last case left in `manifests`.
         let layer = json!({"mediaType": "application/vnd.ollama.image.model", "digest": format!("sha256:{hash}")});
         let (plain, listed) = (json!({"layers": [layer]}), &*"3d".repeat(32));
         write(&format!("blobs/sha256-{listed}"), plain.to_string());

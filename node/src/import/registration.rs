@@ -110,7 +110,8 @@ impl Hashed {
                 check_room(blobs, &importer.data, missing_bytes).err().unwrap_or(why)
             })?;
         }
-        // A model of an earlier release keeps its manifest, whose hash is its id.
+        // A model imported by an earlier release keeps its manifest, because the model's id is the hash of that
+        // manifest.
         if let Some(earlier) = same.filter(|same| same.id != source_id) {
             manifest.clone_from(&earlier.manifest);
         }
@@ -166,7 +167,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
         let (importer, sizes) = (importer.clone(), meta.sizes.clone());
         run_blocking(move || context.check_replacement(&importer, &sizes)).await?;
     }
-    // A registered model keeps its rungs, and its slices may have been attached meanwhile.
+    // Keep the existing registry entry if it may have more than `meta`: rungs, or slices that were attached meanwhile.
     let has_more =
         importer.view.mesh().models.get(&id).is_some_and(|it| details.awaits_slices() || it.details.ladder.is_some());
     let known = importer.registry.get(id).filter(|_| has_more);

@@ -64,8 +64,8 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
 impl ImportContext {
     /// Records that the checkpoint or a rung is at `path`, and looks for the model that was imported from there.
     pub fn locate_path(&mut self, importer: &Importer, path: &Path) {
-        // In Ollama's store and the Hugging Face cache, each version's weights have a different path, so use a stable
-        // one.
+        // In Ollama's store and the Hugging Face cache, the path of the weights changes with each version. Record a
+        // name that stays the same instead.
         let ollama = self.ollama.clone();
         let path = ollama.as_ref().map_or_else(|| hub_cache::checkpoint(path), |model| model.manifest.clone());
         let path = canonical(&path).unwrap_or(path);
@@ -122,7 +122,8 @@ impl ImportContext {
         self.provenance.replaces = found.filter(|id| self.known.iter().any(|model| model.meta.id == *id));
     }
 
-    /// Whether an alias of `old` pins that version: another Hub revision, or a tag that Ollama has not updated.
+    /// Whether `alias` refers specifically to the version `old`. It does if it names a different Hub revision, or an
+    /// Ollama tag that still points to the old weights.
     fn pins_version(&self, importer: &Importer, old: &KnownModel, alias: &str) -> bool {
         let revision_of = |text: &str| revision(&text.parse().ok()?);
         let tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
@@ -147,8 +148,8 @@ impl ImportContext {
         before.zip(version).is_some_and(|(before, now)| before != now)
     }
 
-    /// The provenance to register for `id`. Importing a second copy of a model does not change its source, but moving
-    /// it does.
+    /// The provenance to register for `id`, or `None` to keep the recorded one. Importing a second copy of a checkpoint
+    /// keeps the recorded source, whereas importing a moved checkpoint updates it.
     pub fn provenance_of(&self, importer: &Importer, id: ModelId) -> Option<Box<Provenance>> {
         let state = importer.view.mesh();
         let is_outdated = |known: &Provenance| {
@@ -169,7 +170,7 @@ impl ImportContext {
         let (adapters, bounds) = (&old.deployment.adapters, old.precision.bounds);
         let misfit = BaseModel::of(meta.sizes.spec()).check(sizes.spec()).err().filter(|_| !adapters.is_empty());
         let mut aliases = mesh.state.aliases.iter().filter(|(_, id)| **id == meta.id).map(|(alias, _)| alias);
-        // For a ladder, `sizes` describe only one file.
+        // For a ladder, `sizes` describe only one of its files, so the model's precision bounds do not apply to them.
         let file_bounds = if self.has_rungs { Bounds::AUTO } else { bounds };
         let (why, remedy) = if let Some(why) = importer.view.quorum_lost() {
             (why, "Repeat the command when the quorum is back")

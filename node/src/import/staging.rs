@@ -51,7 +51,8 @@ pub(super) struct IncomingVersion {
 impl IncomingVersion {
     async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), String> {
         let old = model_of(&greeting).ok_or("no model was named")?;
-        // A node that has just started may not have read the old manifest yet. One that lacks it has no weights either.
+        // Load the old manifest from disk, since a node that has just started may not have read it yet. A node without
+        // that manifest has none of the old weights.
         let before = match node.view.mesh().registration(old) {
             Some(registered) => node.registry.obtain(old, registered, &[]).await.ok(),
             None => None,
@@ -116,11 +117,11 @@ async fn take_part(mut stream: FrameStream, node: Importer) {
     while stream.send(&encode(&reply)).await.is_ok() && matches!(stream.recv().await, Ok(Some(_))) {
         reply = share.advance().await;
     }
-    // Until this node's log lists the new version, its blobs look like garbage.
+    // Catch up before unpinning the blobs: until this node's log lists the new version, they look like garbage.
     node.disk().catch_up().await;
 }
 
-/// Keeps a member's share on its disk until it is dropped.
+/// The importer's link to one member. The member keeps its share pinned on disk until the link is dropped.
 pub(super) enum Link {
     Here(Box<IncomingVersion>),
     Member(Box<FrameStream>),
@@ -137,7 +138,7 @@ async fn exchange(stream: &mut FrameStream, frame: &Frame) -> Result<Stager, Str
     Ok(stager)
 }
 
-/// Asks a member for its share. There is no link to one that turns out to be down or runs an earlier release.
+/// Asks a member which parts it has and needs. Returns no link if the member is down or runs an earlier release.
 async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(Option<Link>, Stager), String> {
     let (view, began) = (&importer.view, Instant::now());
     if node == view.node() {
@@ -172,8 +173,8 @@ async fn poll(importer: &Importer, node: NodeId, greeting: &Frame, link: &mut Op
     };
     match reply {
         Ok(now) => (stager.missing_bytes, stager.fault) = (now.missing_bytes, now.fault),
-        // Resume after a short outage. A member that stays away is not skipped, since this node may be the one that is
-        // cut off.
+        // Reconnect after a short outage. If that fails, record a fault instead of ignoring the member as down, because
+        // it may be this node that has lost its network.
         Err(why) => match sleep(GREETING_RETRY).then(|()| greet(importer, node, greeting)).await {
             Ok(again @ (Some(_), _)) => (*link, *stager) = again,
             _ => stager.lose(why),
@@ -192,7 +193,8 @@ pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn:
     }
 }
 
-/// Returns once `new` may replace `old`. The returned links pin its blobs, so keep them until `new` is registered.
+/// Copies `new` to the members, and returns once it may replace `old`. The returned links pin the copied blobs, so keep
+/// them until `new` is registered.
 pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, turn: &Turn) -> Result<Vec<Link>, String> {
     let greeting = Frame::new(model_header(Some(old)), new.encode().map_err(|error| error.to_string())?.0);
     let (mut links, mut members, mut total) =
@@ -200,7 +202,7 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
     let (mut _earlier, mut told) = (Vec::new(), BTreeSet::new());
     loop {
         let (state, down) = (importer.view.mesh(), importer.view.down());
-        // A member that was down when it was asked is asked again if it returns in time.
+        // Forget members that were down when greeted and still are, so that they are greeted again if they return.
         links.retain(|node, link| link.is_some() || !down.contains(node));
         members.retain(|node, _| links.contains_key(node));
         let unasked = Vec::from_iter(state.members.keys().filter(|it| !down.contains(it) && !members.contains_key(it)));

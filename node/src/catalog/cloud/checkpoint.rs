@@ -110,7 +110,7 @@ pub(crate) fn is_model_file(name: &str) -> bool {
     FILES.contains(&name) || [INDEX, TIKTOKEN].contains(&name) || is_extra(name)
 }
 
-/// The notice for those of `files` that have no published hash.
+/// A notice that some of `files` cannot be verified because they have no published hash. `None` if all have one.
 pub(crate) fn unchecked_notice(files: &[WeightFile]) -> Option<String> {
     let mut unchecked = files.iter().filter(|file| file.sha256.is_none());
     let (first, more) = (&unchecked.next()?.name, unchecked.count());
@@ -315,7 +315,7 @@ impl CloudCheckpoint {
         Err(CloudError::Checkpoint { location: self.location().to_string(), why })
     }
 
-    /// Compares the stored constants of an n-gram hash with those that follow from the configuration.
+    /// Checks that the n-gram hash constants stored in the checkpoint equal those computed from its configuration.
     pub(crate) async fn check_ngram_hash(&self) -> Result<(), CloudError> {
         let (constants, mut fetched) = (hash_constants(&self.checkpoint), BTreeMap::new());
         let views: Vec<_> = constants.iter().collect();
@@ -663,7 +663,7 @@ mod tests {
             coel_os::file::link_file(file.path().canonicalize().unwrap(), snapshot.join(file.file_name())).unwrap();
         }
         let models = CloudModels::new(dir.path().join("cloud"));
-        // The snapshot, and the folder of its repository.
+        // Both the snapshot folder and the folder of its repository can be opened.
         let opened = models.open(&snapshot.clone().into()).await.unwrap();
         let repository = models.open(&dir.path().join("models--coel--tiny").into()).await.unwrap();
         assert_eq!(repository.location(), opened.location());

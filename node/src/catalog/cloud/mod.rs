@@ -263,7 +263,8 @@ fn origin_key(manifest: &Manifest) -> blake3::Hash {
 }
 
 impl CloudModel {
-    /// Maps the blobs of `manifest`, or the recorded blobs of another `rung` of its model.
+    /// Maps each blob to the file or part that it is read from. The blobs are those of `manifest` or, if `rung` is an
+    /// additional rung, the ranges of that rung that have been hashed.
     fn new(client: Arc<Client>, location: Location, manifest: &Manifest, rung: Option<&Rung>) -> Self {
         let rung = rung.filter(|rung| !rung.is_registered);
         let files = manifest.files.iter().filter(|_| rung.is_none());

@@ -1,8 +1,8 @@
 //! Downloads several parts at once, with one request for each run of neighboring ranges.
 //!
 //! A GGUF file stacks a layer's experts in each tensor, so neighboring experts share one request per tensor. A
-//! safetensors file keeps each expert together, but in another order than its blob. A draft can only be appended to, so
-//! a range that arrives early waits in memory.
+//! safetensors file stores an expert's tensors together, but in a different order than the expert's blob does. A draft
+//! (a blob that is being written) can only be appended to, so a range that arrives early is buffered in memory.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -53,8 +53,8 @@ impl Placed {
     }
 }
 
-/// Orders the ranges so that neighbors follow each other, as far as [`EARLY_BYTES_MAX`] allows. `due` has the offset of
-/// each part's first range.
+/// Orders the ranges for download so that ranges adjacent in the file are consecutive, unless that would buffer more
+/// than [`EARLY_BYTES_MAX`]. `due` holds, for each part, the blob offset of its first range.
 fn order(mut pending: Vec<Placed>, mut due: Vec<u64>) -> Vec<Placed> {
     pending.sort_by_key(|range| (range.file, range.bytes.start));
     let (mut ordered, mut early) = (Vec::new(), HashMap::<(usize, u64), u64>::new());
@@ -77,7 +77,7 @@ fn order(mut pending: Vec<Placed>, mut due: Vec<u64>) -> Vec<Placed> {
     ordered
 }
 
-/// One range request, from which ascending ranges are taken.
+/// The response to one range request. Sub-ranges are read from it in ascending order.
 pub(crate) struct Response {
     reader: Reader,
     /// The file offset of `received`.

@@ -1,4 +1,4 @@
-//! The owner of weights on disk: decides what counts as a copy, what to fetch and what may be deleted.
+//! Decides which weights belong on disk: what counts as a copy, what to fetch and what may be deleted.
 //!
 //! Everything here is pure. The drivers gather the facts from manifests, the log, adverts and the blob store, and act.
 //!

@@ -106,7 +106,7 @@ impl<'a> ModelPart<'a> {
     }
 }
 
-/// The precision that a slice completes. For a ladder, this is the slot of the rung that the slice represents.
+/// The lowest precision that needs this slice. For a ladder, it identifies the rung that the slice represents.
 pub(crate) fn slot_of(slice: Slice) -> Precision {
     match slice {
         Slice::Base => Precision::Q4,
@@ -200,7 +200,7 @@ impl Selection {
         let Self::These { experts, layers } = self else { return Ok(()) };
         let trunk = Extent::of_parts(manifest.trunk.iter().map(|part| part.name.as_str()));
         let model = Extent { experts: manifest.experts.keys().copied().collect(), ..trunk };
-        // From the highest down, so that the error names the end of a range as it was written.
+        // Check in reverse order, so that for a range the error names the upper end, which the user typed.
         experts.iter().rev().try_for_each(|expert| model.check_expert(expert.layer.into(), expert.index.into()))?;
         layers.iter().rev().try_for_each(|&layer| model.check_layer(layer.into()))
     }

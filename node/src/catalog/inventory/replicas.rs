@@ -1,9 +1,8 @@
 //! Plans disk replication, so that every part of a model is on several disks. Pure.
 //!
 //! Every node computes this plan from the same adverts and fetches its own share. An offline disk's copies count, but
-//! it is assigned no new ones. Progress only raises a disk's rank, so a plan stays the same while it is carried out.
-//!
-//! For a ladder, only the lowest rung is counted and copied.
+//! it is assigned no new ones. Disks are ranked as copy targets, and receiving blobs only improves a disk's rank, so a
+//! plan stays the same while it is carried out. For a ladder, only the lowest rung is counted and copied.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,7 +104,7 @@ pub struct ModelPlan {
 pub struct ReplicationPlan {
     /// Omits models whose copies cannot be counted.
     pub models: BTreeMap<ModelId, ModelPlan>,
-    /// Covers the node's own blobs and all higher rungs.
+    /// How each blob contributes to the replica count. Lists the node's own blobs, and all blobs of higher rungs.
     pub worth: BTreeMap<BlobId, Worth>,
 }
 
@@ -167,7 +166,8 @@ fn best(part: &ModelPart<'_>, held: Held) -> Option<Precision> {
 struct Row<'a> {
     index: usize,
     part: ModelPart<'a>,
-    /// `needed` is the highest existing precision, capped at the upper bound. `lowest` is the lower bound.
+    /// `needed` is the highest precision that the disks have, capped at the part's upper precision bound. `lowest` is
+    /// the part's lower precision bound.
     needed: Precision,
     lowest: Precision,
     /// Indexed by disk: the current slices, and those after the plan is carried out.
@@ -201,7 +201,7 @@ struct Table<'a> {
     nodes: Vec<NodeId>,
     disks: Vec<&'a MemberDisk>,
     rows: Vec<Row<'a>>,
-    /// The disks that have or get a complete copy, each with whether a complete copy is useful there.
+    /// The keepers: disks that have or will get a complete copy. The value is whether a complete copy is useful there.
     keepers: BTreeMap<usize, bool>,
 }
 

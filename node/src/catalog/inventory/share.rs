@@ -30,7 +30,8 @@ impl DiskShare {
         share
     }
 
-    /// The parts that `node` is assigned or may still serve, by the log alone. `offered` is its trunk's precision.
+    /// The parts that `node` is assigned or may still serve, according to the log. `offered` is the trunk precision in
+    /// the node's offer.
     pub fn assigned(
         log: &MeshState,
         node: NodeId,

@@ -1,4 +1,4 @@
-//! The verdicts on files of weights.
+//! Classifies weight files by whether they may be deleted, and selects the ones to delete.
 
 use coel_store::BlobId;
 

@@ -44,7 +44,8 @@ impl Stager {
     }
 }
 
-/// A member's share of `new`: the files, and the counterpart of every blob that it has of `old`.
+/// Computes the blobs of `new` that a member must store: the metadata files, and the counterpart of each blob of `old`
+/// that is on its disk. Also returns the member's initial progress.
 pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool) -> (Stager, Vec<BlobEntry>) {
     let mut share: BTreeMap<_, _> = new.files.iter().map(|file| (file.blob.id, &file.blob)).collect();
     let [old, new] = [old, new].map(|manifest| ModelPart::all(manifest).split_off(manifest.files.len()));

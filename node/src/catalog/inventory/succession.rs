@@ -18,8 +18,8 @@ pub struct Origin {
     pub default_names: BTreeSet<String>,
     /// For a pull, the requested location with each file that it resolved to.
     pub remote: Vec<(Location, Location)>,
-    /// The models that this node's own records tie to one of the paths. The log has no paths of further rungs, or of
-    /// models from earlier releases.
+    /// The models that read one of the paths, according to this node's local records. These are needed because the log
+    /// has no paths for additional rungs, or for models imported by earlier releases.
     pub read_by: BTreeSet<ModelId>,
     /// The models whose registered file is unchanged, and appears in this import only as an additional rung.
     pub unchanged: BTreeSet<ModelId>,

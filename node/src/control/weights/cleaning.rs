@@ -58,7 +58,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
         open.drain(..going.len());
         let checks = if dry_run { None } else { Some(confirm(stock, &mut going).await) };
         for mut one in going {
-            // A peer that has begun to leave since its check relies on this copy.
+            // Ignore peers that have begun to leave since they were checked, because they rely on this node's copy.
             one.copies.retain(|(node, _)| stock.running.as_ref().is_some_and(|it| it.view.is_staying(*node)));
             one.verdict = checks.as_ref().map_or(one.verdict, |checks| checks.verdict(&one));
             let file = one.file;

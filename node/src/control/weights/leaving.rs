@@ -26,8 +26,8 @@ const ATTEMPTS: usize = 3;
 /// The number of files checked between two progress reports.
 const FILES_PER_REPORT: usize = 64;
 
-/// Copies to peers each part of the model whose best precision exists only on this node. A peer's copy counts once
-/// it has passed one of the `checks`.
+/// Copies to peers each part of the model whose best precision exists only on this node. A peer's copy counts only once
+/// the peer has verified it, which is recorded in `checks`.
 ///
 /// # Errors
 /// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a

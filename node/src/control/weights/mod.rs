@@ -380,7 +380,8 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {
         precision_named(&stock.rung_names(), precision.name())?;
     }
-    // A running node hashes changed files by itself, so a listing does not wait for that.
+    // Rehash changed files first, except for `verify`, which hashes everything, and for `ls` on a running node, which
+    // rehashes them in the background.
     if !matches!(task, Task::Verify { .. }) && (stock.running.is_none() || !matches!(task, Task::Ls { .. })) {
         for (stock, _) in &stocks.models {
             stock.rehash_changed().await;

@@ -50,8 +50,8 @@ impl Sources {
         Self { only, cloud, reads_rungs: false, _borrowed: borrowed, silent: Mutex::default() }
     }
 
-    /// The cloud source of a slice or its exact weights. A user-supplied location replaces only a ladder's registered
-    /// file.
+    /// The cloud source of a slice, or of the exact weights to derive it from. For a ladder, a user-supplied location
+    /// applies only to the rung that the model was registered with.
     pub(super) fn cloud_of(&self, stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> Option<BlobSource> {
         let is_registered = !part.has_rungs() || stock.rung(&part.name, slice).is_some_and(|rung| rung.is_registered);
         self.cloud.clone().filter(|_| is_registered).or_else(|| {

@@ -104,7 +104,8 @@ impl Shares {
         Holders { copies: stock.copies(), stages: self.deployment.is_staged().then_some(stages), lost: lost.collect() }
     }
 
-    /// Adds a stage to what a node needs. Without the configuration, any part of the trunk could belong to it.
+    /// Adds a stage's trunk parts to `share`. If the model's configuration is unknown, adds the whole trunk, because
+    /// the stage could need any part of it.
     fn add_stage(&self, share: &mut DiskShare, stock: &Stock, stage: &Stage) {
         match &self.spec {
             Some(spec) => share.add_stage(&stock.manifest, spec, stage),

@@ -42,7 +42,7 @@ pub struct Stock {
 }
 
 impl Stock {
-    /// The weights of a running node: those of the model that its handles are scoped to, or else of the default one.
+    /// A running node's weights for one model: the model that `node` is scoped to, or else the default model.
     ///
     /// # Errors
     /// The mesh has no model, or its metadata cannot be obtained.

@@ -132,7 +132,8 @@ impl Stocks {
         used
     }
 
-    /// The facts about the disk, without any copies. Reads files.
+    /// Builds the ledger of the blobs that this disk must keep. The caller adds the local and the peers' copies. Reads
+    /// files.
     pub fn ledger(&self) -> Ledger<'_> {
         // Check for imports before reading the log: an import that has ended by then has already registered its model.
         let is_importing =

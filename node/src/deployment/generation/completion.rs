@@ -91,7 +91,7 @@ impl From<SequenceError> for End {
     }
 }
 
-/// Passes on the events of a completion that was submitted again.
+/// Forwards the events of a resubmitted completion to the original client.
 async fn relay(again: Submission, events: &mpsc::Sender<Event>, route: &OnceLock<RouteUsage>) {
     let mut answer = match again.await {
         Ok(mut answers) => answers.remove(0),
@@ -172,7 +172,8 @@ impl Completion {
                 Some(_) => return Err(internal(&"the last stage returned no token").into()),
                 None => {}
             }
-            // The first token is sampled again under the mask. The prefix cache has the rest of the prompt.
+            // Reopen the backend, so that the first token is sampled again under the chosen branch's token mask. The
+            // prefix cache avoids recomputing most of the prompt.
             self.has_probed = !guide.has_branches();
             slot.backend = self.open(&sequence).await?;
             sequence.forget_cache();

@@ -117,8 +117,8 @@ impl Driver for NodeDriver<'_> {
         Ok(())
     }
 
-    /// Work on a large vocabulary must not block the I/O tasks. Unlike `run_blocking`, this starts before it is
-    /// awaited.
+    /// Runs `work` on a blocking thread, because work on a large vocabulary must not stall the I/O tasks. Unlike
+    /// `run_blocking`, it starts before it is awaited.
     fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
         let task = tokio::task::spawn_blocking(work);
         async { task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) }

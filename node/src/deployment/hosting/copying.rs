@@ -19,8 +19,8 @@ use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::weights::census::Census;
 
-/// The time without loads on any member before copying starts. A load may make the copy unnecessary, and adverts take
-/// time to arrive.
+/// Copying starts once no member has loaded weights for this long. A load may make the copy unnecessary, and adverts
+/// take time to arrive.
 const SETTLE: Duration = Duration::from_secs(10);
 /// The longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(600);

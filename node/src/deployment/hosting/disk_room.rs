@@ -160,8 +160,8 @@ impl HostingHandles {
                     self.view.until_level_with_peers().await;
                     is_level = true;
                 }
-                // Ask only peers with the whole model for a promise. The others keep the blob while they serve it, and
-                // must be free to delete it when the part is reassigned.
+                // Ask only peers that have the whole model to promise to keep their copies. Other peers keep a blob
+                // while they serve it, and must be free to delete it when the part is reassigned.
                 Ok(Some(going)) => self.disk().confirm(&mut checks, &going, |node| complete.contains(&node)).await,
                 Ok(None) => return,
                 Err(error) => return warn!(%error, "cannot free any disk space"),
@@ -185,7 +185,8 @@ impl HostingHandles {
             .collect()
     }
 
-    /// Judges the files by the copies that peers serve, or hold as part of the whole model. Reads files.
+    /// Decides which files may be deleted. A peer's copy counts only if the peer serves it or has the whole model.
+    /// Reads files.
     fn judge_own(&self, meta: &ModelMeta, spares_last_copies: bool, checks: &Checks) -> Result<Vec<Judged>, BlobError> {
         let (Self { view, blobs, .. }, model, disk) = (self, meta.id, self.disk());
         let mut files = stored_files(blobs)?;
@@ -198,7 +199,7 @@ impl HostingHandles {
         let (mut reserved, state) = (disk.used_by_others(Some(model)), view.mesh());
         let (placement, deployment) = (state.placement_of(model), state.deployment(model));
         let layouts = Layouts { manifest, spec: meta.sizes.spec(), placement, deployment };
-        // Under memory pressure, precision is lowered only temporarily.
+        // Keep last copies under memory pressure too, because it lowers the precision only temporarily.
         let spares_last_copies = spares_last_copies
             || !short_members(&view.plan_facts()).is_empty()
             || view.lacks_slices(model)
@@ -206,7 +207,7 @@ impl HostingHandles {
             || reserved.unknown.is_some();
         let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).collect();
         if meta.sizes.is_ladder() {
-            // A ladder's blobs are left to eviction.
+            // A ladder's blobs are deleted only by `evict_own`.
             reserved.ids.extend(&own);
         } else if spares_last_copies {
             // A blob that this model shares with an idle one may be discarded if peers have it.

@@ -48,7 +48,7 @@ impl Found {
 
     /// The blobs that are stored or read in place.
     pub fn here(&self, blobs: &Blobs) -> BTreeSet<BlobId> {
-        // A complete model lists its slices too, which may not have been made.
+        // For a complete model, `expected` includes slices that may not have been made yet, so ask the store.
         let is_here = |id: &BlobId| !self.gone.contains(id) && (!self.is_complete || blobs.has(id));
         self.expected.iter().copied().filter(is_here).collect()
     }

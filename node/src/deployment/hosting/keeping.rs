@@ -22,7 +22,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The interval between scans when no change is signalled. Checkpoint files and free space can change without a
 /// notification.
 const RECHECK: Duration = Duration::from_secs(30);
-/// The time spent on hashing between two scans.
+/// The longest time spent on rehashing between two scans.
 const REHASH_MAX: Duration = Duration::from_secs(10);
 /// The first pause after the model's files could not be fetched.
 const RETRY: Duration = Duration::from_millis(100);
@@ -108,7 +108,7 @@ impl HostingHandles {
             models.mark_unchanged();
             let (deletions, taken) = (self.blobs.deletions(), Instant::now());
             let found = self.take_inventory(&meta).await;
-            // A load hashes what it reads.
+            // Skip rehashing during a load, which verifies the blobs that it reads anyway.
             if !is_loading() {
                 self.rehash(&meta, &found).await;
             }
@@ -129,7 +129,8 @@ impl HostingHandles {
         }
     }
 
-    /// Hashes the blobs of changed files for a while, and saves the results. Each result triggers the next inventory.
+    /// Rehashes the blobs of changed files for up to [`REHASH_MAX`], and saves the results. A new result triggers
+    /// another scan, which continues the work.
     async fn rehash(&self, meta: &ModelMeta, found: &Found) {
         let due = Vec::from_iter(meta.manifest.blobs().filter(|blob| found.unhashed.contains(&blob.id)));
         let (began, mut intact) = (Instant::now(), Vec::new());

@@ -1,7 +1,7 @@
-//! Downloads this node's part of a pending layout while the present one serves, and reports that to the log.
+//! Downloads this node's part of a pending layout while the current layout serves, and reports that to the log.
 //!
-//! It takes no memory, and only the disk space that the present layout leaves. What does not fit is fetched after the
-//! change.
+//! Prefetching takes no memory, and only the disk space that the current layout leaves free. Parts that do not fit are
+//! fetched after the layout has changed.
 
 use std::convert::Infallible;
 use std::time::Duration;

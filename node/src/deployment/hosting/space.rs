@@ -40,8 +40,8 @@ impl HostingHandles {
         }
     }
 
-    /// Offers no space if `error` shows that the disk cannot even store the model's manifest and tokenizer. Hosting makes
-    /// no offer without them, and the leader would wait for one.
+    /// Offers zero disk space if `error` shows that the disk cannot even store the model's manifest and tokenizer.
+    /// Without those files hosting makes no regular offer, so the leader would keep waiting for this node.
     pub(super) fn report_full(&self, error: &HostingError) {
         if let HostingError::Registry(RegistryError::Fetch(FetchError::Store { source, .. })) = error
             && source.is_full_disk()
@@ -67,7 +67,7 @@ impl HostingHandles {
             precisions: state.record(meta.id).precision.bounds,
             ..SpaceReading::default()
         };
-        // The rest visits every blob and may query every peer, so it runs only if space can be short.
+        // The rest of this function visits every blob and may query every peer, so skip it if space is ample.
         let has_problem = self.loaded.progress().problem.is_some();
         let needs_none = found.is_complete && !has_problem && self.offer.space_bytes().is_none();
         let ample_bytes = ample_space_bytes(&meta.sizes, &self.limits);

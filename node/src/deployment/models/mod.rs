@@ -48,7 +48,7 @@ struct Inner {
     registered: watch::Sender<BTreeMap<ModelId, Deployment>>,
     /// Deployments of removed models whose tasks have not ended yet.
     retired: watch::Sender<Vec<Deployment>>,
-    /// The name of every model that this process has seen registered. The log drops it when the model is replaced.
+    /// The name of every model that this process has seen registered. The log forgets the name of a replaced model.
     names: watch::Sender<BTreeMap<ModelId, String>>,
     /// New deployments, for the supervisor. The log limits the number of models.
     created: mpsc::UnboundedSender<Deployment>,

@@ -65,7 +65,7 @@ pub(super) async fn import(
     add(importer, files, anchor, context, until, turn).await
 }
 
-/// Pulls a range or `auto`. `first` is the file that `location` opens.
+/// Pulls a range of quantizations, or `auto`. `first` is the file that `location` resolves to.
 pub(super) async fn pull(
     importer: &Importer,
     location: &Location,
@@ -90,7 +90,8 @@ async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<R
     files::compare(opened).await
 }
 
-/// Registers the anchor's file or else the lowest one, and makes the others its rungs.
+/// Registers one file as the model and adds the others as its rungs. That file is the `anchor`, which matches an
+/// already registered model, or else the lowest rung.
 async fn add(
     importer: &Importer,
     mut files: Vec<RungFile>,
@@ -189,7 +190,8 @@ async fn extend(
         if let Some(path) = file.checkpoint.location().folder().map(PathBuf::from) {
             let local = run_blocking(move || LocalFile::open(&path).map(|(local, _)| local)).await?;
             note.files.insert(rung.name.clone(), local.clone());
-            // A known rung is hashed now, because the log cannot tell the background task that its file has moved.
+            // Hash an already registered rung now. Its file may have moved, and the background task would not learn
+            // that from the log.
             let is_known = before.record(model).details.ladder.as_ref().is_some_and(|it| it.slot_of(rung).is_some());
             if is_lowest || is_known || until == Until::Complete {
                 whole.push((rung, hashing::hash(importer, model, rung, local, turn.progress()).await?, None));

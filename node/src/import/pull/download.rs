@@ -21,7 +21,7 @@ use crate::import::{Ahead, Cut, Importer, mtp};
 pub(super) enum Slicing {
     #[default]
     Later,
-    /// As they arrive if members help, and otherwise later.
+    /// As they arrive, if other members help with the download. Otherwise the same as `Later`.
     IfShared,
     Now,
 }
@@ -36,7 +36,7 @@ pub(super) struct Download {
     pub slicing: Slicing,
     /// The registered model that the weights are for.
     pub model: Option<ModelId>,
-    /// The exact blob of each part, if that model has them already.
+    /// The exact blob of each part in the manifest of `model`, when a registered model is checked. Otherwise empty.
     pub known: Vec<BlobEntry>,
     /// Whether the checkpoint resembles a registered model, and so may need no further disk space.
     pub is_familiar: bool,
@@ -125,7 +125,8 @@ impl Download {
             Some(paths) => self.read_cached(importer, checkpoint, files, paths, turn).await?,
             None => {
                 let mut extra = None;
-                // The hashes cover the MTP layer too. If it fails here, it is tried again after the registration.
+                // The published hashes cover the MTP layer too, so download it before the check. If that download
+                // fails, it is retried after the registration.
                 if !self.is_rung
                     && checked_bytes(files) > 0
                     && let Some(part) = mtp::part_of(checkpoint.headers())
@@ -142,7 +143,7 @@ impl Download {
         Ok((Downloaded { checkpoint: checkpoint.clone(), blobs, is_checked, _held: (lanes, ahead) }, damaged))
     }
 
-    /// Hashes a fully cached checkpoint in place, as an import does, and checks it meanwhile.
+    /// Hashes a fully cached checkpoint in place, as an import does, and concurrently checks its published SHA-256.
     async fn read_cached(
         &self,
         importer: &Importer,

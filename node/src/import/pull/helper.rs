@@ -126,7 +126,7 @@ async fn pull(
     let came = watch::Sender::new(0u64);
     let pulling = async {
         if let Some(disk) = helper.parts.shared_disk() {
-            // The other lanes need room too.
+            // Free space for the batches of the other lanes as well as for this one.
             disk.make_room(None, (LANES as u64 * bytes).min(2 * (bytes + WINDOW_BYTES))).await;
         }
         let count = |bytes: u64| {

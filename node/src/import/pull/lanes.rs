@@ -1,7 +1,8 @@
-//! Hands out a checkpoint's parts to this node and to helping members, and runs the check alongside.
+//! Distributes a checkpoint's parts among this node and the helping members, and runs the SHA-256 check concurrently.
 //!
-//! Each node has several lanes, and a lane takes the next batch when it is done, so faster links take more. A failed
-//! batch is reassigned. So are all parts of a member that cannot hash them and does not come back.
+//! Each node has several lanes. A lane downloads one batch of parts at a time and then takes the next, so nodes with
+//! faster links download more. A failed batch is reassigned. If a member fails to hash its parts and does not
+//! reconnect, all of its parts are reassigned.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use crate::import::Importer;
 use crate::import::turn::Turn;
 
 const RESUMES: &str = "Fix that and pull again; the pull resumes";
-/// Failed batches after which a node gets no more.
+/// After this many failed batches, a node is assigned no more.
 const FAILURES_MAX: usize = 3;
 /// Timeout and retry delay for a member to come back before its parts are downloaded again. Covers a Wi-Fi reconnect.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -72,14 +73,14 @@ struct Node {
     idle: Vec<Lane>,
     /// The parts that it had before this pull.
     kept: BTreeSet<usize>,
-    /// Its disk space, less that of the parts that it was given.
+    /// Its available disk space, minus the space for the parts that it has been assigned.
     space_bytes: u64,
     running: usize,
     running_bytes: u64,
     failures: usize,
     /// Whether it has dropped out, so that its parts must be pulled again.
     is_lost: bool,
-    /// When its last retry notice was shown. All of its lanes report the same.
+    /// When its last retry notice was shown. All of its lanes report the same delay, which is shown only once.
     waited: Option<Instant>,
 }
 
@@ -190,7 +191,7 @@ impl Lanes {
         for index in std::mem::take(&mut self.open) {
             let is_held =
                 held.binary_search(&(index as u32)).is_ok() && !self.puller.is_damaged(&self.checkpoint.parts()[index]);
-            // `check` rejects the chunk hashes of an earlier manifest format.
+            // Do not reuse an entry whose chunk hashes are in an earlier manifest format, which `check` rejects.
             match self.known.get(index).filter(|blob| is_held && blob.check().is_ok()) {
                 Some(blob) => self.arrive(self.nodes.len() - 1, index, Slices::exact_only(blob.clone())),
                 None => self.open.push(index),
@@ -208,7 +209,7 @@ impl Lanes {
         self.open.sort_by_cached_key(|index| batches::position(&self.checkpoint.parts()[*index]));
     }
 
-    /// Takes back the parts of a member that cannot hash them, and invites it again.
+    /// Handles a member that failed to hash its parts: marks those parts as unassigned, and invites the member again.
     fn lose(&mut self, node: usize, why: &str) {
         let mut lost = Vec::new();
         self.arrived.send_modify(|all| {
@@ -233,7 +234,7 @@ impl Lanes {
         }
     }
 
-    /// The open parts that no participating node has.
+    /// The unassigned parts that no active node has, except those reserved for a member that may return.
     fn missing(&self) -> impl Iterator<Item = usize> {
         let open = self.open.iter().copied().filter(|index| !self.reserved.contains(index));
         open.filter(|index| !self.nodes.iter().any(|it| it.is_active() && it.kept.contains(index)))
@@ -290,7 +291,7 @@ impl Lanes {
         let mut batch = batches::take(own, sizes, wanted, u64::MAX);
         if batch.is_empty() {
             let room = if number == 0 { self.own_room_bytes(sizes) } else { u64::MAX };
-            // A disk that fills up fails all of its batches, so a nearly full one gets single parts.
+            // If a disk fills up, all of its running batches fail. So shrink the batches as its space runs out.
             let wanted = wanted.min(node.space_bytes / (2 * LANES as u64));
             batch = batches::take(self.missing().filter(|index| sizes[*index] <= room), sizes, wanted, room);
         }
@@ -384,7 +385,7 @@ impl Lanes {
                         Err((0, why)) => return Err(format!("the download could not be checked: {why}. {RESUMES}")),
                         Err((node, why)) => {
                             self.lose(node, &why);
-                            // The ranges that it has hashed may be downloaded again, so the check starts over.
+                            // The lost member's parts may be downloaded again with other content, so restart the check.
                             (checking, checked) = (check.damaged().boxed(), 0);
                             done = done.min(total - bytes_of(&self.open, &sizes));
                         }

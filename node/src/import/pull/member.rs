@@ -1,4 +1,4 @@
-//! The puller's requests to a member that helps, and the checks of its replies.
+//! Sends the puller's requests to a helping member, and validates the replies.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,11 +1,12 @@
 //! Downloads a remote checkpoint across the mesh's nodes, one copy in total, and registers it.
 //!
-//! The node that received the command hands out `batches` of parts to the `lanes` of itself and of each helping
-//! `member`. [`part`] pulls a batch, [`helper`] does so for another member, and [`wire`] is their protocol. Meanwhile
-//! `verify` hashes the files, and `download` repeats those that are damaged.
+//! The node that received the command (the puller) divides the parts into `batches`, and assigns them to download
+//! `lanes` on itself and on each helping `member`. [`part`] downloads a batch, [`helper`] serves another member's pull,
+//! and [`wire`] is the protocol between puller and helper. Meanwhile `verify` hashes the files, and `download` fetches
+//! damaged files again.
 //!
-//! Invariants: every intact file is pulled once; an interrupted pull resumes with the parts on any of the nodes; nothing
-//! is registered before all parts have arrived and every published hash has matched.
+//! Invariants: every intact file is pulled once; an interrupted pull resumes with the parts on any of the nodes;
+//! nothing is registered before all parts have arrived and every published hash has matched.
 
 mod batches;
 mod download;
@@ -191,7 +192,8 @@ async fn pull_model(
     let sends_ahead = candidates.is_empty() && context.predecessor().is_none();
     let mut download = Download { name, what, slicing, sends_ahead, is_familiar, ..Download::default() };
     let downloaded = download.run(importer, checkpoint, turn).await?;
-    // A GGUF model's tokenizer comes from its header, which may have been the damaged part.
+    // Load the tokenizer again if a file was damaged: a GGUF model's tokenizer is in the header, which may have been
+    // affected.
     let text = download.damaged.is_empty().then_some(text);
     finish(importer, downloaded, text, context, until, turn).await
 }
@@ -228,8 +230,8 @@ async fn finish(
     register(importer, assembled, turn).await
 }
 
-/// Like [`present`], but first checks a model that was pulled from the source of `opened` without a check. A damaged one
-/// is replaced by the files of its own revision.
+/// Like [`present`], but first verifies the published SHA-256 if the model was pulled from the same source as `opened`
+/// and has never been verified. A damaged model is replaced by a new download of the revision that it was pulled from.
 pub(super) async fn recheck(
     importer: &Importer,
     model: &KnownModel,
@@ -285,7 +287,7 @@ pub(super) async fn recheck(
         context.is_repair = true;
         return finish(importer, downloaded, None, context, until, turn).await;
     }
-    // Registering a model that was removed meanwhile would bring it back.
+    // Check that the model was not removed meanwhile, because registering it again would bring it back.
     present(importer, model)?;
     let (registered, mut details) =
         (Model::clone(&importer.view.mesh().record(id).registration), ModelDetails::default());

@@ -64,7 +64,7 @@ impl Sha256 {
     }
 
     pub async fn over_blobs(self, blobs: Arc<Blobs>, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Self, String> {
-        // The hash is the serial step of a pull, so a second thread reads ahead for it, into circulating buffers.
+        // Hashing is the only serial step of a pull, so a second thread reads ahead into a pool of reused buffers.
         let ((emptied, empty), (filled, full)) = (channel::<Vec<u8>>(), channel::<Vec<u8>>());
         (0..BUFFERS).for_each(|_| _ = emptied.send(Vec::new()));
         let reading = run_blocking(move || {

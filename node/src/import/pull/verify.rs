@@ -1,8 +1,10 @@
 //! Checks whole weight files against their published SHA-256, while their parts arrive on several nodes.
 //!
-//! SHA-256 is sequential, so its state travels to the node that holds the next range, and no weights cross the mesh.
-//! Invariant: the hashed bytes are those that the model is made from: the stored blobs, and the header that was parsed.
-//! Only bytes that belong to neither are downloaded here.
+//! SHA-256 is sequential, so the hash state is sent to the node that holds the next range. No weights are sent between
+//! nodes.
+//!
+//! Invariant: the check hashes the bytes that the model is built from, which are the stored blobs and the parsed
+//! header. It downloads only the remaining bytes of each file.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -27,7 +29,7 @@ pub(super) const CHECKING: &str = "checking the SHA-256, bytes";
 const SPAN_BYTES: u64 = 4 << 20;
 /// Bytes that a node hashes per request, so that it replies well within the timeout.
 const TURN_BYTES: u64 = 32 << 20;
-/// Unused ranges that are at most this far apart share a request.
+/// Ranges that must be read from the cloud share a request if they are at most this far apart.
 const NEAR_BYTES: u64 = 4 << 10;
 
 /// The blobs of a part, and the node that has them.
@@ -129,7 +131,8 @@ impl Check<'_> {
             for tensor in &part.tensors {
                 let span = |start: u64| (start..start + tensor.bytes, Origin::Part { index, at });
                 spans[tensor.file].push(span(tensor.offset));
-                // `check_head` has shown that a tied head equals the embeddings, so hash their blob in its place.
+                // `check_head` has shown that a tied head equals the embeddings, so hash the embeddings' blob for the
+                // head's range.
                 if let Some([head, _]) = tied.filter(|[_, it]| (it.source, it.offset) == (tensor.file, tensor.offset)) {
                     spans[head.source].push(span(head.offset));
                 }
@@ -170,7 +173,8 @@ impl Check<'_> {
         Ok(hash.finish())
     }
 
-    /// Waits for the part `first`, and has its node hash the leading spans that it holds.
+    /// Waits until the part `first` has arrived. The node that holds it then hashes spans from the front of `spans`,
+    /// until it reaches [`TURN_BYTES`] or a span that it does not hold.
     async fn turn(&self, hash: Sha256, first: usize, spans: &mut VecDeque<Span>) -> Result<Sha256, (usize, String)> {
         drop(self.arrived.subscribe().wait_for(|arrived| arrived[first].is_some()).await);
         let Pulled { node, member, .. } = self.arrived.borrow()[first].clone().expect("it has arrived");
@@ -201,7 +205,8 @@ mod tests {
         let tensors = vec![(100..long + 5, part(0, 64)), (10..50, part(1, 8))];
         let expected = [
             (0..10, Origin::Local),
-            // The header was read ahead into this tensor, but the model is made from the blob.
+            // The local header read overlaps this tensor. The blob is hashed instead, because the model is built from
+            // it.
             (10..50, part(1, 8)),
             (50..60, Origin::Cloud { until: 100 }),
             (60..70, Origin::Local),

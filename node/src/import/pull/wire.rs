@@ -77,7 +77,8 @@ pub fn encode(message: &impl Serialize) -> Frame {
 
 /// The frame header that asks for exact weights without slices. Earlier releases ignore it and make slices.
 const EXACT_ONLY: &[u8] = b"exact";
-/// Ends the frame header on a puller's further streams, which need no list of parts.
+/// Suffix of the greeting's frame header on every stream but the first. It tells the helper not to list its parts
+/// again.
 const FURTHER: &[u8] = b"+";
 
 /// Encodes [`Ask::Kept`], which begins a stream.

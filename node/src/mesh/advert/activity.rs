@@ -46,7 +46,7 @@ pub(super) struct Activity {
     pub scratch_bytes: u64,
     /// Disk quota that the model always keeps, and the additional quota that it uses while loaded.
     pub disk_bytes: (u64, u64),
-    /// The model's limit on the file system, and what unloading the other models would add to it.
+    /// The file system space that the model may use, if limited, and the extra space if the other models were unloaded.
     pub space_bytes: (Option<u64>, u64),
     waiting: u32,
     running: u32,

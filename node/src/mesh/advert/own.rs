@@ -216,12 +216,12 @@ impl OwnOffer {
         self.node.space.subscribe()
     }
 
-    /// The model's limit on the file system, if there is one.
+    /// The file system space that the model may use; `None` if free space is not a limit.
     pub(crate) fn space_bytes(&self) -> Option<u64> {
         self.details().space.bytes()
     }
 
-    /// Tells the planners that this node can store nothing of the model. Its first real offer replaces this one.
+    /// Tells the planners that this node has no disk space for the model. The node's first regular offer replaces this.
     pub(crate) fn offer_no_space(&self) {
         let (mut stages, mut device) = (StageOffer::default(), DeviceOffer::default());
         device.memory_bytes = self.node.limits.memory_bytes;
@@ -230,7 +230,8 @@ impl OwnOffer {
         self.set_stage_offer(stages);
     }
 
-    /// Updates the model's limit on the file system. Unloading the other models would free another `taken_bytes`.
+    /// Updates the file system space that the model may use. Unloading the other models would free another
+    /// `taken_bytes`.
     pub(crate) fn observe_space(&self, sizes: &ModelSizes, reading: SpaceReading, taken_bytes: u64) {
         let mut details = self.details();
         details.space.observe(sizes, &self.node.limits, reading, Instant::now());

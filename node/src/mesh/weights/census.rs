@@ -49,8 +49,8 @@ impl Census {
 struct Remembered {
     models: BTreeMap<ModelId, Contents>,
     absent_since_ms: Option<u64>,
-    /// The name of each ladder's lowest rung when the contents were advertised. If it has changed, they refer to
-    /// different blobs.
+    /// The name of each ladder's lowest rung when `models` was advertised. If the lowest rung has changed since, the
+    /// model's entry is stale, because it refers to different blobs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     lowest_rungs: BTreeMap<ModelId, String>,
 }

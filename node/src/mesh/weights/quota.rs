@@ -82,7 +82,7 @@ impl Disk {
 
     /// The blobs of the models other than `own`. Reads files.
     pub fn used_by_others(&self, own: Option<ModelId>) -> UsedBlobs {
-        // Read in this order, because an unregistered model's file is deleted once the log lists the model.
+        // Read the unregistered models before the log, so that a model that is registered in between is not missed.
         let (unregistered, log) = (self.view.unregistered_ids(), self.log());
         let others = log.models.keys().copied().chain(unregistered).filter(|model| Some(*model) != own);
         UsedBlobs::of(others, &log, &self.blobs, Some(&self.registry))
@@ -212,8 +212,8 @@ impl Disk {
         }
     }
 
-    /// Has peers hash their copies until every file is confirmed or has no holder left to ask. The peers for which
-    /// `promises` holds also promise to keep them.
+    /// Asks peers to hash their copies, until every file is confirmed or has no holder left to ask. Peers for which
+    /// `promises` returns true also promise to keep their copies.
     pub async fn confirm(&self, checks: &mut Checks, judged: &[Judged], promises: impl Fn(NodeId) -> bool) {
         loop {
             let (open, mut asked) = (checks.open(judged), Vec::new());
@@ -317,7 +317,8 @@ impl Disk {
             let files = Vec::from_iter(files.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: true }));
             let spare = |keeps_assigned: bool| {
                 let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
-                // All of these files are in use, so those that are not parts must not be taken for leftovers.
+                // Set `is_importing` so that files which are not parts are not mistaken for leftovers. All of them are
+                // in use.
                 let mut spare =
                     Ledger { tenants, claims: held.clone(), is_importing: true, ..Ledger::default() }.evictable(&files);
                 spare.retain(|blob| !disk.blobs.is_pinned(&blob.file.id) && !disk.blobs.is_promised(&blob.file.id));
@@ -350,8 +351,8 @@ impl Disk {
 }
 
 impl MeshView {
-    /// Whether any member's import or slicing may rely on blobs that no manifest lists yet. A node that restarts during
-    /// a shared pull no longer protects the parts that it has pulled.
+    /// Whether any member's import or slicing may rely on blobs that no manifest lists yet. Other members' imports
+    /// count because a node that restarts during a shared pull forgets that its pulled parts are in use.
     pub(crate) fn has_unlisted_blobs(&self) -> bool {
         self.import_progress(None).is_some() || self.lacks_any_slices()
     }

@@ -271,7 +271,8 @@ impl Machine {
     fn note(&mut self, action: &Action) {
         match action {
             Action::Offer(offer) => {
-                // A precision that was lowered for lack of a source is not remembered, so the next load chooses again.
+                // Do not remember the trunk precision if exact weights were unobtainable, so that the next load chooses
+                // again.
                 let best = self.obtainable_trunk(&Role::Whole, &self.around.facts.down());
                 self.last_trunk = offer
                     .trunk
@@ -398,7 +399,7 @@ impl Machine {
         if fault != Fault::Passing || count + 1 >= FAILURES_MAX {
             self.actions.push_back(Action::SetProblem(Some(why.clone())));
         }
-        // The disk may have filled.
+        // Take the inventory again, because the pass may have failed on a full disk.
         self.actions.extend(self.survey.is_some().then_some(Action::Recheck));
         self.failures = (count + 1, Some(why));
     }

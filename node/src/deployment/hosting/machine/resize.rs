@@ -70,7 +70,8 @@ impl Machine {
 
     pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
-        // If only some engines serve, a new survey would stop them, which a change of free space does not justify.
+        // If the disk space changes while only some engines serve, just update the offer. A new survey would stop those
+        // engines.
         let some_serve = !all_serve && engines.iter().any(|engine| engine.is_serving);
         if let Some((survey, model)) = self.survey.as_mut().filter(|_| some_serve).zip(self.around.facts.model.clone())
             && survey.space_bytes != self.around.space_bytes
@@ -132,8 +133,9 @@ impl Machine {
             let old = self.survey.as_ref()?;
             let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
             if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
-                // Restart if the reservation grows beyond the pool, which cannot grow, or releases a part of the pool,
-                // which the planner will assign to experts.
+                // Restart if the reserved context grows beyond the KV pool, because the pool cannot grow. Also restart
+                // if it shrinks after covering the whole pool, because the planner will assign the difference to
+                // experts.
                 let before = std::mem::replace(&mut reserved, sizes.kv_tokens(survey.kv_tokens));
                 if reserved != before && (reserved > *pool || before == *pool) {
                     return None;

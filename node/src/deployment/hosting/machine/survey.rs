@@ -80,7 +80,7 @@ impl Machine {
             if let Err(unmet) = model.sizes.check_precisions(&self.setup.request.limits) {
                 warn!("ignoring {unmet}");
             }
-            // The inventory comes first: a node that has everything needs no disk space to receive it.
+            // Take the inventory first, because the disk budget does not limit a node that already has the whole model.
             self.actions.extend([Action::TakeInventory, self.probe()]);
         }
     }

@@ -17,7 +17,7 @@ use crate::budget::{Limits, Offer};
 use crate::placement::ModelFacts;
 
 impl Machine {
-    /// The precision at which the mesh plans with the trunk of `role` on a device.
+    /// The trunk precision that the mesh's plan assumes for a device in this `role`.
     pub(super) fn planned_trunk(&self, model: &ModelFacts, index: u8, role: &Role) -> Option<Precision> {
         if *role == Role::Whole {
             return self.survey.as_ref()?.whole.clone().ok();
@@ -52,7 +52,7 @@ impl Machine {
         self.trunk_among(&Role::Whole, &[Some(own)])
     }
 
-    /// The best whole trunk that this disk has, or can store beside `other_bytes`.
+    /// The highest precision at which the whole trunk is already on this disk, or would fit beside `other_bytes`.
     pub(super) fn storable_trunk(&self, model: &ModelFacts, limits: &Limits, other_bytes: u64) -> Precision {
         let Some(bytes) = self.around.space_bytes else { return Precision::Exact };
         let fitting = trunk_in_space(&model.sizes, limits, bytes.saturating_sub(other_bytes));
@@ -120,7 +120,8 @@ impl DeviceView<'_> {
         let limits = Limits { kv_tokens: granted.kv_tokens, ..self.limits };
         let suited =
             if is_trunk_fixed { offered } else { facts.own_trunk(&limits, machine.split(), machine.gone())? };
-        // The loaded trunk stays on disk until a larger one has replaced it. A ladder's sizes already allow for that.
+        // A swap needs disk space for both trunks, because the loaded one stays until the larger one has replaced it. A
+        // ladder's sizes already include that space.
         let is_swap = is_whole && direction.is_gt() && !machine.is_ladder();
         let beside = if is_swap { self.engine.ledger.trunk_bytes } else { 0 };
         let suited = suited.min(machine.storable_trunk(self.model, &limits, beside));
