@@ -11,7 +11,7 @@ use coel_model::weights::parts::{Part, PartKind};
 use coel_store::manifest::FORMAT;
 use coel_store::{
     AttachedManifest, BlobEntry, BlobId, Blobs, FileEntry, Manifest, Model, ModelDetails, ModelId, PartEntry,
-    Preparation, Slices, Update,
+    Preparation, Slices, Update, Wish,
 };
 use futures::FutureExt;
 use tokio::runtime::Handle;
@@ -68,6 +68,10 @@ impl Hashed {
         let Self { mut manifest, mut announced, files, text } = self;
         let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
         let source_id = id_of(&source)?;
+        // A replaced version has a placeholder name, under which it would be registered once its removal has finished.
+        if state.record(source_id).wish == Some(Wish::Remove) {
+            return Err("this version of the model is still being removed; repeat the command in a moment".into());
+        }
         // A ladder's rungs take the place of slices.
         let ladder = context.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
         if ladder.is_some() || state.record(source_id).details.ladder.is_some() {
