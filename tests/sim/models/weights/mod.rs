@@ -259,6 +259,16 @@ fn no_update_download_or_full_disk_costs_a_model() {
 }
 
 #[test]
+fn rare_histories_with_disks_keep_every_invariant() {
+    for (seed, what) in [
+        (639, "a version is imported again while it is being removed"),
+        (1428, "a stored exact trunk leaves a full disk no room for the experts"),
+    ] {
+        assert_eq!(history(seed, None).0.violation, None, "{what}");
+    }
+}
+
+#[test]
 fn a_seed_with_disks_replays_exactly() {
     crate::seeds(8).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
 }

@@ -56,7 +56,14 @@ impl Machine {
     pub(super) fn storable_trunk(&self, model: &ModelFacts, limits: &Limits, other_bytes: u64) -> Precision {
         let Some(bytes) = self.around.space_bytes else { return Precision::Exact };
         let fitting = trunk_in_space(&model.sizes, limits, bytes.saturating_sub(other_bytes));
-        self.kept_trunk(model).map_or(fitting, |kept| kept.max(fitting))
+        // A stored trunk still counts against the offered space, so it must leave room for the experts that the other
+        // hosts cannot store.
+        let (facts, trunk_bytes) = (&self.around.facts, model.sizes.disk_fixed_bytes(Precision::Q4));
+        let space_of = |node: NodeId| facts.stage_offers.get(&node).and_then(|it| it.space_bytes).unwrap_or(u64::MAX);
+        let others = self.hosts().filter(|node| *node != facts.node && !self.gone().contains(node));
+        let all_bytes = others.map(|node| space_of(node).saturating_sub(trunk_bytes)).fold(bytes, u64::saturating_add);
+        let affordable = trunk_in_space(&model.sizes, limits, all_bytes);
+        self.kept_trunk(model).map_or(fitting, |kept| kept.min(affordable).max(fitting))
     }
 
     /// Like [`Self::obtainable_trunk`], but for a ladder it is the best rung that can be loaded at once.
