@@ -4,6 +4,7 @@
 //! Hugging Face cache are referenced in place, as in an import. Invariant: a part is recorded only after all its blobs
 //! are on disk, and is not pulled again while they stay there.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -95,13 +96,22 @@ impl PartPuller {
         self.blobs.track()
     }
 
-    /// The maximum disk space that this node could use for the pull, including its partial downloads.
+    /// The maximum disk space that this node could use for the missing parts, including its partial downloads.
     pub(super) async fn space_bytes(&self, checkpoint: &Arc<CloudCheckpoint>) -> u64 {
-        let Some(disk) = self.shared_disk() else {
-            // With no other models, all stored blobs may belong to this one.
-            return self.blobs.space_bytes(self.blobs.usage().used_bytes);
-        };
         let (blobs, checkpoint) = (self.blobs.clone(), checkpoint.clone());
+        let Some(disk) = self.shared_disk() else {
+            // With no other models, any blob outside the finished parts may belong to a missing one.
+            return run_blocking(move || {
+                let mut finished = BTreeMap::<BlobId, u64>::new();
+                for part in checkpoint.parts() {
+                    if let Ok(Some(slices)) = blobs.noted(&checkpoint.part_key(part)) {
+                        finished.extend(slices.blobs().map(|blob| (blob.id, blob.bytes)));
+                    }
+                }
+                blobs.space_bytes(blobs.usage().used_bytes.saturating_sub(finished.values().sum::<u64>()))
+            })
+            .await;
+        };
         let begun = move || checkpoint.parts().iter().map(|part| blobs.begun_bytes(&checkpoint.part_key(part))).sum();
         disk.space_bytes().await.saturating_add(run_blocking(begun).await)
     }
