@@ -109,7 +109,7 @@ impl fmt::Display for WantedModel {
     }
 }
 
-/// Registers `wanted` unless the mesh has it, and waits until the node serves it.
+/// Registers `wanted` unless the mesh has it, and waits until the node serves it or a version that replaces it.
 ///
 /// Unless `gives_up` is set, there is no timeout, because nodes that join later may add the missing memory.
 pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
@@ -118,15 +118,32 @@ pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Resul
         true => register(data, wanted).await?,
         false => find_or_add(data, wanted, &status, gives_up).await?,
     };
-    let _waiter = await_model(data, &model.id).await;
-    let is_removed = async || Scope::from(data).status().await.is_ok_and(|status| !status.models.contains(&model));
-    match interruptible(wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false)).await {
-        Ok(status) => announce(&model, &status),
-        // Removing the model must not stop a long-running node.
-        Err(_) if !gives_up && is_removed().await => note(format_args!("{} was removed from the mesh.", model.name)),
-        Err(failure) => return Err(failure),
+    interruptible(until_served(data, model, gives_up)).await
+}
+
+/// Waits until the node serves the current version of `model`, and returns that version.
+async fn until_served(data: &Path, mut model: ModelInfo, gives_up: bool) -> Result<ModelInfo, Failure> {
+    loop {
+        let _waiter = await_model(data, &model.id).await;
+        let waited = wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false).await;
+        // An update hands the name to the new version.
+        let is_successor = |other: &ModelInfo| other.name == model.name && other.id != model.id;
+        if waited.as_ref().ok().is_none_or(|status| status.models.iter().any(is_successor)) {
+            let current = named(data, &model.name).await;
+            if let Some(successor) = current.ok().filter(is_successor) {
+                model = successor;
+                continue;
+            }
+        }
+        let is_removed = async || Scope::from(data).status().await.is_ok_and(|status| !status.models.contains(&model));
+        match waited {
+            Ok(status) => announce(&model, &status),
+            // Removing the model must not stop a long-running node.
+            Err(_) if !gives_up && is_removed().await => note(format_args!("{} was removed from the mesh.", model.name)),
+            Err(failure) => return Err(failure),
+        }
+        return Ok(model);
     }
-    Ok(model)
 }
 
 /// Finds the wanted model in a mesh that already has models, or adds it.

@@ -45,6 +45,7 @@ use crate::base::rung_names::RungNames;
 use crate::base::system::run_blocking;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
+use crate::catalog::inventory::succession::successor;
 use crate::deployment::Deployments;
 use crate::mesh::foreground::Need;
 
@@ -369,7 +370,9 @@ async fn until_removed(stock: &stock::Stock) -> String {
     if let Some(running) = &stock.running
         && running.view.watch_mesh().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
     {
-        return format!("the model '{}' was removed", stock.model_name());
+        let is_replaced = successor(&running.view.unscoped().mesh(), stock.model, &stock.model_name()).is_some();
+        let fate = if is_replaced { "replaced by a new version" } else { "removed" };
+        return format!("the model '{}' was {fate}", stock.model_name());
     }
     std::future::pending().await
 }
