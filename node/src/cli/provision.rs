@@ -139,7 +139,9 @@ async fn until_served(data: &Path, mut model: ModelInfo, gives_up: bool) -> Resu
         match waited {
             Ok(status) => announce(&model, &status),
             // Removing the model must not stop a long-running node.
-            Err(_) if !gives_up && is_removed().await => note(format_args!("{} was removed from the mesh.", model.name)),
+            Err(_) if !gives_up && is_removed().await => {
+                note(format_args!("{} was removed from the mesh.", model.name))
+            }
             Err(failure) => return Err(failure),
         }
         return Ok(model);
