@@ -1,5 +1,5 @@
-//! The bytes that fusion and pruning save and the KL divergence that they cause, as calibrated for a model. `auto` uses
-//! them only where they do better than coarser rounding.
+//! A model's calibrated byte savings and KL divergence for fusion and pruning. `auto` enables a reduction only where it
+//! beats coarser rounding.
 
 use std::collections::BTreeMap;
 

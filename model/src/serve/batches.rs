@@ -42,8 +42,8 @@ use crate::{
 
 /// Two batches overlap compute with the wait for experts. More would only make each batch smaller.
 const BATCHES_MAX: usize = 2;
-/// The most prefill rows in a batch with decode rows. Decode is memory-bound, so extra rows are cheap: this many cost
-/// about as much as reading the weights.
+/// The maximum number of prefill rows in a mixed prefill and decode batch. Decode is memory-bound, so extra rows are
+/// cheap: this many cost about as much as reading the weights.
 const PROMPT_ROWS_BESIDE: usize = 64;
 /// Rows reserved for decode when batches overlap.
 const DECODE_ROWS_KEPT: usize = 32;
@@ -93,7 +93,7 @@ pub(super) struct Batches {
     resumes: Vec<(Resume, JobReply<Resumed>)>,
     /// Set unless the engine has the model's last layer.
     saved_rows: Option<SavedRows>,
-    /// The time since which an idle session has blocked a request without any batch running.
+    /// The start of the current stall, in which no batch runs and an idle session blocks a request.
     blocked_since: Option<Instant>,
     /// The journals of sessions that have drafts in recurrent layers.
     journals: BTreeMap<SessionId, Journal>,

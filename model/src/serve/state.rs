@@ -247,7 +247,7 @@ impl EngineState {
         self.cache_plan().bytes() + (rows * self.spec.residual_width() * size_of::<f32>()) as u64
     }
 
-    /// The lineage of output rows that were all computed under one page `key`.
+    /// The lineage of output rows whose pages share the cache `key`. Rows without a key are uncacheable.
     pub(crate) fn lineage(&self, key: Option<u64>) -> Lineage {
         key.map_or(Lineage::UNCACHEABLE, |key| Lineage::of(&(lock(&self.locked).trunk_identity, key)))
     }
@@ -286,8 +286,8 @@ impl EngineState {
         Arrangement { id: bias.map_or(id, |bias| hash(&(id, bias))), changes }
     }
 
-    /// The fusion and pruning for a prompt that begins now. Off if the engine holds all its experts, since it sends no
-    /// rows.
+    /// The token fusion and pruning settings for a new prompt. They apply only to remote expert calls, so they are off
+    /// if all experts are local.
     pub(crate) fn reduction(&self) -> Reduction {
         let EngineOptions { page_tokens, rows_max, .. } = self.options;
         let has_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;

@@ -17,7 +17,8 @@ use coel_common::slots::StateSlots;
 
 use super::retention::{Forks, Point, STRIDE};
 
-/// Cutting a chunk for a snapshot costs one more pass over the weights, so it has to save at least this many tokens.
+/// The minimum number of prefill tokens that a snapshot must save. Splitting a chunk to take one costs an extra pass
+/// over the weights.
 const GAIN_MIN: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -87,7 +88,7 @@ impl StateTable {
         (self.is_tentative || self.journaled > 0).then_some(self.position)
     }
 
-    /// Whether the slot that was written last has the uncommitted state at `position`.
+    /// Whether the most recently written slot holds uncommitted state for exactly `position` tokens.
     pub(super) fn has_written(&self, position: usize) -> bool {
         self.is_ahead && position == self.position + self.journaled
     }
@@ -115,7 +116,7 @@ impl StatePool {
         Self { size, page_tokens, slots: vec![Slot::default(); size.total()], running: 0 }
     }
 
-    /// The slots that are in tables.
+    /// The number of slots that sessions reference.
     #[cfg(test)]
     pub(super) fn used(&self) -> usize {
         self.slots.iter().filter(|slot| slot.tables > 0).count()
@@ -186,8 +187,8 @@ impl StatePool {
         table.other.is_none()
     }
 
-    /// Gives a table the [spare](Self::spare) slot. Running tables hold at most two slots each, so dropping resume
-    /// points always yields one.
+    /// Gives a table the [spare](Self::spare) slot. Running tables hold at most two slots each, so the caller can
+    /// always free a slot by evicting resume points.
     pub(super) fn allocate(&mut self, table: &mut StateTable) {
         let slot = self.spare().expect("a slot is reserved for every batch");
         self.slots[slot] = Slot { tables: 1, ..Slot::default() };

@@ -214,7 +214,7 @@ impl Sequence {
         self.phase.is_reasoning() || self.reader.as_ref().is_some_and(|reader| reader.position() == Position::Reasoning)
     }
 
-    /// The mask of the next token if the reasoning budget forces the end of the reasoning. It is a subset of `allowed`.
+    /// The token mask that closes the reasoning once its budget is spent. It is a subset of `allowed`.
     fn closing_mask(&self, allowed: Option<&Allowed>) -> Option<Allowed> {
         self.budget.as_ref()?.mask(allowed, self.tokenizer.vocab_size())
     }
@@ -320,8 +320,8 @@ impl Sequence {
         Ok(self.emit(choice))
     }
 
-    /// The query with which another node chooses the next token, as [`accept_allowed`](Self::accept_allowed) would
-    /// here.
+    /// Builds a query that lets another node sample the next token. The result is the same as that of
+    /// [`accept_allowed`](Self::accept_allowed).
     pub fn query(&self, allowed: Option<Allowed>) -> Query {
         self.window_query(vec![self.closing_mask(allowed.as_ref()).or(allowed)], 0)
     }

@@ -24,7 +24,7 @@ use super::{Failure, block_on, template};
 use crate::control::training::Mesh;
 use crate::control::{Scope, adapters};
 
-/// The command gives up after more than this many lost stages without a new checkpoint in between.
+/// The maximum number of retries after losing a stage. A new checkpoint resets the count.
 const LOSSES_MAX: usize = 3;
 /// Signals within this interval count as one, because `timeout` and `sudo` forward a signal that the process group also
 /// receives.

@@ -44,7 +44,8 @@ pub enum Request {
     /// Sets the experts' precision bounds, and the preference within them. Returns nothing.
     Precision { bounds: Bounds, preference: Preference },
     /// Runs the planner without applying the result, and returns a [`crate::placement::Proposal`]. Placements are
-    /// evaluated on `trace` (absolute path) if given, for `answers` concurrent requests or else the recent load.
+    /// evaluated on `trace` (absolute path), if given. `answers` is the number of concurrent requests to plan for, and
+    /// defaults to the recent load.
     Plan {
         trace: Option<PathBuf>,
         #[serde(default)]

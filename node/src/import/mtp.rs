@@ -41,7 +41,7 @@ pub(super) fn hash(importer: &Importer, checkpoint: &Checkpoint) -> Option<Arc<B
     Some(hashed.inspect_err(|error| warn!("{LEFT_OUT}: {error}")).ok()?.pop()?.exact.into())
 }
 
-/// Downloads the layer of a registered model to this node, unless a member that is up has it.
+/// Downloads a registered model's MTP layer to this node, unless a live member already has it.
 pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, model: ModelId, turn: &Turn) {
     let Some(part) = part_of(checkpoint.headers()) else { return };
     let known = importer.view.mesh().record(model).details.mtp.as_ref().map(|blob| blob.id);

@@ -26,8 +26,8 @@ const NATIVE_BYTES_MAX: usize = 2 << 20;
 /// The largest string length bound that is enforced in tag syntax. Larger bounds make the lexer run out of states.
 const TAG_LENGTH_MAX: u64 = 256;
 
-/// A terminal that matches any bytes, so the lexer can tell immediately that its complement is empty. That shortcut
-/// does not work for a terminal that matches only UTF-8 text.
+/// A terminal that matches any byte string, including invalid UTF-8. This lets the lexer detect immediately that its
+/// complement is empty.
 const ANY: &str = "ANY: ~/[^\\s\\S]/\n";
 
 /// Options for the syntax of calls.

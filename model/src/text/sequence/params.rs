@@ -2,7 +2,7 @@
 
 use crate::text::sampling::{ParamError, Ranges, SamplingParams};
 
-/// The most stop strings. OpenAI allows four, and Ollama any number. Each is checked at every character.
+/// The maximum number of stop strings. OpenAI allows four, and Ollama any number. Each is checked at every character.
 pub const STOP_STRINGS_MAX: usize = 1024;
 
 /// The maximum length of a stop string in bytes. Up to that much text may be held back from the client.
@@ -19,7 +19,7 @@ pub struct GenerateParams {
     pub sampling: SamplingParams,
     /// Strings that end the completion and are not included in it.
     pub stop: Vec<String>,
-    /// Report log-probabilities, with this many of the likeliest tokens each.
+    /// Enables log-probabilities, and sets the number of top alternatives per token.
     pub logprobs: Option<usize>,
     /// Continue after an end-of-text token, for benchmarks and reference outputs.
     pub ignore_eos: bool,

@@ -1,5 +1,5 @@
-//! The tokens that end a generation in any model that has them, whatever its configuration says. They are those of
-//! llama.cpp, and the file separators of StarCoder2 and CodeGemma.
+//! Conventional end-of-generation tokens, which apply even if a model's configuration omits them. The list is
+//! llama.cpp's, plus the file separators of StarCoder2 and CodeGemma.
 //!
 //! They are found when a model is opened and are never written to its files, so this list does not affect model ids.
 

@@ -18,8 +18,8 @@ pub(crate) struct Cuts {
     /// The maximum number of start offsets tried for the overlap. In a run of one repeated character, only an offset at
     /// a token boundary gives matching tokens.
     pub starts_max: usize,
-    /// Whether it is an error if no offset gives matching tokens. Otherwise the text is cut at the end of the piece,
-    /// which may change a token or two.
+    /// If no offset gives matching tokens, exact mode fails. Inexact mode cuts the text at the end of the piece, which
+    /// may change a token or two.
     pub is_exact: bool,
 }
 
@@ -27,7 +27,7 @@ impl Cuts {
     /// For measurements under a memory limit.
     pub const FILE: Self =
         Self { piece_bytes: 12 << 10, overlap_bytes: OVERLAP_BYTES, starts_max: 1024, is_exact: true };
-    /// For requests, which must take little time whatever their text.
+    /// For request prompts. Few offsets are tried, which bounds the worst-case time.
     pub const PROMPT: Self =
         Self { piece_bytes: 64 << 10, overlap_bytes: OVERLAP_BYTES, starts_max: 17, is_exact: false };
 }

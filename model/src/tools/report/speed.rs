@@ -15,7 +15,7 @@ use crate::{
     tools::bench::{Bench, read_gb_s},
 };
 
-/// The longest prompt, and so the KV cache that a measurement needs.
+/// The KV cache size for a measurement, in tokens. It also limits the prompt length.
 pub(super) const KV_TOKENS: usize = 512;
 const DECODE_TOKENS_MAX: usize = 128;
 /// The target duration of a round, in seconds.

@@ -26,8 +26,8 @@ impl Checks {
         judged.copies.iter().filter(|copy| self.0.get(*copy) == Some(&true)).map(|(node, _)| *node).collect()
     }
 
-    /// The checks to request next: just enough that, if all succeed, each file with the verdict `Elsewhere` has its
-    /// required number of confirmed copies.
+    /// The checks to request next. For each file with the verdict `Elsewhere`, it requests one check per missing
+    /// confirmation.
     pub fn open(&self, judged: &[Judged]) -> Claims {
         let mut asked = Claims::new();
         for one in judged.iter().filter(|it| it.verdict == Verdict::Elsewhere) {

@@ -87,7 +87,8 @@ pub enum Worth {
 /// One node's view of the plan for a model.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ModelPlan {
-    /// The slices that the node should fetch and live members can supply, each with its index into [`ModelPart::all`].
+    /// The slices to fetch, limited to those that live members can supply. Each comes with its part's index in
+    /// [`ModelPart::all`].
     pub fetch: Vec<(usize, Slice)>,
     /// The members that have yet to complete their share.
     pub receivers: BTreeSet<NodeId>,
@@ -153,7 +154,7 @@ fn is_counted(part: &ModelPart<'_>, slice: Slice) -> bool {
     !part.has_rungs() || slice == Slice::Base
 }
 
-/// The blobs that `held` lacks for a copy of `part` at a precision. Exact weights satisfy every precision.
+/// The blobs that must be added to `held` to complete `part` at precision `at`. Exact weights satisfy every precision.
 fn lacking<'a>(part: &ModelPart<'a>, held: Held, at: Precision) -> impl Iterator<Item = (Slice, &'a BlobEntry)> {
     part.at(at).filter(move |(slice, _)| held & (bit(*slice) | bit(Slice::Exact)) == 0)
 }

@@ -230,7 +230,7 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
 /// Context that explains why a live peer may hold no experts.
 #[derive(Debug, Default)]
 pub struct Idle {
-    /// The mesh's models; `None` if the default model has every node's whole budget. The other fields describe only the
+    /// The mesh's models, or `None` if all memory is allotted to the default model. The other fields describe only the
     /// default model.
     pub models: Option<Vec<ModelSummary>>,
     /// Whether a model is placed.

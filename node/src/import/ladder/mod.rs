@@ -90,8 +90,8 @@ async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<R
     files::compare(opened).await
 }
 
-/// Registers one file as the model and adds the others as its rungs. That file is the `anchor`, which matches an
-/// already registered model, or else the lowest rung.
+/// Registers one file as the model and adds the others as its rungs. It chooses `anchor`, the file of an already
+/// registered model. Without an anchor, it chooses the lowest rung.
 async fn add(
     importer: &Importer,
     mut files: Vec<RungFile>,

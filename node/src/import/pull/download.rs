@@ -36,7 +36,8 @@ pub(super) struct Download {
     pub slicing: Slicing,
     /// The registered model that the weights are for.
     pub model: Option<ModelId>,
-    /// The exact blob of each part in the manifest of `model`, when a registered model is checked. Otherwise empty.
+    /// The expected exact blob of each part, from the manifest of `model`. Empty unless a registered model is being
+    /// verified.
     pub known: Vec<BlobEntry>,
     /// Whether the checkpoint resembles a registered model, and so may need no further disk space.
     pub is_familiar: bool,

@@ -124,8 +124,8 @@ pub struct Newcomer {
     pub name: String,
     /// Its network addresses.
     pub addresses: Vec<String>,
-    /// The mesh that the joiner's data folder belongs to, if any. If set, the node may join only a mesh that was
-    /// recovered from this former one.
+    /// The mesh that the joiner's data folder belongs to, if any. If set, the host's mesh must have been recovered from
+    /// it.
     pub former: Option<MeshId>,
     /// It has no log of the mesh that it joins.
     pub anew: bool,

@@ -33,7 +33,7 @@ fn is_progress_urgent(log: &Log) -> bool {
     log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
 }
 
-/// The addresses to gossip because the log cannot spread them: either the log does not have them yet, or this node is
+/// The addresses to include in the advert. They are gossiped only if the log does not have them yet, or if this node is
 /// the leader. A member that cannot reach the leader receives no entries, so it cannot learn the leader's new address
 /// from the log.
 fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {

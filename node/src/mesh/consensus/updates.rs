@@ -40,8 +40,8 @@ impl UpdateError {
 impl MeshView {
     /// Like [`Self::propose`], for an update.
     ///
-    /// # Errors
-    /// [`UpdateError`]; at once if the quorum is lost, or as soon as it is.
+    /// # Errors [`UpdateError`]. Fails without waiting for the deadline if the quorum is lost before or during the
+    /// call.
     pub async fn update(&self, update: Update) -> Result<(), UpdateError> {
         if let Some(outcome) = self.plan_locally(&update) {
             return outcome.map(drop);
@@ -75,7 +75,7 @@ impl MeshView {
         }
     }
 
-    /// Waits until this node has applied everything that is committed by now, or until that fails.
+    /// Waits until this node has applied all entries committed so far. Best effort: errors and timeouts are ignored.
     pub(crate) async fn catch_up(&self) {
         if self.leader() != Some(self.node()) && !self.is_local() {
             let _ = timeout(CATCH_UP_MAX, self.update_for_person(Update::Sync)).await;

@@ -49,7 +49,7 @@ impl Machine {
         })
     }
 
-    /// Whether the device holds the trunk, the KV cache and the buffers of `sizes`.
+    /// Whether the trunk, KV cache and buffers of `sizes` fit the device's budget.
     fn fits(&self, index: u8, sizes: &ModelSizes, trunk: Precision) -> bool {
         let limits = self.budget(index).net();
         sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
@@ -76,8 +76,8 @@ impl Machine {
     pub(super) fn start_engines(&mut self, model: &ModelFacts, engines: &[EngineState]) {
         self.goal.is_restart_due = false;
         let Some(survey) = self.survey.as_ref() else { return };
-        // Give up only before the first offer: a node that is already serving may be needed as a voter to change the
-        // split back. Do not give up if only disk space is lacking, since it may be freed.
+        // Give up only before the first offer: a node that is already serving may be needed for the Raft quorum that
+        // reverts the split setting. Do not give up if only disk space is lacking, since it may be freed.
         if let (Err(why), false) = (&survey.whole, survey.is_offered)
             && (survey.space_bytes.is_none() || model.sizes.check_memory("", &self.budget(0).net()).is_err())
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))

@@ -1,8 +1,8 @@
 //! Sizes the KV pool of a node that was not given `--kv-tokens`.
 //!
 //! The planner reserves memory for a minimum context length. The pool takes that memory, plus any that the plan leaves
-//! unused, and shrinks again before weights are loaded into the latter. If the reserved context grows, the pool grows
-//! once experts have been moved to free the memory.
+//! unused. It releases the extra memory when weights need it. If the reserved context grows, the pool grows once
+//! experts have been moved to free the memory.
 
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
