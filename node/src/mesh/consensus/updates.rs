@@ -40,8 +40,8 @@ impl UpdateError {
 impl MeshView {
     /// Like [`Self::propose`], for an update.
     ///
-    /// # Errors [`UpdateError`]. Fails without waiting for the deadline if the quorum is lost before or during the
-    /// call.
+    /// # Errors
+    /// [`UpdateError`]. Fails without waiting for the deadline if the quorum is lost before or during the call.
     pub async fn update(&self, update: Update) -> Result<(), UpdateError> {
         if let Some(outcome) = self.plan_locally(&update) {
             return outcome.map(drop);
