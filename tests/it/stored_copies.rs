@@ -1,4 +1,4 @@
-//! What counts as a copy of weights, and how files without a model are freed.
+//! Only verified weights count as a copy, and files that belong to no model can be freed.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -110,14 +110,14 @@ async fn confirm(disk: &Disk, checks: &mut Checks, judged: &[Judged], talk: &Tal
     let (mut done, total) = (0u64, judged.iter().map(|it| it.file.bytes).sum::<u64>());
     talk.progress(what, done, total);
     for some in judged.chunks(FILES_PER_REPORT) {
-        // Ask for no promises: the peers may have to free space in order to take over.
+        // The peers do not promise to keep their copies, because they may need the space for this node's layers.
         disk.confirm(checks, some, |_| false).await;
         done += some.iter().map(|it| it.file.bytes).sum::<u64>();
         talk.progress(what, done, total);
     }
 }
 
-/// Refuses while a rung that was imported here has ranges without a hash, which no peer can fetch.
+/// Fails if a rung that was imported here is not fully hashed yet. Peers can only fetch ranges that have a hash.
 fn check_hashed(stock: &Stock) -> Result<(), String> {
     let mut rungs = stock.ladder().into_iter().flat_map(|ladder| ladder.iter());
     match rungs.find(|(_, rung)| rung.location.is_none() && rung.pending().next().is_some()) {
