@@ -33,6 +33,8 @@ const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
 const BACKGROUND_WINDOW_S: f64 = 0.15;
 /// Per-chunk decay factor of the throughput estimate.
 const RATE_DECAY: f64 = 0.8;
+/// Age at which a background download discards the throughput estimate of an idle source.
+const RATE_LIFETIME: Duration = Duration::from_secs(5);
 /// A source is late after this multiple of its expected time per chunk.
 const LATE_FACTOR: f64 = 4.0;
 /// Lower and upper bounds on the silence after which a source is late.
@@ -264,6 +266,10 @@ impl Schedule {
             let link = self.links.entry(source).or_insert_with(|| Link::new(now));
             // Give an abandoned source one more attempt.
             link.failures = link.failures.min(FAILURES_MAX - 1);
+            // The link may have become slower, and pacing cannot hold back chunks that are already requested.
+            if want.priority == Priority::Finer && link.in_flight.is_empty() && now > link.heard + RATE_LIFETIME {
+                link.rate = (0.0, 0.0);
+            }
         }
         self.complete(blob);
     }

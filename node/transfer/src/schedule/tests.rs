@@ -472,3 +472,24 @@ fn a_background_download_queues_one_chunk_on_a_slow_link_and_a_full_window_on_a_
         assert_eq!(schedule.step(now).len(), expected, "{chunk_ms} ms");
     }
 }
+
+#[test]
+fn a_background_download_ignores_a_stale_throughput_estimate() {
+    for (pause, expected) in [(MS, 8), (2 * RATE_LIFETIME, 1)] {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let (source, loaded) = (Source::Peer(PeerId::random()), start + 9 * MS);
+        let want = |chunks: u32, priority| {
+            let (missing, sources) = (Vec::from_iter(0..chunks), vec![(source, Likelihood::Serves)]);
+            Want { bytes: u64::from(chunks) * CHUNK, missing, sources, priority }
+        };
+        schedule.want(start, blob(1), want(1, Priority::Placed));
+        schedule.step(start);
+        assert!(schedule.arrived(loaded, source, blob(1), 0));
+        schedule.stored(blob(1), 0);
+        assert_eq!(schedule.step(loaded), [Effect::Complete { blob: blob(1) }]);
+
+        schedule.is_background = true;
+        schedule.want(loaded + pause, blob(2), want(32, Priority::Finer));
+        assert_eq!(schedule.step(loaded + pause).len(), expected, "{pause:?}");
+    }
+}
