@@ -4,6 +4,7 @@ pub use crate::blobs::background::{blob_changes, partial_bytes, spare_room_bytes
 pub use crate::blobs::draft::import_note;
 pub use crate::blobs::stamps::{FileStamp, Hashed, Standing, standing};
 pub use crate::compat::convert::{gather, state_hash, views};
+pub use crate::disk::reclaim::{Reclaimable, cache_room_bytes, reclaim_space, register_cache};
 pub use crate::disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;

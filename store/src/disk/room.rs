@@ -89,8 +89,8 @@ impl Room {
         Self { reserve: self.reserve / 2, ..self.clone() }
     }
 
-    /// Checks that `bytes` more can be written. If the free space is unknown, it passes and leaves any error to the
-    /// write.
+    /// Checks that `bytes` more can be written, and shrinks caches that are in the way. If the free space is unknown,
+    /// it passes and leaves any error to the write.
     ///
     /// # Errors
     /// [`FullDisk`].
@@ -100,7 +100,10 @@ impl Room {
                 let needed_bytes = bytes.saturating_add(self.reserve);
                 Err(FullDisk { path: self.folder.clone(), free_bytes, needed_bytes })
             }
-            _ => Ok(()),
+            _ => {
+                super::reclaim::reclaim_space(&self.folder, bytes.saturating_add(self.reserve));
+                Ok(())
+            }
         }
     }
 

@@ -17,13 +17,13 @@ pub const TEST_DISK_READING: &str = "68719476736/1099511627776";
 /// File systems up to this size are always measured.
 const FILLABLE_BYTES_MAX: u64 = 1 << 30;
 
-/// The size and free space of the file system that holds `folder`.
+/// The size and free space of the file system that holds `folder`. [Caches](super::reclaim) count as free.
 pub(crate) fn space(folder: &Path) -> io::Result<Space> {
     static IMPOSED: LazyLock<Option<Space>> = LazyLock::new(|| match cfg!(test) {
         true => parse(TEST_DISK_READING),
         false => parse(&std::env::var(TEST_DISK_VARIABLE).ok()?),
     });
-    Ok(reading(coel_os::file::space(folder)?, *IMPOSED))
+    Ok(reading(super::reclaim::without_caches(folder, coel_os::file::space(folder)?), *IMPOSED))
 }
 
 fn parse(text: &str) -> Option<Space> {
