@@ -81,6 +81,18 @@ impl<B: Backend> Kernels for BurnKernels<B> {
         States::new(&*self.platform, shape).into()
     }
 
+    fn can_export_pages(&self) -> bool {
+        true
+    }
+
+    fn export_pages(&self, cache: &Cache<B>, layer: usize, pages: &[u32]) -> Vec<u8> {
+        cache.export(&*self.platform, layer, pages)
+    }
+
+    fn import_pages(&self, cache: &mut Cache<B>, layer: usize, pages: &[u32], bytes: &[u8]) {
+        cache.import(&*self.platform, layer, pages, bytes);
+    }
+
     fn upload(&self, values: Vec<f32>, width: usize) -> Rows<Self> {
         let rows = values.len() / width;
         Array::<B>::new(values, [rows, width], self.platform.device()).into()

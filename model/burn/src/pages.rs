@@ -21,6 +21,8 @@ use crate::{
 /// Keys and values of all sessions. It takes at most [`KvPrecision::row_bytes`] for each head of a position.
 pub(crate) struct Pages<B: Backend> {
     shape: CacheShape,
+    /// Tables per layer.
+    tables: usize,
     /// Keys and values by layer. A layer is taken out while it is written, so that burn sees the only reference.
     layers: Vec<Option<Vec<Table<B>>>>,
     _lease: Lease,
@@ -54,7 +56,7 @@ impl<B: Backend> Pages<B> {
         let bytes = tables * shape.layers * positions * shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
         let layer = |_| Some((0..tables).map(|_| Table::empty(platform, positions, shape)).collect());
         let (layers, lease) = platform.keep(bytes as u64, || (0..shape.layers).map(layer).collect());
-        Self { shape, layers, _lease: lease }
+        Self { shape, tables, layers, _lease: lease }
     }
 
     pub(crate) fn shape(&self) -> CacheShape {
@@ -63,9 +65,32 @@ impl<B: Backend> Pages<B> {
 
     /// The table row of a session's position.
     fn row(&self, span: &Span<'_>, position: usize) -> usize {
-        let page = span.pages[position / self.shape.page_tokens] as usize;
+        self.page_rows(span.pages[position / self.shape.page_tokens]).start + position % self.shape.page_tokens
+    }
+
+    fn page_rows(&self, page: u32) -> Range<usize> {
+        let page = page as usize;
         assert!(page < self.shape.pages, "page {page} is not in a cache of {} pages", self.shape.pages);
-        page * self.shape.page_tokens + position % self.shape.page_tokens
+        page * self.shape.page_tokens..(page + 1) * self.shape.page_tokens
+    }
+
+    /// The most bytes that a page of one layer takes.
+    pub(crate) fn page_bytes(&self) -> usize {
+        let CacheShape { kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
+        self.tables * kv_heads * page_tokens * precision.row_bytes(head_dim)
+    }
+
+    /// Appends the stored bytes of a page to `bytes`.
+    pub(crate) fn export(&self, platform: &dyn Platform<B>, layer: usize, page: u32, bytes: &mut Vec<u8>) {
+        for table in self.layers[layer].as_ref().expect(INTERRUPTED) {
+            table.export(platform, self.page_rows(page), bytes);
+        }
+    }
+
+    pub(crate) fn import(&mut self, platform: &dyn Platform<B>, layer: usize, page: u32, mut bytes: &[u8]) {
+        let (rows, tables) = (self.page_rows(page), self.layers[layer].take().expect(INTERRUPTED));
+        let tables = tables.into_iter().map(|table| table.import(platform, rows.clone(), &mut bytes));
+        self.layers[layer] = Some(tables.collect());
     }
 
     /// Stores the rows of `spans`, `[n, kv_heads * head_dim]` for each table.
@@ -153,6 +178,30 @@ impl<B: Backend> Table<B> {
         }
     }
 
+    fn export(&self, platform: &dyn Platform<B>, rows: Range<usize>, bytes: &mut Vec<u8>) {
+        match self {
+            Self::Floats(values) => export_floats::<B>(platform, values, rows, bytes),
+            Self::Quantized { levels, steps } => {
+                let part = B::int_slice(levels.clone(), &along(&levels.shape(), 0, rows.clone()));
+                bytes.extend_from_slice(platform.read(Box::pin(B::int_into_data(part))).as_bytes());
+                export_floats::<B>(platform, steps, rows, bytes);
+            }
+        }
+    }
+
+    /// Overwrites `rows` from the start of `bytes`, and advances `bytes` past them.
+    fn import(self, platform: &dyn Platform<B>, rows: Range<usize>, bytes: &mut &[u8]) -> Self {
+        match self {
+            Self::Floats(values) => Self::Floats(import_floats::<B>(platform, values, rows, bytes)),
+            Self::Quantized { levels, steps } => {
+                let shape: [usize; 2] = [rows.len(), levels.shape()[1]];
+                let flat = B::int_from_data(take_values(bytes, shape[0] * shape[1], DType::I8), platform.device());
+                let levels = platform.write_ints(levels, rows.start, B::int_reshape(flat, shape.into()));
+                Self::Quantized { levels, steps: import_floats::<B>(platform, steps, rows, bytes) }
+            }
+        }
+    }
+
     /// Copies `rows` of `source` to the rows from `first` on.
     fn write(self, platform: &dyn Platform<B>, first: usize, source: &Self, rows: Range<usize>) -> Self {
         let floats = |table, source: &FloatTensor<B>| {
@@ -170,6 +219,36 @@ impl<B: Backend> Table<B> {
             _ => unreachable!("a cache has one precision"),
         }
     }
+}
+
+/// Appends `rows` of `table` to `bytes`, in the table's own type.
+pub(crate) fn export_floats<B: Backend>(
+    platform: &dyn Platform<B>,
+    table: &FloatTensor<B>,
+    rows: Range<usize>,
+    bytes: &mut Vec<u8>,
+) {
+    let part = Array::<B>(table.clone()).slice(0, rows);
+    bytes.extend_from_slice(platform.read(Box::pin(B::float_into_data(part.0))).as_bytes());
+}
+
+/// Overwrites `rows` of `table` from the start of `bytes`, and advances `bytes` past them.
+pub(crate) fn import_floats<B: Backend>(
+    platform: &dyn Platform<B>,
+    table: FloatTensor<B>,
+    rows: Range<usize>,
+    bytes: &mut &[u8],
+) -> FloatTensor<B> {
+    let shape: [usize; 2] = [rows.len(), table.shape()[1]];
+    let flat = B::float_from_data(take_values(bytes, shape[0] * shape[1], table.dtype()), platform.device());
+    platform.write_floats(table, rows.start, B::float_reshape(flat, shape.into()))
+}
+
+/// Splits `count` values off the start of `bytes`.
+fn take_values(bytes: &mut &[u8], count: usize, dtype: DType) -> TensorData {
+    let (values, rest) = bytes.split_at(count * dtype.size());
+    *bytes = rest;
+    TensorData::from_bytes_vec(values.to_vec(), [count], dtype)
 }
 
 /// A table with unspecified values. It is allocated flat, because CUDA pads the rows of other shapes.

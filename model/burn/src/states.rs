@@ -8,7 +8,7 @@ use coel_kernels::recurrent::StateShape;
 
 use crate::{
     array::Array,
-    pages::{INTERRUPTED, float_table},
+    pages::{INTERRUPTED, export_floats, float_table, import_floats},
     platform::{Lease, Platform},
 };
 
@@ -56,6 +56,22 @@ impl<B: Backend> States<B> {
     ) {
         let (first, table) = (self.first(slot), self.layers[layer].take().expect(INTERRUPTED));
         self.layers[layer] = Some(platform.write_floats(table, first + start, values.rows_of(1).0));
+    }
+
+    /// The size of a slot of one layer.
+    pub(crate) fn slot_bytes(&self) -> usize {
+        self.values * size_of::<f32>()
+    }
+
+    /// Appends the stored bytes of a slot to `bytes`.
+    pub(crate) fn export(&self, platform: &dyn Platform<B>, layer: usize, slot: u32, bytes: &mut Vec<u8>) {
+        let (first, table) = (self.first(slot), self.layers[layer].as_ref().expect(INTERRUPTED));
+        export_floats::<B>(platform, table, first..first + self.values, bytes);
+    }
+
+    pub(crate) fn import(&mut self, platform: &dyn Platform<B>, layer: usize, slot: u32, mut bytes: &[u8]) {
+        let (first, table) = (self.first(slot), self.layers[layer].take().expect(INTERRUPTED));
+        self.layers[layer] = Some(import_floats::<B>(platform, table, first..first + self.values, &mut bytes));
     }
 
     fn first(&self, slot: u32) -> usize {

@@ -158,22 +158,28 @@ impl Arena {
         if bytes.is_empty() {
             return;
         }
-        let words = bytes.len() / 4;
-        let from = queue.upload(bytes);
-        // SAFETY: the piece is within the allocation, which is within the slab.
-        unsafe {
-            launch!(
-                memory::copy::Copy,
-                queue,
-                cubes(words.div_ceil(memory::THREADS)),
-                memory::THREADS,
-                [from.arg(), self.slab(slab).arg(), at, words as u32]
-            );
-        }
+        write_words(queue, self.slab(slab), at as usize, bytes);
         self.ahead += bytes.len();
         if self.ahead >= UPLOADS_IN_FLIGHT_MAX * UPLOAD_BYTES_MAX {
             self.ahead = 0;
             queue.wait();
         }
+    }
+}
+
+/// Uploads `bytes`, a whole number of words, into `to` from word `at` on.
+pub(crate) fn write_words<R: Runtime>(queue: &Queue<R>, to: &Words, at: usize, bytes: &[u8]) {
+    let words = bytes.len() / 4;
+    assert!(at + words <= to.len().min(u32::MAX as usize));
+    let from = queue.upload(bytes);
+    // SAFETY: the words are within `to`, as asserted above.
+    unsafe {
+        launch!(
+            memory::copy::Copy,
+            queue,
+            cubes(words.div_ceil(memory::THREADS)),
+            memory::THREADS,
+            [from.arg(), to.arg(), at as u32, words as u32]
+        );
     }
 }

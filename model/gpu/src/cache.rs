@@ -1,6 +1,9 @@
 //! The one cache type of the GPU kernels, which holds either pages or recurrent state.
 
+use self::transfer::Layer;
 use crate::{kv_cache::PagedCache, state_pool::StatePool};
+
+mod transfer;
 
 /// The KV pages or recurrent state of some layers, for all sessions on one device.
 #[derive(Debug)]
@@ -18,6 +21,14 @@ impl GpuCache {
             Contents::Pages(pages) => pages,
             Contents::State(_) => panic!("attention needs a KV cache, not a pool of recurrent state"),
         }
+    }
+
+    pub(crate) fn layer(&self, layer: usize) -> Layer<'_> {
+        let (buffers, page_words) = match &self.0 {
+            Contents::Pages(pages) => pages.buffers(layer),
+            Contents::State(pool) => pool.buffers(layer),
+        };
+        Layer { buffers, page_words }
     }
 
     pub(crate) fn state(&mut self) -> &mut StatePool {

@@ -209,6 +209,12 @@ impl PagedCache {
         queries
     }
 
+    /// The distinct buffers of `layer`, and the words that a page takes in each.
+    pub(crate) fn buffers(&self, layer: usize) -> (&[Words], usize) {
+        let count = if self.is_latent { 1 } else { 2 };
+        (&self.layers[layer][..count], self.shape.kv_heads * self.shape.page_tokens * Self::row_words(self.shape))
+    }
+
     pub(crate) fn shape(&self) -> CacheShape {
         self.shape
     }

@@ -51,6 +51,11 @@ impl StatePool {
         Self { shape, layers: (0..shape.layers).map(|_| queue.reserve(words)).collect(), tables: Memo::default() }
     }
 
+    /// The only buffer of `layer`, and the words that a slot takes in it.
+    pub(crate) fn buffers(&self, layer: usize) -> (&[Words], usize) {
+        (&self.layers[layer..=layer], slot_values(self.shape.delta))
+    }
+
     /// Advances the state of `spans` in `layer`, and writes the gated, normed outputs to `out` as f32 and int8.
     pub(crate) fn advance<R: Runtime>(
         &mut self,

@@ -239,6 +239,18 @@ impl Kernels for EmulatedKernels {
         self.cpu.delta_net(cache, layer, spans, rows, weights)
     }
 
+    fn can_export_pages(&self) -> bool {
+        true
+    }
+
+    fn export_pages(&self, cache: &Self::Cache, layer: usize, pages: &[u32]) -> Vec<u8> {
+        self.cpu.export_pages(cache, layer, pages)
+    }
+
+    fn import_pages(&self, cache: &mut Self::Cache, layer: usize, pages: &[u32], bytes: &[u8]) {
+        self.cpu.import_pages(cache, layer, pages, bytes);
+    }
+
     fn has_stream_operations(&self) -> bool {
         true
     }

@@ -191,6 +191,32 @@ macro_rules! operations {
                 $crate::operations::unsupported("delta_net")
             };
 
+            /// Whether the device implements `export_pages` and `import_pages`.
+            #[doc(hidden)]
+            fn can_export_pages(self: &Self) -> bool {
+                false
+            };
+
+            /// The stored bytes of `pages` in one layer, page after page; waits for the device. A page takes
+            /// `KvPrecision::row_bytes` for each head of each key and value. In a pool of recurrent state, `pages` are
+            /// slots, which take four bytes per value. The layout within a page depends on the kernel class.
+            #[doc(hidden)]
+            fn export_pages(self: &Self, _cache: &handle![Cache], _layer: usize, _pages: &[u32]) -> Vec<u8> {
+                $crate::operations::unsupported("export_pages")
+            };
+
+            /// Overwrites `pages` with `bytes` from `export_pages`, bit for bit. Zero bytes give zero values.
+            #[doc(hidden)]
+            fn import_pages(
+                self: &Self,
+                _cache: &mut handle![Cache],
+                _layer: usize,
+                _pages: &[u32],
+                _bytes: &[u8]
+            ) -> () {
+                $crate::operations::unsupported("import_pages")
+            };
+
             /// Whether the device has the operations below, and DeltaNet's sigmoid gate. Layers with several residual
             /// streams, an indexer or compressed attention are refused at load otherwise.
             #[doc(hidden)]

@@ -15,10 +15,13 @@ use coel_kernels::{
 };
 use coel_weights::config::{LayerSpec, Mixer, ModelConfig, ModelSpec};
 
+pub(crate) use self::export::{CachePool, ExportError};
 use super::{
     batch::{DecodeError, SequenceChunk},
     window::Window,
 };
+
+mod export;
 
 /// A chunk's page table for each of [`CachePlan::windows`]. Entries before the window are placeholders, which attention
 /// never reads.

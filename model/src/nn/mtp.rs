@@ -5,6 +5,7 @@
 //! back with the model's pages. Nothing here changes the model's output: a missing or stale hidden state only makes
 //! drafts worse.
 
+mod export;
 mod final_rows;
 #[cfg(test)]
 mod tests;
@@ -64,6 +65,9 @@ pub(crate) struct Mtp {
     pool: Pool,
     cache: KvCache,
     rows: FinalRows,
+    /// For each page, whether the layer has written it from its first position. The model may have filled a page
+    /// before the layer was loaded.
+    is_written: Vec<bool>,
 }
 
 impl Mtp {
@@ -93,6 +97,7 @@ impl Mtp {
             pool,
             cache: KvCache::with_plan(kernels, pool.plan(spec)),
             rows: FinalRows::new(pool.pages, pool.page_tokens, config.hidden_size),
+            is_written: vec![false; pool.pages],
         })
     }
 
@@ -114,7 +119,9 @@ impl Mtp {
             self.rows.keep(chunk, own);
         }
         drop(rows);
-        if let Some(Stream { input, .. }) = self.enter(kernels, trunk, chunks, shifted) {
+        let stream = self.enter(kernels, trunk, chunks, shifted);
+        chunks.iter().for_each(|chunk| self.mark_pages(chunk, stream.is_some()));
+        if let Some(Stream { input, .. }) = stream {
             self.with_sequences(chunks, |blocks, layer, of| blocks.store(kernels, layer, &input, of));
         }
     }

@@ -483,6 +483,18 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         self.apply([&x, gate], elementwise::GATE, 0.0, self.operand(x.dims()))
     }
 
+    fn can_export_pages(&self) -> bool {
+        true
+    }
+
+    fn export_pages(&self, cache: &GpuCache, layer: usize, pages: &[u32]) -> Vec<u8> {
+        cache.layer(layer).export(&self.queue, pages)
+    }
+
+    fn import_pages(&self, cache: &mut GpuCache, layer: usize, pages: &[u32], bytes: &[u8]) {
+        cache.layer(layer).import(&self.queue, pages, bytes);
+    }
+
     fn has_stream_operations(&self) -> bool {
         true
     }

@@ -7,6 +7,8 @@
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
+use std::ops::Range;
+
 use coel_weights::memory::Buffer;
 
 use super::{
@@ -46,10 +48,54 @@ fn layer_values(shape: DeltaShape) -> usize {
     shape.value_heads * head_values(shape) + shape.window_values().next_multiple_of(LANES)
 }
 
+/// The byte ranges in one layer of a slot that are not padding.
+fn unpadded(shape: DeltaShape) -> impl Iterator<Item = Range<usize>> {
+    let strips = shape.value_dim.div_ceil(STRIP);
+    let rows = shape.value_heads * strips * shape.key_dim;
+    let columns = move |row: usize| STRIP.min(shape.value_dim - row / shape.key_dim % strips * STRIP);
+    let runs = (0..rows).map(move |row| (row * STRIP, columns(row))).chain([(rows * STRIP, shape.window_values())]);
+    runs.map(|(first, count)| 4 * first..4 * (first + count))
+}
+
 impl StatePool {
     pub(super) fn new(shape: StateShape) -> Self {
         let bytes = 4 * shape.slots * shape.layers * layer_values(shape.delta);
         Self { shape, bytes: Buffer::new(bytes).expect("cannot allocate the recurrent state") }
+    }
+
+    /// The size of one layer of a slot, without padding.
+    fn exported_bytes(&self) -> usize {
+        4 * (self.shape.delta.matrix_values() + self.shape.delta.window_values())
+    }
+
+    fn slot_range(&self, slot: u32, layer: usize) -> Range<usize> {
+        let StateShape { layers, slots, delta } = self.shape;
+        assert!(layer < layers && (slot as usize) < slots);
+        let (index, bytes) = (slot as usize * layers + layer, 4 * layer_values(delta));
+        index * bytes..(index + 1) * bytes
+    }
+
+    pub(super) fn export(&self, layer: usize, slots: &[u32]) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(slots.len() * self.exported_bytes());
+        for &slot in slots {
+            let stored = &self.bytes.as_slice()[self.slot_range(slot, layer)];
+            unpadded(self.shape.delta).for_each(|range| bytes.extend_from_slice(&stored[range]));
+        }
+        bytes
+    }
+
+    pub(super) fn import(&mut self, layer: usize, slots: &[u32], mut bytes: &[u8]) {
+        assert_eq!(bytes.len(), slots.len() * self.exported_bytes());
+        for &slot in slots {
+            let range = self.slot_range(slot, layer);
+            let stored = &mut self.bytes.as_mut_slice()[range];
+            stored.fill(0);
+            for range in unpadded(self.shape.delta) {
+                let (part, rest) = bytes.split_at(range.len());
+                stored[range].copy_from_slice(part);
+                bytes = rest;
+            }
+        }
     }
 
     fn values(&mut self) -> &mut [f32] {

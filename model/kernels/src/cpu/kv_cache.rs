@@ -7,6 +7,8 @@
 //! A latent cache has keys only, which are also read as its values. A recurrent cache has a pool of slots instead of
 //! pages.
 
+use std::ops::Range;
+
 use coel_weights::memory::Buffer;
 use half::{f16, slice::HalfFloatSliceExt};
 
@@ -90,6 +92,37 @@ impl CpuCache {
     pub fn head(&self, page: u32, layer: usize, half: Half, head: usize) -> &[u8] {
         let at = self.at(page, layer, half, head);
         &self.bytes.as_slice()[at..at + self.shape.page_tokens * self.shape.precision.row_bytes(self.shape.head_dim)]
+    }
+
+    /// The size of one layer of a page.
+    fn page_bytes(&self) -> usize {
+        let CacheShape { kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
+        self.halves * kv_heads * page_tokens * precision.row_bytes(head_dim)
+    }
+
+    fn page_range(&self, page: u32, layer: usize) -> Range<usize> {
+        assert!(layer < self.shape.layers && (page as usize) < self.shape.pages);
+        let start = self.at(page, layer, Half::Keys, 0);
+        start..start + self.page_bytes()
+    }
+
+    pub(super) fn export(&self, layer: usize, pages: &[u32]) -> Vec<u8> {
+        if let Some(states) = &self.states {
+            return states.export(layer, pages);
+        }
+        let parts = pages.iter().map(|page| &self.bytes.as_slice()[self.page_range(*page, layer)]);
+        parts.collect::<Vec<_>>().concat()
+    }
+
+    pub(super) fn import(&mut self, layer: usize, pages: &[u32], bytes: &[u8]) {
+        if let Some(states) = &mut self.states {
+            return states.import(layer, pages, bytes);
+        }
+        assert_eq!(bytes.len(), pages.len() * self.page_bytes());
+        for (page, bytes) in pages.iter().zip(bytes.chunks_exact(self.page_bytes())) {
+            let range = self.page_range(*page, layer);
+            self.bytes.as_mut_slice()[range].copy_from_slice(bytes);
+        }
     }
 
     /// The session and the position of each row of `spans`.

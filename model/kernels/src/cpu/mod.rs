@@ -342,6 +342,18 @@ impl Kernels for CpuKernels {
         tensor(delta_net::delta_net(pool, *isa, scratch, cache.states(), layer, spans, rows, &weights), width)
     }
 
+    fn can_export_pages(&self) -> bool {
+        true
+    }
+
+    fn export_pages(&self, cache: &CpuCache, layer: usize, pages: &[u32]) -> Vec<u8> {
+        cache.export(layer, pages)
+    }
+
+    fn import_pages(&self, cache: &mut CpuCache, layer: usize, pages: &[u32], bytes: &[u8]) {
+        cache.import(layer, pages, bytes);
+    }
+
     fn has_stream_operations(&self) -> bool {
         true
     }

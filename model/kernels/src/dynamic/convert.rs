@@ -58,6 +58,8 @@ arguments! {
     usize => Value<Self>, Value;
     Option<usize> => Value<Self>, Value;
     Vec<f32> => Value<Self>, Value;
+    &'a [u8] => Value<Self>, Value;
+    &'a [u32] => Value<Self>, Value;
     &'a [(usize, usize)] => Value<Self>, Value;
     &'a [Span<'a>] => Value<Self>, Value;
     &'a [Term<'a>] => Value<Self>, Value;
@@ -122,6 +124,14 @@ impl<K> Output<K> for Vec<f32> {
 
     fn erase(values: Self, _: DeviceTag) -> Self {
         values
+    }
+}
+
+impl<K> Output<K> for Vec<u8> {
+    type Typed = Self;
+
+    fn erase(bytes: Self, _: DeviceTag) -> Self {
+        bytes
     }
 }
 

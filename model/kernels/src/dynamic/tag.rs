@@ -112,6 +112,8 @@ handles! {
     [] f32 => |_, _| ();
     [] usize => |_, _| ();
     [] Vec<f32> => |_, _| ();
+    [] [u8] => |_, _| ();
+    [] [u32] => |_, _| ();
     [] Span<'_> => |_, _| ();
     [] Term<'_> => |_, _| ();
     [T: Handles + ?Sized] &T => |one, visit| (**one).each_tag(visit);

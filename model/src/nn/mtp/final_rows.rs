@@ -29,25 +29,37 @@ impl FinalRows {
         ((pages + RECENT_MAX) * d * size_of::<f32>()) as u64
     }
 
+    pub(super) fn width(&self) -> usize {
+        self.zeros.len()
+    }
+
+    /// The row at the last position of `page`.
+    pub(super) fn page_end(&self, page: usize) -> &[f32] {
+        &self.page_ends[page * self.width()..][..self.width()]
+    }
+
+    pub(super) fn set_page_end(&mut self, page: usize, row: &[f32]) {
+        let d = self.width();
+        self.page_ends[page * d..][..d].copy_from_slice(row);
+    }
+
     fn slot(&self, pages: &[u32], position: usize) -> (usize, usize) {
         (pages[position / self.page_tokens] as usize, position % self.page_tokens)
     }
 
     /// The row before `position`. All zeros at the start of a sequence, or if the row was not kept.
     pub(super) fn before(&self, pages: &[u32], position: usize) -> &[f32] {
-        let d = self.zeros.len();
         match position.checked_sub(1).map(|last| self.slot(pages, last)) {
-            Some((page, offset)) if offset + 1 == self.page_tokens => &self.page_ends[page * d..][..d],
+            Some((page, offset)) if offset + 1 == self.page_tokens => self.page_end(page),
             slot => self.recent.iter().rfind(|(kept, _)| Some(*kept) == slot).map_or(&self.zeros, |(_, row)| row),
         }
     }
 
     pub(super) fn keep(&mut self, chunk: &SequenceChunk, rows: &[f32]) {
-        let d = self.zeros.len();
-        for (index, row) in rows.chunks_exact(d).enumerate() {
+        for (index, row) in rows.chunks_exact(self.width()).enumerate() {
             let slot @ (page, offset) = self.slot(&chunk.pages, chunk.past + index);
             if offset + 1 == self.page_tokens {
-                self.page_ends[page * d..][..d].copy_from_slice(row);
+                self.set_page_end(page, row);
             } else if index + chunk.wanted.max(1) >= chunk.tokens.len() {
                 if self.recent.len() == RECENT_MAX {
                     self.recent.pop_front();

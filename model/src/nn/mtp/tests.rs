@@ -52,6 +52,19 @@ fn mtp_logits_match_llama_cpp() {
         };
         let normed = final_rows(kernels, &model, &trunk, &tokens[..KNOWN]);
         mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], normed);
+        // The logits come from a second layer, which has only imported the first one's pages.
+        let exported = mtp.export(kernels, &[2, 0, 3]).unwrap();
+        let page_ends = [2, 0, 3].map(|page| mtp.rows.page_end(page).to_vec());
+        let rows = mtp.rows;
+        let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
+        let is_zero = |bytes: Vec<u8>| !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0);
+        mtp.follow(kernels, &trunk, &[chunk(1, 3)], page_ends.concat());
+        assert!(is_zero(mtp.export(kernels, &[2]).unwrap()), "a partly written page is not exported");
+        mtp.import(kernels, &[2], &[]).unwrap();
+        assert!(is_zero(mtp.export(kernels, &[2]).unwrap()), "an import without bytes clears the page");
+        mtp.import(kernels, &[2, 0, 3], &exported).unwrap();
+        assert_eq!([2, 0, 3].map(|page| mtp.rows.page_end(page).to_vec()), page_ends);
+        mtp.rows = rows;
         // The known positions are checked in reverse, so that each step attends only to rows that `follow` stored.
         let mut row = Vec::new();
         for position in (KNOWN..tokens.len()).chain((0..KNOWN).rev()) {

@@ -51,6 +51,7 @@ use crate::{
 };
 
 mod calls;
+mod export;
 mod layer;
 mod mtp;
 mod on_device;

@@ -42,6 +42,18 @@ impl Executor {
         self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, pages, held, token, count)).unwrap_or_default()
     }
 
+    /// See [`Mtp::export`]. Empty if the layer is not loaded, or cannot export the pages.
+    pub(crate) fn export_mtp(&mut self, pages: &[u32]) -> Vec<u8> {
+        self.with_mtp(|mtp, kernels, _| mtp.export(kernels, pages).ok()).flatten().unwrap_or_default()
+    }
+
+    /// See [`Mtp::import`]. It must be called for every page that is imported into the full pool.
+    pub(crate) fn import_mtp(&mut self, pages: &[u32], bytes: &[u8]) {
+        if let Some(Err(error)) = self.with_mtp(|mtp, kernels, _| mtp.import(kernels, pages, bytes)) {
+            tracing::warn!(%error, "cannot restore the cache of the multi-token prediction layer");
+        }
+    }
+
     /// Runs `work` on the MTP layer, if it is loaded. A failure unloads the layer, but fails no request.
     fn with_mtp<T>(&mut self, work: impl FnOnce(&mut Mtp, &mut dyn DynKernels, &Trunk) -> T) -> Option<T> {
         self.mtp.as_ref()?;

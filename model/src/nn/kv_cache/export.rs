@@ -1,0 +1,174 @@
+//! Exports pages and slots of recurrent state as bytes, one layer at a time, and imports them bit for bit.
+//!
+//! An exported page has the rows of each of the layer's caches that use the page's pool. Its size and contents do not
+//! depend on the size of the pool or on the other layers. Only kernels of the same class can import it.
+
+use coel_kernels::{DynKernels, internal::GroupPages, kv::CacheShape};
+
+use super::{CachePlan, Group, KvCache, Table};
+
+#[cfg(test)]
+mod tests;
+
+/// A pool from which sessions get page numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CachePool {
+    Full,
+    /// An index into [`CachePlan::windows`].
+    Window(usize),
+    /// The pool of recurrent state, whose pages are slots.
+    State,
+}
+
+/// Why pages cannot be exported or imported. The cache is unchanged.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ExportError {
+    #[error("these kernels cannot export or import cache pages")]
+    Unsupported,
+    #[error("layer {0} is not in this cache")]
+    Layer(usize),
+    #[error("page {page} does not exist; the pool has {pages} pages")]
+    Page { page: u32, pages: usize },
+    #[error("the pages take {expected} bytes, but {found} were given")]
+    Length { expected: usize, found: usize },
+}
+
+/// One device cache's share of an exported page.
+#[derive(Clone, Copy)]
+struct Part {
+    group: usize,
+    /// The layer's index in the group.
+    slot: usize,
+    bytes: usize,
+    /// Set if pages do not hold whole groups of positions. The device cache then has a page for each row.
+    uneven_ratio: Option<usize>,
+}
+
+impl Part {
+    /// The pages of the device cache that belong to `pages` of the pool.
+    fn device_pages(self, pages: &[u32], page_tokens: usize) -> Vec<u32> {
+        let each = self.uneven_ratio.map_or(1, |ratio| page_tokens.div_ceil(ratio)) as u32;
+        pages.iter().flat_map(|page| page * each..(page + 1) * each).collect()
+    }
+
+    /// The leading bytes that a sequence has written in its `index`-th page. The rest belong to an earlier user of the
+    /// page.
+    fn written(self, index: usize, page_tokens: usize) -> usize {
+        self.uneven_ratio.map_or(self.bytes, |ratio| {
+            let groups = (index + 1) * page_tokens / ratio - index * page_tokens / ratio;
+            groups * (self.bytes / page_tokens.div_ceil(ratio))
+        })
+    }
+}
+
+impl CachePlan {
+    /// The exported size of one page of `layer` in `pool`. It is 0 if the layer does not use the pool.
+    pub(crate) fn page_bytes(&self, layer: usize, pool: CachePool) -> usize {
+        self.parts(layer, pool).iter().flatten().map(|part| part.bytes).sum()
+    }
+
+    /// `None` if the plan does not have the layer.
+    fn parts(&self, layer: usize, pool: CachePool) -> Option<Vec<Part>> {
+        let (slots, page_tokens) = (self.slots.get(layer.checked_sub(self.first_layer)?)?, self.page_tokens);
+        let paged = |table: Table| table.map_or(CachePool::Full, CachePool::Window);
+        let row = |shape: CacheShape| shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
+        let part = |&(group, slot): &(usize, usize)| {
+            let (used, bytes, ratio) = match self.groups[group] {
+                Group::KeysAndValues(table, shape) => (paged(table), 2 * page_tokens * row(shape), 1),
+                Group::Latent(table, shape) => (paged(table), page_tokens * row(shape), 1),
+                Group::Side(table, shape, side) => {
+                    (paged(table), GroupPages::new(page_tokens, side.ratio).rows_per_page() * row(shape), side.ratio)
+                }
+                Group::Recurrent(shape) => (CachePool::State, shape.slot_bytes() as usize / shape.layers, 1),
+            };
+            let uneven_ratio = (!page_tokens.is_multiple_of(ratio)).then_some(ratio);
+            (used == pool).then_some(Part { group, slot, bytes, uneven_ratio })
+        };
+        Some(slots.iter().filter_map(part).collect())
+    }
+
+    fn pool_pages(&self, pool: CachePool) -> usize {
+        match pool {
+            CachePool::Full => self.pages,
+            CachePool::Window(index) => self.windows.get(index).map_or(0, |window| window.pool_pages(self.pages)),
+            CachePool::State => self.state_slots,
+        }
+    }
+}
+
+impl KvCache {
+    /// See [`CachePlan::page_bytes`].
+    pub(crate) fn page_bytes(&self, layer: usize, pool: CachePool) -> usize {
+        self.plan.page_bytes(layer, pool)
+    }
+
+    /// The contents of `pages`, one after the other. They must be full, and be consecutive pages of one sequence, of
+    /// which `first` is the index of the first.
+    pub(crate) fn export(
+        &self,
+        kernels: &dyn DynKernels,
+        layer: usize,
+        pool: CachePool,
+        first: usize,
+        pages: &[u32],
+    ) -> Result<Vec<u8>, ExportError> {
+        let (parts, page_tokens) = (self.checked_parts(kernels, layer, pool, pages)?, self.plan.page_tokens);
+        let read = |part: Part| {
+            kernels.export_pages(&self.memory[part.group], part.slot, &part.device_pages(pages, page_tokens))
+        };
+        if let [only @ Part { uneven_ratio: None, .. }] = parts[..] {
+            return Ok(read(only));
+        }
+        let page_bytes = self.page_bytes(layer, pool);
+        let (mut bytes, mut offset) = (vec![0; pages.len() * page_bytes], 0);
+        for part in parts {
+            for (index, stored) in read(part).chunks_exact(part.bytes).enumerate() {
+                let written = part.written(first + index, page_tokens);
+                bytes[index * page_bytes + offset..][..written].copy_from_slice(&stored[..written]);
+            }
+            offset += part.bytes;
+        }
+        Ok(bytes)
+    }
+
+    /// Overwrites `pages` with as many [exported](Self::export) pages.
+    pub(crate) fn import(
+        &mut self,
+        kernels: &dyn DynKernels,
+        layer: usize,
+        pool: CachePool,
+        pages: &[u32],
+        bytes: &[u8],
+    ) -> Result<(), ExportError> {
+        let (parts, page_bytes) = (self.checked_parts(kernels, layer, pool, pages)?, self.page_bytes(layer, pool));
+        if bytes.len() != pages.len() * page_bytes {
+            return Err(ExportError::Length { expected: pages.len() * page_bytes, found: bytes.len() });
+        }
+        let mut offset = 0;
+        for part in parts {
+            let shares = bytes.chunks_exact(page_bytes).map(|page| &page[offset..offset + part.bytes]);
+            let gathered = (part.bytes < page_bytes).then(|| shares.collect::<Vec<_>>().concat());
+            let pages = part.device_pages(pages, self.plan.page_tokens);
+            kernels.import_pages(&mut self.memory[part.group], part.slot, &pages, gathered.as_deref().unwrap_or(bytes));
+            offset += part.bytes;
+        }
+        Ok(())
+    }
+
+    fn checked_parts(
+        &self,
+        kernels: &dyn DynKernels,
+        layer: usize,
+        pool: CachePool,
+        pages: &[u32],
+    ) -> Result<Vec<Part>, ExportError> {
+        if !kernels.can_export_pages() {
+            return Err(ExportError::Unsupported);
+        }
+        let total = self.plan.pool_pages(pool);
+        match pages.iter().find(|page| **page as usize >= total) {
+            Some(&page) => Err(ExportError::Page { page, pages: total }),
+            None => self.plan.parts(layer, pool).ok_or(ExportError::Layer(layer)),
+        }
+    }
+}
