@@ -121,13 +121,19 @@ async fn answer(
             Ok(Ask::Verify { blob }) => {
                 let blobs = handles.blobs.clone();
                 handles.uploads.give_way().await;
-                // Promise first, so that the blob is not deleted between the check and the reply. If two nodes want to
-                // drop the same blob, the one with the lower peer id keeps it.
-                // A request with a payload asks only for the check.
-                if frame.payload.is_empty() {
-                    blobs.promise(&blob, handles.fetcher.peer() < peer);
-                }
-                let verified = run_blocking(move || blobs.check(&blob)).await;
+                // A request with a payload asks only for the check. If two nodes want to drop the same blob, the one
+                // with the lower peer id keeps it.
+                let (promises, is_firm) = (frame.payload.is_empty(), handles.fetcher.peer() < peer);
+                let verified = run_blocking(move || {
+                    // A promise for an absent blob would keep a later download of it from being deleted.
+                    blobs.bytes(&blob)?;
+                    // Promise first, so that the blob is not deleted between the check and the reply.
+                    if promises {
+                        blobs.promise(&blob, is_firm);
+                    }
+                    blobs.check(&blob)
+                })
+                .await;
                 if let Ok(false) = verified {
                     warn!(%peer, %blob, "a blob that a peer relies on is damaged; replacing it");
                     let _ = handles.damaged.try_send(blob);

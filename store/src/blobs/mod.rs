@@ -22,7 +22,7 @@
 //! [`store`] holds the index and reads blobs, [`partial`] receives them, and [`draft`] writes new ones. [`segment`]
 //! locates a blob's bytes, [`quota`] enforces the budget, [`verified`] records verification times, and [`error`]
 //! defines the errors. `references` handles blobs that several checkpoints contain, `stamps` detects changed
-//! checkpoints, and `purge` deletes the blobs of a removed model.
+//! checkpoints, `promises` protects the copies that peers rely on, and `purge` deletes the blobs of a removed model.
 
 pub(crate) mod background;
 pub(crate) mod draft;
@@ -30,6 +30,7 @@ mod error;
 mod outline;
 mod partial;
 mod pin;
+pub(crate) mod promises;
 mod purge;
 mod quota;
 mod references;

@@ -70,7 +70,8 @@ impl Blobs {
     pub fn purge(&self, ids: &[BlobId]) -> Result<Vec<BlobId>, BlobError> {
         let (mut busy, mut gone) = (Vec::new(), BTreeSet::new());
         for some in ids.chunks(BATCH_BLOBS) {
-            let (marks, pinned, receiving) = (lock(&self.0.marks), lock(&self.0.pinned), lock(&self.0.receiving));
+            let (marks, mut promised) = (lock(&self.0.marks), lock(&self.0.promised));
+            let (pinned, receiving) = (lock(&self.0.pinned), lock(&self.0.receiving));
             let mut batch = WriteBatch::default();
             for id in some {
                 if marks.used.contains(id) || pinned.contains_key(id) || receiving.contains(id) {
@@ -81,6 +82,7 @@ impl Blobs {
                 self.delete(&self.path(id))?;
                 self.delete(&self.partial_path(id))?;
                 Self::forget(&mut batch, id);
+                promised.end(id);
                 gone.insert(*id);
             }
             self.write_removals(batch)?;
@@ -137,6 +139,8 @@ mod tests {
         assert!(blobs.noted(&[1; 32]).unwrap().is_some());
         assert_eq!(blobs.purge(&all).unwrap(), [exact.id, pinned, arriving.id]);
         assert!(blobs.has(&exact.id) && blobs.has(&pinned) && !blobs.has(&promised));
+        blobs.put(b"promised").unwrap();
+        blobs.discard_copy(&promised).expect("the promise ended with the purged copy");
 
         drop(in_use);
         assert_eq!(blobs.purge(&all).unwrap(), []);

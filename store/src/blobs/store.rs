@@ -2,6 +2,7 @@
 
 use super::error::{BlobError, io};
 use super::outline::{Outline, Outlines};
+use super::promises::Promises;
 use super::purge::Marks;
 use super::quota::{self, Quota, Usage};
 use super::segment::{self, Keep, Record, Segment};
@@ -44,11 +45,10 @@ pub(super) struct Inner {
     pub partial: PathBuf,
     /// The blobs that have a receiver.
     pub receiving: Mutex<BTreeSet<BlobId>>,
-    /// The time of each blob's last promise to another node, and whether it is firm.
-    promised: Mutex<BTreeMap<BlobId, (Instant, bool)>>,
+    pub promised: Mutex<Promises>,
     /// The number of [pins](Blobs::pin) on each blob.
     pub pinned: Mutex<BTreeMap<BlobId, usize>>,
-    /// Locked before `pinned` and `receiving`.
+    /// Locked before `promised`, `pinned` and `receiving`.
     pub marks: Mutex<Marks>,
     /// The blobs that this process has already read for verification. A blob's first read bypasses the page cache, and
     /// later reads populate it.
@@ -363,37 +363,31 @@ impl Blobs {
     /// Two nodes that want to drop a blob at the same time promise it to each other. [`Self::discard_copy`] honours
     /// only firm promises, so if `is_firm` follows a fixed order of the nodes, one copy survives.
     pub fn promise(&self, id: &BlobId, is_firm: bool) {
-        let mut promised = lock(&self.0.promised);
-        // Drop expired promises only when the map's size is a power of two, to amortize the scan.
-        if promised.len().is_power_of_two() && !promised.contains_key(id) {
-            promised.retain(|_, (since, _)| since.elapsed() < Self::PROMISE);
-        }
-        let promise = promised.entry(*id).or_insert((Instant::now(), is_firm));
-        *promise = (Instant::now(), (promise.1 && promise.0.elapsed() < Self::PROMISE) || is_firm);
+        lock(&self.0.promised).make(id, is_firm, Instant::now());
         self.0.changes.send_replace(());
     }
 
     /// Whether the blob is promised to another node.
     pub fn is_promised(&self, id: &BlobId) -> bool {
-        lock(&self.0.promised).get(id).is_some_and(|(since, _)| since.elapsed() < Self::PROMISE)
+        lock(&self.0.promised).has(id, Instant::now())
     }
 
     /// Evicts a blob and its partial download. Fails while it is being received, [promised](Self::promise) or
     /// [pinned](Self::pin).
     pub fn discard(&self, id: &BlobId) -> Result<(), BlobError> {
-        self.discard_unless(id, |_| true)
+        self.discard_unless(id, Promises::has)
     }
 
     /// Like [`Self::discard`], for a blob that another node has promised to keep. This node's own promise blocks the
     /// deletion only if it is firm.
     pub fn discard_copy(&self, id: &BlobId) -> Result<(), BlobError> {
-        self.discard_unless(id, |is_firm| is_firm)
+        self.discard_unless(id, Promises::has_firm)
     }
 
-    fn discard_unless(&self, id: &BlobId, binds: impl Fn(bool) -> bool) -> Result<(), BlobError> {
+    fn discard_unless(&self, id: &BlobId, binds: fn(&Promises, &BlobId, Instant) -> bool) -> Result<(), BlobError> {
         // Hold the lock during the deletion, so that no promise is made in between.
-        let promised = lock(&self.0.promised);
-        if promised.get(id).is_some_and(|(since, is_firm)| since.elapsed() < Self::PROMISE && binds(*is_firm)) {
+        let mut promised = lock(&self.0.promised);
+        if binds(&promised, id, Instant::now()) {
             return Err(BlobError::Busy { id: *id });
         }
         let pinned = lock(&self.0.pinned);
@@ -406,6 +400,7 @@ impl Blobs {
             return Err(BlobError::Busy { id: *id });
         }
         self.remove(id)?;
+        promised.end(id);
         // Only a resumable draft has this file. If it stays, the next start deletes it.
         let _ = fs::remove_file(self.partial_path(id).with_extension(CHUNKS_SUFFIX));
         self.delete(&self.partial_path(id)).map(drop)

@@ -56,7 +56,7 @@ impl Driver {
         // An eviction leaves the files of no model to `gc`.
         let ledger = Ledger { is_importing: true, ..self.ledger(spared, keeps_assigned) };
         let (mut spare, guards) = (ledger.evictable(&self.disk(|disk| disk.files())), self.guards());
-        spare.retain(|it| !guards.is_pinned(&it.file.id) && !guards.promised.contains_key(&it.file.id));
+        spare.retain(|it| !guards.is_pinned(&it.file.id) && !guards.promised.has(&it.file.id, self.now()));
         spare
     }
 
@@ -69,17 +69,18 @@ impl Driver {
     fn delete(&self, id: BlobId, act: &'static str, since: u64) {
         let checked = self.scene.truth().delete(self.machine(), id, act, since);
         self.check(checked);
+        self.guards().promised.end(&id);
     }
 
     /// Deletes the files that peers confirm, unless they are guarded.
     async fn discard(&self, going: &[Judged], act: &'static str, since: u64) {
         let mut checks = Checks::default();
         self.confirm(&mut checks, going, true).await;
-        let guards = self.guards();
         for mut one in going.iter().cloned() {
             one.copies.retain(|(node, _)| self.is_staying(*node));
             let id = one.file.id;
-            if checks.allows(&one) && !guards.is_pinned(&id) && guards.promised.get(&id) != Some(&true) {
+            let is_promised = self.guards().promised.has_firm(&id, self.now());
+            if checks.allows(&one) && !is_promised && !self.guards().is_pinned(&id) {
                 self.delete(id, act, since);
             }
         }

@@ -1,11 +1,12 @@
 //! Calls to other members about their weights: claims, checks, and the pins of a pull or an update.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coel_node::ids::peer_id;
 use coel_node::internal::inventory::{Checks, Claims, Judged};
+use coel_store::internal::Promises;
 use coel_store::{BlobId, ModelId, NodeId};
 use futures::FutureExt;
 
@@ -19,8 +20,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The blobs that a process must not delete. A restart forgets them.
 #[derive(Default)]
 pub struct Guards {
-    /// Each promised blob, and whether the promise is firm. No history is long enough for one to expire.
-    pub promised: BTreeMap<BlobId, bool>,
+    pub promised: Promises,
     /// The versions that are being imported, pulled or staged.
     pinned: Vec<ModelId>,
     /// The numbers of running imports and of running `gc` commands.
@@ -105,8 +105,8 @@ impl Driver {
         while let Some((node, ids)) = checks.open(judged).pop_first() {
             let asked = ids.clone();
             let check = move |peer: Driver| async move {
-                for id in asked.iter().filter(|_| promises) {
-                    *peer.guards().promised.entry(*id).or_default() |= peer.node.port.peer < asker;
+                for id in asked.iter().filter(|id| promises && peer.disk(|disk| disk.lists(id))) {
+                    peer.guards().promised.make(id, peer.node.port.peer < asker, peer.now());
                 }
                 peer.disk(|disk| BTreeSet::from_iter(asked.into_iter().filter(|id| trusts || disk.hash(id))))
             };
