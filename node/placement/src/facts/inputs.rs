@@ -171,8 +171,10 @@ impl PlanFacts {
         let Some(space) = self.stage_offers.get(&node).and_then(|offer| offer.space_bytes) else { return full };
         let left = space.saturating_sub(offer.trunk.map_or(0, |trunk| sizes.disk_fixed_bytes(trunk)));
         // Keep the capacity at least as large as the experts that the node already serves, even if its disk is full.
+        // Those that are to be lowered do not count: their new slices need space of their own.
         let placed = self.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(node));
-        let served: u64 = placed.filter_map(|(expert, replica)| Some(sizes.expert_bytes(expert, replica.ready?))).sum();
+        let kept = placed.filter(|(_, replica)| replica.ready <= Some(replica.precision));
+        let served: u64 = kept.filter_map(|(expert, replica)| Some(sizes.expert_bytes(expert, replica.ready?))).sum();
         let most = sizes.assignable_bytes(left, sizes.experts_bytes(Precision::Q4)).max(served);
         let [expert_bytes_max, page_bytes_max] = [full.expert_bytes_max, full.page_bytes_max].map(|it| it.min(most));
         Candidate { expert_bytes_max, page_bytes_max, ..full }

@@ -54,6 +54,8 @@ struct Standing {
     entries: BTreeSet<NodeId>,
     is_active: bool,
     is_evictable: bool,
+    /// The disk space that each node offers to it.
+    space_bytes: Vec<Option<u64>>,
 }
 
 /// A snapshot of the facts, and the residency change being built from it.
@@ -482,7 +484,8 @@ impl<'a> Round<'a> {
             let quality = tenant.quality(&tenant.shares.clone().unwrap_or_default(), &self.rooms);
             let (is_active, is_evictable) = (self.is_active(*id), self.idle(*id) >= LONG_IDLE && !tenant.is_pinned);
             let Tenant { weight, copies, ref entries, .. } = *tenant;
-            Standing { quality, weight, copies, entries: entries.clone(), is_active, is_evictable }
+            let space_bytes = self.facts.demand(*id).map(|(_, demand)| demand.space_bytes).collect();
+            Standing { quality, weight, copies, entries: entries.clone(), is_active, is_evictable, space_bytes }
         };
         Settled {
             revision: self.facts.state.revision,

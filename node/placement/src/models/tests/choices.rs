@@ -126,6 +126,20 @@ fn model_is_evicted_to_free_disk_quota() {
 }
 
 #[test]
+fn shares_are_reconsidered_when_disk_space_is_freed() {
+    let (roomy, sizes) = (holding(9.0, DENSE, Exact), DENSE.model().sizes);
+    let mut mesh = Mesh::new([roomy; 2]);
+    (0..2).for_each(|_| mesh.register(DENSE));
+    mesh.demand(1, B).space_bytes = Some(sizes.disk_fixed_bytes(Exact) / 2);
+    mesh.demand(2, B).space_bytes = Some(0);
+    mesh.request(1, B);
+    assert_eq!(mesh.nodes_of(B), [1]);
+    mesh.demand(2, B).space_bytes = None;
+    mesh.settle();
+    assert!(mesh.nodes_of(B).contains(&2));
+}
+
+#[test]
 fn models_are_divided_and_admitted_by_free_disk_space() {
     let (roomy, sizes) = (holding(9.0, DENSE, Exact), DENSE.model().sizes);
     for full in [1, 2] {

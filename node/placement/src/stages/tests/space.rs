@@ -93,6 +93,20 @@ fn experts_fit_the_disk_with_or_without_a_larger_quota() {
 }
 
 #[test]
+fn a_full_disk_keeps_its_experts_but_has_no_room_to_lower_them() {
+    let mut mesh = Mesh::new(SMALL, [holding(SMALL, 2.0)]).with(Split::Experts, 1);
+    Arc::make_mut(mesh.context.stage_offers.get_mut(&NodeId(1)).unwrap()).space_bytes = Some(0);
+    let capacity = |mesh: &Mesh| {
+        let candidates = mesh.facts.with(&mesh.context).candidates(&SMALL.model(), &BTreeSet::new(), Bounds::AUTO);
+        candidates.unwrap()[0].expert_bytes_max
+    };
+    assert_eq!(capacity(&mesh), mesh.sizes().experts_bytes(Exact));
+    let replicas = mesh.state().placement.as_mut().unwrap().replicas.values_mut();
+    replicas.flat_map(BTreeMap::values_mut).for_each(|replica| replica.precision = Q4);
+    assert_eq!(capacity(&mesh), 0);
+}
+
+#[test]
 fn a_restart_with_another_budget_is_not_blamed_on_traffic() {
     let mut mesh = Mesh::settled(SMALL, [holding(SMALL, 2.0)]);
     for share in [0.7, 2.0] {
