@@ -4,6 +4,7 @@ use coel_common::CHUNK_ROWS;
 use coel_kernels::kv::KvPrecision;
 
 use super::ModelSizes;
+use super::layers::longest_fit;
 use crate::size::Size;
 
 /// The context that coding agents need.
@@ -27,8 +28,11 @@ impl ModelSizes {
 
     /// The context length to reserve out of `memory_bytes` before any is spent on precision.
     pub(crate) fn context_in(&self, memory_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
-        let tokens = self.footprint.kv_tokens_in(kv, memory_bytes / MEMORY_PARTS) / ROUNDED_TO * ROUNDED_TO;
-        tokens.max(floor).min(self.context_wanted(floor))
+        let wanted = self.context_wanted(floor);
+        let steps = longest_fit(0, wanted.div_ceil(ROUNDED_TO), |steps| {
+            self.footprint.kv_bytes(kv, steps.end * ROUNDED_TO) <= memory_bytes / MEMORY_PARTS
+        });
+        (steps * ROUNDED_TO).max(floor).min(wanted)
     }
 
     /// [`Self::context_in`] for the memory size that exactly fits `weight_bytes` plus the resulting context.

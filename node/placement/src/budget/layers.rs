@@ -4,6 +4,7 @@
 //! The results are never less than those of [`ModelSizes::of_range`], and equal to them if all layers are alike.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use coel_common::CHUNK_ROWS;
 use coel_common::footprint::Footprint;
@@ -40,7 +41,7 @@ pub(crate) struct LayerSizes {
     /// The final norm and the output head. A head that is tied to the embedding table is not included.
     head: [u64; 3],
     is_head_tied: bool,
-    footprints: Vec<Footprint>,
+    footprints: Arc<[Footprint]>,
     /// Working buffers of one device.
     pub buffer_bytes: u64,
 }
@@ -93,7 +94,7 @@ impl LayerSizes {
             embeddings,
             head,
             is_head_tied: sizes.is_head_tied,
-            footprints: (0..count).map(|layer| Footprint::of_range(&sizes.spec, layer..layer + 1)).collect(),
+            footprints: sizes.layer_footprints.clone(),
             buffer_bytes: sizes.footprint.buffer_bytes(CHUNK_ROWS),
         }
     }

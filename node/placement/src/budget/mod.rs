@@ -21,6 +21,7 @@ pub(crate) mod trunk_sources;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 use coel_common::CHUNK_ROWS;
 use coel_common::PAGE_TOKENS;
@@ -191,6 +192,8 @@ pub struct ModelSizes {
     exact_only: ExactOnly,
     rungs: Rungs,
     footprint: Footprint,
+    /// One for each layer of the whole model.
+    layer_footprints: Arc<[Footprint]>,
 }
 
 impl Eq for ModelSizes {}
@@ -199,7 +202,7 @@ impl ModelSizes {
     /// The sizes of a registered model, whose encoded manifest has `manifest_bytes`.
     pub fn of_spec(manifest: &Manifest, manifest_bytes: u64, spec: &ModelSpec) -> Self {
         let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
-        let mut sizes = Self::empty(spec, 0..spec.layers().len());
+        let mut sizes = Self::empty(spec);
         sizes.files_bytes = manifest_bytes + files;
         let size = |slices| SizeByPrecision::in_manifest(slices, Nesting::of(manifest));
         for part in &manifest.trunk {
@@ -211,7 +214,7 @@ impl ModelSizes {
 
     /// The sizes that a model folder's parts would have once registered. Non-weight files are not counted.
     pub fn of_folder(folder: &ModelFolder) -> Self {
-        let mut sizes = Self::empty(folder.spec(), 0..folder.spec().layers().len());
+        let mut sizes = Self::empty(folder.spec());
         let parts: Vec<(PartKind, SizeByPrecision)> = match folder {
             ModelFolder::Checkpoint(checkpoint) => {
                 let parts = parts(checkpoint);
@@ -261,7 +264,8 @@ impl ModelSizes {
     #[must_use]
     pub fn of_range(&self, layers: Range<usize>) -> Self {
         let Self { files_bytes, weight_bytes, exact_only, .. } = *self;
-        let mut sizes = Self { files_bytes, weight_bytes, exact_only, ..Self::empty(&self.spec, layers.clone()) };
+        let empty = Self::empty_range(&self.spec, layers.clone(), self.layer_footprints.clone());
+        let mut sizes = Self { files_bytes, weight_bytes, exact_only, ..empty };
         for (name, bytes) in &self.trunk {
             if range_needs(&self.spec, &layers, &PartKind::Trunk { name: name.clone() }) {
                 sizes.add_trunk(name, *bytes);
@@ -290,7 +294,12 @@ impl ModelSizes {
         &self.spec
     }
 
-    fn empty(spec: &ModelSpec, layers: Range<usize>) -> Self {
+    fn empty(spec: &ModelSpec) -> Self {
+        let all = 0..spec.layers().len();
+        Self::empty_range(spec, all.clone(), all.map(|layer| Footprint::of_range(spec, layer..layer + 1)).collect())
+    }
+
+    fn empty_range(spec: &ModelSpec, layers: Range<usize>, layer_footprints: Arc<[Footprint]>) -> Self {
         let config = spec.config();
         let sparse = spec.layers()[layers.clone()].iter().filter_map(LayerSpec::experts);
         let top_k = sparse.clone().map(|experts| experts.router.top_k);
@@ -313,6 +322,7 @@ impl ModelSizes {
             exact_only: ExactOnly::default(),
             rungs: Rungs::default(),
             footprint: Footprint::of_range(spec, layers),
+            layer_footprints,
         }
     }
 

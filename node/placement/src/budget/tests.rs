@@ -194,7 +194,7 @@ fn sliding_window_kv_pool_grows_further_within_the_budget() {
             r#"{{"model_type": "qwen2", "hidden_size": 64, "num_hidden_layers": 4, "num_attention_heads": 4,
                 "num_key_value_heads": 4, "max_position_embeddings": 131072, "max_window_layers": 1 {window}}}"#
         );
-        let sizes = ModelSizes::empty(&ModelSpec::parse(&config).unwrap(), 0..4);
+        let sizes = ModelSizes::empty(&ModelSpec::parse(&config).unwrap());
         let fixed = |tokens| sizes.fixed_bytes(tokens, Precision::Exact);
         let limits = Limits { memory_bytes: fixed(0) + (20 << 20), kv_tokens: 4096, ..limits() };
         let tokens = sizes.grown_kv_tokens(&limits, Precision::Exact, 0);
