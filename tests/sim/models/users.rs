@@ -140,13 +140,15 @@ impl Driver {
 
     /// Proposes an operator's updates in order, until one fails.
     pub fn operate(&self, updates: Vec<Update>) {
-        let log = self.log.clone();
-        self.setup.simulation.spawn_in(self.setup.process, async move {
+        let this = self.clone();
+        self.guards().proposals += 1;
+        self.spawn(async move {
             for update in updates {
-                if log.update(update, PROPOSE_DEADLINE).await != Ok(Ok(())) {
-                    return;
+                if this.log.update(update, PROPOSE_DEADLINE).await != Ok(Ok(())) {
+                    break;
                 }
             }
+            this.guards().proposals -= 1;
         });
     }
 

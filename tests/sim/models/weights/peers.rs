@@ -26,6 +26,8 @@ pub struct Guards {
     /// The numbers of running imports and of running `gc` commands.
     pub imports: usize,
     pub collections: usize,
+    /// The number of other commands, such as `rm`, that are waiting for the log.
+    pub proposals: usize,
 }
 
 impl Guards {

@@ -17,7 +17,7 @@ impl Run {
     async fn settles_on_disk(&mut self) -> Result<(), String> {
         self.within(REST_S, "at rest", |run| {
             let state = run.scene.truth().latest.clone();
-            let is_busy = run.members().iter().map(Driver::guards).any(|it| it.imports + it.collections > 0);
+            let is_busy = run.members().iter().map(Driver::guards).any(|it| it.imports + it.collections + it.proposals > 0);
             let is_removing = !state.removed.is_empty() || staying(&state).len() < state.models.len();
             let open = [(is_busy, "a command hangs"), (is_removing, "a removal is open")];
             let open = open.into_iter().find_map(|(is_open, what)| is_open.then(|| what.into()));
@@ -40,6 +40,9 @@ impl Run {
         self.note("rest");
         self.world.heal();
         self.scene.truth().is_cloud_up = true;
+        self.settles_on_disk().await?;
+        // The entry of a command that has timed out or crashed may still be committed by the next leader.
+        self.members().iter().for_each(|node| node.operate(vec![Update::Sync]));
         self.settles_on_disk().await?;
         let mut served = None;
         for model in staying(&self.any_member()?.whole()) {
