@@ -589,7 +589,10 @@ async fn suspect(node: Node, log: Log) {
     loop {
         changes.borrow_and_update();
         let known = *leader.borrow_and_update();
-        let down = facts(&node, &log, 0).down();
+        let state = log.state().borrow().clone();
+        let seen = |member: &coel_store::Member| node.liveness.lock().unwrap().get(&peer_id(&member.peer)?).copied();
+        let down = state.members.iter().filter(|(_, member)| matches!(seen(member), None | Some(Liveness::Down)));
+        let down = BTreeSet::from_iter(down.map(|(id, _)| *id).filter(|id| *id != log.node_id()));
         set_down(&log, &down);
         if let Some(gone) = known.filter(|leader| down.contains(leader)) {
             log.suspect(gone);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_node::budget::{Holdings, Offer};
+use coel_node::budget::Offer;
 use coel_node::internal::hosting::Offering;
 use coel_node::internal::inventory::{Contents, DiskFacts, MemberDisk, Stored};
 use coel_node::placement::internal::{PlanFacts, ResidencyFacts};
@@ -66,11 +66,8 @@ impl Driver {
         if self.has_disks {
             self.measure_disk(id);
         }
-        let (manifest, derives) = (&catalog::facts(id).manifest, catalog::nesting(id).derives());
-        let inventory = self.disk(|disk| {
-            let holds = Holdings::of(id, manifest, |blob| if derives { disk.lists(blob) } else { disk.has(blob) });
-            (manifest.blobs().all(|blob| disk.has(&blob.id)), holds)
-        });
+        let scan = self.disk(|disk| disk.scan(id));
+        let inventory = (scan.is_complete, scan.holds.clone());
         if self.with(id, |it| std::mem::replace(&mut it.inventory, inventory.clone())) != inventory {
             self.publish();
         }

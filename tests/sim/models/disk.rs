@@ -1,15 +1,16 @@
 //! The weights on one machine: its blob store, and the checkpoints that it reads in place.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use coel_node::internal::inventory::WeightFile;
 use coel_store::internal::{FileStamp, Hashed, Nesting, Standing};
-use coel_store::{BlobEntry, BlobId, ModelId, Precision, Slices};
+use coel_store::{BlobEntry, BlobId, Holdings, ModelId, Precision, Slices};
 
 use super::catalog::{self, Source};
 
 /// A user's checkpoint. The files of a ladder change together.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Checkpoint {
     pub folder: u8,
     pub stamp: FileStamp,
@@ -24,6 +25,17 @@ struct Reference {
     hashed: Hashed,
 }
 
+/// One model's blobs, as the node sees them.
+#[derive(Default)]
+pub struct Scan {
+    /// Those that count as copies.
+    pub held: BTreeSet<BlobId>,
+    pub is_complete: bool,
+    /// Those that the node advertises, and those that are listed but do not count.
+    pub holds: Option<Holdings>,
+    pub lost: Option<Holdings>,
+}
+
 #[derive(Clone, Default)]
 pub struct Disk {
     files: BTreeMap<BlobId, WeightFile>,
@@ -35,6 +47,9 @@ pub struct Disk {
     pub changes: u64,
     /// Set by [`Bug::CountsOverwrittenFiles`](super::Bug::CountsOverwrittenFiles).
     pub ignores_stamps: bool,
+    /// Cached scans, and the values of `changes` and `checkpoints` for which they hold.
+    scans: BTreeMap<ModelId, Arc<Scan>>,
+    scanned: (u64, BTreeMap<Source, Checkpoint>),
 }
 
 impl Disk {
@@ -135,9 +150,23 @@ impl Disk {
         self.changes += 1;
     }
 
-    /// The model's blobs that the node counts as copies.
-    pub fn held(&self, model: ModelId) -> BTreeSet<BlobId> {
-        catalog::facts(model).manifest.blobs().map(|blob| blob.id).filter(|id| self.has(id)).collect()
+    pub fn scan(&mut self, model: ModelId) -> Arc<Scan> {
+        if (self.scanned.0, &self.scanned.1) != (self.changes, &self.checkpoints) {
+            (self.scans, self.scanned) = (BTreeMap::new(), (self.changes, self.checkpoints.clone()));
+        }
+        if let Some(scan) = self.scans.get(&model) {
+            return scan.clone();
+        }
+        let (manifest, derives) = (&catalog::facts(model).manifest, catalog::nesting(model).derives());
+        let listed = manifest.blobs().map(|blob| blob.id).filter(|id| self.lists(id));
+        let (held, lost): (BTreeSet<_>, BTreeSet<_>) = listed.partition(|id| self.has(id));
+        let scan = Scan {
+            is_complete: held.len() == manifest.blobs().count(),
+            holds: Holdings::of(model, manifest, |id| held.contains(id) || (derives && lost.contains(id))),
+            lost: Holdings::of(model, manifest, |id| lost.contains(id)),
+            held,
+        };
+        self.scans.entry(model).or_insert(Arc::new(scan)).clone()
     }
 
     /// The best precision of a valid copy of the part. Lower ones can be derived from it. For a ladder only the lowest

@@ -1,6 +1,6 @@
 //! One process of a multi-model mesh. It runs the real planners, admission and reports, with a scoped log per model.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -13,12 +13,12 @@ use coel_node::placement::internal::{plan_members, plan_model, plan_residency};
 use coel_node::placement::models::ModelPlanner;
 use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
 use coel_store::internal::{MeshState, mesh_state};
-use coel_store::{BlobId, Log, ModelId, RunningStage, Update, UpdateRefusal};
+use coel_store::{Log, ModelId, RunningStage, Update, UpdateRefusal};
 
 use super::Bug;
 use super::catalog::{self, MODELS, name};
 use super::checks::{Scene, machine_of};
-use super::disk::Disk;
+use super::disk::{Disk, Scan};
 use super::weights::{DiskAdvert, Guards};
 use crate::checker::trace;
 use crate::node::{Node, PROPOSE_DEADLINE, Setup};
@@ -40,7 +40,7 @@ pub struct Deployment {
     /// Whether the disk has every blob of the model, and the blobs that it has.
     pub inventory: (bool, Option<Holdings>),
     /// With disks: the copies that the last inventory found, how often they have changed, and the space to offer.
-    pub held: BTreeSet<BlobId>,
+    pub scan: Arc<Scan>,
     pub disk_changes: u64,
     pub space: SpaceOffer,
     pub disk: DiskAdvert,

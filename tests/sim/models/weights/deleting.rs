@@ -53,6 +53,9 @@ impl Driver {
     }
 
     fn spare(&self, spared: Option<ModelId>, keeps_assigned: bool) -> Vec<Judged> {
+        if self.whole().models.keys().all(|model| Some(*model) == spared) {
+            return Vec::new();
+        }
         // An eviction leaves the files of no model to `gc`.
         let ledger = Ledger { is_importing: true, ..self.ledger(spared, keeps_assigned) };
         let (mut spare, guards) = (ledger.evictable(&self.disk(|disk| disk.files())), self.guards());
@@ -164,7 +167,7 @@ impl Driver {
         let parts = ModelPart::all(manifest);
         for _ in 0..HANDOVERS_MAX {
             self.disk(|disk| disk.hash_changed());
-            let (here, claims) = (self.disk(|disk| disk.held(model)), self.claims(&[model]));
+            let (here, claims) = (self.disk(|disk| disk.scan(model).held.clone()), self.claims(&[model]));
             let files = manifest.blobs().filter(|blob| here.contains(&blob.id));
             let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
             let ledger = Ledger { tenants: vec![tenant(model, DiskShare::default(), 0)], claims, ..Ledger::default() };

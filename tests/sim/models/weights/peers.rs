@@ -94,9 +94,11 @@ impl Driver {
 
     /// The blobs of `models` that the live, staying peers count as their copies.
     pub fn claims(&self, models: &[ModelId]) -> Claims {
-        let (state, reachable, truth) = (self.whole(), self.reachable(), self.scene.truth());
+        let (state, reachable, mut truth) = (self.whole(), self.reachable(), self.scene.truth());
         let peers = state.members.iter().filter(|(_, it)| !it.leaving && reachable.contains(&machine_of(it)));
-        let held = |machine: usize| models.iter().flat_map(|model| truth.machines[machine].disk.held(*model)).collect();
+        let mut held = |machine: usize| {
+            models.iter().flat_map(|model| truth.machines[machine].disk.scan(*model).held.clone()).collect()
+        };
         peers.map(|(node, member)| (*node, held(machine_of(member)))).collect()
     }
 

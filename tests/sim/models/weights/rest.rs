@@ -17,7 +17,8 @@ impl Run {
     async fn settles_on_disk(&mut self) -> Result<(), String> {
         self.within(REST_S, "at rest", |run| {
             let state = run.scene.truth().latest.clone();
-            let is_busy = run.members().iter().map(Driver::guards).any(|it| it.imports + it.collections + it.proposals > 0);
+            let is_busy =
+                run.members().iter().map(Driver::guards).any(|it| it.imports + it.collections + it.proposals > 0);
             let is_removing = !state.removed.is_empty() || staying(&state).len() < state.models.len();
             let open = [(is_busy, "a command hangs"), (is_removing, "a removal is open")];
             let open = open.into_iter().find_map(|(is_open, what)| is_open.then(|| what.into()));

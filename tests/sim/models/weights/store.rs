@@ -1,6 +1,7 @@
 //! A node's blob store: downloads, the inventory, the space that it offers, and disk replicas.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coel_node::budget::Holdings;
@@ -73,10 +74,10 @@ impl Driver {
     /// Updates the model's [`DiskAdvert`].
     pub fn measure_disk(&self, model: ModelId) {
         let (facts, state, members) = (catalog::facts(model), self.whole(), self.progress(model));
-        let (here, room_bytes) = self.disk(|disk| (disk.held(model), disk.free_bytes()));
+        let (scan, room_bytes) = self.disk(|disk| (disk.scan(model), disk.free_bytes()));
         let mut reading = SpaceReading {
             free_bytes: room_bytes,
-            is_complete: here.len() == facts.manifest.blobs().count(),
+            is_complete: scan.is_complete,
             is_changing: state.deployment(model).pending.is_some(),
             is_needed: !members.contains(&true),
             members_up: members.len(),
@@ -102,13 +103,13 @@ impl Driver {
             reading.free_bytes += if reading.is_failing { 0 } else { spare };
             taken_bytes = once_unloaded.saturating_sub(spare);
         }
-        let lost = self.disk(|disk| Holdings::of(model, &facts.manifest, |id| !here.contains(id) && disk.lists(id)));
         let is_hidden = self.scene.has(Bug::HidesAFullDisk);
         let (before, now) = self.with(model, |it| {
             it.space.observe(&facts.sizes, &self.broker.limits(), reading, self.now());
             let (before, space_bytes) = (it.disk.space_bytes, it.space.bytes().filter(|_| !is_hidden));
-            it.disk_changes += u64::from(std::mem::replace(&mut it.held, here) != it.held);
-            it.disk = DiskAdvert { lost, room_bytes, space_bytes, taken_bytes };
+            it.disk_changes += u64::from(!Arc::ptr_eq(&it.scan, &scan) && it.scan.held != scan.held);
+            it.disk = DiskAdvert { lost: scan.lost.clone(), room_bytes, space_bytes, taken_bytes };
+            it.scan = scan;
             (before, space_bytes)
         });
         if before != now {
