@@ -29,8 +29,6 @@ const START_POLL: Duration = Duration::from_millis(50);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for a graceful shutdown before the node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Log lines included in an error message.
-const TAIL_LINES: usize = 12;
 /// A file in the data folder from which the node reads mock load values instead of measuring the machine. If the file
 /// is missing, the node reports no load.
 const LOAD_FILE: &str = "load.json";
@@ -384,16 +382,7 @@ impl Node {
 
     /// The last lines of its log.
     pub fn tail(&self) -> String {
-        let log = std::fs::read(self.log()).unwrap_or_default();
-        let log = String::from_utf8_lossy(&log);
-        let lines: Vec<_> = log.lines().collect();
-        let from = lines.len().saturating_sub(TAIL_LINES);
-        let mut tail = format!("the end of {}:", self.log().display());
-        for line in &lines[from..] {
-            tail.push_str("\n  ");
-            tail.push_str(line);
-        }
-        tail
+        process::log_tail(&self.log())
     }
 }
 
@@ -415,7 +404,7 @@ pub(crate) fn clone_data(from: &Path, to: &Path) -> Result<()> {
 
 /// A port that is free for TCP and UDP on loopback. It is below the ephemeral range, so that it stays free while the
 /// node restarts. Each process starts its search at a different port.
-fn free_port() -> Result<u16> {
+pub(crate) fn free_port() -> Result<u16> {
     const PORTS: std::ops::Range<u16> = 20_000..32_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let span = u32::from(PORTS.end - PORTS.start);

@@ -21,6 +21,8 @@ pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "T
 pub const NODE_ARGUMENT: &str = "__node";
 /// The polling interval while waiting for a child to exit.
 const REAP_POLL: Duration = Duration::from_millis(20);
+/// Log lines included in an error message.
+const TAIL_LINES: usize = 12;
 
 /// Builds the commands of children, whose binary runs `coel` when its first argument is [`NODE_ARGUMENT`].
 #[derive(Debug, Clone)]
@@ -207,6 +209,14 @@ pub fn through(runner: &mut Command, command: &Command) -> Command {
 pub(crate) fn pinned(cores: &[usize], command: &Command) -> Command {
     let cores: Vec<_> = cores.iter().map(usize::to_string).collect();
     through(Command::new("taskset").args(["--cpu-list", &cores.join(",")]), command)
+}
+
+/// The last lines of a process's log, for an error message.
+pub(crate) fn log_tail(path: &Path) -> String {
+    let log = std::fs::read(path).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let last = log.lines().skip(log.lines().count().saturating_sub(TAIL_LINES));
+    last.fold(format!("the end of {}:", path.display()), |tail, line| tail + "\n  " + line)
 }
 
 /// Describes an exit status.

@@ -1,16 +1,15 @@
 //! A `llama-bench` process whose results are read one test at a time.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_os::child::Signal;
-use serde_json::Value;
-use tokio::net::TcpStream;
 
 use super::setup::{POLL, STEP_LIMIT, Setup, last_line};
-use crate::bench::llama::{Programs, rpc_flags};
+use crate::bench::llama::{Programs, rate, rpc_flags, start, until_listening};
+use crate::cluster::node::free_port;
 use crate::system::process::{Process, describe, pinned};
 
 pub(super) struct Llama {
@@ -27,15 +26,14 @@ impl Llama {
     pub async fn start(programs: &Programs, setup: &Setup, layers: usize, tests: &str) -> Result<Self> {
         let (mut servers, mut addresses) = (Vec::new(), Vec::new());
         for machine in 1..setup.machines {
-            let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+            let port = free_port()?;
             let log = setup.new_log(&format!("rpc-server-{machine}"))?;
             let command = pinned(&setup.cores(machine)?, &programs.server(Ipv4Addr::LOCALHOST, port));
-            let (mut server, begun) = (Process::start(command, &log)?, Instant::now());
-            while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_err() {
-                let is_starting = server.wait(POLL).await.is_none() && begun.elapsed() < STEP_LIMIT;
-                ensure!(is_starting, "llama.cpp's RPC server does not listen: {}", last_line(&log));
-            }
-            servers.push(server);
+            let listens = async {
+                until_listening(Ipv4Addr::LOCALHOST, port).await;
+                Ok(())
+            };
+            servers.push(start(command, &log, listens).await?);
             addresses.push(format!("{}:{port}", Ipv4Addr::LOCALHOST));
         }
         let (cores, log) = (setup.cores(0)?, setup.new_log("llama-bench")?);
@@ -74,6 +72,5 @@ impl Llama {
 
 fn rates(log: &Path) -> Result<Vec<f64>> {
     let bytes = std::fs::read(log).with_context(|| format!("cannot read {}", log.display()))?;
-    let rate = |line: &[u8]| serde_json::from_slice::<Value>(line).ok()?["avg_ts"].as_f64();
-    Ok(bytes.split(|byte| *byte == b'\n').filter_map(rate).collect())
+    Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| rate(&serde_json::from_slice(line).ok()?)).collect())
 }

@@ -2,23 +2,19 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::net::TcpStream;
 
 use super::machines::Machines;
 use super::{OUTPUT_TOKENS, PROMPT_TOKENS, SETUPS};
-use crate::bench::llama::{Programs, rpc_flags};
+use crate::bench::llama::{Programs, gguf_file, rate, rpc_flags, start, until_listening};
 use crate::bench::rig::Link;
 use crate::network::{self, switch};
 use crate::system::process::{Process, pinned};
-use coel_model::weights::input::fault;
 
 const PORT: u16 = 50052;
-const LISTEN_LIMIT: Duration = Duration::from_secs(30);
 /// The length of the first test of each kind, which loads the model and warms up.
 const WARM_UP_TOKENS: usize = 8;
 
@@ -40,10 +36,7 @@ pub(super) struct Llama {
 impl Llama {
     /// Checks that the programs and the model exist.
     pub fn find(dir: &Path, gguf: &Path) -> Result<Self> {
-        let programs = Programs::find(dir)?;
-        std::fs::metadata(gguf).map_err(fault::at(gguf)).context("--gguf")?;
-        ensure!(gguf.is_file(), "--gguf {} is not a file", gguf.display());
-        Ok(Self { programs, gguf: gguf.to_owned(), serving: None })
+        Ok(Self { programs: Programs::find(dir)?, gguf: gguf_file(gguf)?, serving: None })
     }
 
     /// Runs the tests, and returns each with its tokens per second.
@@ -68,15 +61,9 @@ impl Llama {
         let (address, log) = (switch::address(1), machines.two.mesh.folder().join("rpc-server.log"));
         let command = self.programs.server(address, PORT);
         let host = machines.two.host(1);
-        self.serving = Some(Process::start(host.run(&pinned(&machines.cores[1..], &command)), &log)?);
-        let listens = async move || {
-            while TcpStream::connect((address, PORT)).await.is_err() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        tokio::time::timeout(LISTEN_LIMIT, network::visit(host.namespace(), listens)).await.with_context(|| {
-            format!("llama.cpp's RPC server does not listen:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
-        })?
+        let listens = network::visit(host.namespace(), move || until_listening(address, PORT));
+        self.serving = Some(start(host.run(&pinned(&machines.cores[1..], &command)), &log, listens).await?);
+        Ok(())
     }
 
     /// Runs all tests in one `llama-bench` process, which loads the model over a fast link. The link is reconfigured
@@ -120,7 +107,7 @@ impl Llama {
             rows.len(),
             order.len()
         );
-        let measured = order.into_iter().zip(rows).filter_map(|(test, row)| Some((test?, row["avg_ts"].as_f64())));
+        let measured = order.into_iter().zip(rows).filter_map(|(test, row)| Some((test?, rate(&row))));
         measured.map(|(test, tokens_s)| Ok((test, tokens_s.context("llama-bench reported no avg_ts")?))).collect()
     }
 }

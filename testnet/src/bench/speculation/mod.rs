@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use self::llama::Servers;
 use self::results::{Results, SpeculationPart, Workload};
+use super::llama::HttpServer;
 use super::pipeline::machines::Machines;
 use crate::ask::Transcript;
 use crate::checkpoint::remote;
@@ -136,13 +137,13 @@ impl Speculation {
         ensure!(self.workloads.iter().any(is_measured), "--workloads batch needs --parts one or lan");
         ensure!(self.llama.is_some() || !self.has(SpeculationPart::Llama), "--parts llama needs --llama and --gguf");
         let files = self.llama.as_deref().zip(self.gguf.as_deref()).filter(|_| self.has(SpeculationPart::Llama));
-        let files = files.map(|(dir, gguf)| llama::find(dir, gguf)).transpose()?;
+        let server = files.map(|(dir, gguf)| HttpServer::find(dir, gguf)).transpose()?;
         let keep = self.keep.as_deref().unwrap_or(scratch);
         target::check_folder(keep)?;
         let model = remote::folder(self.model.as_deref(), progress).await?;
         let mut meshes = self.start(launcher, &model, keep, progress).await?;
-        let llama = match files {
-            Some((server, gguf)) => Some(Servers::start(&server, gguf, &meshes[0]).await?),
+        let llama = match server {
+            Some(server) => Some(Servers::start(&server, &meshes[0]).await?),
             None => None,
         };
         let mut results = Results::new(&model, self.split);
