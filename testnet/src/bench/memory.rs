@@ -11,11 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use coel_cloud::testing::Hub;
 use coel_model::tools::synth::SynthSpec;
-use coel_node::control::Request;
+use coel_node::control::{self, Request};
 use coel_node::service::ModelInfo;
 
 use crate::cluster::mesh::Mesh;
-use crate::cluster::node::NodeSpec;
+use crate::cluster::node::{Node, NodeSpec};
 pub use crate::compat::measure;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
@@ -83,29 +83,47 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
         env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())],
         ..NodeSpec::default()
     });
-    let pid = node.await?.pid().context("the node has exited")?;
-    let before_bytes = anonymous_bytes(pid)?;
+    let before_bytes = anonymous_bytes(node.await?)?;
     let mut most_bytes = before_bytes;
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
-    {
-        let mut pulling = std::pin::pin!(mesh.nodes()[0].ask::<ModelInfo>(&request, |what, done, total| {
+    let pulled: Result<ModelInfo, _> = {
+        let data = mesh.nodes()[0].data();
+        let mut pulling = std::pin::pin!(control::ask(&data, &request, |what, done, total| {
             progress.detail(&format!("{what}: {done} of {total}"));
         }));
         loop {
             tokio::select! {
                 biased;
-                pulled = &mut pulling => break drop(pulled?),
-                () = tokio::time::sleep(SAMPLE_INTERVAL) => most_bytes = most_bytes.max(anonymous_bytes(pid)?),
+                pulled = &mut pulling => break pulled,
+                () = tokio::time::sleep(SAMPLE_INTERVAL) => most_bytes = most_bytes.max(anonymous_bytes(mesh.node(0))?),
             }
         }
-    }
+    };
+    mesh.node(0).check_alive()?;
+    pulled.with_context(|| format!("the pull failed\n{}", mesh.nodes()[0].tail()))?;
     mesh.shut_down().await;
     progress.done(&format!("a node pulled {size}"));
     std::fs::remove_dir_all(&checkpoint)?;
     Ok(Taken { model_bytes, before_bytes, most_bytes })
 }
 
-/// The anonymous memory of a process.
-fn anonymous_bytes(pid: u32) -> Result<u64> {
-    Ok(coel_os::process::memory(pid).context("the node has exited")?.anonymous_bytes)
+/// The anonymous memory of a node. If it has exited, the error has its status and the end of its log.
+fn anonymous_bytes(node: &mut Node) -> Result<u64> {
+    let memory = node.pid().and_then(coel_os::process::memory);
+    node.check_alive()?;
+    Ok(memory.with_context(|| format!("cannot read the node's memory use\n{}", node.tail()))?.anonymous_bytes)
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn sampling_a_node_that_has_exited_reports_its_status() {
+        let mut mesh = Mesh::new(Launcher::of("false")).unwrap();
+        mesh.create(NodeSpec { name: "a".into(), ..NodeSpec::default() }).await.unwrap_err();
+        let error = anonymous_bytes(mesh.node(0)).unwrap_err().to_string();
+        assert!(error.contains("a ended with exit code 1"), "{error}");
+    }
 }
