@@ -8,6 +8,7 @@ Needs numpy and llama.cpp's `gguf` package; for DeepSeek-V4, put a checkout's `g
 Qwen3.6 and Qwen3-Coder-Next have the types of a Q4_K_M file, and Qwen1.5
 is Q4_0. gpt-oss and DeepSeek-V4 have MXFP4 experts and Q8_0 elsewhere. Four layers include every kind of layer, and
 three do in DeepSeek-V4, at 3.6 GB each. `tiny-N` is no published model: it has N experts of 13 kB in each layer.
+`qwen3.6-small` has Qwen3.6's kinds of layers at a fraction of their size, for counting cached tokens.
 Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
 """
 
@@ -15,6 +16,7 @@ import argparse
 import math
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
@@ -110,13 +112,18 @@ def add_attention_keys(writer: Any, heads: int, kv_heads: int, head_dim: int) ->
     writer.add_value_length(head_dim)
 
 
-def qwen(architecture: str, path: str, layers: int, vocab: int) -> Model:
+def qwen(architecture: str, path: str, layers: int, vocab: int, *, is_small: bool = False) -> Model:
     hidden, width, is_next = 2048, 512, architecture == "qwen3next"
     experts, used, theta = (512, 10, 5e6) if is_next else (256, 8, 1e7)
+    heads, head, key_heads, state = 16, 256, 16, 128
+    if is_small:
+        hidden, width, experts, used, heads, head, key_heads, state = 256, 256, 16, 2, 4, 64, 4, 32
+    value_heads = 2 * key_heads
+    inner = value_heads * state
     model = Model(path, architecture, layers, hidden, vocab)
     writer = model.writer
     writer.add_file_type(15)  # Q4_K_M
-    add_attention_keys(writer, 16, 2, 256)
+    add_attention_keys(writer, heads, 2, head)
     writer.add_rope_freq_base(theta)
     writer.add_rope_dimension_count(64)
     if not is_next:
@@ -126,10 +133,10 @@ def qwen(architecture: str, path: str, layers: int, vocab: int) -> Model:
     writer.add_expert_feed_forward_length(width)
     writer.add_expert_shared_feed_forward_length(width)
     writer.add_ssm_conv_kernel(4)
-    writer.add_ssm_state_size(128)
-    writer.add_ssm_group_count(16)
-    writer.add_ssm_time_step_rank(32)
-    writer.add_ssm_inner_size(4096)
+    writer.add_ssm_state_size(state)
+    writer.add_ssm_group_count(key_heads)
+    writer.add_ssm_time_step_rank(value_heads)
+    writer.add_ssm_inner_size(inner)
     writer.add_full_attention_interval(4)
     model.add("token_embd.weight", "Q4_K", vocab, hidden, spread=2.0)
     model.add_norm("output_norm", hidden)
@@ -141,22 +148,22 @@ def qwen(architecture: str, path: str, layers: int, vocab: int) -> Model:
         model.add_norm(at + "attn_norm", hidden)
         model.add_norm(at + "post_attention_norm", hidden)
         if layer % 4 == 3:
-            model.add(at + "attn_q.weight", "Q4_K", 8192, hidden)
-            model.add(at + "attn_k.weight", "Q4_K", 512, hidden)
-            model.add(at + "attn_v.weight", more, 512, hidden)
-            model.add(at + "attn_output.weight", "Q4_K", hidden, 4096)
-            model.add_norm(at + "attn_q_norm", 256)
-            model.add_norm(at + "attn_k_norm", 256)
+            model.add(at + "attn_q.weight", "Q4_K", 2 * heads * head, hidden)
+            model.add(at + "attn_k.weight", "Q4_K", 2 * head, hidden)
+            model.add(at + "attn_v.weight", more, 2 * head, hidden)
+            model.add(at + "attn_output.weight", "Q4_K", hidden, heads * head)
+            model.add_norm(at + "attn_q_norm", head)
+            model.add_norm(at + "attn_k_norm", head)
         else:
-            model.add(at + "attn_qkv.weight", more, 8192, hidden)
-            model.add(at + "attn_gate.weight", "Q4_K", 4096, hidden)
-            model.add(at + "ssm_conv1d.weight", "F32", 8192, 4, spread=0.3)
-            model.add(at + "ssm_dt.bias", "F32", 32, mean=-2.0)
-            model.add(at + "ssm_a", "F32", 32, mean=-0.5)
-            for name, rows in [("ba", 64)] if is_next else [("alpha", 32), ("beta", 32)]:
+            model.add(at + "attn_qkv.weight", more, 2 * inner, hidden)
+            model.add(at + "attn_gate.weight", "Q4_K", inner, hidden)
+            model.add(at + "ssm_conv1d.weight", "F32", 2 * inner, 4, spread=0.3)
+            model.add(at + "ssm_dt.bias", "F32", value_heads, mean=-2.0)
+            model.add(at + "ssm_a", "F32", value_heads, mean=-0.5)
+            for name, rows in [("ba", 2 * value_heads)] if is_next else [("alpha", value_heads), ("beta", value_heads)]:
                 model.add(f"{at}ssm_{name}.weight", "Q4_K", rows, hidden)
-            model.add_norm(at + "ssm_norm", 128)
-            model.add(at + "ssm_out.weight", "Q4_K", hidden, 4096)
+            model.add_norm(at + "ssm_norm", state)
+            model.add(at + "ssm_out.weight", "Q4_K", hidden, inner)
         model.add(at + "ffn_gate_inp.weight", "F32", experts, hidden)
         model.add(at + "ffn_gate_inp_shexp.weight", "F32", hidden)
         for suffix, count in (("exps", [experts]), ("shexp", [])):
@@ -341,6 +348,7 @@ def deepseek_v4(path: str, layers: int, vocab: int) -> Model:
 # Each shape's builder, and the layers and vocabulary of the published model.
 SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
     "qwen3.6-35b-a3b": (partial(qwen, "qwen35moe"), 40, 248320),
+    "qwen3.6-small": (partial(qwen, "qwen35moe", is_small=True), 40, 1024),
     "qwen3-coder-next": (partial(qwen, "qwen3next"), 48, 151936),
     "deepseek-v4-flash": (deepseek_v4, 43, 129280),
     "qwen1.5-moe-a2.7b": (qwen15, 24, 151936),
@@ -359,6 +367,7 @@ def main() -> None:
         action="store_true",
         help="by default the vocabulary shrinks with the layers, so that the output head keeps its share of the work",
     )
+    parser.add_argument("--chat-template", type=Path, metavar="FILE", help="a Jinja template to store in the file")
     parser.add_argument("--size", action="store_true", help="print the bytes of the tensors, and write nothing")
     args = parser.parse_args()
     build, layers, vocab = SHAPES[args.shape]
@@ -367,6 +376,8 @@ def main() -> None:
     if not args.full_vocabulary:
         vocab = max(1024, vocab * args.layers // layers // 64 * 64)
     model = build(args.out, args.layers, vocab)
+    if args.chat_template:
+        model.writer.add_chat_template(args.chat_template.read_text(encoding="utf-8"))
     if args.size:
         print(model.size)
     else:

@@ -24,7 +24,8 @@ pub struct Transcript {
     pub text: String,
     /// Empty unless the request asked for `logprobs`.
     pub tokens: Vec<Token>,
-    /// The time from the request to each token or, without `logprobs`, to each piece of text and the finish reason.
+    /// The time from the request to each token or, without `logprobs`, to each piece of text or reasoning and the
+    /// finish reason.
     pub arrivals: Vec<Duration>,
     pub usage: Value,
     /// Set if the reply is incomplete.
@@ -69,8 +70,9 @@ impl Transcript {
         }
         let text = choice["delta"]["content"].as_str().or(choice["text"].as_str()).unwrap_or_default();
         self.text.push_str(text);
+        let is_reasoning = choice["delta"]["reasoning_content"].as_str().is_some_and(|text| !text.is_empty());
         let count = match self.tokens.len() {
-            0 => usize::from(!text.is_empty() || choice["finish_reason"].is_string()),
+            0 => usize::from(!text.is_empty() || is_reasoning || choice["finish_reason"].is_string()),
             now => now - before,
         };
         self.arrivals.extend(std::iter::repeat_n(at, count));

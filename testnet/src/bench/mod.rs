@@ -1,5 +1,6 @@
 //! The commands under `coel-testnet bench`.
 
+pub(crate) mod agent;
 pub mod agreement;
 pub mod calls;
 pub mod crossover;

@@ -21,8 +21,10 @@ impl Prompts {
     /// # Errors
     /// The folder has no tokenizer.
     pub fn of(model: &Path) -> Result<Self> {
-        let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-        let tokenizer = Tokenizer::from_bytes(&read(&model.join("tokenizer.json"))?, None)?;
+        Self::with_tokenizer(&Tokenizer::from_bytes(&read(&model.join("tokenizer.json"))?, None)?)
+    }
+
+    pub(crate) fn with_tokenizer(tokenizer: &Tokenizer) -> Result<Self> {
         let golden = bundled::model()?.join("golden");
         let mut text = Vec::new();
         for name in ["speeches.txt", "encyclopedia.txt", "plays.txt"] {
@@ -39,4 +41,8 @@ impl Prompts {
         self.taken += 1;
         self.text.iter().cycle().skip(self.taken * STRIDE % self.text.len()).take(tokens).copied().collect()
     }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
 }

@@ -17,6 +17,7 @@ use coel_node::cli::console::{self, ReplyText, note, note_part};
 use coel_node::runtime::signals::Stop;
 use coel_store::{Bounds, Split};
 
+use crate::bench::agent::Agent;
 use crate::bench::full_size::FullSize;
 use crate::bench::kills::Kills;
 use crate::bench::ladder::Ladder;
@@ -123,6 +124,8 @@ enum Bench {
     Speculation(Speculation),
     /// Time to the first token, speed and overhead with models of real size on default settings, against llama.cpp.
     FullSize(Box<FullSize>),
+    /// Prompt tokens computed and time spent waiting during a coding agent's day on two stages, against llama-server.
+    Agent(Agent),
     /// Plot the CoEL paper's evaluation: latency on one server against two, and on two against three.
     Paper(Paper),
     /// Kill stages at random points of requests, and count wrong tokens, hangs and leaked KV pages.
@@ -299,7 +302,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> Result<()> {
-    if matches!(args.command, Some(Command::Bench(Bench::FullSize(_) | Bench::Weights { .. }))) {
+    if matches!(args.command, Some(Command::Bench(Bench::Agent(_) | Bench::FullSize(_) | Bench::Weights { .. }))) {
         linux::require("this benchmark controls how nodes are scheduled, so it")?;
     }
     if args.model.is_none() {
@@ -357,6 +360,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(&plain).await,
         Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
+        Some(Command::Bench(Bench::Agent(agent))) => return agent.run(&plain, mesh.folder()).await,
         Some(Command::Bench(Bench::Paper(paper))) => return paper.run(&plain, mesh.folder()).await,
         Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
         Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,

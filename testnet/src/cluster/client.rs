@@ -42,9 +42,14 @@ impl Client {
         Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_TIMEOUT })
     }
 
+    /// A client of another program's API on loopback.
+    pub(crate) fn local(port: u16) -> Self {
+        Self { namespace: None, api: format!("http://127.0.0.1:{port}"), limit: REPLY_TIMEOUT }
+    }
+
     /// A client of another program's API on the same machine.
     pub(crate) fn at_port(self, port: u16) -> Self {
-        Self { api: format!("http://127.0.0.1:{port}"), ..self }
+        Self { api: Self::local(port).api, ..self }
     }
 
     /// Sets the timeout of each reply.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::control::{self, NodeFile, Request};
 use coel_node::status::Status;
@@ -29,6 +29,8 @@ const START_POLL: Duration = Duration::from_millis(50);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for a graceful shutdown before the node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a command, which may load a model.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 /// A file in the data folder from which the node reads mock load values instead of measuring the machine. If the file
 /// is missing, the node reports no load.
 const LOAD_FILE: &str = "load.json";
@@ -311,6 +313,16 @@ impl Node {
     /// The node refuses the request or is not running.
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request, progress: impl FnMut(&str, u64, u64)) -> Result<T> {
         control::ask(&self.data(), request, progress).await.with_context(|| format!("asking {}", self.name()))
+    }
+
+    /// Runs `coel ARGS` on its data folder, and fails if the command does.
+    pub(crate) async fn run(&self, args: &[&str]) -> Result<()> {
+        let (mut command, line) = (tokio::process::Command::from(self.launcher.coel(args)), args.join(" "));
+        command.arg("--data").arg(self.data()).kill_on_drop(true);
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+        let output = output.with_context(|| format!("`coel {line}` did not end\n{}", self.tail()))??;
+        ensure!(output.status.success(), "`coel {line}`: {}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(())
     }
 
     /// The node's view of itself and the mesh.

@@ -52,7 +52,7 @@ pub(super) fn bytes_of(path: &Path) -> Result<u64> {
 }
 
 /// Drops a file or a folder from the page cache.
-pub(super) fn evict(path: &Path) -> Result<()> {
+pub(in crate::bench) fn evict(path: &Path) -> Result<()> {
     // Dirty pages would stay cached.
     linux::sync()?;
     let drop_pages = |file: File| {

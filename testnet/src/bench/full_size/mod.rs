@@ -4,7 +4,7 @@
 //! part that fails does not stop the others.
 
 mod llama;
-mod machine;
+pub(super) mod machine;
 mod nodes;
 mod report;
 mod rounds;
@@ -24,7 +24,7 @@ use self::report::Report;
 use self::rounds::Rounds;
 use self::setup::Setup;
 use self::shapes::Shape;
-use super::llama::Programs;
+use super::llama::{Programs, gguf_file};
 use super::rig::two_cores;
 use crate::checkpoint::remote;
 use crate::progress::{Progress, print_report};
@@ -146,8 +146,7 @@ impl FullSize {
             "--parts one-machine needs --gguf"
         );
         for file in &self.gguf {
-            let found = fs::metadata(file).map_err(fault::at(file)).context("--gguf")?;
-            ensure!(found.is_file(), "--gguf {} is not a file", file.display());
+            gguf_file(file)?;
         }
         for folder in self.keep.iter().chain([&self.logs]) {
             fs::create_dir_all(folder).map_err(fault::at(folder))?;

@@ -13,7 +13,7 @@ use crate::checkpoint::shares::Shares;
 use crate::checkpoint::{bundled, remote};
 use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
-use crate::cluster::node::{Node, NodeSpec, Start, clone_data};
+use crate::cluster::node::{NodeSpec, Start, clone_data};
 use crate::cluster::stages::{self, Goal};
 use crate::cluster::steps::{STEP_LIMIT, import};
 use crate::progress::Progress;
@@ -94,7 +94,7 @@ impl Fleet {
         mesh.create(self.spec(0, self.roomy_bytes())).await?;
         for model in &self.models {
             import(&mesh, model.dir.clone(), &model.name, progress).await?;
-            self.command(&mesh.nodes()[0], "load", &model.name).await?;
+            mesh.nodes()[0].run(&["model", "load", &model.name]).await?;
         }
         mesh.node(0).stop().await;
         keep_data(&mesh.nodes()[0].data(), &self.imported)
@@ -169,9 +169,9 @@ impl Fleet {
         clone_data(&self.imported, &node.data())?;
         node.start(&Start::Again).await?;
         for (_, other) in self.models.iter().enumerate().filter(|(index, _)| *index != model) {
-            self.command(node, "rm", &other.name).await?;
+            node.run(&["model", "rm", &other.name]).await?;
         }
-        self.command(node, "load", &self.models[model].name).await?;
+        node.run(&["model", "load", &self.models[model].name]).await?;
         node.stop().await;
         Ok(mesh)
     }
@@ -184,25 +184,13 @@ impl Fleet {
     /// Runs `coel model VERB` on the first node for each of `models`.
     pub async fn each(&self, verb: &str, models: impl IntoIterator<Item = usize>) -> Result<()> {
         for model in models {
-            self.command(&self.mesh.nodes()[0], verb, &self.models[model].name).await?;
+            self.mesh.nodes()[0].run(&["model", verb, &self.models[model].name]).await?;
         }
         Ok(())
     }
 
     async fn unload_others(&self) -> Result<()> {
         self.each("unload", 1..self.models.len()).await
-    }
-
-    async fn command(&self, node: &Node, verb: &str, model: &str) -> Result<()> {
-        let mut command = tokio::process::Command::from(self.mesh.launcher().coel(["model", verb, model, "--data"]));
-        let output = tokio::time::timeout(STEP_LIMIT, command.arg(node.data()).kill_on_drop(true).output()).await;
-        let output = output.with_context(|| format!("`coel model {verb} {model}` did not end\n{}", node.tail()))??;
-        ensure!(
-            output.status.success(),
-            "`coel model {verb} {model}`: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        Ok(())
     }
 
     /// Waits until no node loads or frees anything.

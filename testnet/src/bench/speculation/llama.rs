@@ -23,7 +23,8 @@ impl Servers {
             command.args(["-np", "1", "--spec-type", mode]);
             let log = rig.mesh.folder().join(format!("llama-{mode}.log"));
             let client = rig.client()?.at_port(port);
-            let process = until_serving(rig.host(0).run(&pinned(&machines.cores[..1], &command)), &log, &client).await?;
+            let process =
+                until_serving(rig.host(0).run(&pinned(&machines.cores[..1], &command)), &log, &client).await?;
             servers.push((client, process));
         }
         Ok(Self(servers))
