@@ -34,7 +34,7 @@ fn model_spec() -> ModelSpec {
 }
 
 /// An adapter with random updates of attention and of every expert.
-fn random_adapter(rank: usize, seed: u64) -> Adapter {
+pub fn random_adapter(rank: usize, seed: u64) -> Adapter {
     let (spec, mut rng) = (model_spec(), StdRng::seed_from_u64(seed));
     let mut adapter = Adapter::new(&spec);
     for index in 0..spec.layers().len() {
@@ -49,7 +49,7 @@ fn random_adapter(rank: usize, seed: u64) -> Adapter {
 }
 
 /// Writes `adapter` to the PEFT folder `name` in the mesh's folder.
-fn folder(mesh: &Mesh, name: &str, adapter: &Adapter) -> String {
+pub fn folder(mesh: &Mesh, name: &str, adapter: &Adapter) -> String {
     let dir = mesh.folder().join(name);
     peft::export(adapter, &model_spec(), &dir, false).unwrap();
     dir.to_str().unwrap().to_owned()

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::support::{Copy, coel_at, guarded, launcher, turn};
 
 /// Waits until the node serves a context of `tokens`, and its experts are all exact if and only if `is_exact`.
-async fn serves(data: &Path, tokens: u64, is_exact: bool) {
+pub async fn serves(data: &Path, tokens: u64, is_exact: bool) {
     guarded(async {
         loop {
             let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();

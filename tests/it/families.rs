@@ -26,7 +26,7 @@ const KV_TOKENS: usize = 2048;
 const ATTEMPTS: usize = 5;
 
 /// A copy of a family's tiny checkpoint, with a longer context.
-fn model(folder: &Path, family: &str) -> PathBuf {
+pub fn model(folder: &Path, family: &str) -> PathBuf {
     let (families, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families"), folder.join(MODEL));
     coel_testnet::fault::copy(&families.join(family), &copy, None).unwrap();
     let mut config: Value = serde_json::from_slice(&fs::read(copy.join("config.json")).unwrap()).unwrap();
@@ -137,7 +137,7 @@ async fn a_chat_resumes_after_its_system_prompt_and_its_last_user_message() {
 }
 
 /// The memory for one of two stages. The planner gives every stage the buffers of the model's widest layer.
-fn stage_bytes(shares: &Shares) -> u64 {
+pub fn stage_bytes(shares: &Shares) -> u64 {
     shares.stage(2) + Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry())
 }
 

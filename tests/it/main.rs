@@ -21,6 +21,7 @@ mod copies;
 mod decoders;
 mod defaults;
 mod dense;
+mod disk_cache;
 mod disk_replicas;
 mod downloads;
 mod entry_failover;
