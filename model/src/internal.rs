@@ -26,6 +26,11 @@ use crate::text::tokenizer::{BREAK, Tokenizer};
 use crate::tools::generate::{Generation, LocalError, LocalModel};
 pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
+/// The prefix cache's store on disk.
+pub mod disk {
+    pub use crate::serve::disk::{DiskCache, ModelCache, Parcel, Refusal, Stored, StoredModel, fuzz};
+}
+
 /// A copy of `text` that uses the chat templates and EOS token of `format`. The error says why they cannot be used.
 pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, String> {
     let mut replaced = text.with_chat(text.chat.replaced(format, &text.tokenizer)?);

@@ -443,7 +443,7 @@ const SERVE: [(&str, &str); 6] = [
         "types",
         "ledger routed slots block_on ids device_name setup options lineage expert_source error results verify requests",
     ),
-    ("pools", "retention pages state_pool pools saved_rows"),
+    ("pools", "retention disk pages state_pool pools saved_rows"),
     ("admission", "admission"),
     ("scheduler", "scheduler load"),
     ("worker", "busy recent pace watchdog state jobs drivers batch executor remote_calls batches yielding worker"),

@@ -5,7 +5,7 @@
 //! | Layer | Modules | Responsibility |
 //! |---|---|---|
 //! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `results`, [`verify`], `requests` | plain values |
-//! | pools | `retention`, [`pages`], `state_pool`, `pools`, `saved_rows` | the eviction policy, KV pages, the prefix cache, recurrent state, a stage's output rows |
+//! | pools | `retention`, `disk`, [`pages`], `state_pool`, `pools`, `saved_rows` | the eviction policy, the store on disk, KV pages, the prefix cache, recurrent state, a stage's output rows |
 //! | admission | [`admission`] | which sessions have pages |
 //! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
 //! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
@@ -20,6 +20,7 @@ pub mod block_on;
 mod busy;
 pub mod device;
 mod device_name;
+pub(crate) mod disk;
 pub(crate) mod drivers;
 pub mod engine;
 mod error;

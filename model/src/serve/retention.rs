@@ -19,7 +19,7 @@ const PROMPT_MARGIN: usize = 16;
 /// requests.
 const CHATS_MAX: usize = 128;
 
-// The weights here and in `Chat::likely_forks` are estimates, checked on the traces in `admission`'s tests.
+// The weights here and in `Outlook::likely_forks` are estimates, checked on the traces in `admission`'s tests.
 /// The weight of a divergence at an arbitrary position. It applies to each of two distributions: a uniform one, and one
 /// concentrated near the prompt's end.
 const ANYWHERE: f64 = 0.1;
@@ -77,13 +77,23 @@ enum Sequel {
     Rewrites,
 }
 
-impl Chat {
+/// The facts about a chat that predict its next prompt.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Outlook {
+    pub(super) forks: Forks,
+    /// The forks of the chat's first request.
+    pub(super) first: Forks,
+    /// The end of its cached pages, in tokens.
+    pub(super) end: usize,
+}
+
+impl Outlook {
     /// The positions at which the next prompt is likely to diverge, each with its relative likelihood.
-    fn likely_forks(&self, page_tokens: usize) -> [(usize, f64); 7] {
+    fn likely_forks(&self) -> [(usize, f64); 7] {
         let Turns { system_end, user_start, user_end } = self.forks.turns;
         [
             // The next turn keeps the reply, or rewrites it.
-            (self.keys.len() * page_tokens, 0.5),
+            (self.end, 0.5),
             (self.forks.repeated(), 0.5),
             // The user writes again, and the template drops the reasoning since the last message.
             (if user_end > 0 { user_end } else { self.first.repeated() }, 0.25),
@@ -97,11 +107,32 @@ impl Chat {
     }
 
     /// The cumulative weight of arbitrary divergences up to `position`, plus a constant.
-    fn anywhere_before(&self, position: usize, page_tokens: usize) -> f64 {
+    fn anywhere_before(&self, position: usize) -> f64 {
         let end = self.forks.prompt_end;
-        let length = end.max(self.keys.len() * page_tokens);
+        let length = end.max(self.end);
         let near_end = STRIDE as f64 / (STRIDE + end.saturating_sub(position)) as f64;
         ANYWHERE * (position.min(length) as f64 / length as f64 + near_end)
+    }
+
+    /// The weighted tokens that each of the chat's points saves. `positions` ascend.
+    pub(super) fn savings(self, age: usize, positions: &[usize]) -> impl Iterator<Item = f64> {
+        let forks = self.likely_forks();
+        positions.iter().enumerate().map(move |(index, &position)| {
+            let previous = positions[..index].last().copied().unwrap_or(0);
+            let next = positions.get(index + 1).copied().unwrap_or(usize::MAX);
+            let served = forks.iter().filter(|(fork, _)| (position..next).contains(fork));
+            let mut weight: f64 = served.map(|(_, weight)| weight).sum();
+            if next - previous > STRIDE {
+                weight += self.anywhere_before(next) - self.anywhere_before(position);
+            }
+            Chat::weight(age) * weight * (position - previous) as f64
+        })
+    }
+}
+
+impl Chat {
+    fn outlook(&self, page_tokens: usize) -> Outlook {
+        Outlook { forks: self.forks, first: self.first, end: self.keys.len() * page_tokens }
     }
 
     /// A chat's weight by recency. `age` is the number of chats used since, not a time or a request count, so waiting
@@ -203,7 +234,7 @@ impl Retention {
 
     /// The page boundaries within its prompt at which a running chat should have points.
     pub(super) fn wanted(&self, id: ChatId) -> [usize; 6] {
-        let [_reply_end, forks @ ..] = self.chats[self.age(id)].likely_forks(self.page_tokens);
+        let [_reply_end, forks @ ..] = self.chats[self.age(id)].outlook(self.page_tokens).likely_forks();
         forks.map(|(position, _)| position - position % self.page_tokens)
     }
 
@@ -214,17 +245,9 @@ impl Retention {
         for (age, chat) in self.chats.iter().enumerate() {
             let is_own = |point: &Point| chat.keys.get(point.position / page_tokens - 1) == Some(&point.key);
             let own = points.iter().zip(&mut savings).filter(|((point, _), _)| is_own(point));
-            let mut own = own.map(|((point, _), saving)| (point.position, saving)).peekable();
-            let (forks, mut previous) = (chat.likely_forks(page_tokens), 0);
-            while let Some((position, saving)) = own.next() {
-                let next = own.peek().map_or(usize::MAX, |(next, _)| *next);
-                let served = forks.iter().filter(|(fork, _)| (position..next).contains(fork));
-                let mut weight: f64 = served.map(|(_, weight)| weight).sum();
-                if next - previous > STRIDE {
-                    weight += chat.anywhere_before(next, page_tokens) - chat.anywhere_before(position, page_tokens);
-                }
-                *saving += Chat::weight(age) * weight * (position - previous) as f64;
-                previous = position;
+            let (positions, sums): (Vec<_>, Vec<_>) = own.map(|((point, _), sum)| (point.position, sum)).unzip();
+            for (sum, saving) in sums.into_iter().zip(chat.outlook(page_tokens).savings(age, &positions)) {
+                *sum += saving;
             }
         }
         let values = points.iter().zip(savings);

@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coel_gossip::{Handle, PeerId, PeerView};
+use coel_model::internal::disk::DiskCache;
 use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
@@ -69,6 +70,7 @@ pub struct MeshView {
     kl_budget: Option<KlBudget>,
     lossy: LossySettings,
     waiters: Waiters,
+    prompt_cache: DiskCache,
     pub(super) local: Arc<Local>,
     /// Set in a [planner's view](Self::for_planner).
     pub(super) era: Option<u64>,
@@ -92,6 +94,7 @@ impl MeshView {
             kl_budget: None,
             lossy: LossySettings::default(),
             waiters: Waiters::default(),
+            prompt_cache: DiskCache::default(),
             local: Arc::default(),
             era: None,
         }
@@ -105,6 +108,15 @@ impl MeshView {
     /// Sets `--fuse` and `--prune`.
     pub(crate) fn with_lossy(self, lossy: LossySettings) -> Self {
         Self { lossy, ..self }
+    }
+
+    pub(crate) fn with_prompt_cache(self, prompt_cache: DiskCache) -> Self {
+        Self { prompt_cache, ..self }
+    }
+
+    /// This node's prompt cache on disk.
+    pub(crate) fn prompt_cache(&self) -> &DiskCache {
+        &self.prompt_cache
     }
 
     /// Enables foreground work.

@@ -1,0 +1,197 @@
+//! The limits of the disk tier, and its choice of entries to evict (pure).
+//!
+//! The entries of all models form a forest, in which a path from a root to a last run of pages is a chat. Only leaves
+//! are evicted, so what remains is usable. They are valued by the same policy as resume points in memory.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+
+use coel_common::PAGE_TOKENS;
+
+use super::format::Header;
+use crate::serve::retention::{Forks, Outlook};
+
+pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
+/// An entry is deleted this long after its last use.
+pub(super) const LIFETIME_MS: u64 = 7 * DAY_MS;
+/// Time for which runs are kept without the state that makes them usable, which is written after them.
+const STATE_DELAY_MS: u64 = 60_000;
+/// Files are charged in the blocks of common file systems.
+const BLOCK_BYTES: u64 = 4096;
+/// A round of evictions takes this fraction of the leaves at most, before the rest are valued again.
+const ROUND_PARTS: usize = 32;
+
+/// Disk space, and records in the index, each of which takes about 80 bytes of memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Cost {
+    pub(super) bytes: u64,
+    pub(super) records: u64,
+}
+
+impl Cost {
+    /// The cost of a file with `header`, once its records have grown by `further_bytes`.
+    pub(super) fn of(header: &Header, further_bytes: u64) -> Self {
+        let blocks = header.file_bytes().saturating_add(further_bytes).div_ceil(BLOCK_BYTES);
+        Self { bytes: blocks.saturating_mul(BLOCK_BYTES), records: header.records.len() as u64 }
+    }
+
+    /// The limit for a cache of `bytes`. A real model's records average more than 64 KiB, so only tiny models reach the
+    /// limit on their number.
+    pub(super) fn limit(bytes: u64) -> Self {
+        Self { bytes, records: (bytes >> 16).max(1 << 16) }
+    }
+
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self { bytes: self.bytes.saturating_add(other.bytes), records: self.records + other.records }
+    }
+
+    pub(super) fn minus(self, other: Self) -> Self {
+        Self { bytes: self.bytes.saturating_sub(other.bytes), records: self.records.saturating_sub(other.records) }
+    }
+
+    pub(super) fn is_zero(self) -> bool {
+        self == Self::default()
+    }
+}
+
+/// The bytes written on one day, in UTC.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Wear {
+    pub(super) day: u64,
+    pub(super) bytes: u64,
+}
+
+impl Wear {
+    /// At 16 GiB a day, a small SSD that is rated for 150 TB lasts over 20 years.
+    pub(super) fn cap_bytes(budget_bytes: u64) -> u64 {
+        if budget_bytes == 0 { 0 } else { budget_bytes.saturating_mul(4).max(1 << 30) }
+    }
+
+    /// The count after writing `bytes` more.
+    pub(super) fn after(self, bytes: u64, now_ms: u64) -> Self {
+        let day = now_ms / DAY_MS;
+        Self { day, bytes: bytes.saturating_add(if day == self.day { self.bytes } else { 0 }) }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Item {
+    pub(super) id: u64,
+    /// Indices of items. There are several only after layers or precisions have changed.
+    pub(super) parents: Vec<usize>,
+    /// Empty for a state.
+    pub(super) tokens: Range<usize>,
+    pub(super) needs_state: bool,
+    pub(super) forks: Forks,
+    pub(super) cost: Cost,
+    pub(super) used_ms: u64,
+    pub(super) is_pinned: bool,
+}
+
+/// The entries to evict, in order, to free `excess`. `None` if that would take a pinned one.
+pub(super) fn victims(items: &[Item], mut excess: Cost, now_ms: u64) -> Option<Vec<u64>> {
+    let mut forest = Forest { items, children: vec![0; items.len()], is_evicted: vec![false; items.len()] };
+    for &parent in items.iter().flat_map(|item| &item.parents) {
+        forest.children[parent] += 1;
+    }
+    let mut victims = Vec::new();
+    while !excess.is_zero() {
+        let leaves = forest.leaves(now_ms);
+        for &leaf in leaves.get(..=leaves.len() / ROUND_PARTS)? {
+            for index in forest.freed_with(leaf) {
+                forest.is_evicted[index] = true;
+                items[index].parents.iter().for_each(|&parent| forest.children[parent] -= 1);
+                excess = excess.minus(items[index].cost);
+                victims.push(items[index].id);
+            }
+            if excess.is_zero() {
+                break;
+            }
+        }
+    }
+    Some(victims)
+}
+
+struct Forest<'a> {
+    items: &'a [Item],
+    /// The number of each item's remaining children.
+    children: Vec<usize>,
+    is_evicted: Vec<bool>,
+}
+
+impl Forest<'_> {
+    fn remaining(&self) -> impl Iterator<Item = (usize, &Item)> {
+        self.items.iter().enumerate().filter(|(index, _)| !self.is_evicted[*index])
+    }
+
+    /// From an item up to its root.
+    fn path(&self, index: usize) -> impl Iterator<Item = usize> {
+        std::iter::successors(Some(index), |&index| self.items[index].parents.first().copied())
+    }
+
+    /// A leaf, and the runs that are useless without it.
+    fn freed_with(&self, leaf: usize) -> Vec<usize> {
+        let is_useless = |run: usize| self.items[run].needs_state && self.children[run] == 1;
+        self.path(leaf)
+            .take_while(|&index| index == leaf || is_useless(index) && !self.items[index].is_pinned)
+            .collect()
+    }
+
+    /// The evictable leaves, starting with the one that saves the least prefill per byte.
+    fn leaves(&self, now_ms: u64) -> Vec<usize> {
+        let savings = self.savings();
+        let leaves = self.remaining().filter(|(index, item)| self.children[*index] == 0 && !item.is_pinned);
+        let mut leaves = Vec::from_iter(leaves.map(|(index, item)| {
+            let awaits_state =
+                item.needs_state && !item.tokens.is_empty() && now_ms.saturating_sub(item.used_ms) < STATE_DELAY_MS;
+            let bytes: u64 = self.freed_with(index).iter().map(|&freed| self.items[freed].cost.bytes).sum();
+            (if awaits_state { f64::INFINITY } else { savings[index] / bytes as f64 }, item.used_ms, index)
+        }));
+        leaves.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        leaves.into_iter().map(|(_, _, index)| index).collect()
+    }
+
+    /// The weighted tokens that each item saves as a resume point.
+    fn savings(&self) -> Vec<f64> {
+        let items = self.items;
+        let (mut is_tip, mut points) = (vec![true; items.len()], vec![Vec::new(); items.len()]);
+        for (index, item) in self.remaining() {
+            match (item.parents.first(), item.tokens.is_empty()) {
+                (Some(&run), true) => {
+                    is_tip[index] = false;
+                    points[run].push(index);
+                }
+                (None, true) => points[index].push(index),
+                (Some(&run), false) => is_tip[run] = false,
+                (None, false) => {}
+            }
+            if !item.needs_state && !item.tokens.is_empty() {
+                points[index].push(index);
+            }
+        }
+        let mut tips = Vec::from_iter(self.remaining().filter(|(index, _)| is_tip[*index]));
+        tips.sort_by_key(|(_, tip)| Reverse(tip.used_ms));
+        // `longest` is the longest prompt among the more recent chats through each run.
+        let (mut savings, mut longest, mut age) = (vec![0.0; items.len()], vec![0_usize; items.len()], 0);
+        for (index, tip) in tips {
+            let (path, forks) = (Vec::from_iter(self.path(index)), tip.forks);
+            // A reply that the next turn has rewritten is a dead branch of its chat, and not another chat.
+            let is_replaced = path.iter().any(|&run| {
+                let end = items[run].tokens.end;
+                end > forks.turns.system_end && end + PAGE_TOKENS > forks.repeated() && longest[run] > forks.prompt_end
+            });
+            if is_replaced {
+                continue;
+            }
+            path.iter().for_each(|&run| longest[run] = longest[run].max(forks.prompt_end));
+            let own = Vec::from_iter(path.into_iter().rev().filter(|&run| !points[run].is_empty()));
+            let positions = Vec::from_iter(own.iter().map(|&run| items[run].tokens.end));
+            let outlook = Outlook { forks, first: Forks::default(), end: tip.tokens.end };
+            for (&run, saving) in own.iter().zip(outlook.savings(age, &positions)) {
+                points[run].iter().for_each(|&point| savings[point] += saving);
+            }
+            age += 1;
+        }
+        savings
+    }
+}

@@ -1,0 +1,325 @@
+//! [`ModelCache`]: finds, reads, writes and copies the entries of one model.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::PathBuf;
+
+use coel_common::PAGE_TOKENS;
+use coel_os::file::FileExt;
+use serde::{Deserialize, Serialize};
+use tracing::{debug, warn};
+
+use super::budget::Cost;
+use super::cache::{DiskCache, Refusal, now_ms};
+use super::folder::discard;
+use super::format::{Header, Record, link};
+use super::index::Indexed;
+use super::keys::{Address, Hash, Kind, Prefix, Track};
+use crate::serve::retention::Forks;
+
+/// Describes an entry to be written.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::serve) struct Entry {
+    pub(in crate::serve) kind: Kind,
+    /// The end of the run that this entry continues. It equals `end` for a state.
+    pub(in crate::serve) start: Prefix,
+    pub(in crate::serve) end: Prefix,
+    /// Whether sessions resume only at states, and not at the end of every run.
+    pub(in crate::serve) needs_state: bool,
+    pub(in crate::serve) forks: Forks,
+    /// The [generation](ModelCache::generation) in which the request began.
+    pub(in crate::serve) generation: u64,
+}
+
+/// A stored record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Found {
+    /// Its first position, in tokens.
+    pub(crate) start: usize,
+    /// The length of its plaintext.
+    pub(crate) bytes: usize,
+}
+
+/// A stored entry, as another node sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parcel {
+    pub id: u64,
+    pub layers: Range<usize>,
+    /// Empty for a state.
+    pub tokens: Range<usize>,
+    pub needs_state: bool,
+    pub bytes: u64,
+}
+
+/// One model's part of a [`DiskCache`]. Cloning is cheap. Methods block on the disk unless they say otherwise.
+#[derive(Clone, Debug)]
+pub struct ModelCache {
+    cache: DiskCache,
+    model: Hash,
+}
+
+impl DiskCache {
+    pub fn model(&self, model: Hash) -> ModelCache {
+        ModelCache { cache: self.clone(), model }
+    }
+}
+
+impl ModelCache {
+    /// Does no I/O.
+    pub fn is_enabled(&self) -> bool {
+        self.cache.state().budget_bytes > 0
+    }
+
+    /// Counts the clears of this model's entries. Does no I/O.
+    pub fn generation(&self) -> u64 {
+        self.cache.state().generation(&self.model)
+    }
+
+    fn address<'a>(&'a self, kind: Kind, end: &'a Prefix, track: &'a Track) -> Address<'a> {
+        Address { model: &self.model, kind, end, track }
+    }
+
+    /// A record's entry, its range in that file, and its description.
+    fn locate(&self, address: &Address) -> Option<(u64, Range<u64>, Found)> {
+        let (name, state) = (address.name(), self.cache.state());
+        let (id, header, index) = state.index.find(&name)?;
+        let found = Found { start: header.tokens.start, bytes: header.records[index].bytes as usize };
+        // Callers follow `start` backwards before anything has authenticated it.
+        let fits =
+            header.tokens.end == address.end.tokens() && header.tokens.is_empty() == (address.kind == Kind::State);
+        fits.then(|| (id, header.offset(index)..header.offset(index + 1), found))
+    }
+
+    /// Does no I/O.
+    pub(crate) fn find(&self, kind: Kind, end: &Prefix, track: &Track) -> Option<Found> {
+        self.locate(&self.address(kind, end, track)).map(|(_, _, found)| found)
+    }
+
+    /// Reads and authenticates a record, and marks it as used.
+    pub(crate) fn read(&self, kind: Kind, end: &Prefix, track: &Track) -> Option<Vec<u8>> {
+        let address = self.address(kind, end, track);
+        let (id, range, found) = self.locate(&address)?;
+        let plain = self.with_file(id, |file| {
+            let mut record = vec![0; (range.end - range.start) as usize];
+            file.read_exact_at(&mut record, range.start)?;
+            address.open(found.start, record).ok_or_else(|| io::Error::other("authentication failed"))
+        })?;
+        self.mark_used(id);
+        Some(plain)
+    }
+
+    /// Reads from an entry's file. A damaged entry is deleted with those that depend on it, so that the prefill which
+    /// follows writes them all again.
+    fn with_file(&self, id: u64, read: impl FnOnce(File) -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+        let path = self.cache.folder().entry(&self.model, id);
+        let error = match File::open(&path).map(read) {
+            Ok(Ok(bytes)) => return Some(bytes),
+            // For example, the process has run out of file descriptors.
+            Err(error) if error.kind() != ErrorKind::PermissionDenied && path.exists() => return None,
+            Ok(Err(error)) | Err(error) => error,
+        };
+        debug!(%error, file = %path.display(), "deleting an unreadable entry of the prompt cache");
+        let _changing = self.cache.changing();
+        let subtree = self.cache.state().index.subtree(id);
+        self.cache.delete(subtree);
+        if error.kind() == ErrorKind::NotFound {
+            // Someone may have deleted the whole folder.
+            let all = Vec::from_iter(self.cache.state().index.entries().iter().map(|(id, entry)| (*id, entry.model)));
+            let missing = all.into_iter().filter(|(id, model)| !self.cache.folder().entry(model, *id).exists());
+            self.cache.delete(missing.map(|(id, _)| id));
+        }
+        None
+    }
+
+    /// Marks a record's entry and its ancestors as used.
+    pub(crate) fn touch(&self, kind: Kind, end: &Prefix, track: &Track) {
+        if let Some((id, ..)) = self.locate(&self.address(kind, end, track)) {
+            self.mark_used(id);
+        }
+    }
+
+    fn mark_used(&self, id: u64) {
+        let now_ms = now_ms();
+        let touched = self.cache.state().index.touch(id, now_ms);
+        for id in touched {
+            self.cache.folder().stamp(&self.model, id, now_ms);
+        }
+    }
+
+    /// Starts an entry with a record for each of `tracks`, which have at most `bytes` of plaintext in all.
+    pub(in crate::serve) fn begin(&self, entry: Entry, tracks: &[Track], bytes: u64) -> Result<Draft, Refusal> {
+        let records = tracks.iter().map(|track| Record {
+            name: self.address(entry.kind, &entry.end, track).name(),
+            parent: link(&self.address(Kind::Pages, &entry.start, track).name()),
+            layer: track.layer,
+            bytes: 0,
+        });
+        let header = Header {
+            tokens: entry.start.tokens()..entry.end.tokens(),
+            tag: entry.end.tag(&self.model),
+            start_tag: entry.start.tag(&self.model),
+            needs_state: entry.needs_state,
+            forks: entry.forks,
+            records: records.collect(),
+        };
+        if !header.is_valid() || header.tokens.is_empty() != (entry.kind == Kind::State) {
+            return Err(Refusal::Malformed);
+        }
+        Ok(Draft { file: self.create(header, bytes, entry.generation)?, entry, tracks: tracks.to_vec(), pushed: 0 })
+    }
+
+    pub(in crate::serve) fn write(&self, entry: Entry, records: Vec<(Track, Vec<u8>)>) -> Result<(), Refusal> {
+        let (tracks, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
+        let mut draft = self.begin(entry, &tracks, records.iter().map(|record| record.len() as u64).sum())?;
+        records.into_iter().try_for_each(|mut record| draft.push(&mut record))?;
+        draft.commit()
+    }
+
+    fn create(&self, header: Header, further_bytes: u64, generation: u64) -> Result<Unfinished, Refusal> {
+        let (_changing, cost) = (self.cache.changing(), Cost::of(&header, further_bytes));
+        self.cache.state().accepts(&self.model, generation)?;
+        self.cache.admit(&header, cost)?;
+        let (file, path) = self.cache.folder().draft(&self.model)?;
+        let mut state = self.cache.state();
+        state.reserved = state.reserved.plus(cost);
+        Ok(Unfinished { owner: self.clone(), file, path, header, cost, generation })
+    }
+
+    /// The bytes last given to [`Self::set_note`]; empty if they are lost.
+    pub fn note(&self) -> Vec<u8> {
+        self.cache.folder().note(&self.model).unwrap_or_default()
+    }
+
+    /// Stores up to 1 MiB beside the entries, without encryption.
+    pub fn set_note(&self, note: &[u8]) {
+        let _changing = self.cache.changing();
+        if self.is_enabled()
+            && let Err(error) = self.cache.folder().set_note(&self.model, note)
+        {
+            warn!(%error, "cannot write to the prompt cache");
+        }
+    }
+
+    /// The tag of the prefix that ends with each full page of `tokens`. Does no I/O.
+    pub fn tags(&self, tokens: &[u32]) -> Vec<u64> {
+        let tags = tokens.as_chunks::<PAGE_TOKENS>().0.iter().scan(Prefix::EMPTY, |prefix, page| {
+            *prefix = prefix.then(page);
+            Some(prefix.tag(&self.model))
+        });
+        tags.collect()
+    }
+
+    /// The entries along the prompt that has these [tags](Self::tags), parents first. Does no I/O.
+    pub fn parcels(&self, tags: &[u64]) -> Vec<Parcel> {
+        let mut tags = tags.to_vec();
+        tags.sort_unstable();
+        let state = self.cache.state();
+        let entries = state.index.entries().iter();
+        let along = entries.filter(|(_, it)| it.model == self.model && tags.binary_search(&it.header.tag).is_ok());
+        let mut parcels = Vec::from_iter(along.map(|(&id, Indexed { header, .. })| Parcel {
+            id,
+            layers: header.layers(),
+            tokens: header.tokens.clone(),
+            needs_state: header.needs_state,
+            bytes: header.file_bytes(),
+        }));
+        parcels.sort_by_key(|parcel| (parcel.tokens.end, parcel.tokens.start));
+        parcels
+    }
+
+    /// A file with an entry's records of `layers`, which stay encrypted.
+    pub fn export(&self, id: u64, layers: Range<usize>) -> Option<Vec<u8>> {
+        let whole = self.cache.state().index.entries().get(&id).filter(|it| it.model == self.model)?.header.clone();
+        let wanted = || whole.records.iter().enumerate().filter(|(_, it)| layers.contains(&usize::from(it.layer)));
+        let part = Header { records: wanted().map(|(_, record)| *record).collect(), ..whole.clone() };
+        if part.records.is_empty() {
+            return None;
+        }
+        self.with_file(id, |file| {
+            let mut bytes = part.encode(&self.model);
+            bytes.resize(part.file_bytes() as usize, 0);
+            for (to, (from, _)) in wanted().enumerate() {
+                let range = part.offset(to) as usize..part.offset(to + 1) as usize;
+                file.read_exact_at(&mut bytes[range], whole.offset(from))?;
+            }
+            Ok(bytes)
+        })
+    }
+
+    /// Stores a file that another node has [exported](Self::export). Its records are authenticated when they are read.
+    pub fn import(&self, file: &[u8], generation: u64) -> Result<(), Refusal> {
+        let header = Header::decode(&self.model, &mut &*file, file.len() as u64).ok_or(Refusal::Malformed)?;
+        if self.cache.state().index.entries().contains_key(&header.id()) {
+            return Ok(());
+        }
+        let unfinished = self.create(header, 0, generation)?;
+        unfinished.file.write_all_at(file, 0)?;
+        unfinished.finish()
+    }
+}
+
+/// A temporary file and its reservation. Dropping it releases both.
+struct Unfinished {
+    owner: ModelCache,
+    file: File,
+    path: PathBuf,
+    header: Header,
+    cost: Cost,
+    generation: u64,
+}
+
+impl Unfinished {
+    fn finish(self) -> Result<(), Refusal> {
+        let (ModelCache { cache, model }, id) = (&self.owner, self.header.id());
+        let _changing = cache.changing();
+        cache.state().accepts(model, self.generation)?;
+        fs::rename(&self.path, cache.folder().entry(model, id))?;
+        cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms: 0 });
+        self.owner.mark_used(id);
+        Ok(())
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        discard(&self.path);
+        let mut state = self.owner.cache.state();
+        state.reserved = state.reserved.minus(self.cost);
+    }
+}
+
+/// An entry that is being written, one record at a time.
+pub(in crate::serve) struct Draft {
+    file: Unfinished,
+    entry: Entry,
+    tracks: Vec<Track>,
+    pushed: usize,
+}
+
+impl Draft {
+    /// Encrypts the next track's record in place, and writes it.
+    pub(in crate::serve) fn push(&mut self, plain: &mut [u8]) -> Result<(), Refusal> {
+        let Unfinished { owner, file, header, cost, .. } = &mut self.file;
+        let track = self.tracks.get(self.pushed).ok_or(Refusal::Malformed)?;
+        header.records[self.pushed].bytes = plain.len().try_into().map_err(|_| Refusal::Malformed)?;
+        if header.file_bytes() > cost.bytes {
+            return Err(Refusal::Malformed);
+        }
+        let (address, offset) = (owner.address(self.entry.kind, &self.entry.end, track), header.offset(self.pushed));
+        let trailer = address.seal(header.tokens.start, rand::random(), plain).ok_or(Refusal::Malformed)?;
+        file.write_all_at(plain, offset)?;
+        file.write_all_at(&trailer, offset + plain.len() as u64)?;
+        self.pushed += 1;
+        Ok(())
+    }
+
+    pub(in crate::serve) fn commit(self) -> Result<(), Refusal> {
+        if self.pushed < self.tracks.len() {
+            return Err(Refusal::Malformed);
+        }
+        let Unfinished { owner, file, header, .. } = &self.file;
+        file.write_all_at(&header.encode(&owner.model), 0)?;
+        self.file.finish()
+    }
+}

@@ -1,0 +1,162 @@
+//! The file format of an entry: a checksummed header, then the encrypted records in its order.
+//!
+//! `docs/design/prompt-cache.md` has the layout. Files come from disks and peers, so decoding trusts nothing.
+
+use std::io::Read;
+use std::ops::Range;
+
+use super::keys::{Hash, TRAILER_BYTES, short};
+use crate::serve::requests::Turns;
+use crate::serve::retention::Forks;
+
+/// The last byte is the format's version.
+const MAGIC: [u8; 8] = *b"coel-kv\x01";
+const FIXED_BYTES: usize = 8 + 2 + 1 + 2 * 8 + 7 * 4;
+const RECORD_BYTES: usize = 32 + 8 + 2 + 4;
+const CHECKSUM_BYTES: usize = 32;
+/// Several times the layers of the deepest model.
+const RECORDS_MAX: usize = 1024;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Record {
+    pub(super) name: Hash,
+    /// The [`link`] to the same track's run of pages that ends where this record starts.
+    pub(super) parent: u64,
+    pub(super) layer: u16,
+    /// The length of the plaintext.
+    pub(super) bytes: u32,
+}
+
+impl Record {
+    pub(super) fn stored_bytes(&self) -> u64 {
+        u64::from(self.bytes) + TRAILER_BYTES as u64
+    }
+}
+
+/// The first 64 bits of a name. They order the index and guide eviction, but never decide a hit.
+pub(super) fn link(name: &Hash) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|index| name[index]))
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Header {
+    /// The positions of a run of pages. The range of a state is empty.
+    pub(super) tokens: Range<usize>,
+    /// The tags of the prefixes that end where `tokens` ends and starts.
+    pub(super) tag: u64,
+    pub(super) start_tag: u64,
+    pub(super) needs_state: bool,
+    pub(super) forks: Forks,
+    pub(super) records: Vec<Record>,
+}
+
+impl Header {
+    /// The file's name.
+    pub(super) fn id(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new();
+        for record in &self.records {
+            hasher.update(&record.name);
+        }
+        short(hasher.update(&(self.tokens.start as u64).to_le_bytes()))
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        (1..=RECORDS_MAX).contains(&self.records.len()) && self.tokens.start.max(1) <= self.tokens.end
+    }
+
+    /// The file offset of record `index`.
+    pub(super) fn offset(&self, index: usize) -> u64 {
+        let header = FIXED_BYTES + self.records.len() * RECORD_BYTES + CHECKSUM_BYTES;
+        header as u64 + self.records[..index].iter().map(Record::stored_bytes).sum::<u64>()
+    }
+
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.offset(self.records.len())
+    }
+
+    pub(super) fn layers(&self) -> Range<usize> {
+        let layers = || self.records.iter().map(|record| usize::from(record.layer));
+        layers().min().unwrap_or(0)..layers().max().map_or(0, |last| last + 1)
+    }
+
+    pub(super) fn encode(&self, model: &Hash) -> Vec<u8> {
+        let Forks { cached, prompt_end, turns: Turns { system_end, user_start, user_end } } = self.forks;
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend((self.records.len() as u16).to_le_bytes());
+        bytes.push(self.needs_state.into());
+        bytes.extend(self.tag.to_le_bytes());
+        bytes.extend(self.start_tag.to_le_bytes());
+        for position in [self.tokens.start, self.tokens.end, cached, prompt_end, system_end, user_start, user_end] {
+            bytes.extend((position as u32).to_le_bytes());
+        }
+        for record in &self.records {
+            bytes.extend(record.name);
+            bytes.extend(record.parent.to_le_bytes());
+            bytes.extend(record.layer.to_le_bytes());
+            bytes.extend(record.bytes.to_le_bytes());
+        }
+        with_checksum(model, bytes)
+    }
+
+    /// Reads the header of a file of `file_bytes`. `None` if it is damaged, or of another model or version.
+    pub(super) fn decode(model: &Hash, file: &mut dyn Read, file_bytes: u64) -> Option<Self> {
+        let header = Self::parse(file)?;
+        (header.file_bytes() == file_bytes && header.encode(model).ends_with(&take::<CHECKSUM_BYTES>(file)?))
+            .then_some(header)
+    }
+
+    /// Reads a header up to its checksum.
+    fn parse(file: &mut dyn Read) -> Option<Self> {
+        let (magic, count, [needs_state]) = (take::<8>(file)?, u16::from_le_bytes(take(file)?), take::<1>(file)?);
+        if magic != MAGIC || usize::from(count) > RECORDS_MAX || needs_state > 1 {
+            return None;
+        }
+        let (tag, start_tag) = (u64::from_le_bytes(take(file)?), u64::from_le_bytes(take(file)?));
+        let (mut positions, mut records) = ([0; 7], Vec::with_capacity(count.into()));
+        for position in &mut positions {
+            *position = u32::from_le_bytes(take(file)?) as usize;
+        }
+        for _ in 0..count {
+            records.push(Record {
+                name: take(file)?,
+                parent: u64::from_le_bytes(take(file)?),
+                layer: u16::from_le_bytes(take(file)?),
+                bytes: u32::from_le_bytes(take(file)?),
+            });
+        }
+        let [start, end, cached, prompt_end, system_end, user_start, user_end] = positions;
+        let forks = Forks { cached, prompt_end, turns: Turns { system_end, user_start, user_end } };
+        Some(Self { tokens: start..end, tag, start_tag, needs_state: needs_state == 1, forks, records })
+            .filter(Self::is_valid)
+    }
+}
+
+fn take<const N: usize>(file: &mut dyn Read) -> Option<[u8; N]> {
+    let mut bytes = [0; N];
+    file.read_exact(&mut bytes).ok()?;
+    Some(bytes)
+}
+
+pub(super) fn with_checksum(model: &Hash, mut bytes: Vec<u8>) -> Vec<u8> {
+    let checksum = blake3::keyed_hash(model, &bytes);
+    bytes.extend(checksum.as_bytes());
+    bytes
+}
+
+/// The inverse of [`with_checksum`].
+pub(super) fn checked<'a>(model: &Hash, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    let (content, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+    (blake3::keyed_hash(model, content) == *checksum).then_some(content)
+}
+
+/// The fuzz target. Returns whether `bytes` start with a header, apart from the checksum, which a fuzzer cannot guess.
+pub fn fuzz(bytes: &[u8]) -> bool {
+    let model = [0; 32];
+    let Some(header) = Header::parse(&mut &*bytes) else { return false };
+    let encoded = header.encode(&model);
+    assert!(checked(&model, &encoded).is_some_and(|content| bytes.starts_with(content)));
+    let is_intact = Header::decode(&model, &mut &*bytes, header.file_bytes()).is_some();
+    assert_eq!(is_intact, bytes.starts_with(&encoded));
+    assert!(!header.layers().is_empty());
+    true
+}

@@ -1,0 +1,126 @@
+//! The headers of all stored entries, by file and by record (pure).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::budget::{Cost, Item};
+use super::format::{Header, link};
+use super::keys::Hash;
+
+#[derive(Debug)]
+pub(super) struct Indexed {
+    pub(super) model: Hash,
+    pub(super) header: Header,
+    /// The time of its last use since the Unix epoch, which its file keeps as the modification time.
+    pub(super) used_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    entries: BTreeMap<u64, Indexed>,
+    /// The [`links`] to each entry, with its id. A record is in several entries after layers have moved.
+    links: BTreeSet<(u64, u64)>,
+    cost: Cost,
+}
+
+/// The values under which an entry is found: its records' names, and its tag.
+fn links(header: &Header) -> impl Iterator<Item = u64> {
+    header.records.iter().map(|record| link(&record.name)).chain([header.tag])
+}
+
+impl Index {
+    pub(super) fn entries(&self) -> &BTreeMap<u64, Indexed> {
+        &self.entries
+    }
+
+    pub(super) fn cost(&self) -> Cost {
+        self.cost
+    }
+
+    pub(super) fn insert(&mut self, entry: Indexed) {
+        let id = entry.header.id();
+        self.remove(id);
+        self.links.extend(links(&entry.header).map(|link| (link, id)));
+        self.cost = self.cost.plus(Cost::of(&entry.header, 0));
+        self.entries.insert(id, entry);
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<Indexed> {
+        let entry = self.entries.remove(&id)?;
+        for link in links(&entry.header) {
+            self.links.remove(&(link, id));
+        }
+        self.cost = self.cost.minus(Cost::of(&entry.header, 0));
+        Some(entry)
+    }
+
+    fn holders(&self, link: u64) -> impl Iterator<Item = (u64, &Header)> {
+        self.links.range((link, 0)..=(link, u64::MAX)).map(|(_, id)| (*id, &self.entries[id].header))
+    }
+
+    /// The entry with the longest record of this name, and the record's index in it.
+    pub(super) fn find(&self, name: &Hash) -> Option<(u64, &Header, usize)> {
+        let found = self.holders(link(name)).filter_map(|(id, header)| {
+            Some((id, header, header.records.iter().position(|record| record.name == *name)?))
+        });
+        found.min_by_key(|(_, header, _)| header.tokens.start)
+    }
+
+    /// The runs that `child` continues. Each starts before it, so even forged links form no cycle.
+    pub(super) fn parents(&self, child: &Header) -> Vec<u64> {
+        let layers = child.layers();
+        let mut runs = Vec::from_iter(self.holders(child.start_tag).filter(|(_, run)| {
+            let shares_a_layer = run.records.iter().any(|record| layers.contains(&usize::from(record.layer)));
+            shares_a_layer && !run.tokens.is_empty() && run.tokens.end == child.tokens.start
+        }));
+        // Runs of other tracks count only if there is none of its own, as after a change of precisions.
+        let is_own = |id: u64| child.records.iter().any(|record| self.links.contains(&(record.parent, id)));
+        if runs.iter().any(|(id, _)| is_own(*id)) {
+            runs.retain(|(id, _)| is_own(*id));
+        }
+        runs.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// `id`, and every entry that depends on it.
+    pub(super) fn subtree(&self, id: u64) -> BTreeSet<u64> {
+        let (mut ordered, mut subtree) = (Vec::from_iter(&self.entries), BTreeSet::from([id]));
+        ordered.sort_by_key(|(_, entry)| entry.header.tokens.start);
+        for (id, entry) in ordered {
+            if self.parents(&entry.header).iter().any(|parent| subtree.contains(parent)) {
+                subtree.insert(*id);
+            }
+        }
+        subtree
+    }
+
+    /// Marks an entry and its ancestors as used. Returns those whose files need the new time.
+    pub(super) fn touch(&mut self, id: u64, now_ms: u64) -> Vec<u64> {
+        /// A restore reads every record of a chain, and must not walk the chain for each.
+        const RESOLUTION_MS: u64 = 1_000;
+        let (mut pending, mut touched) = (vec![id], Vec::new());
+        while let Some(id) = pending.pop() {
+            let Some(entry) = self.entries.get_mut(&id) else { continue };
+            if entry.used_ms.abs_diff(now_ms) >= RESOLUTION_MS {
+                entry.used_ms = now_ms;
+                touched.push(id);
+                pending.extend(self.parents(&self.entries[&id].header));
+            }
+        }
+        touched
+    }
+
+    /// The input of the eviction policy. The entries in `pinned` are being continued.
+    pub(super) fn items(&self, pinned: &[u64]) -> Vec<Item> {
+        let ids = Vec::from_iter(self.entries.keys().copied());
+        let items = self.entries.iter().map(|(&id, Indexed { header, used_ms, .. })| Item {
+            id,
+            parents: self.parents(header).iter().filter_map(|parent| ids.binary_search(parent).ok()).collect(),
+            tokens: header.tokens.clone(),
+            needs_state: header.needs_state,
+            forks: header.forks,
+            cost: Cost::of(header, 0),
+            used_ms: *used_ms,
+            is_pinned: pinned.contains(&id),
+        });
+        items.collect()
+    }
+}
