@@ -103,6 +103,8 @@ def links(options: argparse.Namespace, stack: ExitStack) -> None:
     subprocess.run(["ip", "link", "set", "lo", "up", "mtu", "1500"], check=True)
     flags = [*LOOPBACK, "--device", "cpu", "--precision", options.precision, "--trunk", options.precision]
     flags += ["--kv-tokens", "4096", "--split", "experts", "--shed", "false", "--priority", "normal"]
+    # Every setting gets the same prompts, so no cache may outlive a restart.
+    flags += ["--cache-disk", "0"]
     host, home = Node(stack, [options.coel], *flags), Node(stack, [options.coel], *flags)
     if options.data:
         shutil.copytree(options.data, host.data)

@@ -201,6 +201,8 @@ fn complete(mut body: Value, model: &str, max_tokens: usize) -> Value {
     body["model"] = model.into();
     body["temperature"] = 0.into();
     body["max_tokens"] = max_tokens.into();
+    // A scenario sends its requests twice, and the second run must not read their prefill from disk.
+    body["cache_disk"] = false.into();
     body
 }
 
