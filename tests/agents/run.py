@@ -1,6 +1,9 @@
 #!/usr/bin/env python3
 """Runs Codex CLI, Claude Code and opencode against a node, and checks that each completes a tool round trip.
 
+The request with the tool's result must find the one before it in the prefix cache. That fails if an agent changes an
+early part of its prompt on every turn.
+
 The agents are installed from npm and started by `coel launch`. They run with a new home folder and a clean environment,
 in a network namespace that has only a loopback interface. Needs Linux with unprivileged user namespaces, npm, `unshare`
 and `ip`.
@@ -15,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 from harness import CONTEXT, SYSTEM_PATH, absolute, node, run_isolated, start_loopback, summarize
@@ -27,6 +31,8 @@ NO_TELEMETRY = [
     "OPENCODE_DISABLE_AUTOUPDATE",
     "OPENCODE_DISABLE_MODELS_FETCH",
 ]
+# The most tokens of the previous prompt that a turn may compute again: the partial page, and the start of the reply.
+RECOMPUTED_MAX = 96
 # A route that the node does not have.
 ELSEWHERE = "http://127.0.0.1:4680/elsewhere"
 # The user's own configuration, by its path in the home folder. A launch must override it and leave it as it is.
@@ -111,6 +117,16 @@ def claude_transcript(events: str) -> tuple[str, str]:
     return "\n".join(steps), answer
 
 
+def reuses_prompts(log: str) -> bool:
+    """Whether each turn in this part of the node's log found the previous turn's prompt in the cache."""
+    found = re.findall(r"prompt_tokens=(\d+).*request finished.*cached_tokens=(\d+)", log)
+    requests = [(int(tokens), int(cached)) for tokens, cached in found]
+    print("cached tokens:", ", ".join(f"{cached} of {tokens}" for tokens, cached in requests))
+    # Side requests, such as for a title, lack the agent's system prompt and tools.
+    turns = [(tokens, cached) for tokens, cached in requests if 2 * tokens > max(requests)[0]]
+    return len(turns) > 1 and all(cached + RECOMPUTED_MAX >= before for (before, _), (_, cached) in pairwise(turns))
+
+
 def play(scenario: Scenario, folder: Path, password: str, options: argparse.Namespace) -> bool:
     home, work = folder / scenario.name / "home", folder / scenario.name / "work"
     work.mkdir(parents=True)
@@ -129,6 +145,7 @@ def play(scenario: Scenario, folder: Path, password: str, options: argparse.Name
     agent, script = scenario.command[0], scenario.script
     print(f"=== {scenario.name}: {run(agent, '--version').stdout.strip()}\ntask: {script.task}", flush=True)
     launch = [str(options.coel), "launch", agent, "--data", str(folder / "data")]
+    logged = (folder / "node.log").stat().st_size
     ended = run(*launch, "--", *scenario.command[1:], script.task)
     steps, answer = claude_transcript(ended.stdout) if agent == "claude" else ("", ended.stdout)
     # Codex repeats the task after a long banner.
@@ -144,7 +161,8 @@ def play(scenario: Scenario, folder: Path, password: str, options: argparse.Name
     # An agent may add to its own file, as Codex does for a trusted folder.
     kept = all((home / name).read_text().startswith(text) for name, text in SETTINGS.items())
     knows_context = agent != "claude" or options.model or f'"contextWindow":{CONTEXT}' in ended.stdout
-    passed = bool(ended.returncode == 0 and expected in answer and written and kept and knows_context)
+    is_cached = reuses_prompts((folder / "node.log").read_bytes()[logged:].decode(errors="replace"))
+    passed = bool(ended.returncode == 0 and expected in answer and written and kept and knows_context and is_cached)
     print(f"answer: {answer.strip()}\n{'PASSED' if passed else 'FAILED'} (exit code {ended.returncode})\n", flush=True)
     return passed
 

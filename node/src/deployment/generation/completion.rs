@@ -203,7 +203,8 @@ impl Completion {
             route.busy_nodes = self.node.view.busy_nodes(&nodes);
             route
         });
-        info!(completion_tokens, rows_local = usage.rows_local, rows_remote = usage.rows_remote, %route, "request finished");
+        let Usage { cached_tokens, rows_local, rows_remote, .. } = usage;
+        info!(cached_tokens, completion_tokens, rows_local, rows_remote, %route, "request finished");
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
     }
 
