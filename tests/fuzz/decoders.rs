@@ -102,6 +102,7 @@ pub const DECODERS: &[Decoder] = &[
         accepts: |bytes| coel_node::internal::decode_ahead(bytes).is_some(),
         samples: || vec![cbor_of(&vec![BlobEntry::of(b"part")])],
     },
+    Decoder { name: "prefix-message", accepts: coel_node::internal::is_prefix_message, samples: prefix_messages },
     Decoder {
         name: "pull-request",
         accepts: |bytes| pull::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes),
@@ -125,6 +126,16 @@ pub const DECODERS: &[Decoder] = &[
 
 fn cbor_of(value: &impl serde::Serialize) -> Vec<u8> {
     cbor::to_vec(value).expect("plain data")
+}
+
+fn prefix_messages() -> Vec<Vec<u8>> {
+    let range = serde_json::json!({"start": 0, "end": 32});
+    let file = serde_json::json!({"id": 7, "layers": range, "tokens": range, "needs_state": true, "bytes": 4096});
+    vec![
+        cbor_of(&serde_json::json!({"Holdings": {"tags": [1, 2], "adapter": null}})),
+        cbor_of(&serde_json::json!({"File": {"id": 7, "layers": range}})),
+        cbor_of(&serde_json::json!({"memory": [[range, 64]], "disk": [file]})),
+    ]
 }
 
 fn is_cbor<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> bool {

@@ -77,6 +77,7 @@ mod policies;
 mod power_cut;
 mod precision;
 mod predictor;
+mod prefix_routing;
 mod pressure;
 mod progress;
 mod promises;

@@ -200,6 +200,20 @@ impl Entry {
         })
     }
 
+    pub(crate) fn note_held(&mut self, request: RequestId, held: BTreeMap<Slot, usize>) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.held = held;
+        }
+    }
+
+    pub(crate) fn keep_off_disk(&mut self, request: RequestId) {
+        self.clients.get_mut(&request).into_iter().for_each(Client::keep_off_disk);
+    }
+
+    pub(crate) fn position(&self, request: RequestId) -> Option<usize> {
+        self.clients.get(&request)?.position()
+    }
+
     pub(crate) fn place(&mut self, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
         self.clients.get_mut(&request)?.place(tokens, &mut self.router, now)
     }

@@ -63,6 +63,28 @@ fn each_stage_computes_only_what_its_cache_lacks() {
 }
 
 #[test]
+fn a_slow_restore_on_every_stage_needs_no_retry_and_sends_no_saved_rows() {
+    let (mut world, tokens) = (World::new(&[(2, 0..1), (3, 1..2), (4, 2..4)]), prompt(200));
+    let first = world.open();
+    world.advance(first, 0, &tokens).unwrap();
+    world.close(first);
+    world.delivered.clear();
+    (2..=4).for_each(|node| world.engine(node).is_stalled = true);
+    let second = world.open();
+    world.begin(second, Advance::new(0, &tokens, Vec::new()));
+    for node in 2..=4 {
+        world.pass(200 * SECOND);
+        world.engine(node).is_stalled = false;
+    }
+    assert_eq!((world.wait(second).unwrap().cached_tokens, world.entry.stats().retries), (192, 0));
+    let rows = world.delivered.iter().filter_map(|(.., message)| match &message.body {
+        Body::Forward(chunk) => Some(chunk.rows.len()),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(rows), [0, 8, 8]);
+}
+
+#[test]
 fn an_earlier_position_rolls_back() {
     let (mut world, mut tokens) = (World::new(&[(2, 0..2), (3, 2..4)]), prompt(50));
     let id = world.open();

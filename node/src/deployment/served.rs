@@ -34,6 +34,9 @@ pub(crate) fn start(
     spawn("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve_models(calls, hosts)));
     let all = deployments.clone();
     let find = move |id| all.get(id).map(|deployment| deployment.stages);
+    let prefixes = find.clone();
+    let serve = |calls| stages::prefixes::serve(calls, prefixes);
+    spawn("prefixes", calls.serve(stages::prefixes::PROTOCOL, Access::Members, serve));
     spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
     let all = deployments.clone();
     // The leader may ask about a model that this node does not know yet. It still needs the round trips, so the

@@ -116,6 +116,11 @@ impl Attempt {
         self.held.iter().copied().min().unwrap_or(0)
     }
 
+    /// The positions that every stage has computed or found. `None` until that is known.
+    pub fn position(&self) -> Option<usize> {
+        (!self.held.is_empty()).then(|| self.in_flight.front().map_or(self.held_by_all(), |chunk| chunk.start))
+    }
+
     /// Prepares for a goal whose tokens differ from `position` on.
     pub fn rewind(&mut self, position: usize) {
         self.held.iter_mut().for_each(|held| *held = position.min(*held));
@@ -159,6 +164,7 @@ impl Attempt {
                 skips: self.held.iter().map(|&held| (held.min(end) - position) as u16).collect(),
                 rows: Vec::new(),
                 lineage: 0,
+                provenance: Vec::new(),
                 verified: verified.map(|verified| verified as u32),
                 query: goal.query.filter(|_| is_last).map(|(query, _)| query.to_vec()),
                 tally: Tally::default(),

@@ -62,6 +62,9 @@ pub(super) struct Client {
     adapter: Option<AdapterVersion>,
     capacity: usize,
     tokens: Tokens,
+    /// The cached tokens of its prompt that stages reported before it was placed.
+    pub held: BTreeMap<Slot, usize>,
+    may_store: bool,
     /// The `verified` of the latest advance.
     verified: Option<usize>,
     /// Consecutive advances, oldest first.
@@ -115,6 +118,8 @@ impl Client {
             adapter,
             capacity: capacity.min(TOKENS_MAX),
             tokens: Tokens::default(),
+            held: BTreeMap::new(),
+            may_store: true,
             verified: None,
             pending: VecDeque::new(),
             attempt: None,
@@ -140,6 +145,14 @@ impl Client {
         }
     }
 
+    pub fn keep_off_disk(&mut self) {
+        (self.may_store, self.standby.may_store) = (false, false);
+    }
+
+    pub fn position(&self) -> Option<usize> {
+        self.attempt.as_ref()?.position()
+    }
+
     pub fn is_waiting(&self) -> bool {
         !self.pending.is_empty() && self.pause.is_some()
     }
@@ -152,6 +165,7 @@ impl Client {
         Needs {
             tokens: Some(&self.tokens),
             capacity: self.capacity,
+            held: Some(&self.held),
             previous: &self.stages,
             warm: self.standby.warm(),
             excluded: self.refusals.keys().copied().collect(),
@@ -327,6 +341,8 @@ impl Client {
             tokens: self.tokens.as_slice()[..offered].to_vec(),
             held: Vec::new(),
             lineage: 0,
+            provenance: Vec::new(),
+            may_store: self.may_store,
             tally: Tally::default(),
         };
         self.retried_at = self.pause.as_ref().filter(|pause| pause.wait == Wait::Experts).map(|_| cx.now);

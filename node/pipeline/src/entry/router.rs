@@ -48,6 +48,8 @@ const RECENT_MAX: usize = 256;
 pub(super) struct Needs<'a> {
     pub tokens: Option<&'a Tokens>,
     pub capacity: usize,
+    /// The cached tokens that stages have reported. For those stages, it replaces the record of recent prompts.
+    pub held: Option<&'a BTreeMap<Slot, usize>>,
     /// The stages of its latest attempt.
     pub previous: &'a [Candidate],
     /// Its standbys.
@@ -320,7 +322,7 @@ impl Router {
         self.lengths().map_while(|len| tokens.digest(len)).collect()
     }
 
-    /// For each slot, a lower bound on the length of the request's prefix that it has computed before.
+    /// For each slot, the length of the request's prefix that it has reported, or else has computed for this entry.
     fn cached(&self, needs: &Needs<'_>) -> BTreeMap<Slot, usize> {
         let (digests, mut cached) =
             (needs.tokens.map(|tokens| self.digests(tokens)).unwrap_or_default(), BTreeMap::new());
@@ -332,6 +334,7 @@ impl Router {
                 *most = tokens.max(*most);
             }
         }
+        cached.extend(needs.held.into_iter().flatten().map(|(&slot, &tokens)| (slot, tokens)));
         cached
     }
 }

@@ -51,6 +51,7 @@ pub(super) struct Standby {
     id: RequestId,
     model: u64,
     adapter: Option<AdapterVersion>,
+    pub may_store: bool,
     attempts: u32,
     priming: Option<Priming>,
     replicas: BTreeMap<Slot, Replica>,
@@ -58,7 +59,15 @@ pub(super) struct Standby {
 
 impl Standby {
     pub fn new(request: RequestId, model: u64, adapter: Option<AdapterVersion>) -> Self {
-        Self { id: twin(request), model, adapter, attempts: 0, priming: None, replicas: BTreeMap::new() }
+        Self {
+            id: twin(request),
+            model,
+            adapter,
+            may_store: true,
+            attempts: 0,
+            priming: None,
+            replicas: BTreeMap::new(),
+        }
     }
 
     pub fn warm(&self) -> Vec<Slot> {
@@ -125,6 +134,8 @@ impl Standby {
             tokens: tokens[..end].to_vec(),
             held: Vec::new(),
             lineage: 0,
+            provenance: Vec::new(),
+            may_store: self.may_store,
             tally: Tally::default(),
         };
         let replica = replica.hop.slot;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use coel_store::{NodeId, Precision};
+use coel_store::{NodeId, Precision, Slot};
 
 use super::SECOND;
 use super::world::{ENTRY, World, expected, nodes, prompt};
-use crate::internal::{context, note_computed, place};
+use crate::internal::{context, note_computed, note_held, place};
 use crate::{Candidate, Failure, RequestId};
 
 type Change = fn(&mut Candidate);
@@ -107,6 +107,21 @@ fn a_conversation_stays_with_its_cache_if_that_saves_time() {
         world.close(id);
         world.change(|topology| topology.stages[1].is_ready = true);
         assert_eq!(node_for(&mut world, &prompt(tokens + 20)), node);
+    }
+}
+
+#[test]
+fn reported_prefixes_replace_the_entrys_own_record() {
+    let (mut world, tokens) = (pair(20, 30), prompt(3000));
+    let (id, _) = ask(&mut world, &tokens);
+    note_computed(&mut world.entry, id, 0, &tokens);
+    world.close(id);
+    for (held, node) in [(&[(PEER, 2976)][..], OWN), (&[(OWN, 64), (PEER, 2976)], PEER), (&[(OWN, 0), (PEER, 64)], OWN)]
+    {
+        let id = world.open();
+        note_held(&mut world.entry, id, held.iter().map(|it| (Slot::new(NodeId(it.0), 0), it.1)).collect());
+        assert_eq!(nodes(&place(&mut world.entry, id, &tokens, world.now).unwrap()), [node], "{held:?}");
+        world.close(id);
     }
 }
 

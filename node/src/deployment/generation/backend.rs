@@ -6,7 +6,8 @@
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
-use coel_model::internal::with_turns;
+use coel_model::internal::{memory_only, with_turns};
+use coel_model::lossy::Reduction;
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -15,7 +16,7 @@ use coel_model::serve::session::{Session, SessionOptions};
 use coel_model::serve::verify::Verify;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::Sequence;
-use coel_store::Slot;
+use coel_store::{NodeId, Slot};
 use tracing::info;
 
 use super::completion::Completion;
@@ -24,6 +25,7 @@ use super::{Counted, internal};
 use crate::base::system::run_blocking;
 use crate::deployment::experts::wait::wait;
 use crate::deployment::hosting::LoadedModel;
+use crate::deployment::stages::prefixes::{Located, Prompt};
 use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
 
 /// The maximum number of times that one forward pass is retried because an expert was evicted during it.
@@ -40,6 +42,8 @@ pub(super) struct Local {
     pub session: Session,
     /// Registers the session with the router, if the router chose it.
     pub client: Option<StageClient>,
+    /// The session's tokens, by which other nodes can find its pages.
+    computed: Vec<u32>,
 }
 
 pub(super) struct Staged {
@@ -74,27 +78,40 @@ impl Completion {
     /// Opens an empty backend on the best route for `sequence`.
     pub(super) async fn open(&mut self, sequence: &Sequence) -> Result<Backend, ServiceError> {
         let (tokens, tokens_max, own) = (sequence.tokens(), sequence.tokens_max(), self.node.view.node());
-        let (stages, id, adapter) = (self.node.stages.clone(), self.meta.id, self.adapter.as_ref().map(|it| it.id));
-        let place = || stages.as_ref().map(|stages| stages.open(id, tokens, tokens_max, adapter));
+        let (stages, id, adapter) = (self.node.stages.clone(), self.meta.id, self.adapter.as_ref().map(|it| it.id.0));
+        let (prompt, may_store) = (Prompt { tokens, adapter }, self.may_store);
         let fits = self.node.loaded.whole().is_some_and(|model| tokens.len() <= model.engine.kv_tokens());
-        let client = if fits && stages::stays_home(&self.node.view) { None } else { place() };
+        let stays_home = fits && stages::stays_home(&self.node.view);
+        // The last token is always computed, and so is all of a scored prompt.
+        let prefix = Prompt { tokens: &tokens[..tokens.len().saturating_sub(1)], adapter };
+        let seeks_prefix = self.scores.is_none() && !(stays_home && self.has_own_rows());
+        let located = match stages.as_ref().filter(|_| seeks_prefix) {
+            Some(stages) => stages.locate(prefix).await,
+            None => None,
+        };
+        let place = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, located.as_ref()));
+        let client = if stays_home { located.as_ref().and_then(|it| follow_prefix(it, own, place)) } else { place() };
         let route = client.as_ref().and_then(|client| client.route.as_ref());
         let is_local = route.is_none_or(|route| route.hops.iter().all(|hop| hop.slot.node == own));
         if let Some(model) = self.node.loaded.whole().filter(|_| is_local) {
+            // A node's stages do not overlap, so the one that runs all layers is its only stage.
+            let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
+            if let Some(stages) = stages.as_ref().filter(|_| seeks_prefix && may_store) {
+                stages.gather(device, prefix, located.clone()).await;
+            }
             let options = match &self.adapter {
                 Some(adapter) => SessionOptions::default().with_adapter(Some(adapter.load(&model).await?)),
                 None => SessionOptions::default().with_gate(self.gate.clone()),
             };
             let options = with_turns(options, &self.meta.text, tokens).continuing(self.treatment);
+            let options = self.prefill.watch_session(if may_store { options } else { memory_only(options) });
             self.usage.gate_biased |= self.gate.is_some();
             // The pool may have shrunk while the request waited.
             match model.engine.open_session_with(tokens_max.min(model.engine.kv_tokens()), options) {
                 Ok(session) if !self.is_retired(&model) => {
-                    // A node's stages do not overlap, so the one that runs all layers is its only stage.
-                    let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
                     let layers = 0..self.meta.config.num_hidden_layers as u16;
                     self.hops = vec![(Slot::new(own, device), layers)];
-                    return Ok(Backend::Local(Box::new(Local { model, session, client })));
+                    return Ok(Backend::Local(Box::new(Local { model, session, client, computed: Vec::new() })));
                 }
                 Err(error) if !self.is_retired(&model) => return Err(engine_error(&error, self.prompt.tokens())),
                 _ => {}
@@ -102,6 +119,7 @@ impl Completion {
         }
         let no_stages = || ServiceError::NotReady("this node does not run all layers; ask another one".into());
         let client = client.or_else(place).ok_or_else(no_stages)?;
+        self.prefill.watch_stages(client.position_probe());
         Ok(Backend::Staged(Box::new(Staged {
             client,
             position: 0,
@@ -109,6 +127,12 @@ impl Completion {
             verifier: None,
             failovers: 0,
         })))
+    }
+
+    /// Whether a local session's rows depend on this node's gate, fusion or pruning, so that no peer has the same.
+    fn has_own_rows(&self) -> bool {
+        let [_, reduction] = self.node.view.resolve_lossy(self.node.quality);
+        self.gate.is_some() || self.node.gate_biased || reduction != Reduction::OFF
     }
 
     /// Whether hosting has shut down the engine of `model`, or is about to.
@@ -189,7 +213,7 @@ impl Completion {
     /// returns each row's logits. Returns `None` if the backend must be reopened.
     pub(super) async fn step(
         &mut self,
-        Local { model, session, client }: &mut Local,
+        Local { model, session, client, computed }: &mut Local,
         tokens: &[u32],
         step: Step,
     ) -> Result<Option<(Advanced, Vec<Advanced>)>, ServiceError> {
@@ -201,6 +225,12 @@ impl Completion {
             };
             let (layer, experts, why) = match result {
                 Ok((advanced, sampled)) => {
+                    computed.truncate(position);
+                    computed.extend(tokens);
+                    if let (Some(stages), Some((slot, _))) = (&self.node.stages, self.hops.first()) {
+                        let adapter = self.adapter.as_ref().map(|adapter| adapter.id.0);
+                        stages.note_pages(slot.device, Prompt { tokens: computed, adapter }, position);
+                    }
                     self.count_local(model, &advanced);
                     self.count_reduced(session.reduced());
                     self.treatment.get_or_insert(session.prompt_treatment());
@@ -255,6 +285,12 @@ impl Completion {
             }
         })
     }
+}
+
+/// Routes a request that would stay on the `own` node, if the router then picks a peer that has more of its prefix.
+fn follow_prefix(located: &Located, own: NodeId, place: impl Fn() -> Option<StageClient>) -> Option<StageClient> {
+    let ahead = Some(located.ahead_of(own)).filter(|ahead| !ahead.is_empty())?;
+    place().filter(|client| client.route.iter().flat_map(|route| &route.hops).any(|hop| ahead.contains(&hop.slot)))
 }
 
 /// `tokens` is the KV cache length that the request needed.

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coel_model::text::query::{Answer, Query};
+use coel_pipeline::internal::Reuse;
 use coel_pipeline::{Advance, Reply, RequestId, Route};
-use coel_store::{BlobId, ModelId};
+use coel_store::ModelId;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::prefixes::{Located, Prompt};
 use super::topology::model_tag;
 use super::{StageFailure, Stages};
 use crate::base::ids;
@@ -50,6 +52,7 @@ pub(crate) struct StageReply {
     /// The number of tokens that every stage had in its prefix cache. Tokens that are replayed after a failure never
     /// count.
     pub cached_tokens: usize,
+    pub reuse: Reuse,
     /// (row, expert) pairs that this node's stages computed themselves.
     pub pairs_local: u64,
     pub pairs_remote: u64,
@@ -67,16 +70,29 @@ pub(crate) struct StageReply {
 }
 
 impl Stages {
-    /// Opens a request of at most `capacity` tokens, with an optional adapter version, on the best route for `tokens`.
-    /// If there is no route, its first advance waits for one.
-    pub fn open(&self, model: ModelId, tokens: &[u32], capacity: usize, adapter: Option<BlobId>) -> StageClient {
+    /// Opens a request of at most `capacity` tokens on the best route for `prompt`. If there is no route, its first
+    /// advance waits for one. With `may_store`, the stages may cache it on disk.
+    pub fn open(
+        &self,
+        model: ModelId,
+        prompt: Prompt<'_>,
+        capacity: usize,
+        may_store: bool,
+        located: Option<&Located>,
+    ) -> StageClient {
         // The start time is the request's priority. A small clock skew only changes which request is preempted.
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
         let nonce = started_ns << 64 | u128::from(rand::random::<u64>());
-        let id = self.switchboard().open(nonce, model_tag(model), adapter.map(|version| version.0), capacity);
+        let id = self.switchboard().open(nonce, model_tag(model), prompt.adapter, capacity);
+        if !may_store {
+            self.switchboard().keep_off_disk(id);
+        }
+        if let Some(held) = located.map(Located::held) {
+            self.switchboard().note_held(id, held);
+        }
         self.refresh();
         let outdone = CancellationToken::new();
-        let route = self.switchboard().place(id, tokens, outdone.clone()).map(Arc::new);
+        let route = self.switchboard().place(id, prompt.tokens, outdone.clone()).map(Arc::new);
         StageClient { stages: self.clone(), id, model, route, outdone, slowest_step: None, unanswered: VecDeque::new() }
     }
 }
@@ -85,6 +101,12 @@ impl StageClient {
     /// Records that a local session, instead of the route, has computed `tokens` from `position` on.
     pub fn note_computed(&self, position: usize, tokens: &[u32]) {
         self.stages.switchboard().note_computed(self.id, position, tokens);
+    }
+
+    /// Returns a function that reads how many positions every stage has computed or found.
+    pub fn position_probe(&self) -> Box<dyn Fn() -> Option<usize> + Send + Sync> {
+        let (stages, id) = (self.stages.clone(), self.id);
+        Box::new(move || stages.switchboard().position(id))
     }
 
     fn probe_route(&self) {
@@ -146,6 +168,7 @@ impl StageClient {
         Ok(StageReply {
             answer,
             cached_tokens,
+            reuse: tally.reuse,
             pairs_local: tally.pairs_local,
             pairs_remote: tally.pairs_remote,
             classes: tally.classes.into_iter().filter(|name| class::check(name)).collect(),

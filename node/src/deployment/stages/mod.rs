@@ -7,6 +7,7 @@
 mod client;
 mod link;
 mod outbox;
+pub(crate) mod prefixes;
 mod profile;
 mod switchboard;
 mod topology;
@@ -59,6 +60,7 @@ pub(crate) struct Stages(Arc<Inner>);
 struct Inner {
     node: StageHandles,
     switchboard: Mutex<Switchboard>,
+    prefixes: prefixes::Prefixes,
     /// Signalled when a request or session begins.
     busy: Notify,
     uploads: OnceLock<Uploads>,
@@ -74,8 +76,8 @@ impl Stages {
         settings.standby = node.keeps_standby;
         settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
-        let (busy, uploads, stopped) = Default::default();
-        Self(Arc::new(Inner { node, switchboard, busy, uploads, stopped }))
+        let (prefixes, busy, uploads, stopped) = Default::default();
+        Self(Arc::new(Inner { node, switchboard, prefixes, busy, uploads, stopped }))
     }
 
     /// Follows the mesh and drives the timers, across any number of model loads. Dropping the future ends all links and

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coel_pipeline::internal::{note_computed, occupancy, place};
+use coel_pipeline::internal::{keep_off_disk, note_computed, note_held, occupancy, place, position};
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
     RequestId, Route, Serving, SessionKey, Settings, Topology,
@@ -94,6 +94,18 @@ impl Locked<'_> {
     pub fn open(&mut self, nonce: u128, model: u64, adapter: Option<AdapterVersion>, capacity: usize) -> RequestId {
         self.stages.0.busy.notify_one();
         self.board.entry.open_adapted(nonce, model, adapter, capacity, self.now)
+    }
+
+    pub fn keep_off_disk(&mut self, id: RequestId) {
+        keep_off_disk(&mut self.board.entry, id);
+    }
+
+    pub fn note_held(&mut self, id: RequestId, held: BTreeMap<Slot, usize>) {
+        note_held(&mut self.board.entry, id, held);
+    }
+
+    pub fn position(&self, id: RequestId) -> Option<usize> {
+        position(&self.board.entry, id)
     }
 
     pub fn place(&mut self, id: RequestId, tokens: &[u32], outdone: CancellationToken) -> Option<Route> {

@@ -27,8 +27,7 @@ pub(super) fn layers_of(model: &LoadedModel) -> Range<u16> {
     layers.start as u16..layers.end as u16
 }
 
-/// Whether this node serves every request on its own copy of the model if the request fits, instead of routing it to
-/// peers.
+/// Whether this node serves a request that fits on its own copy of the model, unless a peer has its prefix.
 pub(crate) fn stays_home(view: &MeshView) -> bool {
     let state = view.mesh();
     state.members.len() == 1 || state.settings.split == Split::Experts

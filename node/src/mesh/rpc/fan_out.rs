@@ -57,7 +57,7 @@ pub(crate) fn model_of(frame: &Frame) -> Option<ModelId> {
 }
 
 /// Like [`serve`], and gives `answer` the sender and the whole frame.
-pub(in crate::mesh) async fn serve_frames<A: Future<Output = Vec<u8>> + Send>(
+pub(crate) async fn serve_frames<A: Future<Output = Vec<u8>> + Send>(
     mut incoming: Incoming,
     answer: impl Fn(PeerId, Frame) -> A + Clone + Send + Sync + 'static,
 ) {

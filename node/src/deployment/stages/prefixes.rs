@@ -1,0 +1,258 @@
+//! Finds the nodes that have a prompt's prefix, and copies cache files to the stage that now runs their layers.
+//!
+//! A query names the prompt's pages by *tags*: hashes from which neither tokens nor keys can be derived. Files travel
+//! encrypted as they are stored. A member that does not answer, such as one of an earlier release, only causes a miss.
+
+mod holdings;
+mod recent;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coel_gossip::{Frame, Incoming, Liveness, PeerId, PeerView, Protocol};
+use coel_model::internal::disk::ModelCache;
+use coel_model::serve::pages::PAGE_TOKENS;
+use coel_os::sync::lock;
+use coel_pipeline::{AdapterVersion, TOKENS_MAX};
+use coel_store::{ModelId, NodeId, Slot, cbor};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::{debug, info};
+
+use super::{StageHandles, Stages, topology};
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::mesh::rpc::fan_out::{self, model_header, model_of};
+pub(crate) use holdings::Located;
+use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer};
+use recent::RecentPages;
+
+/// The header names the model, and the payload is a [`Question`] in CBOR. An empty reply is a refusal. A frame must hold
+/// one layer of a file.
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/prefix/1", 64 << 20);
+/// The limit for a question or a node's holdings. The tags of the longest request take 9 bytes a page.
+const MESSAGE_BYTES_MAX: usize = 16 * TOKENS_MAX / PAGE_TOKENS;
+/// Files are fetched in groups of layers of about this size, which bounds the memory on both nodes.
+const FETCH_BYTES: u64 = 4 << 20;
+/// The fraction of the prefill at stake that a query may take.
+const WAIT_FRACTION: f64 = 0.05;
+/// Bounds on that wait. It is used up only on a peer that has gone silent, until gossip suspects it.
+const WAIT_MIN: Duration = Duration::from_millis(500);
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Peers within this round trip are asked however little is at stake.
+const NEARBY: Duration = Duration::from_millis(20);
+/// Assumed for a link that has not been measured: slow Wi-Fi.
+const BYTES_S_UNKNOWN: f64 = 5e6;
+/// A transfer is abandoned once it has taken this much longer than the prefill would have.
+const TRANSFER_SLACK: Duration = Duration::from_secs(5);
+
+#[derive(Serialize, Deserialize)]
+enum Question {
+    /// The reply is [`Holdings`] in CBOR.
+    Holdings { tags: Vec<u64>, adapter: Option<AdapterVersion> },
+    /// The reply is a cache file with only these layers.
+    File { id: u64, layers: Range<u16> },
+}
+
+/// Whether the bytes are a valid question or list of holdings.
+pub fn is_prefix_message(bytes: &[u8]) -> bool {
+    cbor::from_slice::<Question>(bytes, MESSAGE_BYTES_MAX).is_ok()
+        || cbor::from_slice::<Holdings>(bytes, MESSAGE_BYTES_MAX).is_ok()
+}
+
+/// One model's state on this node.
+#[derive(Default)]
+pub(super) struct Prefixes {
+    /// By device.
+    recent: Mutex<BTreeMap<u8, RecentPages>>,
+    /// Held during a transfer, so that requests with a common prefix copy it once.
+    transferring: tokio::sync::Mutex<()>,
+}
+
+/// A request's tokens, and the adapter that they are computed with.
+#[derive(Clone, Copy)]
+pub(crate) struct Prompt<'a> {
+    pub tokens: &'a [u32],
+    pub adapter: Option<AdapterVersion>,
+}
+
+/// Makes the tags of different adapters differ.
+fn adapted(tags: &[u64], adapter: Option<AdapterVersion>) -> Vec<u64> {
+    let salt = adapter.and_then(|version| version.first_chunk().copied()).map_or(0, u64::from_le_bytes);
+    tags.iter().map(|tag| tag ^ salt).collect()
+}
+
+/// Answers members' questions until the swarm stops. `find` returns the stages of a model, loaded or not.
+pub(crate) async fn serve(
+    incoming: Incoming,
+    find: impl Fn(ModelId) -> Option<Stages> + Clone + Send + Sync + 'static,
+) {
+    let answer = move |_: PeerId, frame: Frame| {
+        let asked = model_of(&frame).and_then(&find).zip(cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).ok());
+        async move {
+            let Some((stages, question)) = asked else { return Vec::new() };
+            stages.answer(question).await.unwrap_or_default()
+        }
+    };
+    fan_out::serve_frames(incoming, answer).await;
+}
+
+impl Stages {
+    fn cache(&self) -> ModelCache {
+        let view = &self.0.node.view;
+        view.prompt_cache().model(view.model().map(|id| id.0).unwrap_or_default())
+    }
+
+    /// Records that the engine of `device` has extended a session from `position` to the end of `prompt`.
+    pub fn note_pages(&self, device: u8, prompt: Prompt<'_>, position: usize) {
+        if prompt.tokens.len() / PAGE_TOKENS > position / PAGE_TOKENS
+            && let Some(model) = self.0.node.loaded.stage(device)
+        {
+            let (tags, pages) =
+                (adapted(&self.cache().tags(prompt.tokens), prompt.adapter), model.engine.activity().pages);
+            lock(&self.0.prefixes.recent).entry(device).or_default().note(tags, pages);
+        }
+    }
+
+    fn holdings(&self, tags: &[u64], adapter: Option<AdapterVersion>) -> Holdings {
+        let (loaded, cache, in_memory) = (&self.0.node.loaded, self.cache(), adapted(tags, adapter));
+        let memory = loaded.stages().into_iter().filter_map(|(device, model)| {
+            let pool = model.engine.activity();
+            let filled = pool.pages_used + pool.pages_cached;
+            let pages = lock(&self.0.prefixes.recent).get(&device)?.matching(&in_memory, filled);
+            Some((topology::layers_of(&model), pages * PAGE_TOKENS))
+        });
+        let disk = cache.parcels(tags).into_iter().map(|parcel| Stored {
+            id: parcel.id,
+            layers: parcel.layers.start as u16..parcel.layers.end as u16,
+            tokens: parcel.tokens,
+            needs_state: parcel.needs_state,
+            bytes: parcel.bytes,
+        });
+        Holdings { memory: memory.collect(), disk: disk.collect() }
+    }
+
+    async fn answer(&self, question: Question) -> Option<Vec<u8>> {
+        match question {
+            Question::Holdings { tags, adapter } => cbor::to_vec(&self.holdings(&tags, adapter)).ok(),
+            Question::File { id, layers } => {
+                let cache = self.cache();
+                let file = run_blocking(move || cache.export(id, layers.start.into()..layers.end.into())).await?;
+                let _turn = self.0.uploads.get()?.turn(file.len()).await;
+                Some(file)
+            }
+        }
+    }
+
+    /// A member that gossip does not suspect.
+    fn live_peer(&self, node: NodeId) -> Option<(PeerId, PeerView)> {
+        let view = &self.0.node.view;
+        let id = ids::peer_id(&view.mesh().members.get(&node).filter(|_| node != view.node())?.peer)?;
+        Some((id, view.peers().get(&id).filter(|peer| peer.liveness == Liveness::Up)?.clone()))
+    }
+
+    async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, String> {
+        let (view, (peer, _)) = (&self.0.node.view, self.live_peer(node).ok_or("the node is not responding")?);
+        let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
+        let reply = view.gossip().request(peer, PROTOCOL, frame, deadline).await;
+        reply.map(|frame| frame.payload).map_err(|error| error.to_string())
+    }
+
+    /// Finds out who holds a new request's prefix. `None` if that cannot affect where it runs.
+    pub async fn locate(&self, prompt: Prompt<'_>) -> Option<Located> {
+        let mut located = self.locate_here(prompt)?;
+        let usable = located.topology.stages.iter().filter(|stage| stage.is_usable);
+        if usable.map(|stage| stage.hop.layers.len()).sum::<usize>() <= usize::from(located.topology.layers) {
+            return None;
+        }
+        self.ask_peers(&mut located, prompt).await;
+        Some(located)
+    }
+
+    /// This node's holdings. `None` for a short prompt, or without peers.
+    fn locate_here(&self, Prompt { tokens, adapter }: Prompt<'_>) -> Option<Located> {
+        let StageHandles { view, loaded, .. } = &self.0.node;
+        (tokens.len() >= GAIN_TOKENS_MIN && view.mesh().members.len() > 1).then(|| Located {
+            topology: topology::of_served_model(view, loaded),
+            tokens: tokens.len(),
+            nodes: [(view.node(), self.holdings(&self.cache().tags(tokens), adapter))].into(),
+        })
+    }
+
+    /// Asks all peers at once, and waits for as long as their answers could pay off.
+    async fn ask_peers(&self, located: &mut Located, prompt: Prompt<'_>) {
+        let (view, cache) = (&self.0.node.view, self.cache());
+        let wait = |it: &Located| Some(it.at_stake(0..it.topology.layers)?.mul_f64(WAIT_FRACTION));
+        let Some(round_trip_max) = wait(located).map(|wait| wait.max(NEARBY)) else { return };
+        let question = &Question::Holdings { tags: cache.tags(prompt.tokens), adapter: prompt.adapter };
+        let (began, mut replies) = (Instant::now(), FuturesUnordered::new());
+        for &node in view.mesh().members.keys() {
+            if self.live_peer(node).is_some_and(|(_, peer)| peer.rtt.is_none_or(|rtt| rtt.least <= round_trip_max)) {
+                replies.push(async move { (node, self.ask(node, question, WAIT_MAX).await) });
+            }
+        }
+        while let Some(wait) = wait(located)
+            && let Ok(Some((node, reply))) = timeout_at(began + wait.max(WAIT_MIN), replies.next()).await
+        {
+            match reply.and_then(|bytes| cbor::from_slice(&bytes, MESSAGE_BYTES_MAX).map_err(|it| it.to_string())) {
+                Ok(holdings) => _ = located.nodes.insert(node, holdings),
+                Err(error) => debug!(%node, error, "no answer to a prefix query"),
+            }
+        }
+        debug!(held = ?located.held(), unanswered = replies.len(), took = ?began.elapsed(), "located a prefix");
+    }
+
+    /// Copies the cache files of `prompt` that the stage of `device` lacks from peers' disks, if that is faster than
+    /// computing them. Peers are asked first, unless the prefix is already `located`.
+    pub async fn gather(&self, device: u8, prompt: Prompt<'_>, located: Option<Located>) {
+        let (view, cache) = (&self.0.node.view, self.cache());
+        let (slot, generation, has_asked) = (Slot::new(view.node(), device), cache.generation(), located.is_some());
+        let lacks = |it: &Located| it.held().get(&slot).is_some_and(|held| held + GAIN_TOKENS_MIN <= it.tokens);
+        let located = cache.is_enabled().then(|| located.or_else(|| self.locate_here(prompt))).flatten();
+        let Some(mut located) = located.filter(lacks) else { return };
+        if !has_asked {
+            self.ask_peers(&mut located, prompt).await;
+        }
+        let plan = |located: &Located| located.transfer(slot, |node, bytes| self.copy_time(node, bytes));
+        let Some(Transfer { point, saves, .. }) = plan(&located) else { return };
+        let (began, deadline) = (Instant::now(), saves + TRANSFER_SLACK);
+        let copy = async {
+            let _alone = self.0.prefixes.transferring.lock().await;
+            located.nodes.insert(slot.node, self.holdings(&cache.tags(prompt.tokens), prompt.adapter));
+            for piece in plan(&located).map(|transfer| transfer.pieces).unwrap_or_default() {
+                self.copy(piece, generation, deadline).await?;
+            }
+            Ok::<_, String>(())
+        };
+        match timeout(deadline, copy).await.unwrap_or_else(|_| Err("it is slower than prefill".into())) {
+            Ok(()) => info!(tokens = point, took = ?began.elapsed(), "copied a cached prefix from peers"),
+            Err(error) => info!(error, "could not copy a cached prefix; computing it instead"),
+        }
+    }
+
+    fn copy_time(&self, from: NodeId, bytes: u64) -> Duration {
+        let Some((_, peer)) = self.live_peer(from) else { return Duration::MAX };
+        let round_trip_s = peer.rtt.map_or(NEARBY, |rtt| rtt.least).as_secs_f64();
+        let sending_s = bytes as f64 / peer.throughput_bytes_s.unwrap_or(BYTES_S_UNKNOWN);
+        Duration::try_from_secs_f64(round_trip_s + sending_s).unwrap_or(Duration::MAX)
+    }
+
+    async fn copy(&self, piece: Piece, generation: u64, deadline: Duration) -> Result<(), String> {
+        let Piece { from, id, layers, bytes } = piece;
+        let step = (layers.len() as u64).div_ceil(bytes.div_ceil(FETCH_BYTES).max(1)) as u16;
+        for start in layers.clone().step_by(step.into()) {
+            let question = Question::File { id, layers: start..layers.end.min(start.saturating_add(step)) };
+            let (file, cache) = (self.ask(from, &question, deadline).await?, self.cache());
+            if file.is_empty() {
+                return Err(format!("node {from} no longer has it"));
+            }
+            run_blocking(move || cache.import(&file, generation)).await.map_err(|refusal| refusal.to_string())?;
+        }
+        Ok(())
+    }
+}

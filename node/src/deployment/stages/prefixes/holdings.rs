@@ -1,0 +1,196 @@
+//! What the nodes hold of one prompt, and which of their files a stage should copy. Pure.
+//!
+//! Holdings are matched by tokens alone, so they are hints. A wrong one costs time and never changes a result, because
+//! an engine restores only the records that its own keys open.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use coel_pipeline::{Candidate, Topology};
+use coel_store::{NodeId, Slot};
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+mod tests;
+
+/// Fewer tokens than this are worth neither a query nor a copy.
+pub(super) const GAIN_TOKENS_MIN: usize = 128;
+/// A copy this short is always made. Predicted prefill leaves out attention, which dominates on a small model.
+const COPY_TIME_FREE: Duration = Duration::from_secs(1);
+
+/// The part of one cache file that belongs to the prompt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stored {
+    pub id: u64,
+    pub layers: Range<u16>,
+    /// The positions of its pages. A resume point has an empty range at its position.
+    pub tokens: Range<usize>,
+    /// Whether its layers can continue only at a resume point.
+    pub needs_state: bool,
+    pub bytes: u64,
+}
+
+/// What one node holds of the prompt.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Holdings {
+    /// The layers of each stage, and the number of tokens in its memory.
+    pub memory: Vec<(Range<u16>, usize)>,
+    pub disk: Vec<Stored>,
+}
+
+/// The positions at which one layer can continue.
+struct Reach {
+    memory: usize,
+    /// The length of the gapless prefix on disk.
+    pages: usize,
+    /// `None` if every page boundary will do.
+    points: Option<BTreeSet<usize>>,
+}
+
+impl Reach {
+    fn of(layer: u16, nodes: &[&Holdings]) -> Self {
+        let memory = nodes.iter().flat_map(|node| &node.memory).filter(|(layers, _)| layers.contains(&layer));
+        let mut files: Vec<_> = nodes.iter().flat_map(|it| &it.disk).filter(|it| it.layers.contains(&layer)).collect();
+        files.sort_by_key(|file| file.tokens.start);
+        let points = files.iter().filter(|file| file.tokens.is_empty()).map(|file| file.tokens.end);
+        Self {
+            memory: memory.map(|(_, tokens)| *tokens).max().unwrap_or(0),
+            pages: files.iter().fold(0, |end, it| if it.tokens.start <= end { it.tokens.end.max(end) } else { end }),
+            points: files.iter().any(|file| file.needs_state).then(|| points.collect()),
+        }
+    }
+
+    fn last_up_to(&self, limit: usize) -> usize {
+        let pages = self.pages.min(limit);
+        let disk = self.points.as_ref().map_or(pages, |points| points.range(..=pages).next_back().map_or(0, |at| *at));
+        disk.max(self.memory.min(limit))
+    }
+}
+
+/// The last position up to `limit` at which all layers can continue.
+fn common_point(layers: &[Reach], mut limit: usize) -> usize {
+    while let Some(earlier) = layers.iter().map(|layer| layer.last_up_to(limit)).find(|&last| last < limit) {
+        limit = earlier;
+    }
+    limit
+}
+
+/// Some layers of a peer's file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Piece {
+    pub from: NodeId,
+    pub id: u64,
+    pub layers: Range<u16>,
+    pub bytes: u64,
+}
+
+/// The copies that let a stage continue at `point`.
+#[derive(Debug)]
+pub(super) struct Transfer {
+    pub point: usize,
+    /// In the order of their positions, so that a transfer that breaks off leaves a prefix.
+    pub pieces: Vec<Piece>,
+    /// The predicted time of the prefill that they save.
+    pub saves: Duration,
+}
+
+/// The holdings of the nodes that have answered a query about a prompt.
+#[derive(Clone, Debug)]
+pub(crate) struct Located {
+    pub(super) topology: Topology,
+    /// The prompt's length.
+    pub(super) tokens: usize,
+    pub(super) nodes: BTreeMap<NodeId, Holdings>,
+}
+
+impl Located {
+    fn point(&self, layers: Range<u16>, nodes: &[&Holdings]) -> usize {
+        common_point(&Vec::from_iter(layers.map(|layer| Reach::of(layer, nodes))), self.tokens)
+    }
+
+    /// The number of tokens that each stage of these nodes has in memory or on its own disk.
+    pub fn held(&self) -> BTreeMap<Slot, usize> {
+        let held = |Candidate { hop, .. }: &Candidate| {
+            Some((hop.slot, self.point(hop.layers.clone(), &[self.nodes.get(&hop.slot.node)?])))
+        };
+        self.topology.stages.iter().filter_map(held).collect()
+    }
+
+    /// The stages that hold clearly more than any on `node`.
+    pub fn ahead_of(&self, node: NodeId) -> BTreeSet<Slot> {
+        let held = self.held();
+        let own = held.iter().filter(|(slot, _)| slot.node == node).map(|(_, tokens)| *tokens).max().unwrap_or(0);
+        held.into_iter().filter(|(_, tokens)| *tokens >= own + GAIN_TOKENS_MIN).map(|(slot, _)| slot).collect()
+    }
+
+    /// The most prefill that further answers could save on `layers`. `None` if it is not worth waiting for.
+    pub(super) fn at_stake(&self, layers: Range<u16>) -> Option<Duration> {
+        let missing = self.tokens - self.point(layers, &Vec::from_iter(self.nodes.values()));
+        (missing >= GAIN_TOKENS_MIN).then(|| self.pace().mul_f64(missing as f64))
+    }
+
+    /// The prefill time per token of the fastest route. Stages overlap, so its slowest one decides.
+    fn pace(&self) -> Duration {
+        let fastest = |layer: u16| {
+            let stages = self.topology.stages.iter().filter(|it| it.is_usable && it.hop.layers.contains(&layer));
+            stages.map(|stage| stage.prefill).min()
+        };
+        (0..self.topology.layers).filter_map(fastest).max().unwrap_or_default()
+    }
+
+    /// Whether `stage` may be able to use the files of `node`, judging by the stages that it runs now.
+    fn may_share(&self, stage: &Candidate, node: NodeId) -> bool {
+        let known = || self.topology.stages.iter().filter(|it| it.hop.slot.node == node && !it.class.is_empty());
+        let is_alike = |other: &Candidate| {
+            (other.class == stage.class && other.kv_bits == stage.kv_bits)
+                && (other.hop.layers != stage.hop.layers
+                    || (other.trunk, other.expert_loss) == (stage.trunk, stage.expert_loss))
+        };
+        known().next().is_none() || known().any(is_alike)
+    }
+
+    /// What the stage on `slot` should copy, if that is faster than computing it. `copy_time` predicts the time for some
+    /// bytes from a node.
+    ///
+    /// A stage has no saved output rows for a new boundary, so it cannot help the next one to catch up. Every stage
+    /// therefore aims at the last point that all of the model's layers have.
+    pub(super) fn transfer(&self, slot: Slot, copy_time: impl Fn(NodeId, u64) -> Duration) -> Option<Transfer> {
+        let stage = self.topology.stages.iter().find(|stage| stage.hop.slot == slot)?;
+        let layers = &stage.hop.layers;
+        let sources = || self.nodes.iter().filter(|(node, _)| self.may_share(stage, **node));
+        let (usable, all) = (Vec::from_iter(sources().map(|(_, held)| held)), Vec::from_iter(self.nodes.values()));
+        let reach = |layer: u16| match layers.contains(&layer) {
+            true => Reach { memory: 0, ..Reach::of(layer, &usable) },
+            false => Reach::of(layer, &all),
+        };
+        let point = common_point(&Vec::from_iter((0..self.topology.layers).map(reach)), self.tokens);
+        let gain = point.checked_sub(*self.held().get(&slot)?).filter(|gain| *gain >= GAIN_TOKENS_MIN)?;
+        let files = sources().flat_map(|(&node, held)| held.disk.iter().map(move |file| (node, file)));
+        let pieces = missing_pieces(&Vec::from_iter(files), slot.node, layers.clone(), point);
+        let takes = pieces.iter().map(|it| copy_time(it.from, it.bytes)).fold(Duration::ZERO, Duration::saturating_add);
+        let saves = stage.prefill.max(self.pace()).mul_f64(gain as f64);
+        (takes < saves.max(COPY_TIME_FREE)).then_some(Transfer { point, pieces, saves })
+    }
+}
+
+/// The pieces of other nodes' files that `own` needs to continue `layers` at `point`.
+fn missing_pieces(files: &[(NodeId, &Stored)], own: NodeId, layers: Range<u16>, point: usize) -> Vec<Piece> {
+    let mut pieces = BTreeMap::new();
+    for layer in layers {
+        let best = |is_wanted: &dyn Fn(&Range<usize>) -> bool| {
+            let wanted = files.iter().filter(|(_, file)| file.layers.contains(&layer) && is_wanted(&file.tokens));
+            wanted.min_by_key(|(node, file)| (file.tokens.end, *node != own, file.tokens.start)).copied()
+        };
+        // Follow each run back to its parent, as a restore does.
+        let run_to = |end: usize| best(&|tokens| tokens.start < end && end <= tokens.end);
+        let runs = std::iter::successors(run_to(point), |(_, file)| run_to(file.tokens.start));
+        for (from, file) in runs.chain(best(&|tokens| *tokens == (point..point))).filter(|(node, _)| *node != own) {
+            let empty = Piece { from, id: file.id, layers: layer..layer, bytes: 0 };
+            let piece = pieces.entry((file.tokens.start, from, file.id)).or_insert(empty);
+            piece.layers.end = layer + 1;
+            piece.bytes = file.bytes / file.layers.len() as u64 * piece.layers.len().min(file.layers.len()) as u64;
+        }
+    }
+    pieces.into_values().collect()
+}

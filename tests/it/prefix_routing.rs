@@ -1,0 +1,84 @@
+//! Requests go where their prefix is, and cache files follow their layers.
+
+use coel_store::Split;
+use coel_testnet::ask::Transcript;
+use coel_testnet::layout::Route;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::Start;
+use coel_testnet::prompts::Prompts;
+use coel_testnet::stages::{self, Goal, MODEL, spec};
+use serde_json::json;
+
+use crate::stages::{assert_same, client, mesh, shares};
+use crate::support::{fixture, turn};
+
+async fn ask(mesh: &Mesh, node: usize, prompt: &[u32]) -> Transcript {
+    let body = json!({
+        "model": MODEL, "prompt": prompt, "max_tokens": 4, "temperature": 0, "ignore_eos": true, "logprobs": 2,
+    });
+    client(mesh, node).complete(body).await.unwrap()
+}
+
+/// Repeats a prompt, checks that all of its full pages were cached, and returns its route.
+async fn resume(mesh: &mut Mesh, node: usize, prompt: &[u32], expected: &Transcript, step: &str) -> Route {
+    let reply = ask(mesh, node, prompt).await;
+    assert_same(&reply, expected);
+    assert_eq!(reply.cached_tokens(), 288, "{step}: {}\n{}", reply.usage, mesh.last_words().await);
+    Route::of_usage(&reply.usage)
+}
+
+/// Stops both nodes, and starts them with `--split layers`.
+async fn restart(mesh: &mut Mesh) {
+    (0..2).for_each(|node| mesh.node(node).terminate());
+    for node in 0..2 {
+        assert!(mesh.node(node).wait_end().await.is_some());
+    }
+    for node in 0..2 {
+        let mut flags = spec("", 0, &shares(&fixture())).flags;
+        flags.extend(["--split".into(), "layers".into()]);
+        mesh.node(node).set_flags(flags);
+        mesh.node(node).start(&Start::Again).await.unwrap();
+    }
+    stages::wait_for(mesh, Goal::STAGED.at_once()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_prefix_is_found_from_another_node_after_restarts_and_under_a_new_layout() {
+    let _turn = turn().await;
+    let (model, shares) = (fixture(), shares(&fixture()));
+    let nodes = ["a", "b"].map(|name| spec(name, 2 * shares.whole(), &shares)).into();
+    let (mut mesh, _) = mesh(&model, Split::Auto, nodes, Goal::SERVING).await;
+    let prompt = Prompts::of(&model).unwrap().take(300);
+    let cold = ask(&mesh, 1, &prompt).await;
+    resume(&mut mesh, 0, &prompt, &cold, "from another node").await;
+
+    let prompt = Vec::from_iter(prompt.into_iter().rev());
+    let cold = ask(&mesh, 1, &prompt).await;
+    restart(&mut mesh).await;
+    let route = resume(&mut mesh, 0, &prompt, &cold, "after layers have moved").await;
+    assert!(route.uses("a") && route.uses("b"), "{route:?}");
+
+    restart(&mut mesh).await;
+    assert_eq!(resume(&mut mesh, 1, &prompt, &cold, "after a restart").await, route);
+}
+
+#[tokio::test]
+async fn in_the_expert_split_a_request_goes_to_the_peer_that_has_the_prefix() {
+    let _turn = turn().await;
+    let (model, shares) = (fixture(), shares(&fixture()));
+    let nodes = [("a", "0"), ("b", "64MiB")].map(|(name, size)| {
+        let mut node = spec(name, shares.percent(70), &shares);
+        node.flags.extend(["--cache-disk", size].map(Into::into));
+        node
+    });
+    let (mut mesh, _) = mesh(&model, Split::Experts, nodes.into(), Goal::SERVING).await;
+    let mut prompts = Prompts::of(&model).unwrap();
+    let (on_a, on_b) = (prompts.take(300), prompts.take(300));
+    let (cold_a, cold_b) = (ask(&mesh, 0, &on_a).await, ask(&mesh, 1, &on_b).await);
+    assert!(resume(&mut mesh, 1, &on_a, &cold_a, "in memory").await.uses("a"));
+
+    assert!(mesh.node(1).stop().await);
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    stages::wait_for(&mut mesh, Goal::SERVING).await.unwrap();
+    assert!(resume(&mut mesh, 0, &on_b, &cold_b, "on disk").await.uses("b"));
+}
