@@ -34,6 +34,11 @@ impl CostGate {
         Self { costs, prices }
     }
 
+    /// Bytes that identify the gate on every machine.
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        self.costs.iter().flatten().chain(&self.prices).flat_map(|value| value.to_le_bytes()).collect()
+    }
+
     /// The routes of one row, ascending. The top expert is always kept, and the router's weights are unchanged.
     /// Overwrites `logits`.
     pub(crate) fn route(&self, layer: usize, logits: &mut [f32], selector: &Selector) -> Vec<Route> {
@@ -63,7 +68,7 @@ impl CostGate {
 
 impl Hash for CostGate {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.costs.iter().flatten().chain(&self.prices).for_each(|value| value.to_bits().hash(state));
+        self.to_bytes().hash(state);
     }
 }
 

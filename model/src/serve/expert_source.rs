@@ -4,8 +4,11 @@
 //! gets one reply, and a dropped request counts as failed. The engine knows nothing of hosts, and the source nothing of
 //! sessions.
 
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
+use super::lineage::{RemoteExperts, Tolerance};
 use crate::{
     lossy::Reduction,
     nn::{adapter::RowAdapter, expert_call::ExpertCall, sums::ExpertSums},
@@ -32,12 +35,26 @@ pub trait ExpertSource: Send + Sync {
     fn is_batch_invariant(&self) -> bool {
         true
     }
+
+    /// The precision and kernels of each remote expert, which then key cached pages in place of [`Arrangement::id`].
+    /// Called right after [`arrangement`](Self::arrangement). Only for coel's other crates.
+    #[doc(hidden)]
+    fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
+        None
+    }
+
+    /// The terms on which pages of earlier precision plans are reused. Called for every batch, even if all experts are
+    /// local. Only for coel's other crates.
+    #[doc(hidden)]
+    fn tolerance(&self) -> Option<Arc<Tolerance>> {
+        None
+    }
 }
 
 /// Identifies a placement of experts. Equal arrangements compute identical rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Arrangement {
-    /// A hash of the experts' hosts and precisions.
+    /// A hash of the experts' kernels and precisions.
     pub id: u64,
     /// A change counter, which detects a change that was later reverted.
     pub changes: u64,

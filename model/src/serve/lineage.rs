@@ -1,6 +1,28 @@
-//! Hashes the provenance of hidden rows, so that later stages can cache results derived from them.
+//! Identifies everything besides the tokens that cached rows depend on. Does no I/O.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `mark` | the 256-bit identity and the predicted loss of one layer's rows |
+//! | `input` | what a stage knows about its input rows |
+//! | `plan` | the marks of an engine's layers, from their weights and kernels |
+//! | `keys` | the keys of pages, and which of them a request may reuse |
+//! | `note` | the stored list of keys, by which earlier plans are found after a restart |
+//!
+//! Identities are equal across processes, builds and machines, and do not depend on where stages are cut.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+mod input;
+mod keys;
+mod mark;
+mod note;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use input::Input;
+pub use input::Provenance;
+pub(crate) use keys::Keys;
+pub(crate) use plan::{Plan, Sources, TrunkIdentity};
+pub use plan::{RemoteExpert, RemoteExperts, Tolerance, kernels_name};
 
 /// A hash of everything besides the tokens that a stage's output rows depend on: its layers, kernel class, precisions,
 /// arrangement of experts and adapter, and the lineage of its input. Equal tokens with an equal lineage have equal
@@ -19,25 +41,19 @@ impl Lineage {
     pub fn and(self, other: Self) -> Self {
         if self == other { self } else { Self::UNCACHEABLE }
     }
-
-    /// Hashes `causes` to a lineage other than `UNCACHEABLE` and `TOKENS`.
-    pub(super) fn of(causes: &impl Hash) -> Self {
-        Self(hash(causes).max(2))
-    }
-
-    /// Mixes `cause` into this lineage. `UNCACHEABLE` stays unchanged.
-    pub(super) fn under(self, cause: &impl Hash) -> Self {
-        if self == Self::UNCACHEABLE { self } else { Self::of(&(self, cause)) }
-    }
-
-    /// The prefix-cache key of pages computed from input of this lineage, under the expert `arrangement`.
-    pub(super) fn page_key(self, arrangement: u64) -> u64 {
-        if self == Self::TOKENS { arrangement } else { hash(&(self, arrangement)) }
-    }
 }
 
-pub(super) fn hash(value: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+/// A BLAKE3 hash of `parts`, each preceded by its length.
+pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new();
+    for part in parts {
+        hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+    }
+    hasher.finalize().into()
+}
+
+/// 64 bits of a [`digest`], other than [`Lineage::UNCACHEABLE`] and [`Lineage::TOKENS`].
+fn handle(parts: &[&[u8]]) -> u64 {
+    let digest = digest(parts);
+    u64::from_le_bytes(std::array::from_fn(|index| digest[index])).max(2)
 }

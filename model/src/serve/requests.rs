@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use coel_kernels::low_rank::GatedPairs;
 
-use super::{ids::SessionId, lineage::Lineage, verify::Verify};
+use super::{ids::SessionId, lineage::Input, verify::Verify};
 use crate::{
     lossy::ReducedPrompt,
     nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
@@ -35,6 +35,8 @@ pub struct SessionOptions {
     /// The prompt's fusion and pruning, which the session sets on its first advance.
     pub(super) prompt: Option<ReducedPrompt>,
     is_uncached: bool,
+    /// Keeps the session's pages off the disk.
+    pub(crate) is_memory_only: bool,
     pub(super) continues: Option<PromptTreatment>,
     pub(super) turns: Turns,
 }
@@ -76,14 +78,20 @@ impl SessionOptions {
         self
     }
 
-    /// Mixes these options into `upstream`, to key the session's pages. The defaults leave it unchanged.
-    pub(super) fn lineage(&self, upstream: Lineage) -> Lineage {
-        if self.is_uncached {
-            return Lineage::UNCACHEABLE;
+    /// The terms of a request with these options, whose input is `upstream`.
+    pub(super) fn terms(&self, upstream: Input) -> Terms {
+        let mut upstream = if self.is_uncached { Input::UNCACHEABLE } else { upstream };
+        if let Some(ReducedPrompt { reduction, .. }) = self.prompt {
+            upstream = upstream.under("reduction", format!("{} {}", reduction.fuse(), reduction.prune()).as_bytes());
         }
-        let upstream = self.prompt.map_or(upstream, |prompt| upstream.under(&prompt.reduction));
-        let upstream = self.gate.as_ref().map_or(upstream, |gate| upstream.under(gate));
-        self.adapter.as_ref().map_or(upstream, |adapter| upstream.under(&adapter.version()))
+        if let Some(gate) = &self.gate {
+            upstream = upstream.under("gate", &gate.to_bytes());
+        }
+        if let Some(adapter) = &self.adapter {
+            upstream = upstream.under("adapter", &adapter.version());
+        }
+        let cache_end = self.prompt.map(|prompt| prompt.end);
+        Terms { upstream, cache_end, is_stored: !self.is_memory_only, turns: self.turns, ..Terms::LOCAL }
     }
 }
 
@@ -92,8 +100,10 @@ impl SessionOptions {
 pub(crate) struct Terms {
     /// A lower value counts as older. Sessions of equal priority are ordered by their ids.
     pub(crate) priority: u64,
-    /// Lineage of the input, including the [options](SessionOptions::lineage).
-    pub(crate) upstream: Lineage,
+    /// The origin of the input, and the options that key the session's pages.
+    pub(crate) upstream: Input,
+    /// Whether the session's pages may be written to disk.
+    pub(crate) is_stored: bool,
     /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning end there, so a longer
     /// prompt with the same tokens would compute those pages differently.
     pub(crate) cache_end: Option<usize>,
@@ -109,7 +119,8 @@ impl Terms {
     /// For a session that runs on one engine.
     pub(crate) const LOCAL: Self = Self {
         priority: 0,
-        upstream: Lineage::TOKENS,
+        upstream: Input::TOKENS,
+        is_stored: true,
         cache_end: None,
         floor: None,
         sampled: 0,

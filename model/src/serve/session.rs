@@ -8,8 +8,8 @@ use super::{
     error::EngineError,
     ids::SessionId,
     jobs::{Job, JobQueue},
-    lineage::Lineage,
-    requests::{Advance, StepKind, Terms},
+    lineage::Input,
+    requests::{Advance, StepKind},
     results::{Advanced, Routes},
     route_log::RouteLog,
     verify::{Verified, Verify},
@@ -125,9 +125,7 @@ impl Session {
             (used, _) => self.options.prompt.map(|prompt| up_to(used, prompt)),
         };
         let (session, capacity, options, past) = (self.id, self.capacity, self.options.clone(), self.used);
-        let cache_end = options.prompt.map(|prompt| prompt.end);
-        let terms =
-            Terms { upstream: options.lineage(Lineage::TOKENS), cache_end, turns: options.turns, ..Terms::LOCAL };
+        let terms = options.terms(Input::TOKENS);
         let advance = Advance { session, capacity, terms, options, past, tokens: tokens.into(), rows: None, kind };
         let step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?;
         let step = step.expect("an engine that takes tokens recomputes what was evicted");

@@ -11,6 +11,7 @@ use super::{
     error::EngineError,
     ids::SessionId,
     jobs::{Job, JobQueue},
+    lineage::{Input, Provenance},
     requests::{Advance, Resume, SessionOptions, StepKind, Terms},
     results::Routes,
     route_log::RouteLog,
@@ -44,6 +45,8 @@ pub struct StageSession {
     options: SessionOptions,
     tokens: Vec<u32>,
     lineage: Lineage,
+    /// The provenance of the input rows, if the previous stage has sent it.
+    upstream: Option<Provenance>,
     routes: RouteLog,
 }
 
@@ -57,6 +60,7 @@ impl StageSession {
             options,
             tokens: Vec::new(),
             lineage: Lineage::UNCACHEABLE,
+            upstream: None,
             routes: RouteLog::default(),
         }
     }
@@ -83,6 +87,19 @@ impl StageSession {
     /// The lineage of the latest `resume` or `run`, which is also that of [saved](Self::saved) rows.
     pub fn lineage(&self) -> Lineage {
         self.lineage
+    }
+
+    /// Gives the 256-bit form of the `upstream` lineage of the following calls. Without it, a later stage stores
+    /// nothing on disk. Only for coel's other crates.
+    #[doc(hidden)]
+    pub fn set_upstream(&mut self, upstream: Option<Provenance>) {
+        self.upstream = upstream;
+    }
+
+    /// The 256-bit form of [`lineage`](Self::lineage), if there is one. Only for coel's other crates.
+    #[doc(hidden)]
+    pub fn provenance(&self) -> Option<Provenance> {
+        self.queue.state.keys.provenance(self.lineage, self.upstream)
     }
 
     /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and discards the rest. It
@@ -187,7 +204,7 @@ impl StageSession {
         self.tokens.extend(tokens);
         if position > 0 {
             // A first stage may have recomputed, at other precisions, the rows that it returned earlier.
-            step.ran.lineage = step.ran.lineage.and(self.lineage);
+            step.ran.lineage = self.lineage_with(step.ran.lineage);
         }
         self.lineage = step.ran.lineage;
         Ok(step)
@@ -209,7 +226,7 @@ impl StageSession {
             return Ok(Vec::new());
         }
         match self.queue.ask(|reply| Job::ReadSaved { session: self.id, positions, reply }).await? {
-            Some((rows, lineage)) if lineage.and(self.lineage) == self.lineage => Ok(rows),
+            Some((rows, lineage)) if self.lineage_with(lineage) == self.lineage => Ok(rows),
             _ => Err(StageError::Evicted),
         }
     }
@@ -220,14 +237,14 @@ impl StageSession {
         self.queue.propose(self.id, held, token, count).await
     }
 
+    /// The lineage of the rows returned so far together with rows of `other`.
+    fn lineage_with(&self, other: Lineage) -> Lineage {
+        self.queue.state.lineage(self.queue.state.keys.join([self.lineage.0, other.0]))
+    }
+
     fn terms(&self, upstream: Lineage) -> Terms {
-        let upstream = if self.layers().start == 0 { Lineage::TOKENS } else { upstream };
-        Terms {
-            priority: self.priority,
-            upstream: self.options.lineage(upstream),
-            turns: self.options.turns,
-            ..Terms::LOCAL
-        }
+        let input = if self.layers().start == 0 { Input::TOKENS } else { Input::rows(upstream, self.upstream) };
+        Terms { priority: self.priority, ..self.options.terms(input) }
     }
 
     fn check(&self, position: usize, tokens: &[u32], rows: Option<&[f32]>) -> Result<(), EngineError> {

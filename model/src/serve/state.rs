@@ -4,7 +4,7 @@
 //! is held across a tensor allocation or a wait.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     ops::Range,
     sync::{
@@ -29,7 +29,7 @@ use super::{
     error::EngineError,
     expert_source::{Arrangement, ExpertSource},
     ids::SessionId,
-    lineage::{Lineage, hash},
+    lineage::{Keys, Lineage, Plan, Sources, TrunkIdentity},
     options::EngineOptions,
     pace::Pace,
     pages::pages_for,
@@ -92,15 +92,15 @@ pub(crate) struct Accounts {
     layers: Range<usize>,
     /// The number of held experts in these layers.
     held_count: usize,
-    /// XOR of the hashes of those experts' ids, precisions and sizes. The size distinguishes two quantizations with the
-    /// same label.
-    held_hash: u64,
-    held_changes: u64,
+    /// The experts of these layers that were loaded or dropped since the arrangement was last read.
+    changed: BTreeSet<ExpertId>,
+    /// Counts the changes of the arrangement, including those that may have been reverted before it was read.
+    changes: u64,
 }
 
 impl Accounts {
     fn new(layers: Range<usize>, disk_cache_bytes: u64) -> Self {
-        let (trunk_bytes, in_memory, on_disk, held_count, held_hash, held_changes) = Default::default();
+        let (trunk_bytes, in_memory, on_disk, held_count, changed, changes) = Default::default();
         Self {
             trunk_bytes,
             mtp_bytes: 0,
@@ -110,19 +110,21 @@ impl Accounts {
             disk_cache_bytes,
             layers,
             held_count,
-            held_hash,
-            held_changes,
+            changed,
+            changes,
         }
     }
 
-    /// Removes an expert's old entry, and updates the count and hash for its new state `held`.
+    fn held(&self, id: ExpertId) -> Option<HeldExpert> {
+        self.in_memory.get(&id).or(self.on_disk.get(&id)).copied()
+    }
+
+    /// Removes an expert's old entry, and updates the counts for its new state `held`.
     fn hold(&mut self, id: ExpertId, held: Option<HeldExpert>) {
-        let before = self.in_memory.get(&id).or(self.on_disk.get(&id)).copied();
+        let before = self.held(id);
         if before != held && self.layers.contains(&id.layer.into()) {
             self.held_count = self.held_count + usize::from(held.is_some()) - usize::from(before.is_some());
-            let each = before.into_iter().chain(held);
-            self.held_hash = each.fold(self.held_hash, |all, held| all ^ hash(&(id, held)));
-            self.held_changes += 1;
+            self.changes += u64::from(!self.changed.insert(id));
         }
         self.in_memory_bytes -= self.in_memory.remove(&id).map_or(0, |(_, bytes)| bytes);
         self.on_disk.remove(&id);
@@ -133,8 +135,14 @@ impl Accounts {
 struct Locked {
     accounts: Accounts,
     activity: Activity,
-    /// A hash of the kernel class, the layers, and the precisions of the trunk and the KV cache.
-    trunk_identity: u64,
+    trunk: Option<TrunkIdentity>,
+    gate_bias: Option<Arc<GateBias>>,
+    /// The id of the arrangement, as last read.
+    arrangement: u64,
+    /// What that id was derived from. `None` after a change of the trunk or the gate bias.
+    sources: Option<Sources>,
+    /// The expert source's change counter, as of the last time that the source was needed.
+    source_changes: u64,
     /// Sessions dropped since the compute thread last asked, each with its number of verified rows. Those rows may
     /// enter the prefix cache.
     closed: Vec<(SessionId, usize)>,
@@ -149,6 +157,7 @@ pub(crate) struct EngineState {
     pub(crate) config: Arc<ModelConfig>,
     pub(crate) options: EngineOptions,
     pub(crate) setup: EngineSetup,
+    pub(crate) keys: Keys,
     pub(crate) meter: Meter,
     pub(crate) predictor: PredictorHandle,
     pub(crate) watchdog: Watchdog,
@@ -161,8 +170,6 @@ pub(crate) struct EngineState {
     has_ended: watch::Sender<bool>,
     pace: Mutex<Pace>,
     routed: Mutex<RoutedRows>,
-    /// The bias with its hash.
-    gate_bias: Mutex<Option<(u64, Arc<GateBias>)>>,
     locked: Mutex<Locked>,
     source: Mutex<Option<Arc<dyn ExpertSource>>>,
     foreground: Mutex<Foreground>,
@@ -174,15 +181,27 @@ impl EngineState {
         let count = spec.config().num_hidden_layers;
         let layers = setup.layers.clone().unwrap_or(0..count);
         let pipeline_depth = AtomicUsize::new(if layers.len() < count { 2 } else { 1 });
-        let accounts = Accounts::new(layers, options.disk_cache_bytes);
+        let accounts = Accounts::new(layers.clone(), options.disk_cache_bytes);
         let activity = Activity { pages: pages_for(options.kv_tokens, options.page_tokens), ..Activity::default() };
-        let locked = Locked { accounts, activity, trunk_identity: 0, closed: Vec::new(), panicked: None, fault: None };
+        let locked = Locked {
+            accounts,
+            activity,
+            trunk: None,
+            gate_bias: None,
+            arrangement: 0,
+            sources: None,
+            source_changes: 0,
+            closed: Vec::new(),
+            panicked: None,
+            fault: None,
+        };
         Self {
             routed: Mutex::new(RoutedRows::new(spec.config())),
             config: spec.config().clone(),
             spec,
             options,
             setup,
+            keys: Keys::new(layers),
             meter: Meter::default(),
             predictor: PredictorHandle::default(),
             watchdog: Watchdog::default(),
@@ -193,7 +212,6 @@ impl EngineState {
             is_shut_down: AtomicBool::new(false),
             has_ended: watch::Sender::new(false),
             pace: Mutex::default(),
-            gate_bias: Mutex::default(),
             locked: Mutex::new(locked),
             source: Mutex::default(),
             foreground: Mutex::default(),
@@ -249,14 +267,12 @@ impl EngineState {
 
     /// The lineage of output rows whose pages share the cache `key`. Rows without a key are uncacheable.
     pub(crate) fn lineage(&self, key: Option<u64>) -> Lineage {
-        key.map_or(Lineage::UNCACHEABLE, |key| Lineage::of(&(lock(&self.locked).trunk_identity, key)))
+        key.map_or(Lineage::UNCACHEABLE, Lineage)
     }
 
     pub(crate) fn set_trunk_identity(&self, class: &str, trunk: &Tensors) {
-        // The trunk's parts may come from different quantizations of the model.
-        let sizes: Vec<_> = trunk.iter().map(|(_, view)| view.data_bytes()).collect();
-        let kv_precision = std::mem::discriminant(&self.options.kv);
-        lock(&self.locked).trunk_identity = hash(&(class, self.layers(), trunk.precision(), sizes, kv_precision));
+        let mut locked = lock(&self.locked);
+        (locked.trunk, locked.sources) = (Some(TrunkIdentity::new(class, trunk)), None);
     }
 
     pub(crate) fn activity(&self) -> Activity {
@@ -272,18 +288,39 @@ impl EngineState {
         with(&mut lock(&self.routed))
     }
 
-    /// The current arrangement: local experts, remote experts and gate bias.
+    /// The current arrangement: the trunk, the gate bias, and the precision and kernels of each expert.
     pub(crate) fn arrangement(&self) -> Arrangement {
-        let (id, changes, held) =
-            self.accounts(|accounts| (accounts.held_hash, accounts.held_changes, accounts.held_count));
-        let has_all = held == self.routed_experts();
-        let elsewhere = if has_all { None } else { self.source().map(|source| source.arrangement()) };
-        let (id, changes) = match elsewhere {
-            Some(elsewhere) => (hash(&(id, elsewhere.id)), changes + elsewhere.changes),
-            None => (id, changes),
-        };
-        let bias = lock(&self.gate_bias).as_ref().map(|(number, _)| *number);
-        Arrangement { id: bias.map_or(id, |bias| hash(&(id, bias))), changes }
+        let needed = self.needed_source();
+        let elsewhere = needed.as_ref().map(|source| source.arrangement());
+        let remote = needed.and_then(|source| source.remote_experts());
+        let opaque = elsewhere.filter(|_| remote.is_none()).map(|elsewhere| elsewhere.id);
+        let sources = Sources { tolerance: self.source().and_then(|source| source.tolerance()), remote, opaque };
+        let mut guard = lock(&self.locked);
+        let locked = &mut *guard;
+        let is_stale = !locked.accounts.changed.is_empty() || locked.sources.as_ref() != Some(&sources);
+        if let Some(trunk) = locked.trunk.as_ref().filter(|_| is_stale) {
+            let id = self.keys.adopt(&Plan {
+                config: &self.config,
+                options: &self.options,
+                trunk,
+                held: &|id| locked.accounts.held(id),
+                bias: locked.gate_bias.as_deref(),
+                sources: &sources,
+            });
+            locked.accounts.changes += u64::from(std::mem::replace(&mut locked.arrangement, id) != id);
+            locked.accounts.changed.clear();
+        }
+        locked.sources = Some(sources);
+        locked.source_changes = elsewhere.map_or(locked.source_changes, |elsewhere| elsewhere.changes);
+        Arrangement { id: locked.arrangement, changes: locked.accounts.changes + locked.source_changes }
+    }
+
+    /// The id of the arrangement of a batch that ends now. `None` if its rows cannot be cached.
+    pub(crate) fn arrangement_since(&self, began: Arrangement) -> Option<u64> {
+        match self.arrangement() {
+            now if now.id == began.id => (now == began).then_some(now.id),
+            now => self.keys.between(began.id, now.id),
+        }
     }
 
     /// The token fusion and pruning settings for a new prompt. They apply only to remote expert calls, so they are off
@@ -310,15 +347,12 @@ impl EngineState {
     }
 
     pub(crate) fn set_gate_bias(&self, bias: Option<GateBias>) {
-        let number = |bias: &GateBias| {
-            let strengths: Vec<u32> = bias.strengths.iter().map(|strength| strength.to_bits()).collect();
-            hash(&(strengths, &bias.near))
-        };
-        *lock(&self.gate_bias) = bias.map(|bias| (number(&bias), Arc::new(bias)));
+        let mut locked = lock(&self.locked);
+        (locked.gate_bias, locked.sources) = (bias.map(Arc::new), None);
     }
 
     pub(crate) fn gate_bias(&self) -> Option<Arc<GateBias>> {
-        lock(&self.gate_bias).as_ref().map(|(_, bias)| bias.clone())
+        lock(&self.locked).gate_bias.clone()
     }
 
     /// Accesses the throughput estimate under its lock.

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
+use crate::wire::annex::read_annex;
 use crate::{
     Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome, Profile,
     RequestId, Serving, Settings, Tally, Topology,
@@ -31,7 +32,10 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
     entry.advance(REQUEST, Advance::new(0, &[5; 40], Vec::new()), now);
     entry.advance(REQUEST, Advance { verified: Some(40), ..Advance::new(40, &[6], Vec::new()) }, now);
     while !bytes.is_empty() {
-        let Ok(message) = Message::decode(&mut bytes) else { return false };
+        let Ok(mut message) = Message::decode(&mut bytes) else { return false };
+        // The bytes that follow also serve as an arbitrary annex.
+        let mut header = bytes;
+        let _ = read_annex(&mut message, &mut header);
         if message.is_for_entry() {
             entry.receive(NODE, message, now);
             continue;
@@ -56,7 +60,8 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
 pub(crate) fn messages() -> [Vec<Message>; 2] {
     let [compute, slowest] = [70, 40].map(Duration::from_micros);
     let profile = Profile { compute, slowest, load: 2, refuses_drafts: false, proposes: true };
-    let tally = Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()], profile };
+    let tally =
+        Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()], profile, ..Tally::default() };
     let (tokens, held) = (vec![5; 4], vec![4]);
     let open = Open {
         model: 0,
@@ -67,6 +72,8 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         tokens,
         held,
         lineage: 9,
+        provenance: Vec::new(),
+        may_store: false,
         tally: tally.clone(),
     };
     let chunk = Forward {
@@ -77,6 +84,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         skips: vec![4, 2, 1],
         rows: vec![0.5, -0.0, f32::MIN_POSITIVE, 3.0],
         lineage: 9,
+        provenance: Vec::new(),
         verified: Some(3),
         query: Some(vec![1, 2]),
         tally: tally.clone(),

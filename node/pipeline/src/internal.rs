@@ -5,7 +5,9 @@ use std::time::Instant;
 
 use coel_store::NodeId;
 
+pub use crate::message::Reuse;
 pub use crate::route::Occupancy;
+pub use crate::wire::annex::{ANNEXES_MAX, read_annex, write_annex};
 use crate::{Entry, Host, RequestId, Route, Topology};
 
 /// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it

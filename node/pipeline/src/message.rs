@@ -127,6 +127,11 @@ pub struct Open {
     pub held: Vec<u32>,
     /// A fingerprint of how the previous stage's rows were computed. 0 for the first stage.
     pub lineage: u64,
+    /// The engine's 256-bit form of `lineage`, or empty if there is none.
+    pub(crate) provenance: Vec<u8>,
+    /// Whether stages may write the request's pages to disk. It is false once a member that predates the
+    /// [annex](crate::wire::annex) has sent or forwarded this.
+    pub(crate) may_store: bool,
     /// The kernel classes that computed the positions that earlier stages hold.
     pub tally: Tally,
 }
@@ -150,6 +155,8 @@ pub struct Forward {
     pub rows: Vec<f32>,
     /// The [lineage](Open::lineage) of `rows`. 0 for the first stage.
     pub lineage: u64,
+    /// As in [`Open::provenance`].
+    pub(crate) provenance: Vec<u8>,
     /// As in [`Advance::verified`](crate::Advance::verified).
     pub verified: Option<u32>,
     /// An opaque query for the last stage.
@@ -182,6 +189,30 @@ pub struct Tally {
     pub classes: Vec<String>,
     /// The profile of the latest chunk only.
     pub profile: Profile,
+    #[doc(hidden)]
+    pub reuse: Reuse,
+}
+
+/// How the prefix cache served a request. Each field is the maximum over its stages and chunks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reuse {
+    /// Tokens that were restored from disk.
+    pub disk_tokens: u32,
+    /// Tokens whose pages an earlier precision plan computed.
+    pub earlier_tokens: u32,
+    /// The engine's code for why it reused no more, or 0.
+    pub miss: u8,
+}
+
+impl Reuse {
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self {
+            disk_tokens: self.disk_tokens.max(other.disk_tokens),
+            earlier_tokens: self.earlier_tokens.max(other.earlier_tokens),
+            miss: self.miss.max(other.miss),
+        }
+    }
 }
 
 /// The timing and load that stages report with a chunk, so that the entry can decide how far to speculate.
@@ -217,7 +248,7 @@ impl Tally {
     pub(crate) fn add(&mut self, other: Self) {
         self.pairs_local = self.pairs_local.saturating_add(other.pairs_local);
         self.pairs_remote = self.pairs_remote.saturating_add(other.pairs_remote);
-        self.profile = other.profile;
+        (self.profile, self.reuse) = (other.profile, self.reuse.and(other.reuse));
         for class in other.classes {
             if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
                 self.classes.push(class);

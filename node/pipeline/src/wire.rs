@@ -4,11 +4,13 @@
 //! remaining bytes before anything is allocated. Rows are raw `f32`, so splitting a model does not change any output
 //! bit.
 
+pub(crate) mod annex;
+
 use std::time::Duration;
 
 use coel_store::{NodeId, Slot};
 
-use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Tally};
+use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Reuse, Tally};
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
 
@@ -265,7 +267,7 @@ impl<'a> Reader<'a> {
         let [compute, slowest] = [self.u32()?, self.u32()?].map(|us| Duration::from_micros(us.into()));
         let profile =
             Profile { compute, slowest, load: self.u32()?, refuses_drafts: self.flag()?, proposes: self.flag()? };
-        Ok(Tally { pairs_local, pairs_remote, classes, profile })
+        Ok(Tally { pairs_local, pairs_remote, classes, profile, reuse: Reuse::default() })
     }
 
     fn hop(&mut self) -> Result<Hop, WireError> {
@@ -283,6 +285,8 @@ impl<'a> Reader<'a> {
                 tokens: self.list("tokens", TOKENS_MAX, u32::from_le_bytes)?,
                 held: self.list("stages", HOPS_MAX, u32::from_le_bytes)?,
                 lineage: self.u64()?,
+                provenance: Vec::new(),
+                may_store: false,
                 tally: self.tally()?,
             }),
             1 => Body::Forward(Forward {
@@ -292,6 +296,7 @@ impl<'a> Reader<'a> {
                 tokens: self.list("tokens", CHUNK_ROWS_MAX, u32::from_le_bytes)?,
                 skips: self.list("stages", HOPS_MAX, u16::from_le_bytes)?,
                 lineage: self.u64()?,
+                provenance: Vec::new(),
                 verified: if self.flag()? { Some(self.u32()?) } else { None },
                 query: if self.flag()? { Some(self.opaque()?) } else { None },
                 tally: self.tally()?,

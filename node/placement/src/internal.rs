@@ -3,6 +3,7 @@
 pub use crate::admission::{adopt_load, requeue};
 pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::trunk_sources::best_trunk;
+pub use crate::experts::loss::LossShares;
 pub use crate::facts::inputs::PlanFacts;
 pub use crate::facts::sources::Sources;
 pub use crate::leader::unavailable::unavailable;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::message::{AdapterVersion, Profile};
+use crate::message::{AdapterVersion, Profile, Reuse};
 
 /// Identifies an engine session. A host never uses one twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,6 +36,12 @@ pub struct Resume {
     pub tokens: Arc<Vec<u32>>,
     /// The previous stage's [lineage](crate::Open::lineage); `None` at the first stage.
     pub upstream: Option<u64>,
+    /// The previous stage's [`Outcome::provenance`], or empty.
+    #[doc(hidden)]
+    pub provenance: Vec<u8>,
+    /// Whether the session's pages may be written to disk.
+    #[doc(hidden)]
+    pub may_store: bool,
 }
 
 /// One chunk. Its outcome has the output rows of `saved`, followed by those of `compute`.
@@ -52,6 +58,9 @@ pub struct Run {
     pub rows: Vec<f32>,
     /// The previous stage's [lineage](crate::Open::lineage); `None` at the first stage.
     pub upstream: Option<u64>,
+    /// The previous stage's [`Outcome::provenance`], or empty.
+    #[doc(hidden)]
+    pub provenance: Vec<u8>,
     /// Whether a stage follows. If none does, the outcome's rows are ignored.
     pub has_next: bool,
     /// To be answered from the output of `compute`. Only the last stage gets one.
@@ -70,6 +79,11 @@ pub struct Outcome {
     pub held: usize,
     /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.
     pub lineage: Option<u64>,
+    /// The engine's 256-bit form of `lineage`, or empty if there is none.
+    #[doc(hidden)]
+    pub provenance: Vec<u8>,
+    #[doc(hidden)]
+    pub reuse: Reuse,
     /// For a `Run`: the output, `[saved + compute, width]`.
     pub rows: Vec<f32>,
     /// For a `Run` with a query: its answer.

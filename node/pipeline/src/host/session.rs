@@ -44,6 +44,7 @@ pub(super) struct Session {
     /// The tokens that the engine holds, or is working on.
     tokens: Tokens,
     lineage: u64,
+    provenance: Vec<u8>,
     /// The counts of numbered messages in this attempt.
     received: u32,
     sent: u32,
@@ -100,6 +101,7 @@ impl Session {
             heard_at: now,
             tokens: Tokens::default(),
             lineage: 0,
+            provenance: Vec::new(),
             received: 0,
             sent: 0,
             queue: VecDeque::new(),
@@ -227,12 +229,13 @@ impl Session {
         }
     }
 
-    fn start_resume(&mut self, open: Open, effects: &mut Vec<HostEffect>) {
+    fn start_resume(&mut self, mut open: Open, effects: &mut Vec<HostEffect>) {
         self.tokens.splice(0, &open.tokens);
         let upstream = (self.hop > 0).then_some(open.lineage);
         let (priority, stages) = (self.request.priority(), (!self.is_standby).then_some(self.hops.len()));
         let (capacity, adapter, tokens) = (self.capacity, self.adapter, self.tokens.share());
-        let job = Job::Resume(Resume { capacity, adapter, priority, stages, tokens, upstream });
+        let (provenance, may_store) = (mem::take(&mut open.provenance), open.may_store);
+        let job = Job::Resume(Resume { capacity, adapter, priority, stages, tokens, upstream, provenance, may_store });
         effects.push(HostEffect::Start { session: self.key, job });
         self.work = Work::Resuming(open);
     }
@@ -283,6 +286,7 @@ impl Session {
             compute,
             rows: mem::take(&mut chunk.rows),
             upstream: (self.hop > 0).then_some(chunk.lineage),
+            provenance: mem::take(&mut chunk.provenance),
             has_next,
             query: chunk.query.take_if(|_| !has_next),
             is_standby: self.is_standby,
@@ -310,8 +314,16 @@ impl Session {
         let pairs_local = if is_local { outcome.pairs_here } else { 0 };
         let pairs_remote = outcome.pairs_here - pairs_local + outcome.pairs_elsewhere;
         let profile = tally.profile.then(outcome.profile);
-        tally.add(Tally { pairs_local, pairs_remote, classes: mem::take(&mut outcome.classes), profile });
-        self.lineage = outcome.lineage.unwrap_or(self.lineage);
+        tally.add(Tally {
+            pairs_local,
+            pairs_remote,
+            classes: mem::take(&mut outcome.classes),
+            profile,
+            reuse: outcome.reuse,
+        });
+        if let Some(lineage) = outcome.lineage {
+            (self.lineage, self.provenance) = (lineage, mem::take(&mut outcome.provenance));
+        }
         self.sent += 1;
     }
 
@@ -319,7 +331,7 @@ impl Session {
         self.account(&mut outcome, &mut open.tally);
         self.tokens.splice(outcome.held, &[]);
         open.held.push(self.tokens.len() as u32);
-        open.lineage = self.lineage;
+        (open.lineage, open.provenance) = (self.lineage, self.provenance.clone());
         match self.next() {
             Some(next) => self.tell_next(next, Body::Open(open), effects),
             None => self.tell_entry(Body::Opened { held: open.held, tally: open.tally }, effects),
@@ -347,7 +359,7 @@ impl Session {
             return Err(Fault::Internal(format!("its engine returned {values} values for rows of {}", self.width)));
         }
         outcome.rows.drain(..(unneeded - first) * self.width);
-        (chunk.rows, chunk.lineage) = (outcome.rows, self.lineage);
+        (chunk.rows, chunk.lineage, chunk.provenance) = (outcome.rows, self.lineage, self.provenance.clone());
         self.tell_next(next, Body::Forward(chunk), effects);
         Ok(())
     }

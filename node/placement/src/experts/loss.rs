@@ -212,6 +212,32 @@ impl ExpectedLoss {
     }
 }
 
+/// The predicted KL divergence that each part of a model adds at each precision, in units of 10^-12 of that of all
+/// experts at the lowest precision. The unit does not change with the calibration or the amount of traffic.
+#[derive(Debug, Clone)]
+pub struct LossShares {
+    pub experts: BTreeMap<ExpertId, [u64; 3]>,
+    /// One layer's trunk.
+    pub trunk: [u64; 3],
+}
+
+impl LossShares {
+    pub fn new(record: &ModelRecord, sizes: &ModelSizes) -> Self {
+        let loss = ExpectedLoss::of_record(record).preferring(BTreeMap::new());
+        let (total, trunk) = if sizes.experts().is_empty() {
+            // A dense model's unit is its trunk.
+            let trunk = loss.rungs.map_or([DEFAULT_LOSS.q4, DEFAULT_LOSS.q8, 0.0].map(f64::from), |rungs| rungs.trunk);
+            (trunk[0], trunk)
+        } else {
+            (sizes.experts().keys().map(|expert| loss.of(*expert, Precision::Q4)).sum::<f64>(), loss.of_trunk(sizes))
+        };
+        let share = |loss: f64| (loss / total * 1e12) as u64;
+        let of_expert = |expert: &ExpertId| (*expert, Precision::ALL.map(|at| share(loss.of(*expert, at))));
+        let layers = sizes.spec().layers().len() as f64;
+        Self { experts: sizes.experts().keys().map(of_expert).collect(), trunk: trunk.map(|loss| share(loss / layers)) }
+    }
+}
+
 /// The mean of the losses that were measured.
 fn mean(layer: &[Loss]) -> Loss {
     let measured: Vec<_> = layer.iter().filter(|loss| loss.q4 > 0.0).collect();

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Handle, PeerId, RequestError};
 use coel_model::gate::ExpertCosts;
+use coel_model::internal::{RemoteExperts, Tolerance};
 use coel_model::lossy::Reduction;
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::codec::RowFormat;
@@ -26,12 +27,14 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tracing::{debug, warn};
 
+use super::arrangement::KnownArrangement;
 #[doc(hidden)]
 pub use super::call::CallError;
 use super::call::{AttemptId, CallEffect, CallInput, HostFailure, LayerCall, LocalError};
 use super::hosts::HostTable;
-use super::watch::{KnownArrangement, ReplicaWatch, live_hosts};
+use super::watch::{ReplicaWatch, live_hosts};
 use super::wire::{CallRequests, PROTOCOL};
+use crate::base::ids;
 use crate::base::metrics::Metrics;
 use crate::deployment::hosting::{Loaded, LoadedModel, WeakLoaded};
 use crate::mesh::MeshView;
@@ -66,14 +69,16 @@ impl Caller {
     /// Outside of a tokio runtime.
     pub fn new(handles: CallerHandles) -> Self {
         let runtime = tokio::runtime::Handle::current();
-        Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement: Arc::default(), runtime }
+        let arrangement = Arc::new(KnownArrangement::new(handles.view.node(), 0..usize::MAX, &handles.view.mesh()));
+        Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement, runtime }
     }
 
     /// A caller for an engine that runs only `layers`. It shares this caller's host table, but has its own
     /// [`Arrangement`], so that the engine's prefix cache stays valid when experts of other layers move.
     pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
         let (handles, hosts, runtime) = (self.handles.clone(), self.hosts.clone(), self.runtime.clone());
-        Self { handles, hosts, arrangement: Arc::new(KnownArrangement::new(layers)), runtime }
+        let arrangement = Arc::new(KnownArrangement::new(handles.view.node(), layers, &handles.view.mesh()));
+        Self { handles, hosts, arrangement, runtime }
     }
 
     /// The latency of one row for each expert, estimated from its hosts' round trips, measured speed and gossiped load.
@@ -114,7 +119,24 @@ impl ExpertSource for Caller {
     fn arrangement(&self) -> Arrangement {
         let view = &self.handles.view;
         let state = view.mesh();
-        self.arrangement.of(view.node(), &state, &live_hosts(&state, &view.peers()))
+        let peers = view.peers();
+        let kernels = state.members.iter().filter_map(|(&node, member)| {
+            let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+            Some((node, view.advert_of(node, peer)?.kernels))
+        });
+        self.arrangement.describe(kernels.collect(), view.resolve_wire(self.handles.wire));
+        self.arrangement.observe(&state, live_hosts(&state, &peers))
+    }
+
+    fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
+        self.arrangement.remote_experts()
+    }
+
+    fn tolerance(&self) -> Option<Arc<Tolerance>> {
+        let view = &self.handles.view;
+        let state = view.mesh();
+        let meta = view.model_meta(state.default?)?;
+        self.arrangement.tolerance(&state, &meta.sizes, view.offer().limits())
     }
 
     fn reduction(&self) -> Reduction {

@@ -15,6 +15,7 @@
 //! | [`class`] | the text form of kernel classes, and its validation; pure |
 //! | [`caller`] | the home's driver, which does the state machine's I/O |
 //! | [`wait`](mod@wait) | suspends a request while the hosts of its experts are unavailable |
+//! | `arrangement` | what the prefix cache needs to know of the mesh: precisions, kernels and predicted loss |
 //! | `watch` | tracks the replicas of a set of experts |
 //! | [`loopback`] | in-process calls, to measure their effect on a model's predictions |
 //! | [`host`] | the host's driver, which serves the calls of other nodes |
@@ -27,6 +28,7 @@
 //! - a row with an adapter is computed with that version or not at all;
 //! - a call ends exactly once: with every output, or with an error that names the missing experts and their nodes.
 
+mod arrangement;
 pub mod auto;
 mod buffers;
 pub mod call;

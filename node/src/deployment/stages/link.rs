@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
 use coel_pipeline::Message;
+use coel_pipeline::internal::{ANNEXES_MAX, read_annex, write_annex};
 use coel_store::{ModelId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -68,7 +69,7 @@ impl Link {
 
 /// Sends what is queued, until that fails.
 async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::convert::Infallible, String> {
-    let (view, metrics) = (&stages.0.node.view, &stages.0.node.metrics);
+    let view = &stages.0.node.view;
     let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer)).ok_or("not a member")?;
     let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
     stream.send(&Frame::new(model_header(view.model()), Bytes::new())).await.map_err(|error| error.to_string())?;
@@ -82,16 +83,27 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
                 ended = stream.recv() => break ended.err().map_or("the peer closed it".into(), |error| error.to_string()),
             }
         }
-        let mut payload = Vec::new();
-        messages.into_iter().for_each(|message| message.encode(&mut payload));
-        metrics.stage.bytes_sent.inc_by(payload.len() as u64);
-        let _first = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
-        if let Err(error) = stream.send(&Frame::new(Bytes::new(), payload)).await {
-            break error.to_string();
+        if let Err(error) = send(stages, &mut stream, &messages).await {
+            break error;
         }
     };
     view.gossip().doubt(peer);
     Err(error)
+}
+
+/// Sends `messages` in a frame's payload and their annexes in its header, in as few frames as the header allows.
+async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -> Result<(), String> {
+    for messages in messages.chunks(ANNEXES_MAX) {
+        let (mut header, mut payload) = (Vec::new(), Vec::new());
+        for message in messages {
+            message.encode(&mut payload);
+            write_annex(message, &mut header);
+        }
+        stages.0.node.metrics.stage.bytes_sent.inc_by((header.len() + payload.len()) as u64);
+        let _first = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
+        stream.send(&Frame::new(header, payload)).await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
 }
 
 /// Accepts members' streams until the swarm stops. `find` returns the stages of the model that a stream names.
@@ -118,10 +130,11 @@ async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> 
 
 async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<(), String> {
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
-        stages.0.node.metrics.stage.bytes_received.inc_by(frame.payload.len() as u64);
-        let mut bytes = &frame.payload[..];
+        stages.0.node.metrics.stage.bytes_received.inc_by((frame.header.len() + frame.payload.len()) as u64);
+        let (mut header, mut bytes) = (&frame.header[..], &frame.payload[..]);
         while !bytes.is_empty() {
-            let message = Message::decode(&mut bytes).map_err(|error| error.to_string())?;
+            let mut message = Message::decode(&mut bytes).map_err(|error| error.to_string())?;
+            read_annex(&mut message, &mut header).map_err(|error| error.to_string())?;
             stages.switchboard().receive(node, message);
             tokio::task::consume_budget().await;
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::with_turns;
+use coel_model::internal::{Provenance, memory_only, with_turns};
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -208,6 +208,9 @@ impl Work {
             Some(session) => session,
             None => {
                 let mut options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
+                if !job.may_store {
+                    options = memory_only(options);
+                }
                 if let Some(version) = job.adapter {
                     let adapter = self.stages.0.node.loaded.adapters().load(BlobId(version), engine.layers()).await;
                     options.adapter = Some(adapter.map_err(|error| Fault::Internal(error.to_string()))?);
@@ -216,9 +219,12 @@ impl Work {
             }
         };
         let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
-        let resumed = self.session.insert(session).resume(&job.tokens, upstream).await.map_err(fault)?;
+        let session = self.session.insert(session);
+        session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
+        let resumed = session.resume(&job.tokens, upstream).await.map_err(fault)?;
         let mut outcome = Outcome::default();
         (outcome.held, outcome.lineage) = (resumed.held, Some(resumed.lineage.0));
+        outcome.provenance = provenance(session);
         outcome.classes = classes(model, resumed.origin.classes, &resumed.origin.precisions);
         Ok(outcome)
     }
@@ -242,6 +248,7 @@ impl Work {
         let query = job.query.as_deref().map_or(Ok(Query::Nothing), Query::decode).map_err(internal)?;
         let (mut compute, mut rows) = (job.compute, job.upstream.map(|_| job.rows));
         let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
+        session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
         let computed = &self.stages.0.node.metrics.stage.positions_computed;
         // After a failover, the chunk may begin with replayed positions. They are not scored.
         if let Query::Score { targets, .. } = &query
@@ -277,7 +284,7 @@ impl Work {
         } else {
             outcome.rows.extend(rows);
         }
-        outcome.lineage = Some(lineage.0);
+        (outcome.lineage, outcome.provenance) = (Some(lineage.0), provenance(session));
         count(&mut outcome, model, &mut advanced);
         if job.query.is_some() {
             let answer = answer(session, query, job.tokens, sampled.unwrap_or_else(|| vec![advanced])).await?;
@@ -315,6 +322,10 @@ async fn answer(
         verdict.proposing = began.elapsed();
     }
     Ok(answer)
+}
+
+fn provenance(session: &StageSession) -> Vec<u8> {
+    session.provenance().map_or_else(Vec::new, |provenance| provenance.encode())
 }
 
 /// Adds a run's pair counts and kernel classes to `outcome`.

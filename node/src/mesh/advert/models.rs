@@ -54,6 +54,9 @@ pub(crate) struct ModelAdvert {
     pub speed_age_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskAdvert>,
+    /// The name of each device's kernels, by which homes key the rows that its experts compute.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub kernels: BTreeMap<u8, String>,
     pub progress: Progress,
     pub demand: Demand,
 }
@@ -86,6 +89,7 @@ impl ModelAdvert {
     /// Whether the two adverts differ in anything that affects plans, routes or refusals.
     fn offers_other_than(&self, other: &Self) -> bool {
         (&self.offer, self.basis, &self.stage_offer) != (&other.offer, other.basis, &other.stage_offer)
+            || self.kernels != other.kernels
             || self.demand.kept != other.demand.kept
     }
 }

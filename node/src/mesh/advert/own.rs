@@ -83,6 +83,7 @@ struct Details {
     measured: Option<Instant>,
     stage_offer: Option<Arc<StageOffer>>,
     stage_loads: Vec<StageLoad>,
+    kernels: BTreeMap<u8, String>,
     basis: Option<Basis>,
     disk: Option<DiskAdvert>,
     space: SpaceOffer,
@@ -275,6 +276,17 @@ impl OwnOffer {
         self.notify(true);
     }
 
+    /// Sets the name of the kernels that `device` computes with.
+    pub(crate) fn set_kernels(&self, device: u8, name: String) {
+        let before = self.details().kernels.insert(device, name.clone());
+        self.notify(before != Some(name));
+    }
+
+    /// The node's configured limits.
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.node.limits
+    }
+
     /// The load number and memory share that the offer was made for.
     pub(crate) fn basis(&self) -> Option<Basis> {
         self.details().basis
@@ -357,8 +369,10 @@ impl OwnOffer {
         // basis or stage offer is never paired with an older offer.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
         let disk = self.details().disk.clone();
+        let kernels = self.details().kernels.clone();
         ModelAdvert {
             offer,
+            kernels,
             disk,
             basis,
             allowance: *self.part.allowance.borrow(),

@@ -125,6 +125,7 @@ impl Driver {
         let start = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
         let engine = run_blocking(start).await.map_err(failed)?;
         set_foreground(&engine, node.view.waiters().foreground(Need::Model(meta.id)));
+        node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
         engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
         let model = Hosted { device: index, role, meta, sizes, engine, trunk };
         self.waiting.send_modify(|waiting| waiting.push(model.clone()));

@@ -1,0 +1,68 @@
+//! What a stage knows about its input rows.
+
+use super::{
+    Lineage, digest,
+    mark::{Mark, take},
+};
+
+/// The 256-bit form of a [`Lineage`], with the predicted loss of its rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Provenance {
+    pub(super) rows: Mark,
+    /// The loss of the same layers under their present plans. Rows from a cache may have another.
+    pub(super) present_loss: u64,
+}
+
+impl Provenance {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = self.present_loss.to_le_bytes().to_vec();
+        self.rows.encode(&mut bytes);
+        bytes
+    }
+
+    /// `None` unless `bytes` have the length of an encoding.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let (present_loss, rows) = (u64::from_le_bytes(take(&mut bytes)?), Mark::decode(&mut bytes)?);
+        bytes.is_empty().then_some(Self { rows, present_loss })
+    }
+}
+
+/// The origin of a request's input, and the session's options that affect its rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Input {
+    /// `None` if nothing that is computed from it may be cached.
+    pub(super) provenance: Option<Provenance>,
+    pub(super) options: [u8; 32],
+    /// Whether it has the same meaning in every process, which pages on disk need.
+    pub(super) is_stable: bool,
+}
+
+impl Input {
+    pub(crate) const UNCACHEABLE: Self = Self { provenance: None, options: [0; 32], is_stable: false };
+    pub(crate) const TOKENS: Self = Self::stable(Provenance { rows: Mark::TOKENS, present_loss: 0 });
+
+    const fn stable(provenance: Provenance) -> Self {
+        Self { provenance: Some(provenance), options: [0; 32], is_stable: true }
+    }
+
+    /// The rows of a previous stage. Without their `provenance`, only pages in memory of the same `lineage` match.
+    pub(crate) fn rows(lineage: Lineage, provenance: Option<Provenance>) -> Self {
+        match provenance {
+            _ if lineage == Lineage::UNCACHEABLE => Self::UNCACHEABLE,
+            Some(provenance) => Self::stable(provenance),
+            None => {
+                let id = digest(&[b"lineage", &lineage.0.to_le_bytes()]);
+                let rows = Mark { id, basis: id, ..Mark::default() };
+                Self { provenance: Some(Provenance { rows, present_loss: 0 }), ..Self::UNCACHEABLE }
+            }
+        }
+    }
+
+    /// Binds a session's option. `UNCACHEABLE` stays unchanged.
+    pub(crate) fn under(self, option: &str, value: &[u8]) -> Self {
+        match self.provenance {
+            Some(_) => Self { options: digest(&[&self.options, option.as_bytes(), value]), ..self },
+            None => self,
+        }
+    }
+}

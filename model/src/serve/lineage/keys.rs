@@ -1,0 +1,193 @@
+//! The keys of an engine's pages, and which of them a request may reuse.
+//!
+//! A key stands for one chained [`Mark`] per layer. Rows that are computed on top of another plan's pages, or while the
+//! plan changes, get the key of a blend. A plan's own key therefore always means the bits of an uncached run.
+
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
+
+use coel_os::sync::lock;
+
+use super::{
+    Input, Lineage, Plan, Provenance, Tolerance, handle,
+    mark::{Mark, blend, key_of},
+    note,
+};
+
+/// The most keys, and the most plans, that are remembered. At the limit of 12 replans an hour, that is most of a day of
+/// plans and their blends. Pages of a forgotten key are found again only if their plan returns.
+const RECENT_MAX: usize = 512;
+
+#[derive(Clone, Debug)]
+struct Layers {
+    marks: Vec<Mark>,
+    /// See [`Input::is_stable`].
+    is_stable: bool,
+}
+
+impl Layers {
+    fn blend(&self, other: &Self) -> Option<Self> {
+        Some(Self { marks: blend(&self.marks, &other.marks)?, is_stable: self.is_stable && other.is_stable })
+    }
+}
+
+/// Marks by their key, the most recently used first.
+#[derive(Debug, Default)]
+struct Recent(VecDeque<(u64, Layers)>);
+
+impl Recent {
+    fn get(&self, key: u64) -> Option<&Layers> {
+        self.0.iter().find(|(known, _)| *known == key).map(|(_, layers)| layers)
+    }
+
+    fn remove(&mut self, key: u64) -> Option<(u64, Layers)> {
+        self.0.remove(self.0.iter().position(|(known, _)| *known == key)?)
+    }
+
+    fn insert(&mut self, layers: Layers) -> u64 {
+        let key = key_of(&layers.marks);
+        self.remove(key);
+        self.0.truncate(RECENT_MAX - 1);
+        self.0.push_front((key, layers));
+        key
+    }
+
+    /// The key of the blend of `keys`, which all count as used.
+    fn blend(&mut self, keys: &[u64]) -> Option<u64> {
+        let mut all = self.get(*keys.first()?)?.clone();
+        for key in keys {
+            let used = self.remove(*key)?;
+            self.0.push_front(used);
+            all = all.blend(&self.0[0].1)?;
+        }
+        Some(self.insert(all))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    layers: Range<usize>,
+    /// The marks of single layers, by arrangement.
+    plans: Recent,
+    /// Chained marks, by page key.
+    pages: Recent,
+    /// `None` if only the present plan's pages are reused.
+    tolerance: Option<Arc<Tolerance>>,
+    /// The loss of the engine's layers under the latest plan.
+    present_loss: u64,
+}
+
+impl Known {
+    fn page_key(&mut self, input: Input, arrangement: u64) -> u64 {
+        let (Some(upstream), Some(plan)) = (input.provenance, self.plans.get(arrangement)) else {
+            let upstream = input.provenance.map_or_else(Vec::new, |it| it.rows.id.to_vec());
+            return handle(&[&upstream, &input.options, &arrangement.to_le_bytes()]);
+        };
+        let chained = plan.marks.iter().scan(upstream.rows, |rows, layer| {
+            *rows = rows.then(layer, &input.options);
+            Some(*rows)
+        });
+        let layers = Layers { marks: chained.collect(), is_stable: plan.is_stable && input.is_stable };
+        self.pages.insert(layers)
+    }
+
+    fn stable(&self, key: u64) -> Option<&[Mark]> {
+        self.pages.get(key).filter(|layers| layers.is_stable).map(|layers| layers.marks.as_slice())
+    }
+
+    /// The loss up to the engine's last layer if no stage reused any page.
+    fn present_loss(&self, upstream: Option<Provenance>) -> u64 {
+        upstream.map_or(0, |it| it.present_loss).saturating_add(self.present_loss)
+    }
+}
+
+/// An engine's keys. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Keys(Arc<Mutex<Known>>);
+
+impl Keys {
+    pub(crate) fn new(layers: Range<usize>) -> Self {
+        Self(Arc::new(Mutex::new(Known { layers, ..Known::default() })))
+    }
+
+    /// Makes `plan` the present one, and returns the id of its arrangement.
+    pub(crate) fn adopt(&self, plan: &Plan<'_>) -> u64 {
+        let mut known = lock(&self.0);
+        let marks = plan.marks(known.layers.clone());
+        known.present_loss = marks.iter().map(|mark| mark.loss).fold(0, u64::saturating_add);
+        known.tolerance = plan.sources.tolerance.clone().filter(|tolerance| !tolerance.is_strict);
+        known.plans.insert(Layers { marks, is_stable: plan.sources.opaque.is_none() })
+    }
+
+    /// The arrangement of a batch that began under one and ended under another. `None` if its rows cannot be cached.
+    pub(crate) fn between(&self, began: u64, ended: u64) -> Option<u64> {
+        let mut known = lock(&self.0);
+        known.tolerance.as_ref()?;
+        known.plans.blend(&[began, ended])
+    }
+
+    /// The key of pages that are computed from `input` under `arrangement` alone.
+    pub(crate) fn page_key(&self, input: Input, arrangement: u64) -> u64 {
+        lock(&self.0).page_key(input, arrangement)
+    }
+
+    /// The keys whose pages a request may reuse: its [own](Self::page_key), then those of tolerated plans.
+    pub(crate) fn usable(&self, input: Input, arrangement: u64) -> Vec<u64> {
+        let mut known = lock(&self.0);
+        let key = known.page_key(input, arrangement);
+        let mut usable = vec![key];
+        if let (Some(tolerance), Some(last)) = (&known.tolerance, known.pages.get(key).and_then(|it| it.marks.last())) {
+            // Not the loss of the input itself, or the allowance would compound from stage to stage.
+            let present = Mark { loss: known.present_loss(input.provenance), ..*last };
+            let is_tolerated = |layers: &Layers| layers.marks.last().is_some_and(|it| tolerance.accepts(it, &present));
+            let earlier = known.pages.0.iter().filter(|(other, layers)| *other != key && is_tolerated(layers));
+            usable.extend(earlier.map(|(other, _)| *other));
+        }
+        usable
+    }
+
+    /// The key of rows that depend on pages of all `keys`. `None` if there are none, or the rows cannot be cached.
+    pub(crate) fn join(&self, keys: impl IntoIterator<Item = u64>) -> Option<u64> {
+        let mut keys: Vec<u64> = keys.into_iter().collect();
+        keys.dedup();
+        if let [key] = keys[..] {
+            return Some(key);
+        }
+        let mut known = lock(&self.0);
+        known.tolerance.as_ref()?;
+        known.pages.blend(&keys)
+    }
+
+    /// The 256-bit identity of each layer's pages under `key`. `None` if they must not be on disk.
+    pub(crate) fn identities(&self, key: u64) -> Option<Vec<[u8; 32]>> {
+        Some(lock(&self.0).stable(key)?.iter().map(|mark| mark.id).collect())
+    }
+
+    /// What the next stage is told of the output rows of `lineage`, given what this stage was told.
+    pub(crate) fn provenance(&self, lineage: Lineage, upstream: Option<Provenance>) -> Option<Provenance> {
+        let known = lock(&self.0);
+        Some(Provenance { rows: *known.stable(lineage.0)?.last()?, present_loss: known.present_loss(upstream) })
+    }
+
+    /// The model's stored `note` with `key` added, or `None` if it needs no change.
+    pub(crate) fn save(&self, key: u64, note: &[u8]) -> Option<Vec<u8>> {
+        let known = lock(&self.0);
+        let (first, marks) = (known.layers.start, known.stable(key)?.to_vec());
+        drop(known);
+        note::with(note, first, &marks)
+    }
+
+    /// Learns the keys in a stored `note` that cover the engine's layers.
+    pub(crate) fn load(&self, note: &[u8]) {
+        let mut known = lock(&self.0);
+        for marks in note::covering(note, known.layers.clone()) {
+            let key = key_of(&marks);
+            if known.pages.0.len() < RECENT_MAX && known.pages.get(key).is_none() {
+                known.pages.0.push_back((key, Layers { marks, is_stable: true }));
+            }
+        }
+    }
+}

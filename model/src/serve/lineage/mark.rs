@@ -1,0 +1,80 @@
+//! The identity and the predicted loss of one layer's rows.
+
+use coel_weights::slices::Precision;
+
+use super::{digest, handle};
+
+/// Describes how a layer computes or, once [chained](Self::then), how it and all layers before it do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Mark {
+    /// Binds `basis` and the precisions. Equal tokens have equal rows under one id, unless it is of a
+    /// [blend](Self::blend).
+    pub(super) id: [u8; 32],
+    /// Binds what no precision plan changes, such as the kernels, the KV type, the adapter and the gate.
+    pub(super) basis: [u8; 32],
+    /// The predicted KL divergence, in the unit of [`Tolerance`](super::Tolerance).
+    pub(super) loss: u64,
+    /// The precisions that took part, as a set of [`expert_bit`] and [`trunk_bit`].
+    pub(super) precisions: u8,
+}
+
+pub(super) fn expert_bit(precision: Precision) -> u8 {
+    1 << precision as u8
+}
+
+pub(super) fn trunk_bit(precision: Precision) -> u8 {
+    expert_bit(precision) << 4
+}
+
+impl Mark {
+    pub(super) const TOKENS: Self = Self { id: [0; 32], basis: [0; 32], loss: 0, precisions: 0 };
+
+    /// The mark of these rows after `layer`, in a session with these `options`.
+    pub(super) fn then(self, layer: &Self, options: &[u8; 32]) -> Self {
+        Self {
+            id: digest(&[&self.id, &layer.id, options]),
+            basis: digest(&[&self.basis, &layer.basis, options]),
+            loss: self.loss.saturating_add(layer.loss),
+            precisions: self.precisions | layer.precisions,
+        }
+    }
+
+    /// The mark of rows that depend on two plans, which counts as the worse of them. It binds neither plan's id, so a
+    /// chat that outlives many plans needs few marks. `None` if more than the plan differs.
+    fn blend(&self, other: &Self) -> Option<Self> {
+        let (loss, precisions) = (self.loss.max(other.loss), self.precisions | other.precisions);
+        let id = match self.id == other.id {
+            true => self.id,
+            false => digest(&[b"blend", &self.basis, &loss.to_le_bytes(), &[precisions]]),
+        };
+        (self.basis == other.basis).then_some(Self { id, basis: self.basis, loss, precisions })
+    }
+
+    pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
+        bytes.extend(self.id);
+        bytes.extend(self.basis);
+        bytes.extend(self.loss.to_le_bytes());
+        bytes.push(self.precisions);
+    }
+
+    pub(super) fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let (id, basis, loss) = (take(bytes)?, take(bytes)?, u64::from_le_bytes(take(bytes)?));
+        Some(Self { id, basis, loss, precisions: u8::from_le_bytes(take(bytes)?) })
+    }
+}
+
+/// Blends the marks of the same layers.
+pub(super) fn blend(one: &[Mark], other: &[Mark]) -> Option<Vec<Mark>> {
+    one.iter().zip(other).map(|(one, other)| one.blend(other)).collect()
+}
+
+/// The number that stands for these marks in memory.
+pub(super) fn key_of(marks: &[Mark]) -> u64 {
+    handle(&marks.iter().map(|mark| &mark.id[..]).collect::<Vec<_>>())
+}
+
+pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
+}

@@ -1,0 +1,190 @@
+//! Derives the marks of an engine's layers from their weights and kernels.
+//!
+//! An expert counts with its precision and the kernels that compute it. Its host does not count, because sums are in
+//! fixed point and so have the same bits wherever they are computed.
+
+use std::{
+    collections::BTreeMap,
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+};
+
+use coel_kernels::kv::KvPrecision;
+use coel_weights::{
+    config::ModelConfig,
+    layout::{EMBED, ExpertId},
+    slices::Precision,
+    tensors::Tensors,
+};
+
+use super::{
+    digest,
+    mark::{Mark, expert_bit, trunk_bit},
+};
+use crate::{nn::router::GateBias, serve::options::EngineOptions};
+
+/// Raise this with any change to the bits of a layer's rows or to the layout of its pages, on any device. Pages that
+/// earlier revisions stored are then misses.
+const ARITHMETIC_REVISION: u32 = 1;
+
+/// The most that the loss of reused pages may be, as a multiple of the present plan's.
+const LOSS_RATIO_MAX: f64 = 1.25;
+
+/// The name of this build's kernels of `class`. Kernels with equal names compute equal bits.
+pub fn kernels_name(class: &str) -> String {
+    format!("{class}#{ARITHMETIC_REVISION}")
+}
+
+/// How other nodes compute an expert.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RemoteExpert {
+    pub precision: Precision,
+    /// The distinct [names](kernels_name) of its hosts' kernels, sorted.
+    pub kernels: Vec<Arc<str>>,
+    /// The ids of its hosts that have not named their kernels.
+    pub unnamed_hosts: Vec<u64>,
+}
+
+/// How other nodes compute the experts of an engine's layers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RemoteExperts {
+    pub experts: BTreeMap<ExpertId, RemoteExpert>,
+    /// The rounding of rows on the wire; `None` if they are exact.
+    pub rounding: Option<String>,
+}
+
+/// The terms on which pages of other precision plans are reused. Losses are proportional to predicted KL divergence,
+/// in one unit for all nodes, and are listed in the order of [`Precision::ALL`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tolerance {
+    /// Only pages of the present plan are reused.
+    pub is_strict: bool,
+    /// Names the weights that the precisions stand for, if the model is a ladder.
+    pub rungs: String,
+    pub expert_bounds: RangeInclusive<Precision>,
+    pub trunk_bounds: RangeInclusive<Precision>,
+    pub expert_losses: BTreeMap<ExpertId, [u64; 3]>,
+    /// The losses of one layer's trunk.
+    pub trunk_losses: [u64; 3],
+    /// The present loss of the layers after the engine's.
+    pub later_loss: u64,
+}
+
+impl Tolerance {
+    /// Whether rows of `earlier` may stand in for those of `present`. A precision outside the bounds is allowed while
+    /// the present plan has it too.
+    pub(super) fn accepts(&self, earlier: &Mark, present: &Mark) -> bool {
+        let experts = Precision::ALL.into_iter().filter(|it| self.expert_bounds.contains(it)).map(expert_bit);
+        let trunks = Precision::ALL.into_iter().filter(|it| self.trunk_bounds.contains(it)).map(trunk_bit);
+        let allowed = experts.chain(trunks).fold(present.precisions, |all, bit| all | bit);
+        let whole_loss = |mark: &Mark| mark.loss.saturating_add(self.later_loss) as f64;
+        earlier.basis == present.basis
+            && earlier.precisions & !allowed == 0
+            && whole_loss(earlier) <= LOSS_RATIO_MAX * whole_loss(present)
+    }
+}
+
+/// A loaded trunk, and the kernels that run it.
+#[derive(Clone, Debug)]
+pub(crate) struct TrunkIdentity {
+    pub(super) kernels: String,
+    pub(super) precision: Precision,
+    /// The size of each layer's tensors, which tells apart two quantizations with one label. The embedding table counts
+    /// with layer 0.
+    pub(super) bytes: BTreeMap<usize, u64>,
+}
+
+impl TrunkIdentity {
+    pub(crate) fn new(class: &str, trunk: &Tensors) -> Self {
+        let layer_of = |name: &str| -> Option<usize> {
+            if name == EMBED { Some(0) } else { name.split_once("layers.")?.1.split_once('.')?.0.parse().ok() }
+        };
+        let mut bytes = BTreeMap::<usize, u64>::new();
+        for (layer, view) in trunk.iter().filter_map(|(name, view)| Some((layer_of(name)?, view))) {
+            *bytes.entry(layer).or_default() += view.data_bytes();
+        }
+        Self { kernels: kernels_name(class), precision: trunk.precision(), bytes }
+    }
+}
+
+/// The inputs of a [`Plan`] that come from outside the engine. Equal pointers compare without a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sources {
+    pub(crate) tolerance: Option<Arc<Tolerance>>,
+    pub(crate) remote: Option<Arc<RemoteExperts>>,
+    /// The arrangement of an expert source that does not describe its experts.
+    pub(crate) opaque: Option<u64>,
+}
+
+/// Everything that an engine's rows depend on, besides a request's tokens and [input](super::Input).
+pub(crate) struct Plan<'a> {
+    pub(crate) config: &'a ModelConfig,
+    pub(crate) options: &'a EngineOptions,
+    pub(crate) trunk: &'a TrunkIdentity,
+    /// The precision and size of an expert that the engine holds.
+    pub(crate) held: &'a dyn Fn(ExpertId) -> Option<(Precision, u64)>,
+    pub(crate) bias: Option<&'a GateBias>,
+    pub(crate) sources: &'a Sources,
+}
+
+impl Plan<'_> {
+    pub(super) fn marks(&self, layers: Range<usize>) -> Vec<Mark> {
+        layers.map(|layer| self.mark(layer)).collect()
+    }
+
+    fn mark(&self, layer: usize) -> Mark {
+        let (trunk, tolerance, remote) =
+            (self.trunk, self.sources.tolerance.as_deref(), self.sources.remote.as_deref());
+        let mut precisions = trunk_bit(trunk.precision);
+        let mut loss = tolerance.map_or(0, |it| it.trunk_losses[trunk.precision as usize]);
+        let mut weights = vec![precisions.into(), trunk.bytes.get(&layer).copied().unwrap_or(0)];
+        let mut other_kernels = Vec::<u8>::new();
+        let count = if self.config.is_sparse(layer) { self.config.num_experts } else { 0 };
+        for id in (0..count).map(|index| ExpertId { layer: layer as u16, index: index as u16 }) {
+            let held = (self.held)(id);
+            let called = remote.filter(|_| held.is_none()).and_then(|remote| remote.experts.get(&id));
+            let precision = held.map(|(precision, _)| precision).or(called.map(|it| it.precision));
+            if let Some(precision) = precision {
+                precisions |= expert_bit(precision);
+                let losses = tolerance.and_then(|it| it.expert_losses.get(&id));
+                loss = loss.saturating_add(losses.map_or(0, |losses| losses[precision as usize]));
+            }
+            // Outside a mesh nothing names the rungs, so the size tells two quantizations apart.
+            let bytes = held.filter(|_| tolerance.is_none()).map_or(0, |(_, bytes)| bytes);
+            let is_rounded = called.is_some() && remote.is_some_and(|remote| remote.rounding.is_some());
+            let hosts = called.map_or(&[][..], |it| it.unnamed_hosts.as_slice());
+            weights.extend([u64::from(precision.map_or(0, expert_bit)), bytes, is_rounded.into(), hosts.len() as u64]);
+            weights.extend(hosts);
+            if let Some(called) = called.filter(|it| it.kernels.iter().any(|name| **name != *trunk.kernels)) {
+                other_kernels.extend(id.index.to_le_bytes());
+                other_kernels.extend(digest(&called.kernels.iter().map(|name| name.as_bytes()).collect::<Vec<_>>()));
+            }
+        }
+        let basis = self.basis(layer, &other_kernels);
+        let weights: Vec<u8> = weights.into_iter().flat_map(u64::to_le_bytes).collect();
+        Mark { id: digest(&[&basis, &weights]), basis, loss, precisions }
+    }
+
+    fn basis(&self, layer: usize, other_kernels: &[u8]) -> [u8; 32] {
+        let Sources { tolerance, remote, opaque } = self.sources;
+        let kv = match self.options.kv {
+            KvPrecision::F32 => "f32",
+            KvPrecision::F16 => "f16",
+            KvPrecision::Q8 => "q8",
+        };
+        let bias: Vec<u8> = self.bias.and_then(|bias| bias.of(layer)).map_or_else(Vec::new, |(strength, near)| {
+            strength.to_le_bytes().into_iter().chain(near.iter().copied().map(u8::from)).collect()
+        });
+        digest(&[
+            &(layer as u64).to_le_bytes(),
+            self.trunk.kernels.as_bytes(),
+            other_kernels,
+            kv.as_bytes(),
+            &(self.options.page_tokens as u64).to_le_bytes(),
+            &bias,
+            tolerance.as_ref().map_or("", |it| it.rungs.as_str()).as_bytes(),
+            remote.as_ref().and_then(|it| it.rounding.as_deref()).unwrap_or("").as_bytes(),
+            &opaque.map_or_else(Vec::new, |id| id.to_le_bytes().to_vec()),
+        ])
+    }
+}

@@ -1,0 +1,83 @@
+//! The optional fields of messages, which travel in a frame's header. Members that predate them ignore that header and
+//! send an empty one, so the default of each field is its safe value.
+//!
+//! ```text
+//! header := annex*, one for each message of the payload
+//! annex  := length u8, then nothing or:
+//!           may store u8, disk tokens u32, earlier tokens u32, miss u8, provenance list, ignored bytes
+//! ```
+
+use super::{Reader, WireError, Writer};
+use crate::message::{Body, Done, Message, Reuse};
+
+/// The most annexes, of up to 256 bytes each, that always fit a frame's header.
+pub const ANNEXES_MAX: usize = 255;
+/// A longer provenance is not sent.
+const PROVENANCE_BYTES_MAX: usize = 192;
+
+/// Appends the annex of `message`.
+pub fn write_annex(message: &Message, header: &mut Vec<u8>) {
+    let (may_store, reuse, provenance): (bool, Reuse, &[u8]) = match &message.body {
+        Body::Open(open) => (open.may_store, open.tally.reuse, open.provenance.as_slice()),
+        Body::Forward(chunk) => (false, chunk.tally.reuse, chunk.provenance.as_slice()),
+        Body::Opened { tally, .. } | Body::Done(Done { tally, .. }) => (false, tally.reuse, &[][..]),
+        _ => return header.push(0),
+    };
+    let mut annex = vec![u8::from(may_store)];
+    let mut out = Writer(&mut annex);
+    out.u32(reuse.disk_tokens);
+    out.u32(reuse.earlier_tokens);
+    out.put([reuse.miss]);
+    out.bytes(if provenance.len() <= PROVENANCE_BYTES_MAX { provenance } else { &[] });
+    header.push(annex.len() as u8);
+    header.extend(annex);
+}
+
+/// Takes the annex of `message` from the front of `header`, unless that is empty.
+pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireError> {
+    let Some(&len) = header.split_off_first().filter(|len| **len > 0) else { return Ok(()) };
+    let mut input = Reader(header.split_off(..usize::from(len)).ok_or(WireError::Truncated)?);
+    let may_store = input.flag()?;
+    let reuse = Reuse { disk_tokens: input.u32()?, earlier_tokens: input.u32()?, miss: input.u8()? };
+    let provenance = input.slice("bytes of provenance", PROVENANCE_BYTES_MAX, 1)?.to_vec();
+    match &mut message.body {
+        Body::Open(open) => (open.may_store, open.tally.reuse, open.provenance) = (may_store, reuse, provenance),
+        Body::Forward(chunk) => (chunk.tally.reuse, chunk.provenance) = (reuse, provenance),
+        Body::Opened { tally, .. } | Body::Done(Done { tally, .. }) => tally.reuse = reuse,
+        _ => {}
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn annexes_round_trip_and_without_them_nothing_is_stored() {
+        let plain = crate::fuzzing::messages().concat();
+        let (mut sent, mut header, mut payload) = (plain.clone(), Vec::new(), Vec::new());
+        for message in &mut sent {
+            match &mut message.body {
+                Body::Open(open) => (open.may_store, open.provenance) = (true, vec![7; 81]),
+                Body::Forward(chunk) => chunk.provenance = vec![8; PROVENANCE_BYTES_MAX],
+                Body::Done(done) => done.tally.reuse = Reuse { disk_tokens: 64, earlier_tokens: 32, miss: 2 },
+                _ => {}
+            }
+            message.encode(&mut payload);
+            write_annex(message, &mut header);
+        }
+        let receive = |mut header: &[u8]| {
+            let mut bytes = payload.as_slice();
+            let each = plain.iter().map(|_| {
+                let mut message = Message::decode(&mut bytes).unwrap();
+                read_annex(&mut message, &mut header).map(|()| message)
+            });
+            each.collect::<Result<Vec<_>, _>>()
+        };
+        assert_eq!(receive(&header).unwrap(), sent);
+        assert_eq!(receive(&[]).unwrap(), plain);
+        assert!(matches!(&plain[0].body, Body::Open(open) if !open.may_store));
+        assert_eq!(receive(&header[..20]), Err(WireError::Truncated));
+    }
+}

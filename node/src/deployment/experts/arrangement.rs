@@ -1,0 +1,211 @@
+//! Describes the mesh to an engine's prefix cache: the precision and kernels with which peers compute its experts, and
+//! which pages of earlier precision plans it may reuse. Does no I/O.
+//!
+//! Hosts with equal kernels are interchangeable. The change counter increases whenever a call observes another
+//! arrangement, even a short-lived one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use coel_model::internal::{RemoteExpert, RemoteExperts, Tolerance};
+use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_model::serve::expert_source::Arrangement;
+use coel_os::sync::lock;
+use coel_placement::internal::LossShares;
+use coel_store::internal::MeshState;
+use coel_store::{Bounds, NodeId, Precision, Replica};
+
+use crate::base::ids;
+use crate::base::memo::{Memo, Version};
+use crate::budget::ModelSizes;
+use crate::config::Limits;
+
+/// The advertised names of each member's kernels, by device.
+type Kernels = BTreeMap<NodeId, BTreeMap<u8, String>>;
+
+/// Caches the description for one engine, because every batch and call reads it.
+pub(super) struct KnownArrangement {
+    home: NodeId,
+    layers: Range<usize>,
+    /// The model's rungs when the engine started. Once they change, the log's precisions name other weights than the
+    /// engine's, so nothing is described for the short time until it is replaced.
+    rungs: String,
+    known: Mutex<Known>,
+    tolerance: Memo<Version<MeshState>, Option<Arc<Tolerance>>>,
+}
+
+#[derive(Default)]
+struct Known {
+    kernels: Kernels,
+    rounding: Option<String>,
+    /// The state and the live hosts that the fields below were derived from.
+    from: Option<(Version<MeshState>, Vec<NodeId>)>,
+    arrangement: Arrangement,
+    remote: Option<Arc<RemoteExperts>>,
+}
+
+impl KnownArrangement {
+    pub fn new(home: NodeId, layers: Range<usize>, state: &MeshState) -> Self {
+        Self { home, layers, rungs: rung_names(state), known: Mutex::default(), tolerance: Memo::default() }
+    }
+
+    /// Sets the members' kernels and the wire precision for the following observations.
+    pub fn describe(&self, kernels: Kernels, wire: WireMode) {
+        let (WireMode::Fixed(coarsest) | WireMode::Auto(coarsest)) = wire;
+        let rounding = (coarsest != WirePrecision::Exact).then(|| wire.to_string());
+        let mut known = lock(&self.known);
+        if known.kernels != kernels || known.rounding != rounding {
+            (known.kernels, known.rounding, known.from) = (kernels, rounding, None);
+        }
+    }
+
+    /// The arrangement for this state and these live hosts. Its id has a meaning only within this process.
+    pub fn observe(&self, state: &Arc<MeshState>, live: Vec<NodeId>) -> Arrangement {
+        let (mut known, from) = (lock(&self.known), (Version::of(state), live));
+        if known.from.as_ref() == Some(&from) {
+            return known.arrangement;
+        }
+        let (mut experts, mut hasher) = (BTreeMap::new(), DefaultHasher::new());
+        let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
+        for (expert, replicas) in placed.filter(|(expert, _)| self.layers.contains(&usize::from(expert.layer))) {
+            let among = |counts: &dyn Fn(NodeId) -> bool| {
+                let ready = replicas.iter().filter_map(|(node, replica)| Some((*node, replica.ready?)));
+                computed_by(ready.filter(|(node, _)| counts(*node)), &known.kernels)
+            };
+            // Rows that need an expert without a live host wait for it, so it keeps the description that it will have.
+            let assigned = || computed_by(replicas.iter().map(|(node, it)| (*node, precision_of(it))), &known.kernels);
+            let called = among(&|node| node != self.home && from.1.contains(&node)).or_else(assigned);
+            (expert, among(&|node| node == self.home).as_ref().or(called.as_ref())).hash(&mut hasher);
+            experts.extend(called.map(|called| (ids::to_model(*expert), called)));
+        }
+        let (id, remote) = (hasher.finish(), RemoteExperts { experts, rounding: known.rounding.clone() });
+        let changes = known.arrangement.changes + u64::from(known.arrangement.id != id);
+        known.remote = (rung_names(state) == self.rungs).then(|| Arc::new(remote));
+        (known.arrangement, known.from) = (Arrangement { id, changes }, Some(from));
+        known.arrangement
+    }
+
+    /// The experts on other nodes, as last observed.
+    pub fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
+        lock(&self.known).remote.clone()
+    }
+
+    /// The terms for reusing earlier plans' pages on a node with these `limits`.
+    pub fn tolerance(&self, state: &Arc<MeshState>, sizes: &ModelSizes, limits: &Limits) -> Option<Arc<Tolerance>> {
+        let tolerance = self.tolerance.get(Version::of(state), |_| {
+            (rung_names(state) == self.rungs).then(|| Arc::new(tolerance(&self.layers, state, sizes, limits)))
+        });
+        Option::clone(&tolerance)
+    }
+}
+
+fn rung_names(state: &MeshState) -> String {
+    let rungs = state.default_record().details.rungs();
+    rungs.iter().map(|(_, rung)| rung.name.as_str()).collect::<Vec<_>>().join(" ")
+}
+
+fn precision_of(replica: &Replica) -> Precision {
+    replica.ready.unwrap_or(replica.precision)
+}
+
+/// How an expert with these replicas is computed. Only those of the highest precision are called while they are healthy.
+fn computed_by(replicas: impl Iterator<Item = (NodeId, Precision)> + Clone, kernels: &Kernels) -> Option<RemoteExpert> {
+    let best = replicas.clone().map(|(_, precision)| precision).max()?;
+    let (mut names, mut unnamed_hosts) = (BTreeSet::new(), Vec::new());
+    for (node, _) in replicas.filter(|(_, precision)| *precision == best) {
+        match kernels.get(&node).filter(|devices| !devices.is_empty()) {
+            Some(devices) => names.extend(devices.values().map(String::as_str)),
+            None => unnamed_hosts.push(node.0),
+        }
+    }
+    let kernels = names.into_iter().map(|name: &str| Arc::from(name)).collect();
+    Some(RemoteExpert { precision: ids::to_model_precision(best), kernels, unnamed_hosts })
+}
+
+fn tolerance(layers: &Range<usize>, state: &MeshState, sizes: &ModelSizes, limits: &Limits) -> Tolerance {
+    let (record, settings) = (state.default_record(), state.precision());
+    let shares = LossShares::new(record, sizes);
+    let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
+    let later_experts =
+        placed.filter(|(expert, _)| usize::from(expert.layer) >= layers.end).filter_map(|(expert, nodes)| {
+            Some(shares.experts.get(expert)?[nodes.values().map(precision_of).max()? as usize])
+        });
+    let later_trunks = (layers.end..sizes.spec().layers().len()).filter_map(|layer| {
+        let stages = record.deployment.stages.values().filter(|stage| stage.layers.contains(&(layer as u16)));
+        stages.map(|stage| shares.trunk[stage.trunk as usize]).min()
+    });
+    let own = shares.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer)));
+    let range = |bounds: Bounds| ids::to_model_precision(bounds.lowest())..=ids::to_model_precision(bounds.highest());
+    Tolerance {
+        is_strict: settings.frozen.is_some(),
+        rungs: rung_names(state),
+        expert_bounds: range(settings.bounds.and(limits.experts).unwrap_or(settings.bounds)),
+        trunk_bounds: range(sizes.trunk_bounds(limits)),
+        expert_losses: own.map(|(expert, losses)| (ids::to_model(*expert), *losses)).collect(),
+        trunk_losses: shares.trunk,
+        later_loss: later_experts.chain(later_trunks).fold(0, u64::saturating_add),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::internal::ModelRecord;
+    use coel_store::{Epoch, ExpertId, ModelId, Placement};
+
+    use super::*;
+
+    const Q4: Option<Precision> = Some(Precision::Q4);
+    const EXACT: Option<Precision> = Some(Precision::Exact);
+
+    /// The home is node 1. Nodes 2 and 3 have its kernels, 4 has others, and 5 names none.
+    fn known(layers: Range<usize>) -> KnownArrangement {
+        let known = KnownArrangement::new(NodeId(1), layers, &MeshState::default());
+        let kernels =
+            (1..).zip(["cpu", "cpu", "cpu", "cuda"]).map(|(node, name)| (NodeId(node), [(0, name.into())].into()));
+        known.describe(kernels.collect(), WireMode::EXACT);
+        known
+    }
+
+    /// Observes one expert of layer 2 with these replicas.
+    fn observe(known: &KnownArrangement, replicas: &[(u64, Option<Precision>)], live: &[u64]) -> Arrangement {
+        let replica = |&(node, ready)| (NodeId(node), Replica { precision: Precision::Exact, ready });
+        let replicas = [(ExpertId::new(2, 0), replicas.iter().map(replica).collect())].into();
+        let placement = Placement { epoch: Epoch(4), model: ModelId([1; 32]), replicas, trunk_ready: BTreeSet::new() };
+        let template = ModelRecord { placement: Some(placement), ..ModelRecord::default() }.into();
+        known.observe(
+            &Arc::new(MeshState { template, ..MeshState::default() }),
+            live.iter().copied().map(NodeId).collect(),
+        )
+    }
+
+    #[test]
+    fn only_precisions_and_kernels_count() {
+        let known = known(2..3);
+        let seen = |replicas: &[_], live: &[u64]| (observe(&known, replicas, live), known.remote_experts());
+        let before = seen(&[(2, Q4)], &[2]);
+        for same in [&[(3, Q4)][..], &[(1, Q4)], &[(2, Q4), (3, Q4)], &[(2, Q4), (3, None)], &[(2, Q4), (4, EXACT)]] {
+            assert_eq!(seen(same, &[2, 3]), before, "{same:?}");
+        }
+        assert_eq!(seen(&[(2, Q4)], &[]), before, "the only host is down");
+        for other in [&[(2, EXACT)][..], &[(4, Q4)], &[(5, Q4)], &[(2, Q4), (4, Q4)], &[(2, Q4), (3, EXACT)], &[]] {
+            assert_ne!(seen(other, &[2, 3, 4, 5]).1, before.1, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn a_stage_ignores_other_layers() {
+        let known = known(0..2);
+        assert_eq!(observe(&known, &[(2, Q4)], &[2]), observe(&known, &[(2, EXACT)], &[2]));
+    }
+
+    #[test]
+    fn a_past_outage_still_counts_as_a_change() {
+        let known = known(2..3);
+        let seen = |live: &[u64]| observe(&known, &[(2, EXACT), (3, Q4)], live);
+        let (before, same, during, after) = (seen(&[2, 3]), seen(&[2, 3]), seen(&[3]), seen(&[2, 3]));
+        assert_eq!(before, same);
+        assert!(during.id != before.id && after.id == before.id && after != before);
+    }
+}
