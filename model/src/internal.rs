@@ -9,6 +9,7 @@ use serde_json::Value;
 
 pub use crate::generation::rounds::generate_speculating;
 pub use crate::serve::device::{probe::select_for, workload::Workload};
+pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
 use crate::serve::session::SessionOptions;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
@@ -44,6 +45,12 @@ pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextMod
 pub fn with_turns(options: SessionOptions, text: &TextModel, prompt: &[u32]) -> SessionOptions {
     let (system_end, user) = text.user_messages(prompt).unwrap_or_default();
     options.with_turns(system_end, user)
+}
+
+/// Keeps the pages that a session computes off the disk.
+pub fn memory_only(mut options: SessionOptions) -> SessionOptions {
+    options.is_memory_only = true;
+    options
 }
 
 /// The token with exactly this name, if the model has it.

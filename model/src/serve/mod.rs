@@ -28,7 +28,7 @@ mod executor;
 pub mod expert_source;
 mod ids;
 mod jobs;
-mod lineage;
+pub(crate) mod lineage;
 mod load;
 mod options;
 mod pace;

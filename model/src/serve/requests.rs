@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use coel_kernels::low_rank::GatedPairs;
 
-use super::{ids::SessionId, lineage::Input, verify::Verify};
+use super::{ids::SessionId, lineage::Input, prompt_watch::PromptWatch, verify::Verify};
 use crate::{
     lossy::ReducedPrompt,
     nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
@@ -39,6 +39,7 @@ pub struct SessionOptions {
     pub(crate) is_memory_only: bool,
     pub(super) continues: Option<PromptTreatment>,
     pub(super) turns: Turns,
+    pub(crate) watch: Option<PromptWatch>,
 }
 
 impl SessionOptions {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use coel_store::NodeId;
+use coel_store::{NodeId, Slot};
 
 pub use crate::message::Reuse;
 pub use crate::route::Occupancy;
@@ -15,6 +15,21 @@ use crate::{Entry, Host, RequestId, Route, Topology};
 /// it directly.
 pub fn place(entry: &mut Entry, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
     entry.place(request, tokens, now)
+}
+
+/// Records how many tokens of a new request these stages have cached, before it is [placed](place).
+pub fn note_held(entry: &mut Entry, request: RequestId, held: BTreeMap<Slot, usize>) {
+    entry.note_held(request, held);
+}
+
+/// Forbids the stages and standbys of a new request to cache it on disk.
+pub fn keep_off_disk(entry: &mut Entry, request: RequestId) {
+    entry.keep_off_disk(request);
+}
+
+/// The positions of a request that every stage has computed or found. `None` until that is known.
+pub fn position(entry: &Entry, request: RequestId) -> Option<usize> {
+    entry.position(request)
 }
 
 /// Records that the caller has itself computed `tokens` of a [placed](place) request, from `position` on.

@@ -1,10 +1,10 @@
 //! Describes the mesh to an engine's prefix cache: the precision and kernels with which peers compute its experts, and
 //! which pages of earlier precision plans it may reuse. Does no I/O.
 //!
-//! Hosts with equal kernels are interchangeable. The change counter increases whenever a call observes another
-//! arrangement, even a short-lived one.
+//! Hosts with equal kernels are interchangeable. The engine compares the descriptions at the start and the end of a
+//! batch. The change counter reveals what that would miss: a return to a recent arrangement, as after a short outage.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -21,6 +21,9 @@ use crate::base::ids;
 use crate::base::memo::{Memo, Version};
 use crate::budget::ModelSizes;
 use crate::config::Limits;
+
+/// More arrangements than one batch is expected to see.
+const RECENT_MAX: usize = 32;
 
 /// The advertised names of each member's kernels, by device.
 type Kernels = BTreeMap<NodeId, BTreeMap<u8, String>>;
@@ -43,6 +46,8 @@ struct Known {
     /// The state and the live hosts that the fields below were derived from.
     from: Option<(Version<MeshState>, Vec<NodeId>)>,
     arrangement: Arrangement,
+    /// The ids of the latest arrangements, the present one first.
+    recent: VecDeque<u64>,
     remote: Option<Arc<RemoteExperts>>,
 }
 
@@ -81,7 +86,12 @@ impl KnownArrangement {
             experts.extend(called.map(|called| (ids::to_model(*expert), called)));
         }
         let (id, remote) = (hasher.finish(), RemoteExperts { experts, rounding: known.rounding.clone() });
-        let changes = known.arrangement.changes + u64::from(known.arrangement.id != id);
+        let mut changes = known.arrangement.changes;
+        if known.arrangement.id != id {
+            changes += u64::from(known.recent.contains(&id));
+            known.recent.push_front(id);
+            known.recent.truncate(RECENT_MAX);
+        }
         known.remote = (rung_names(state) == self.rungs).then(|| Arc::new(remote));
         (known.arrangement, known.from) = (Arrangement { id, changes }, Some(from));
         known.arrangement

@@ -21,13 +21,15 @@ use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
 use coel_model::serve::verify::Verified;
 use coel_model::text::query::{Answer, Query};
 use coel_model::weights::slices::Precision;
-use coel_pipeline::{Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
+use coel_pipeline::internal::Reuse;
+use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
 use coel_store::BlobId;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Stages;
+use super::prefixes::Prompt;
 use super::topology::{layers_of, model_tag};
 use crate::base::ids;
 use crate::base::system::run_blocking;
@@ -56,6 +58,7 @@ struct Work {
     device: u8,
     serving: Serving,
     session: Option<StageSession>,
+    adapter: Option<AdapterVersion>,
     /// Keeps the pool large enough for the session.
     kv: Option<KvHold>,
     /// The step that the next job will probably ask for. Cleared when its computation starts.
@@ -94,6 +97,7 @@ impl Worker {
             device,
             serving,
             session: None,
+            adapter: None,
             kv: None,
             expected: None,
             ahead: None,
@@ -197,7 +201,10 @@ impl Work {
 
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
         let engine = &model.engine;
-        self.ahead = None;
+        (self.ahead, self.adapter) = (None, job.adapter);
+        if job.may_store && job.stages.is_some() && self.session.is_none() {
+            self.stages.gather(self.device, Prompt { tokens: &job.tokens, adapter: job.adapter }, None).await;
+        }
         job.stages.into_iter().for_each(|stages| engine.set_pipeline_depth(stages));
         let kv = self.stages.0.node.loaded.hold_kv();
         let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
@@ -225,6 +232,13 @@ impl Work {
         let mut outcome = Outcome::default();
         (outcome.held, outcome.lineage) = (resumed.held, Some(resumed.lineage.0));
         outcome.provenance = provenance(session);
+        let lookup = resumed.lookup;
+        outcome.reuse = Reuse {
+            disk_tokens: lookup.disk_tokens as u32,
+            earlier_tokens: lookup.earlier_tokens as u32,
+            miss: lookup.obstacle as u8,
+        };
+        self.stages.note_pages(self.device, Prompt { tokens: &job.tokens[..resumed.held], adapter: job.adapter }, 0);
         outcome.classes = classes(model, resumed.origin.classes, &resumed.origin.precisions);
         Ok(outcome)
     }
@@ -275,6 +289,8 @@ impl Work {
             _ => (session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?, None, Duration::ZERO),
         };
         computed.inc_by(tokens.len() as u64);
+        let prompt = Prompt { tokens: &job.tokens[..compute.end], adapter: self.adapter };
+        self.stages.note_pages(self.device, prompt, compute.start);
         if !job.is_standby {
             self.stages.0.node.traffic.note_routes(&session.take_decoded_routes());
         }
