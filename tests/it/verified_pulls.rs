@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use coel_cloud::internal::{damage, list_hashes};
 use coel_cloud::testing::{COMMIT, Fault, Hub};
 use coel_node::service::ModelInfo;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -31,10 +32,10 @@ async fn assert_repaired(pulled: &Ended, data: &Path, source: PathBuf) {
 async fn a_shared_pull_fetches_a_damaged_file_once_more_and_then_refuses_it() {
     let _turn = turn().await;
     let hub = hub().await;
-    hub.list_hashes().unwrap();
+    list_hashes(&hub).unwrap();
     let mesh = mesh(&hub, &["a", "b", "c"]).await;
     let (data, (weights, described)) = (mesh.nodes()[0].data(), bytes());
-    hub.damage(WEIGHTS, OFFSET, 2);
+    damage(&hub, WEIGHTS, OFFSET, 2);
     coel_at(&data, PULL).await.refused(1, &[REPOSITORY, WEIGHTS, "is refused", "SHA-256"]);
     assert!(mesh.nodes()[0].status().await.unwrap().models.is_empty());
     let sent = hub.bytes_sent();
@@ -50,11 +51,11 @@ async fn pulling_again_checks_an_unchecked_model_and_repairs_it() {
         let mesh = mesh(&hub, &["a", "b"]).await;
         let data = mesh.nodes()[0].data();
         // A spot check would see the same damage.
-        hub.damage(WEIGHTS, OFFSET, if is_damaged { u32::MAX } else { 0 });
+        damage(&hub, WEIGHTS, OFFSET, if is_damaged { u32::MAX } else { 0 });
         let first = coel_at(&data, ["model", "pull", REPOSITORY, "--name", "mine"]).await;
         assert!(first.stderr.contains("model.safetensors is unchecked"), "{first:?}");
-        hub.damage(WEIGHTS, OFFSET, 0);
-        hub.list_hashes().unwrap();
+        damage(&hub, WEIGHTS, OFFSET, 0);
+        list_hashes(&hub).unwrap();
         let (before, second) = (hub.bytes_sent(), coel_at(&data, PULL).await);
         assert!(second.printed().starts_with("mine ") && (id(&first) != id(&second)) == is_damaged, "{second:?}");
         if is_damaged {
@@ -75,12 +76,12 @@ async fn damage_in_a_gguf_header_or_in_the_cache_is_repaired() {
     let gguf = served.dir().join("tiny.gguf");
     fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf/granite-moe.gguf"), &gguf).unwrap();
     let hub = Hub::start(REPOSITORY, served.dir()).await.unwrap();
-    hub.list_hashes().unwrap();
+    list_hashes(&hub).unwrap();
     let mesh = mesh(&hub, &["a"]).await;
     let (data, key) = (mesh.nodes()[0].data(), b"rope.freq_base");
     let at = fs::read(&gguf).unwrap().windows(key.len()).position(|it| it == key).unwrap();
     // The value follows the key and its type.
-    hub.damage("tiny.gguf", (at + key.len() + 5) as u64, 1);
+    damage(&hub, "tiny.gguf", (at + key.len() + 5) as u64, 1);
     assert_repaired(&coel_at(&data, ["model", "pull", "coel/tiny:tiny.gguf", "--name", "gguf"]).await, &data, gguf)
         .await;
 
@@ -102,7 +103,7 @@ async fn damage_in_a_gguf_header_or_in_the_cache_is_repaired() {
 async fn a_checked_pull_survives_the_loss_of_a_helper() {
     let _turn = turn().await;
     let hub = hub().await;
-    hub.list_hashes().unwrap();
+    list_hashes(&hub).unwrap();
     let mut mesh = mesh(&hub, &["a", "b", "c"]).await;
     hub.limit(bytes().0 / 4);
     let (data, request) = (mesh.nodes()[0].data(), pull());

@@ -26,7 +26,7 @@ use tokio::sync::OnceCell;
 use url::Url;
 
 mod download;
-mod hub;
+pub(crate) mod hub;
 mod reader;
 pub use reader::Reader;
 

@@ -183,28 +183,6 @@ impl Hub {
         self.shared.state().sends_hashes = true;
     }
 
-    /// Lists the SHA-256 that each file has now in the repository's description. Blocks.
-    #[doc(hidden)]
-    pub fn list_hashes(&self) -> io::Result<()> {
-        for name in files_below(&self.shared.folder).into_keys() {
-            let hash = sha256(&self.shared.folder.join(&name))?;
-            self.shared.state().listed.insert(name, hash);
-        }
-        Ok(())
-    }
-
-    /// Flips a bit of a file's byte at `offset`, the next `times` that it is sent.
-    #[doc(hidden)]
-    pub fn damage(&self, name: &str, offset: u64, times: u32) {
-        self.shared.state().damage = (self.shared.folder.join(name), offset, times);
-    }
-
-    /// Delays the start of every response.
-    #[doc(hidden)]
-    pub fn delay(&self, delay: Duration) {
-        self.shared.state().delay = delay;
-    }
-
     /// Queues faults for the next responses, one each.
     pub fn misbehave(&self, faults: impl IntoIterator<Item = Fault>) {
         self.shared.state().faults.extend(faults);
@@ -506,4 +484,28 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
         left -= bytes as u64;
     }
     Ok(())
+}
+
+/// Settings of a [`Hub`] that only coel's own tests use.
+pub(crate) mod controls {
+    use super::{Duration, Hub, files_below, io, sha256};
+
+    /// Lists the SHA-256 that each file has now in the repository's description. Blocks.
+    pub fn list_hashes(hub: &Hub) -> io::Result<()> {
+        for name in files_below(&hub.shared.folder).into_keys() {
+            let hash = sha256(&hub.shared.folder.join(&name))?;
+            hub.shared.state().listed.insert(name, hash);
+        }
+        Ok(())
+    }
+
+    /// Flips a bit of a file's byte at `offset`, the next `times` that it is sent.
+    pub fn damage(hub: &Hub, name: &str, offset: u64, times: u32) {
+        hub.shared.state().damage = (hub.shared.folder.join(name), offset, times);
+    }
+
+    /// Delays the start of every response.
+    pub fn delay(hub: &Hub, delay: Duration) {
+        hub.shared.state().delay = delay;
+    }
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use coel_cloud::internal::{delay, list_hashes};
 use coel_cloud::testing::Hub;
 use coel_model::weights::input::fault;
 use coel_node::control::Request;
@@ -84,9 +85,9 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     std::fs::create_dir_all(&served)?;
     coel_os::file::link_file(file, served.join("model.gguf"))?;
     let hub = Hub::start(REPOSITORY, served).await?;
-    hub.list_hashes()?;
+    list_hashes(&hub)?;
     hub.limit(LINE_BYTES_S);
-    hub.delay(LINE_DELAY);
+    delay(&hub, LINE_DELAY);
 
     let (mut curl, since) = (tokio::process::Command::new("curl"), Instant::now());
     curl.args(["--silent", "--fail", "--location", "--noproxy", "*", "--output"]).arg(&copy).kill_on_drop(true);
@@ -134,7 +135,7 @@ async fn pull(launcher: &Launcher, checkpoint: &Path, nodes: usize) -> Result<Pu
     let budget = Budget::for_executor(checkpoint, launcher.executor())?;
     for number in 1..=nodes {
         let hub = Hub::start(REPOSITORY, checkpoint).await?;
-        hub.list_hashes()?;
+        list_hashes(&hub)?;
         hub.limit(CLOUD_BYTES_S);
         specs.push(NodeSpec {
             name: format!("node-{number}"),

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use coel_cloud::internal::{bypass_cache, published_sha256};
 use coel_cloud::{File, Location, Reader, Repository};
 use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX, weight_files};
 use coel_model::weights::error::LoadError;
@@ -242,7 +243,7 @@ impl CloudCheckpoint {
                 Some(path) => (path.clone(), std::iter::once(0..bytes).collect()),
                 None => (self.checkpoint.weight_files()[index].clone(), self.header_ranges[index].clone()),
             };
-            let (sha256, is_cached) = (self.repository.published_sha256(name).await?, self.cached[index].is_some());
+            let (sha256, is_cached) = (published_sha256(&self.repository, name).await?, self.cached[index].is_some());
             files.push(WeightFile { name: name.clone(), bytes, sha256, is_cached, local, local_ranges });
         }
         Ok(files)
@@ -251,7 +252,7 @@ impl CloudCheckpoint {
     /// Stops reading the weight files with these indices from the Hugging Face cache.
     pub(crate) fn bypass_cache(&self, files: &[usize]) {
         for name in files.iter().filter_map(|file| self.weight_files.get(*file)) {
-            self.repository.bypass_cache(name);
+            bypass_cache(&self.repository, name);
         }
     }
 

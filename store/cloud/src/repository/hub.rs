@@ -138,30 +138,6 @@ impl Repository {
         found.map_err(|problem| self.error(Some(name), problem))
     }
 
-    /// The SHA-256 that the Hub publishes for a file, in hexadecimal.
-    #[doc(hidden)]
-    pub async fn published_sha256(&self, name: &str) -> Result<Option<String>, Error> {
-        let Source::Hub(hub) = &self.0.source else { return Ok(None) };
-        let hash = match (self.cached(name).await?, hub.listed_hash(name)) {
-            (_, Some(listed)) => Some(listed),
-            // The Hub may be unreachable, and the cache names a blob after its published hash.
-            (Some(blob), None) => blob.file_name().map(|hash| hash.to_string_lossy().into_owned()),
-            (None, None) => {
-                let target = self.limiter().with_retries(async |_| self.resolve_hub(hub, name).await).await;
-                target.map_err(|problem| self.error(Some(name), problem))?.hash
-            }
-        };
-        Ok(hash.filter(|hash| hash.len() == 64 && is_hash(hash)))
-    }
-
-    /// Reads this file from the Hub from now on, even if the Hugging Face cache has it.
-    #[doc(hidden)]
-    pub fn bypass_cache(&self, name: &str) {
-        if let Source::Hub(hub) = &self.0.source {
-            lock(&hub.bypassed).insert(name.to_owned());
-        }
-    }
-
     pub(super) async fn find_cached(&self, name: &str) -> Result<Option<PathBuf>, Problem> {
         let Source::Hub(hub) = &self.0.source else { return Ok(None) };
         let is_allowed = is_inside(name) && !lock(&hub.bypassed).contains(name);
@@ -183,5 +159,27 @@ impl Repository {
 
     pub(super) async fn resolve_hub(&self, hub: &HubSource, name: &str) -> Result<Target, Problem> {
         self.limiter().with_timeout(self.0.cloud.0.http.resolve(&hub.url(name)?, hub.token.as_ref())).await
+    }
+}
+
+/// The SHA-256 that the Hub publishes for a file, in hexadecimal.
+pub async fn published_sha256(repository: &Repository, name: &str) -> Result<Option<String>, Error> {
+    let Source::Hub(hub) = &repository.0.source else { return Ok(None) };
+    let hash = match (repository.cached(name).await?, hub.listed_hash(name)) {
+        (_, Some(listed)) => Some(listed),
+        // The Hub may be unreachable, and the cache names a blob after its published hash.
+        (Some(blob), None) => blob.file_name().map(|hash| hash.to_string_lossy().into_owned()),
+        (None, None) => {
+            let target = repository.limiter().with_retries(async |_| repository.resolve_hub(hub, name).await).await;
+            target.map_err(|problem| repository.error(Some(name), problem))?.hash
+        }
+    };
+    Ok(hash.filter(|hash| hash.len() == 64 && is_hash(hash)))
+}
+
+/// Reads this file from the Hub from now on, even if the Hugging Face cache has it.
+pub fn bypass_cache(repository: &Repository, name: &str) {
+    if let Source::Hub(hub) = &repository.0.source {
+        lock(&hub.bypassed).insert(name.to_owned());
     }
 }

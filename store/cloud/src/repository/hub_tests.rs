@@ -1,5 +1,6 @@
 use super::tests::{WEIGHTS, WEIGHTS_BYTES, checkpoint, limits, weights};
 use super::*;
+use crate::internal::{damage, list_hashes};
 use crate::testing::{COMMIT, Fault, Hub};
 use std::fs;
 use std::path::PathBuf;
@@ -207,16 +208,16 @@ async fn only_a_complete_snapshot_is_used_when_the_hub_fails() {
 #[tokio::test]
 async fn a_damaged_file_is_fetched_once_more_and_then_refused() {
     let setup = Setup::new().await;
-    setup.hub.list_hashes().unwrap();
+    list_hashes(&setup.hub).unwrap();
     let repository = setup.open(&[]).await.unwrap();
-    setup.hub.damage(WEIGHTS, 70_000, 4);
+    damage(&setup.hub, WEIGHTS, 70_000, 4);
     let whole = repository.read_whole(WEIGHTS, WEIGHTS_BYTES).await.unwrap_err();
     for error in [whole, setup.download(&[WEIGHTS]).await.unwrap_err()].map(|error| error.to_string()) {
         assert!([WEIGHTS, "org/name", "does not have the hash"].iter().all(|word| error.contains(word)), "{error}");
     }
-    setup.hub.damage(WEIGHTS, 70_000, 1);
+    damage(&setup.hub, WEIGHTS, 70_000, 1);
     assert_eq!(repository.read_whole(WEIGHTS, WEIGHTS_BYTES).await.unwrap(), weights());
-    setup.hub.damage(WEIGHTS, 70_000, 1);
+    damage(&setup.hub, WEIGHTS, 70_000, 1);
     assert_eq!(fs::read(setup.download(&[WEIGHTS]).await.unwrap().join(WEIGHTS)).unwrap(), weights());
 }
 
