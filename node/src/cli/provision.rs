@@ -13,10 +13,11 @@ use tokio::time::sleep;
 use super::console::note;
 use super::paths;
 use super::print::Progress;
-use super::{Failure, client, interruptible, models};
+use super::{Failure, client, interruptible, models, until_interrupted};
 use crate::catalog::work::LOADING;
 use crate::control::models::{ModelRequest, await_model};
 use crate::control::{ControlError, Request, Scope};
+use crate::import::ImportError;
 use crate::import::ollama::OllamaModel;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
@@ -115,7 +116,7 @@ impl fmt::Display for WantedModel {
 pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let status = interruptible(settled_status(data, wanted)).await?;
     let model = match status.models.is_empty() {
-        true => register(data, wanted).await?,
+        true => register(data, wanted, gives_up).await?,
         false => find_or_add(data, wanted, &status, gives_up).await?,
     };
     interruptible(until_served(data, model, gives_up)).await
@@ -177,26 +178,16 @@ async fn find_or_add(
             until_leader().await?;
             // A pull compares files and samples of the weights, and skips anything that the mesh already has.
             note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
-            let may_have_it = matching(Match::Unknown).next();
-            let mut pause = PULL_RETRY;
             // A failed download must not stop a long-running node that has other models.
-            loop {
-                let why = match client::pull_model(location.clone(), data, None).await {
-                    Err(failure) if !gives_up => failure.message,
-                    pulled => return pulled,
-                };
-                note(format_args!("Cannot pull {wanted}: {why}"));
-                if let Some(model) = may_have_it {
-                    return Ok(status.selected_model().unwrap_or(model).clone());
-                }
-                if !coel_cloud::Error::is_outage(&why) {
-                    note("The node keeps serving its other models.");
-                    return std::future::pending().await;
-                }
-                note(format_args!("The node keeps serving, and resumes the pull in {} s.", pause.as_secs()));
-                sleep(pause).await;
-                pause = PULL_RETRY_MAX.min(2 * pause);
+            match pull(data, location, gives_up).await {
+                Err(failure) if !gives_up => note(format_args!("Cannot pull {wanted}: {}", failure.message)),
+                pulled => return pulled,
             }
+            if let Some(model) = matching(Match::Unknown).next() {
+                return Ok(status.selected_model().unwrap_or(model).clone());
+            }
+            note("The node keeps serving its other models.");
+            return std::future::pending().await;
         }
     };
     let identify = async { Ok(models::ask::<Option<ModelInfo>>(data.into(), ModelRequest::Identify { dir }).await?) };
@@ -209,7 +200,31 @@ async fn find_or_add(
         return Ok(model);
     }
     until_leader().await?;
-    register(data, wanted).await
+    register(data, wanted, gives_up).await
+}
+
+/// Pulls a model. Unless `gives_up` is set, the node runs in this process, and the pull resumes after every outage.
+async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelInfo, Failure> {
+    if gives_up {
+        return client::pull_model(location.clone(), data, None).await;
+    }
+    let (request, mut pause) = (ModelRequest::Pull { location: location.clone() }, PULL_RETRY);
+    loop {
+        let mut progress = Progress::new();
+        let show = move |what: &str, done, total| progress.set(what, done, total);
+        let pulling = crate::control::models::ask::<Result<ModelInfo, ImportError>>(data.into(), &request, show);
+        match until_interrupted(async { Ok(pulling.await?) }).await? {
+            Ok(model) => {
+                super::template::check(Scope::new(data, &model.id)).await;
+                return Ok(model);
+            }
+            Err(why) if why.is_outage => note(why),
+            Err(why) => return Err(why.into()),
+        }
+        note(format_args!("The node keeps running, and resumes the pull in {} s.", pause.as_secs()));
+        sleep(pause).await;
+        pause = PULL_RETRY_MAX.min(2 * pause);
+    }
 }
 
 /// The model with this name, id or alias.
@@ -240,13 +255,13 @@ fn announce(model: &ModelInfo, status: &FullStatus) {
     }
 }
 
-async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failure> {
+async fn register(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let (dir, name) = match wanted {
         WantedModel::Folder(folder) => (folder.clone(), None),
         WantedModel::Name(name) => (paths::for_node(&ollama_model(name)?.manifest)?, Some(name.clone())),
         WantedModel::Remote(location) => {
             note(format_args!("Pulling {wanted}"));
-            return client::pull_model(location.clone(), data, None).await;
+            return pull(data, location, gives_up).await;
         }
     };
     note(format_args!("Importing {wanted}{}", if name.is_some() { " from Ollama's store" } else { "" }));

@@ -11,6 +11,7 @@ use coel_store::{
     BlobId, Bounds, Command, ExpertId, Invite, NodeId, NodeLabels, Precision, Preference, Refusal, TokenHash,
 };
 use data_encoding::HEXLOWER;
+use futures::TryFutureExt;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -150,7 +151,7 @@ pub(crate) async fn converse_with(
         }
         Request::Pull { location, name } => {
             run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull_until(&node.importer, &location, name, until, note)
+                pull_until(&node.importer, &location, name, until, note).map_err(String::from)
             })
             .await
         }
@@ -186,7 +187,7 @@ pub(crate) async fn converse_with(
 type Note = Box<dyn FnMut(&str, u64, u64) + Send>;
 
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
-async fn run_with_progress<T, F>(
+pub(super) async fn run_with_progress<T, F>(
     conversation: &mut Conversation,
     waits: Waits,
     work: impl FnOnce(Note) -> F,

@@ -3,16 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use coel_cloud::Location;
 use coel_store::{ModelId, Update};
+use futures::FutureExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use super::commands::run_with_progress;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
-use crate::import::Importer;
-use crate::import::pull::registered_as;
+use crate::import::pull::{pull_until, registered_as};
+use crate::import::{Importer, Until};
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::q8_gain::Q8Gain;
@@ -52,6 +55,9 @@ pub(crate) enum ModelRequest {
     /// lost weights that importing it would restore.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
+    /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
+    #[serde(rename = "model_pull")]
+    Pull { location: Location },
     /// Replies with a [`Q8Gain`], if there is one worth reporting.
     #[serde(rename = "model_q8_gain")]
     Q8Gain,
@@ -102,7 +108,7 @@ pub(super) async fn handle(
     request: ModelRequest,
 ) -> Result<Value, String> {
     let (view, asked) = (deployments.view(), conversation.model.clone());
-    if !view.is_member(&view.mesh()) && !matches!(request, ModelRequest::Identify { .. }) {
+    if !view.is_member(&view.mesh()) && !matches!(request, ModelRequest::Identify { .. } | ModelRequest::Pull { .. }) {
         return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
     }
     view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
@@ -119,6 +125,12 @@ pub(super) async fn handle(
                 Some(id) if importer.has_lost_weights(id).await => Value::Null,
                 _ => json!(model),
             }
+        }
+        ModelRequest::Pull { location } => {
+            run_with_progress(conversation, importer.cloud.waits(), |note| {
+                pull_until(importer, &location, None, Until::Servable, note).map(Ok).boxed()
+            })
+            .await?
         }
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
         ModelRequest::Await => {

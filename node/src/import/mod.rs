@@ -13,6 +13,7 @@ pub(crate) mod ahead;
 pub(crate) mod background;
 mod calibration;
 mod cut;
+mod error;
 mod files;
 mod hash;
 mod ladder;
@@ -41,6 +42,7 @@ use tracing::instrument;
 pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
 pub use calibration::measurements;
+pub(crate) use error::ImportError;
 pub(crate) use ladder::listing::ladder_sizes;
 pub use source::default_name;
 
@@ -176,7 +178,7 @@ pub(crate) async fn import_until(
     importer.view.catch_up().await;
     if !rungs.is_empty() {
         rungs.insert(0, dir);
-        return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
+        return Ok(Box::pin(ladder::import(importer, rungs, name, until, &turn)).await?);
     }
     // Use Ollama's name only as a default, because several of its tags may have the same weights.
     let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));

@@ -161,12 +161,6 @@ impl Error {
         self.problem.kind()
     }
 
-    /// Whether `text` contains the message of a [retryable](Kind::Retryable) error.
-    #[doc(hidden)]
-    pub fn is_outage(text: &str) -> bool {
-        ["; check the network, ", "; try again "].iter().any(|advice| text.contains(advice))
-    }
-
     /// Its cause.
     pub fn problem(&self) -> &Problem {
         &self.problem

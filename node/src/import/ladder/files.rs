@@ -9,6 +9,7 @@ use futures::future::try_join_all;
 
 use super::compare::{Sample, Sampled, check_headers, check_weights, errors};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::import::ImportError;
 
 /// A local or remote file that was compared with the other rungs.
 pub(super) struct RungFile {
@@ -43,15 +44,15 @@ impl RungFile {
         location.gguf().map_or_else(|| location.to_string(), str::to_owned)
     }
 
-    async fn read(&self, sample: &Sample) -> Result<Vec<f32>, String> {
+    async fn read(&self, sample: &Sample) -> Result<Vec<f32>, ImportError> {
         let parts = self.checkpoint.parts();
         let bytes = self.checkpoint.read_whole(&parts[sample.part], sample.range(parts)).await;
-        Ok(sample.decode(parts, &bytes.map_err(|error| error.to_string())?))
+        Ok(sample.decode(parts, &bytes?))
     }
 }
 
 /// Describes two or more files as rungs, smallest first. Fails unless they are quantizations of one model.
-pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<RungFile>, String> {
+pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<RungFile>, ImportError> {
     let mut files = opened.into_iter().map(RungFile::new).collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(|file| file.rung.bytes());
     let pairs: Vec<_> = (0..files.len()).flat_map(|high| (0..high).map(move |low| [low, high])).collect();
@@ -72,7 +73,9 @@ pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<Run
         check_weights(&samples, &sampled[low], &sampled[high]).map_err(|why| refusal(pair, why))?;
         let (low, high) = (&files[low].rung, &files[high].rung);
         if low.name == high.name || low.bytes() == high.bytes() {
-            return Err(format!("{} have the same type or size; a ladder needs different quantizations", both(pair)));
+            return Err(
+                format!("{} have the same type or size; a ladder needs different quantizations", both(pair)).into()
+            );
         }
     }
     let estimates: Vec<_> = sampled.iter().map(|file| errors(&samples, file, &sampled[files.len() - 1])).collect();

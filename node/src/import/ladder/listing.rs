@@ -15,11 +15,11 @@ use crate::base::system::run_blocking;
 use crate::budget::{Limits, ModelSizes};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::standalone;
-use crate::import::Importer;
 use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::files::Files;
 use crate::import::pull::is_file_of;
 use crate::import::registration::describe;
+use crate::import::{ImportError, Importer};
 use crate::placement::Liveness;
 
 /// The file that an already registered model was imported from. The other files are added to that model as rungs.
@@ -96,11 +96,11 @@ async fn open(
     importer: &Importer,
     first: &Arc<CloudCheckpoint>,
     location: &Location,
-) -> Result<Arc<CloudCheckpoint>, String> {
+) -> Result<Arc<CloudCheckpoint>, ImportError> {
     if location == first.location() {
         return Ok(first.clone());
     }
-    importer.cloud.open(location).await.map_err(|error| error.to_string())
+    Ok(importer.cloud.open(location).await?)
 }
 
 /// Opens the files that `location` selects, at the commit of `first`, which is one of the repository's files. If a
@@ -110,8 +110,8 @@ pub(super) async fn resolve(
     location: &Location,
     first: &Arc<CloudCheckpoint>,
     context: &ImportContext,
-) -> Result<(Vec<Arc<CloudCheckpoint>>, Option<Anchor>), String> {
-    let listed = first.repository().quantizations().await.map_err(|error| error.to_string())?;
+) -> Result<(Vec<Arc<CloudCheckpoint>>, Option<Anchor>), ImportError> {
+    let listed = first.repository().quantizations().await?;
     let (mut anchor, mut kept, mut slots) = (None, BTreeSet::new(), Ladder::RUNGS_MAX);
     for model in context.extensible(importer) {
         let Some(index) = suspect(importer, &model, &listed, first) else { continue };

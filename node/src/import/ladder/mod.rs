@@ -24,7 +24,7 @@ use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
 use super::pull::{is_file_of, pull_checkpoint, pull_rung, recheck};
 use super::turn::Turn;
-use super::{Importer, Until, default_name, import_checkpoint};
+use super::{ImportError, Importer, Until, default_name, import_checkpoint};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 
@@ -35,14 +35,14 @@ pub(super) async fn import(
     name: Option<String>,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     if paths.len() > Ladder::RUNGS_MAX {
-        return Err(format!("a ladder has at most {} files, not {}", Ladder::RUNGS_MAX, paths.len()));
+        return Err(format!("a ladder has at most {} files, not {}", Ladder::RUNGS_MAX, paths.len()).into());
     }
     let mut opened = Vec::new();
     for location in paths.into_iter().map(Location::from) {
         importer.cloud.forget(&location);
-        opened.push(importer.cloud.open(&location).await.map_err(|error| error.to_string())?);
+        opened.push(importer.cloud.open(&location).await?);
         importer.cloud.forget(&location);
     }
     let files = compare(opened, turn).await?;
@@ -73,7 +73,7 @@ pub(super) async fn pull(
     mut context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let (mut opened, anchor) = listing::resolve(importer, location, &first, &context).await?;
     if opened.len() < 2 {
         let only = opened.pop().unwrap_or(first);
@@ -85,7 +85,7 @@ pub(super) async fn pull(
     add(importer, compare(opened, turn).await?, anchor, context, until, turn).await
 }
 
-async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<RungFile>, String> {
+async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<RungFile>, ImportError> {
     turn.set("comparing samples of the files", 0, 0);
     files::compare(opened).await
 }
@@ -99,7 +99,7 @@ async fn add(
     mut context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let is_anchor = |file: &RungFile| anchor.as_ref().is_some_and(|it| it.location == *file.checkpoint.location());
     let (index, before) = (files.iter().position(is_anchor).unwrap_or(0), importer.view.mesh());
     files[index].rung.is_registered = true;
@@ -162,7 +162,7 @@ async fn extend(
     before: &MeshState,
     until: Until,
     turn: &Turn,
-) -> Result<(), String> {
+) -> Result<(), ImportError> {
     importer.view.catch_up().await;
     let state = importer.view.mesh();
     let (record, mut named) = (state.record(model), Vec::from_iter(files.iter().map(|file| file.rung.clone())));

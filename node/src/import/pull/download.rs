@@ -14,7 +14,7 @@ use super::verify::{Arrived, Check, checked_bytes};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
 use crate::import::turn::Turn;
-use crate::import::{Ahead, Cut, Importer, mtp};
+use crate::import::{Ahead, Cut, ImportError, Importer, mtp};
 
 /// When the parts are sliced.
 #[derive(Default, PartialEq)]
@@ -65,9 +65,9 @@ impl Download {
         importer: &Importer,
         mut checkpoint: Arc<CloudCheckpoint>,
         turn: &Turn,
-    ) -> Result<Downloaded, String> {
+    ) -> Result<Downloaded, ImportError> {
         loop {
-            let files = checkpoint.weight_files().await.map_err(|error| error.to_string())?;
+            let files = checkpoint.weight_files().await?;
             let (downloaded, damaged) = Box::pin(self.attempt(importer, &checkpoint, &files, turn)).await?;
             let Some(&first) = damaged.first() else {
                 if let Some(notice) = unchecked_notice(&files).filter(|_| checkpoint.location().folder().is_none()) {
@@ -81,7 +81,8 @@ impl Download {
                      HF_ENDPOINT and any proxy on each node, or choose another source",
                     checkpoint.location(),
                     files[first].name
-                ));
+                )
+                .into());
             }
             for WeightFile { name, is_cached, local, .. } in damaged.iter().map(|index| &files[*index]) {
                 let advice =
@@ -91,7 +92,7 @@ impl Download {
             }
             checkpoint.bypass_cache(&damaged);
             (self.damaged, self.what) = (damaged, "pulling damaged weights again, bytes".into());
-            checkpoint = importer.cloud.reopen(&checkpoint).await.map_err(|error| error.to_string())?;
+            checkpoint = importer.cloud.reopen(&checkpoint).await?;
         }
     }
 
@@ -102,7 +103,7 @@ impl Download {
         checkpoint: &Arc<CloudCheckpoint>,
         files: &[WeightFile],
         turn: &Turn,
-    ) -> Result<(Downloaded, Vec<usize>), String> {
+    ) -> Result<(Downloaded, Vec<usize>), ImportError> {
         let mut puller = importer.pulled.clone();
         (puller.makes_slices, puller.damaged) = (self.slicing != Slicing::Later, self.damaged.clone());
         let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &self.known).await?;
@@ -171,7 +172,7 @@ impl Download {
         let hashed = &|bytes: u64| turn.set(&self.what, done.fetch_add(bytes, Relaxed) + bytes, total);
         let (blobs, arrived) = (importer.blobs.clone(), &Arrived::new(Vec::new()));
         let check = Check { checkpoint, files, blobs, parts: &[], arrived, is_shared: false, hashed };
-        let ((blobs, ahead), damaged) = tokio::try_join!(cut, check.damaged().map_err(|(_, why)| why))?;
+        let ((blobs, ahead), damaged) = tokio::try_join!(cut, check.damaged().map_err(|(_, why)| why.message))?;
         Ok((blobs, damaged, ahead))
     }
 }

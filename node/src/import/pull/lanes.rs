@@ -22,13 +22,13 @@ use tracing::{info, warn};
 use super::batches::{self, LANES};
 use super::likeness::has_chunk_of;
 use super::member::{Member, Offer, ask_for, greet};
-use super::part::{PartPuller, stored_bytes};
+use super::part::{PartPuller, PullError, stored_bytes};
 use super::spot_checks::SpotChecks;
 use super::verify::{Arrived, CHECKING, Check, Pulled, checked_bytes};
 use super::wire::Job;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
-use crate::import::Importer;
 use crate::import::turn::Turn;
+use crate::import::{ImportError, Importer};
 
 const RESUMES: &str = "Fix that and pull again; the pull resumes";
 /// After this many failed batches, a node is assigned no more.
@@ -78,6 +78,8 @@ struct Node {
     running: usize,
     running_bytes: u64,
     failures: usize,
+    /// Whether its last failure was an outage of the cloud.
+    has_outage: bool,
     /// Whether it has dropped out, so that its parts must be pulled again.
     is_lost: bool,
     /// When its last retry notice was shown. All of its lanes report the same delay, which is shown only once.
@@ -311,7 +313,7 @@ impl Lanes {
         number: usize,
         batch: Vec<usize>,
         sizes: &[u64],
-        outcome: Result<(Lane, Vec<Slices>), String>,
+        outcome: Result<(Lane, Vec<Slices>), ImportError>,
     ) {
         let node = &mut self.nodes[number];
         (node.running, node.running_bytes) = (node.running - 1, node.running_bytes - bytes_of(&batch, sizes));
@@ -323,7 +325,9 @@ impl Lanes {
             }
             Err(why) => {
                 node.failures += 1;
-                self.note(self.nodes[number].name.clone(), &why);
+                // A member's error is only text, but it reports its retries before it gives up.
+                node.has_outage = why.is_outage || node.waited.is_some();
+                self.note(self.nodes[number].name.clone(), &why.message);
                 self.reopen(batch);
             }
         }
@@ -340,7 +344,7 @@ impl Lanes {
         extra: Option<(Part, Slices)>,
         what: &str,
         turn: &Turn,
-    ) -> Result<(Vec<Slices>, Vec<usize>), String> {
+    ) -> Result<(Vec<Slices>, Vec<usize>), ImportError> {
         let (checkpoint, arrived) = (&self.checkpoint.clone(), &self.arrived.clone());
         let mut parts = Vec::from_iter(checkpoint.parts());
         let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
@@ -382,9 +386,12 @@ impl Lanes {
                     Some((outcome, node, batch)) = running.next() => break self.settle(node, batch, &sizes, outcome),
                     outcome = &mut checking, if damaged.is_none() => break match outcome {
                         Ok(found) => damaged = Some(found),
-                        Err((0, why)) => return Err(format!("the download could not be checked: {why}. {RESUMES}")),
+                        Err((0, why)) => {
+                            let message = format!("the download could not be checked: {why}. {RESUMES}");
+                            return Err(ImportError { message, ..why });
+                        }
                         Err((node, why)) => {
-                            self.lose(node, &why);
+                            self.lose(node, &why.message);
                             // The lost member's parts may be downloaded again with other content, so restart the check.
                             (checking, checked) = (check.damaged().boxed(), 0);
                             done = done.min(total - bytes_of(&self.open, &sizes));
@@ -409,9 +416,10 @@ impl Lanes {
         }
     }
 
-    fn failure(&self) -> String {
+    fn failure(&self) -> ImportError {
         let (missing, all, why) = (self.open.len(), self.checkpoint.parts().len(), self.faults.join("; "));
-        format!("{missing} of {all} parts were not pulled: {why}. {RESUMES}")
+        let message = format!("{missing} of {all} parts were not pulled: {why}. {RESUMES}");
+        ImportError { message, is_outage: self.nodes.iter().any(|node| node.has_outage) }
     }
 }
 
@@ -429,12 +437,15 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
-    async fn pull(&self, node: usize, lane: Lane, batch: &[usize]) -> Result<(Lane, Vec<Slices>), String> {
+    async fn pull(&self, node: usize, lane: Lane, batch: &[usize]) -> Result<(Lane, Vec<Slices>), ImportError> {
         let parts = Vec::from_iter(batch.iter().map(|index| &self.checkpoint.parts()[*index]));
         let came = &|bytes: u64| _ = self.events.send(Event::Came(bytes));
         let Some(mut stream) = lane else {
-            let pulled = self.puller.pull_parts(self.checkpoint, &parts, came).await;
-            return Ok((None, pulled.map_err(|error| error.to_string())?));
+            return match self.puller.pull_parts(self.checkpoint, &parts, came).await {
+                Ok(pulled) => Ok((None, pulled)),
+                Err(PullError::Cloud(error)) => Err((*error).into()),
+                Err(error) => Err(error.to_string().into()),
+            };
         };
         let waits = &|message: &str| _ = self.events.send(Event::Waits { node, message: message.to_owned() });
         let job = Job::Parts { indices: batch.to_vec(), damaged: self.puller.damaged.clone() };
@@ -444,7 +455,7 @@ impl Work<'_> {
             let is_unchecked = part.tensors.iter().any(|tensor| self.files[tensor.file].sha256.is_none());
             let is_drawn = is_unchecked && self.checks.draw(exact.bytes, &mut rand::rng());
             if is_drawn && !has_chunk_of(self.checkpoint, part, exact).await? {
-                return Err(format!("its weights of {} differ from the cloud's", part.kind));
+                return Err(format!("its weights of {} differ from the cloud's", part.kind).into());
             }
         }
         Ok((Some(stream), pulled))

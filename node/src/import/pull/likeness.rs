@@ -7,6 +7,7 @@ use coel_model::weights::parts::Part;
 use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
 
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::import::ImportError;
 use crate::import::cut::{are_parts_of, slices_in};
 
 /// Maximum number of parts from which a random chunk is compared.
@@ -16,7 +17,7 @@ const COMPARED_LOCALLY: usize = 256;
 
 /// Whether a checkpoint appears to be the model of `manifest`: its parts have the same lengths, and all sampled chunks
 /// match.
-pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -> Result<bool, String> {
+pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -> Result<bool, ImportError> {
     let parts = checkpoint.parts();
     if !are_parts_of(manifest, parts) {
         return Ok(false);
@@ -47,13 +48,22 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
 }
 
 /// Whether a random chunk of the remote part matches `exact`.
-pub(super) async fn has_chunk_of(checkpoint: &CloudCheckpoint, part: &Part, exact: &BlobEntry) -> Result<bool, String> {
+pub(super) async fn has_chunk_of(
+    checkpoint: &CloudCheckpoint,
+    part: &Part,
+    exact: &BlobEntry,
+) -> Result<bool, ImportError> {
     has_chunk(checkpoint, part, exact, rand::random_range(0..exact.chunks.len().max(1)) as u32).await
 }
 
-async fn has_chunk(checkpoint: &CloudCheckpoint, part: &Part, exact: &BlobEntry, chunk: u32) -> Result<bool, String> {
+async fn has_chunk(
+    checkpoint: &CloudCheckpoint,
+    part: &Part,
+    exact: &BlobEntry,
+    chunk: u32,
+) -> Result<bool, ImportError> {
     let Some(bytes) = exact.chunk_bytes(chunk) else { return Ok(true) };
     let start = u64::from(chunk) * CHUNK_BYTES as u64;
-    let read = checkpoint.read_whole(part, start..start + bytes as u64).await.map_err(|error| error.to_string())?;
+    let read = checkpoint.read_whole(part, start..start + bytes as u64).await?;
     Ok(exact.chunk_matches(chunk, &read))
 }

@@ -34,7 +34,7 @@ use super::files::Files;
 use super::registration::{add_source_alias, update_extra_files};
 use super::source::default_name;
 use super::turn::Turn;
-use super::{Hashed, ImportProgress, Importer, Until, ladder, load_text, read_files, register};
+use super::{Hashed, ImportError, ImportProgress, Importer, Until, ladder, load_text, read_files, register};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, unchecked_notice};
 use crate::catalog::truncated::lacks_last_layer;
@@ -55,7 +55,7 @@ pub async fn pull(
     name: Option<String>,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    pull_until(importer, location, name, Until::Complete, progress).await
+    Ok(pull_until(importer, location, name, Until::Complete, progress).await?)
 }
 
 #[instrument(name = "pull", skip(importer, until, progress), fields(%location))]
@@ -65,11 +65,11 @@ pub(crate) async fn pull_until(
     name: Option<String>,
     until: Until,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
-    let checkpoint = importer.cloud.open(location).await.map_err(|error| error.to_string())?;
+    let checkpoint = importer.cloud.open(location).await?;
     let show = |same: &ImportProgress| turn.set(&same.what, same.done, same.total);
     importer.imports.while_helping(&checkpoint.location().to_string(), show).await;
     let _tracker = importer.blobs.track();
@@ -97,7 +97,7 @@ pub(super) async fn pull_checkpoint(
     context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let model = Box::pin(pull_model(importer, location, checkpoint.clone(), context, until, turn)).await?;
     if let Ok(id) = model.id.parse() {
         super::mtp::pull(importer, &checkpoint, id, turn).await;
@@ -112,7 +112,7 @@ async fn pull_model(
     mut context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let source = source_of(&checkpoint);
     let is_changed = context.note_version(importer, &checkpoint);
     let is_predecessor = |model: &KnownModel| Some(model.meta.id) == context.provenance.replaces;
@@ -162,13 +162,13 @@ async fn pull_model(
         };
         let (importer, checkpoint, context) = (importer.clone(), checkpoint.clone(), context.clone());
         match (run_blocking(move || context.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
-            (Err(why), Some(advice)) => return Err(format!("{why}. {advice}")),
+            (Err(why), Some(advice)) => return Err(format!("{why}. {advice}").into()),
             (Ok(()), Some(advice)) => turn.note(&advice),
             (checked, None) => checked?,
         }
     }
-    checkpoint.check_ngram_hash().await.map_err(|error| error.to_string())?;
-    checkpoint.check_head().await.map_err(|error| error.to_string())?;
+    checkpoint.check_ngram_hash().await?;
+    checkpoint.check_head().await?;
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");
     let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
     if let Some(file) = checkpoint.location().gguf().filter(|file| location.gguf() != Some(file)) {
@@ -211,7 +211,7 @@ async fn finish(
     mut context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     context.provenance.is_checked = downloaded.is_checked;
     let (checkpoint, blobs) = (downloaded.checkpoint.clone(), std::mem::take(&mut downloaded.blobs));
     let (importing, mut progress) = (importer.clone(), turn.progress());
@@ -227,7 +227,7 @@ async fn finish(
     });
     let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
     assembled.model.source = source_of(&downloaded.checkpoint);
-    register(importer, assembled, turn).await
+    Ok(register(importer, assembled, turn).await?)
 }
 
 /// Like [`present`], but first verifies the published SHA-256 if the model was pulled from the same source as `opened`
@@ -239,7 +239,7 @@ pub(super) async fn recheck(
     mut context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let (info, state, id) = (present(importer, model)?, importer.view.mesh(), model.meta.id);
     let (manifest, provenance) = (&model.meta.manifest, state.record(id).details.provenance.as_deref());
     let source = state.record(id).registration.source.as_ref().and_then(|source| source.parse::<Location>().ok());
@@ -256,9 +256,9 @@ pub(super) async fn recheck(
     let checked = async {
         let checkpoint = match source == *opened.location() {
             true => opened.clone(),
-            false => importer.cloud.open(&source).await.map_err(|error| error.to_string())?,
+            false => importer.cloud.open(&source).await?,
         };
-        let files = checkpoint.weight_files().await.map_err(|error| error.to_string())?;
+        let files = checkpoint.weight_files().await?;
         if let Some(notice) = unchecked_notice(&files).filter(|_| !is_misread) {
             turn.note(&notice);
             return Ok(None);
@@ -277,7 +277,10 @@ pub(super) async fn recheck(
             turn.note(&format!("{} stays unchecked: {why}", model.name));
             return Ok(info);
         }
-        Err(why) => return Err(format!("model '{}' is damaged, and was not repaired: {why}", model.name)),
+        Err(why) => {
+            let message = format!("model '{}' is damaged, and was not repaired: {why}", model.name);
+            return Err(ImportError { message, ..why });
+        }
     };
     let provenance =
         Provenance { is_checked: true, replaces: None, ..provenance.unwrap_or(&context.provenance).clone() };
@@ -292,7 +295,11 @@ pub(super) async fn recheck(
     let (registered, mut details) =
         (Model::clone(&importer.view.mesh().record(id).registration), ModelDetails::default());
     details.provenance = Some(provenance.into());
-    importer.view.update_or_local(Update::RegisterModel { id, model: registered, details }).await?;
+    importer
+        .view
+        .update_or_local(Update::RegisterModel { id, model: registered, details })
+        .await
+        .map_err(String::from)?;
     turn.note(&format!("{} matches its published SHA-256", model.name));
     Ok(info)
 }
@@ -304,7 +311,7 @@ pub(super) async fn pull_rung(
     model: ModelId,
     rung: &str,
     turn: &Turn,
-) -> Result<(Vec<Slices>, Downloaded), String> {
+) -> Result<(Vec<Slices>, Downloaded), ImportError> {
     let (name, what) = (checkpoint.location().model_name(), format!("pulling weights of {rung}, bytes"));
     let mut download = Download { name, what, model: Some(model), is_rung: true, ..Download::default() };
     let mut downloaded = download.run(importer, checkpoint.clone(), turn).await?;
@@ -316,7 +323,7 @@ pub(super) async fn is_file_of(
     importer: &Importer,
     file: &CloudCheckpoint,
     model: &KnownModel,
-) -> Result<bool, String> {
+) -> Result<bool, ImportError> {
     let source = importer.view.mesh().record(model.meta.id).registration.source.clone();
     if file.location().is_pinned() && source == Some(file.location().to_string()) {
         return Ok(true);
@@ -338,7 +345,7 @@ async fn candidates(
     checkpoint: &CloudCheckpoint,
     context: &ImportContext,
     files: &Files,
-) -> Result<Vec<KnownModel>, String> {
+) -> Result<Vec<KnownModel>, ImportError> {
     let mut alike = Vec::new();
     for model in &context.known {
         if model.has_files(files) && is_like(checkpoint, &model.meta.manifest).await? {

@@ -22,6 +22,7 @@ use super::sha256::Sha256;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
 use crate::catalog::cloud::ranges::Came;
+use crate::import::ImportError;
 
 pub(super) const CHECKING: &str = "checking the SHA-256, bytes";
 
@@ -112,7 +113,7 @@ impl Check<'_> {
     ///
     /// # Errors
     /// The number of a node that could not hash its ranges, and the reason.
-    pub async fn damaged(&self) -> Result<Vec<usize>, (usize, String)> {
+    pub async fn damaged(&self) -> Result<Vec<usize>, (usize, ImportError)> {
         let mut damaged = Vec::new();
         for (index, tensors) in self.tensors().into_iter().enumerate() {
             let WeightFile { sha256: Some(published), bytes, local_ranges, .. } = &self.files[index] else { continue };
@@ -142,7 +143,7 @@ impl Check<'_> {
         spans
     }
 
-    async fn hash(&self, file: usize, mut spans: VecDeque<Span>) -> Result<String, (usize, String)> {
+    async fn hash(&self, file: usize, mut spans: VecDeque<Span>) -> Result<String, (usize, ImportError)> {
         let (mut hash, mut response) = (Sha256::new(self.is_shared), None);
         while let Some((range, origin)) = spans.pop_front() {
             let start = range.start;
@@ -156,14 +157,16 @@ impl Check<'_> {
                     let hashed = run_blocking(move || {
                         File::open(&path)
                             .and_then(|opened| hash.over_range(range, |at, into| opened.read_exact_at(into, at)))
-                            .map_err(|error| (0, fault::explain(&path, &error)))
+                            .map_err(|error| (0, ImportError::from(fault::explain(&path, &error))))
                     });
                     hashed.await?
                 }
                 Origin::Cloud { until } => {
                     let mut open = response.take().unwrap_or_else(|| self.checkpoint.request(file, start..until));
-                    let bytes =
-                        open.take(range.clone(), Vec::new(), &|_| ()).await.map_err(|error| (0, error.to_string()))?;
+                    let bytes = open
+                        .take(range.clone(), Vec::new(), &|_| ())
+                        .await
+                        .map_err(|error| (0, ImportError::from(error)))?;
                     response = (range.end < until).then_some(open);
                     run_blocking(move || hash.over(&bytes)).await
                 }
@@ -175,7 +178,12 @@ impl Check<'_> {
 
     /// Waits until the part `first` has arrived. The node that holds it then hashes spans from the front of `spans`,
     /// until it reaches [`TURN_BYTES`] or a span that it does not hold.
-    async fn turn(&self, hash: Sha256, first: usize, spans: &mut VecDeque<Span>) -> Result<Sha256, (usize, String)> {
+    async fn turn(
+        &self,
+        hash: Sha256,
+        first: usize,
+        spans: &mut VecDeque<Span>,
+    ) -> Result<Sha256, (usize, ImportError)> {
         drop(self.arrived.subscribe().wait_for(|arrived| arrived[first].is_some()).await);
         let Pulled { node, member, .. } = self.arrived.borrow()[first].clone().expect("it has arrived");
         let (mut ranges, mut bytes) = (Vec::new(), 0);
@@ -191,7 +199,7 @@ impl Check<'_> {
             Some(member) => member.hash(hash, ranges).await,
             None => hash.over_blobs(self.blobs.clone(), ranges).await,
         };
-        hashed.map_err(|why| (node, why))
+        hashed.map_err(|why| (node, why.into()))
     }
 }
 

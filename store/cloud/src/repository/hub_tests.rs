@@ -229,21 +229,3 @@ async fn an_oversized_listing_is_refused_by_its_number_of_files() {
     let problem = setup.open(&[]).await.unwrap().with_sizes(files).await.unwrap_err();
     assert!(problem.to_string().contains("more than 20000 files"), "{problem}");
 }
-
-#[test]
-fn an_outage_is_recognized_by_its_message() {
-    let second = std::time::Duration::from_secs(1);
-    for problem in [
-        Problem::Unreachable("reset".into()),
-        Problem::Stalled(second),
-        Problem::BrokenOff { missing: 1 },
-        Problem::Busy { status: 429, wait: Some(second) },
-        Problem::Missing,
-        Problem::Gated,
-        Problem::Changed,
-        download::mismatch("00"),
-    ] {
-        let error = Error::new(&"org/name".parse().unwrap(), None, problem);
-        assert_eq!(Error::is_outage(&error.to_string()), error.kind() == crate::Kind::Retryable, "{error}");
-    }
-}
