@@ -29,6 +29,15 @@ fn write(path: &Path, bytes: impl AsRef<[u8]>) {
     fs::write(path, bytes).unwrap();
 }
 
+/// Writes a DeepSeek-V4 file with an `extra` tensor in its last block. An MTP tensor makes an import drop the block, as
+/// earlier releases did. Another name of the same length moves no weights.
+fn publish_v4(path: &Path, extra: &str) {
+    let (mut writer, last) = announcing("deepseek-v4-fp4", "deepseek4");
+    writer.add(format!("blk.{last}.{extra}"), &[8], DType::F32, vec![0; 32]);
+    write(path, writer.to_bytes());
+    fs::File::options().write(true).open(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+}
+
 #[tokio::test]
 async fn a_layer_that_would_be_left_out_refuses_an_import_and_a_pull() {
     let _turn = turn().await;
@@ -48,23 +57,31 @@ async fn a_model_without_its_last_layer_serves_with_a_warning_until_it_is_import
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let (data, path) = (mesh.nodes()[0].data(), mesh.folder().join("v4.gguf"));
-    let publish = |extra: &str| {
-        let (mut writer, last) = announcing("deepseek-v4-fp4", "deepseek4");
-        writer.add(format!("blk.{last}.{extra}"), &[8], DType::F32, vec![0; 32]);
-        write(&path, writer.to_bytes());
-        fs::File::options().write(true).open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-    };
-    // An MTP tensor makes the import drop the block, as earlier releases did. Renaming it moves no weights.
-    publish("nextn.enorm.weights");
+    publish_v4(&path, "nextn.enorm.weights");
     let import = ["model", "import", path.to_str().unwrap()];
-    let first = coel_at(&data, import).await.printed().to_owned();
+    let first = coel_at(&data, [&import[..], &["--name", "mine"]].concat()).await.printed().to_owned();
     assert!(mesh.node(0).stop().await);
-    publish("exp_probs_b_vl.bias");
+    publish_v4(&path, "exp_probs_b_vl.bias");
     mesh.node(0).start(&Start::Again).await.unwrap();
     let warns = |warnings: &[String]| warnings.iter().any(|warning| warning.contains("lacks its last layer"));
     assert!(warns(&until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await.warnings));
-    assert_ne!(coel_at(&data, import).await.printed(), first);
+    let second = coel_at(&data, import).await;
+    assert!(second.printed().starts_with("mine ") && second.printed() != first, "{second:?}");
     until(&mut mesh, 0, "the whole model serves", |status| status.readiness.ready && !warns(&status.warnings)).await;
+}
+
+#[tokio::test]
+async fn a_model_without_its_last_layer_is_repaired_by_pulling_the_same_commit() {
+    let _turn = turn().await;
+    let served = tempfile::tempdir().unwrap();
+    let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
+    let (mesh, mut printed) = (crate::pull::mesh(&hub, &["a"]).await, Vec::new());
+    for (extra, flags) in [("nextn.enorm.weights", &["--name", "mine"][..]), ("exp_probs_b_vl.bias", &[])] {
+        publish_v4(&served.path().join("v4-F16.gguf"), extra);
+        let pulled = coel_at(&mesh.nodes()[0].data(), [&["pull", "coel/tiny"], flags].concat()).await;
+        printed.push(pulled.printed().to_owned());
+    }
+    assert!(printed[1].starts_with("mine ") && printed[0] != printed[1], "{printed:?}");
 }
 
 #[cfg(unix)]

@@ -226,6 +226,11 @@ impl ModelRegistry {
         self.models.borrow().values().find_map(look)
     }
 
+    /// The models that need importing again.
+    pub(crate) fn truncated(&self) -> Vec<ModelId> {
+        self.truncated.borrow().iter().copied().collect()
+    }
+
     /// A warning for each model in `state` that needs importing again.
     pub(crate) fn warnings(&self, state: &MeshState) -> Vec<String> {
         self.truncated

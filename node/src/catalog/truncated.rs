@@ -33,6 +33,6 @@ pub(crate) fn lacks_last_layer(spec: &ModelSpec, file: &ModelSpec) -> bool {
 pub(super) fn warning(name: &str) -> String {
     format!(
         "model '{name}' lacks its last layer, which an earlier release left out, so its replies are degraded; import \
-         or pull it again with `--name {name}`"
+         or pull it again"
     )
 }

@@ -85,7 +85,12 @@ impl ImportContext {
         }
         known.sort_by_key(|model| model.name != called);
         Self {
-            origin: Origin { called: called.clone(), is_named: asked.is_some(), ..Origin::default() },
+            origin: Origin {
+                called: called.clone(),
+                is_named: asked.is_some(),
+                misread: importer.registry.truncated(),
+                ..Origin::default()
+            },
             is_repair: false,
             asked,
             called,

@@ -23,6 +23,8 @@ pub struct Origin {
     pub read_by: BTreeSet<ModelId>,
     /// The models whose registered file is unchanged, and appears in this import only as an additional rung.
     pub unchanged: BTreeSet<ModelId>,
+    /// The models that an earlier release read incorrectly. Their source replaces them whatever they are called.
+    pub misread: Vec<ModelId>,
 }
 
 /// The Hub revision that `location` names, unless that is the default branch.
@@ -49,14 +51,14 @@ impl Origin {
         name == self.called || (!self.is_named && [name, file].iter().any(|it| self.default_names.contains(*it)))
     }
 
-    fn shares_source(&self, record: &ModelRecord) -> bool {
+    fn shares_source(&self, record: &ModelRecord, is_named: bool) -> bool {
         let place = record.details.provenance.as_ref().map(|it| it.place.as_str());
         let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| &rung.location);
         let mut files =
             rungs.chain([&record.registration.source]).flatten().filter_map(|it| it.parse::<Location>().ok());
         let is_pulled = |known: Location| {
             self.remote.iter().any(|(asked, file)| {
-                follows(place, asked, self.is_named) && file.without_revision() == known.without_revision()
+                follows(place, asked, is_named) && file.without_revision() == known.without_revision()
             })
         };
         place.is_some_and(|place| self.places.contains(place)) || files.any(is_pulled)
@@ -66,9 +68,10 @@ impl Origin {
 /// The model that an import replaces if the weights differ. Both its name and one of its sources must match.
 pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
     let found = state.models.iter().filter(|(id, record)| {
+        let is_repair = !origin.is_named && origin.misread.contains(id);
         record.wish != Some(Wish::Remove)
-            && origin.means(&record.registration.name)
-            && (origin.shares_source(record) || origin.read_by.contains(id))
+            && (is_repair || origin.means(&record.registration.name))
+            && (origin.shares_source(record, is_repair || origin.is_named) || origin.read_by.contains(id))
             && !origin.unchanged.contains(id)
     });
     found.min_by_key(|(_, record)| record.registration.name != origin.called).map(|(id, _)| *id)
@@ -114,6 +117,9 @@ mod tests {
             ("m-Q8", "/q2", &ladder, false),
             ("m-Q8", "/q2", &Origin { read_by: [A].into(), ..ladder.clone() }, true),
             ("mine", "/q4", &ladder, false),
+            ("mine", "/q4", &Origin { misread: vec![A], ..ladder.clone() }, true),
+            ("mine", "/q2", &Origin { misread: vec![A], ..ladder.clone() }, false),
+            ("other", "/q4", &Origin { misread: vec![A], ..named.clone() }, false),
             ("mine", "/q4", &named, true),
             ("m-Q4", "/q4", &named, false),
         ] {
