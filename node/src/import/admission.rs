@@ -1,11 +1,12 @@
 //! Checks from a checkpoint's headers whether the mesh can accept it, before any weights are read.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::internal::check_all_used;
-use coel_store::internal::{Ladder, Provenance};
+use coel_store::internal::{Ladder, Provenance, Rung};
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
@@ -55,6 +56,8 @@ pub(super) struct ImportContext {
     pub ladder: Option<Arc<Ladder>>,
     /// Whether the command names several files.
     pub has_rungs: bool,
+    /// The further rungs that are files on this node.
+    pub local_rungs: Vec<(Rung, PathBuf)>,
     /// Set if the checkpoint was named as a model in Ollama's store.
     pub ollama: Option<OllamaModel>,
     /// The checkpoint's location, and the registered model from that location that it would replace.
@@ -98,6 +101,7 @@ impl ImportContext {
             lost,
             ladder: None,
             has_rungs: false,
+            local_rungs: Vec::new(),
             ollama: None,
             provenance: Provenance::default(),
         }

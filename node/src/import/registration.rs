@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use super::admission::ImportContext;
 use super::calibration::{calibrate, unmeasured};
 use super::files::{self, Files};
+use super::ladder::{hashing, stage_rung};
 use super::slices::{self, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
@@ -163,10 +164,14 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
-    let mut _staged = Vec::new();
+    let (mut links, mut rungs) = (Vec::new(), Vec::new());
     if let Some(old) = details.replaces() {
-        let staged = stage(importer, old, &meta.manifest, turn).boxed().await;
-        _staged = staged.map_err(|why| format!("model '{name}' was not updated: {why}"))?;
+        let refusal = |why: String| format!("model '{name}' was not updated: {why}");
+        links.extend(stage(importer, old, None, &meta.manifest, turn).boxed().await.map_err(refusal)?);
+        for (rung, path) in context.local_rungs.clone() {
+            let staged = stage_rung(importer, old, &meta.manifest, &rung, path, turn).boxed().await;
+            rungs.extend(staged.map_err(refusal)?.map(|(blobs, links)| (rung, blobs, links)));
+        }
         // The mesh may have changed during the copy.
         let (importer, sizes) = (importer.clone(), meta.sizes.clone());
         run_blocking(move || context.check_replacement(&importer, &sizes)).await?;
@@ -188,6 +193,10 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     info!(%id, name, "registered");
     importer.registry.keep_copy(id, &logged_files).await;
     importer.registry.refresh(id).await;
+    for (rung, blobs, held) in rungs {
+        hashing::record(importer, id, &rung, blobs).await?;
+        links.extend(held);
+    }
     if let Some(old) = replaced {
         turn.note(&format!("{name} has changed, and the new version replaces {}", &old.to_string()[..12]));
         let mut log = importer.view.watch_mesh();

@@ -4,7 +4,7 @@
 //! The importer opens a stream with the old version's id and the new manifest, and then polls with empty frames. Each
 //! reply is a [`Stager`], and only the first lists parts. A member fetches nothing before the first poll, and keeps its
 //! share pinned until the stream closes. Nothing here writes to the log, so an interruption leaves the old version in
-//! place.
+//! place. Each higher rung of a ladder has a stream of its own, in which the id is followed by the old rung's slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use coel_base::text::{abridged, single_line};
 use coel_gossip::{Frame, FrameStream, Incoming, OpenError, Protocol};
 use coel_store::blobs::{Pinned, Tracker};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, Manifest, ModelId, NodeId};
+use coel_store::{BlobEntry, Manifest, ModelId, NodeId, Precision};
 use coel_transfer::fetch::FETCHES_MAX;
 use coel_transfer::sources::Priority;
 use futures::future::join_all;
@@ -26,12 +26,11 @@ use super::pull::wire::{decode, encode};
 use super::turn::Turn;
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks};
-use crate::mesh::rpc::fan_out::{model_header, model_of};
+use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks, with_weights};
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
-/// Maximum number of streams that a member serves at once. An update has at most two open.
-const STREAMS_MAX: usize = 2 * coel_store::state::apply::MODELS_MAX;
+/// Maximum number of streams that a member serves at once. An update has at most four open.
+const STREAMS_MAX: usize = 4 * coel_store::state::apply::MODELS_MAX;
 /// The time that a member fetches before it replies to a poll.
 const POLL: Duration = Duration::from_millis(500);
 /// Timeout for a live member's reply, which may include receiving the manifest.
@@ -50,7 +49,8 @@ pub(super) struct IncomingVersion {
 
 impl IncomingVersion {
     async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), String> {
-        let old = model_of(&greeting).ok_or("no model was named")?;
+        let (old, slot) = greeting.header.split_first_chunk().ok_or("no model was named")?;
+        let (old, slot) = (ModelId(*old), Precision::ALL.into_iter().find(|it| *slot == [*it as u8]));
         // Load the old manifest from disk, since a node that has just started may not have read it yet. A node without
         // that manifest has none of the old weights.
         let before = match node.view.mesh().registration(old) {
@@ -65,8 +65,11 @@ impl IncomingVersion {
             blobs.mark_used(all.iter().copied());
             let (kept, id) = ((tracker, blobs.pin(all)), ModelId(manifest.id.0));
             let has = |blob: &BlobEntry| blobs.has(&blob.id) && fetcher.has(blob);
-            let (stager, mut missing) = share_of(before.as_ref().map_or(&new, |it| &*it.manifest), &new, has);
-            missing.push(manifest);
+            let before = before.as_ref().map_or(&new, |it| &*it.manifest);
+            let rung =
+                slot.map(|slot| with_weights(before, before.slices().filter_map(|it| Some(it.at(slot)?.pop()?.1))));
+            let (stager, mut missing) = share_of(rung.as_ref().unwrap_or(before), &new, has);
+            missing.extend(slot.is_none().then_some(manifest));
             missing.retain(|blob| !has(blob));
             // The partial files of an interrupted update are already charged to the quota.
             let files = BTreeMap::from_iter(blobs.files().unwrap_or_default());
@@ -194,9 +197,16 @@ pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn:
 }
 
 /// Copies `new` to the members, and returns once it may replace `old`. The returned links pin the copied blobs, so keep
-/// them until `new` is registered.
-pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, turn: &Turn) -> Result<Vec<Link>, String> {
-    let greeting = Frame::new(model_header(Some(old)), new.encode().map_err(|error| error.to_string())?.0);
+/// them until `new` is registered. With a `slot`, `new` lists a higher rung, which goes to the holders of that old rung.
+pub(super) async fn stage(
+    importer: &Importer,
+    old: ModelId,
+    slot: Option<Precision>,
+    new: &Manifest,
+    turn: &Turn,
+) -> Result<Vec<Link>, String> {
+    let header = Vec::from_iter(old.0.into_iter().chain(slot.map(|slot| slot as u8)));
+    let greeting = Frame::new(bytes::Bytes::from(header), new.encode().map_err(|error| error.to_string())?.0);
     let (mut links, mut members, mut total) =
         (BTreeMap::<NodeId, Option<Link>>::new(), BTreeMap::<NodeId, Stager>::new(), 0);
     let (mut _earlier, mut told) = (Vec::new(), BTreeSet::new());
@@ -216,7 +226,9 @@ pub(super) async fn stage(importer: &Importer, old: ModelId, new: &Manifest, tur
             let why = members[node].fault.as_ref()?;
             Some(format!("node {} cannot take the new version now, because {why}", state.labels().of(*node)))
         };
-        let step = next_step(&members, state.settings.replicas());
+        // Lack of space for a higher rung stops the update only if the model may not be served from a lower one.
+        let is_required = slot.is_none_or(|slot| slot == state.record(old).precision.bounds.lowest());
+        let step = next_step(&members, if is_required { state.settings.replicas() } else { 1 });
         let skipped = members.keys().filter(|node| step != StagingStep::Refuse(**node)).filter_map(explain);
         skipped.filter(|why| told.insert(why.clone())).for_each(|why| turn.note(&why));
         match step {

@@ -68,6 +68,13 @@ pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool
     (stager, share.into_values().cloned().collect())
 }
 
+/// `manifest` with one rung's `blobs` as its only weights.
+pub(crate) fn with_weights<'a>(manifest: &Manifest, blobs: impl Iterator<Item = &'a BlobEntry>) -> Manifest {
+    let mut rung = manifest.source();
+    rung.slices_mut().zip(blobs).for_each(|(slices, blob)| slices.exact.clone_from(blob));
+    rung
+}
+
 /// The live members that would lack the room for their share if all weights of `old` changed.
 pub(crate) fn small_disks(facts: &DiskFacts, old: ModelId) -> Vec<NodeId> {
     let manifest = facts.models.iter().find(|model| model.id == old).map(|model| &model.manifest);

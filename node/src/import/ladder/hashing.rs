@@ -42,7 +42,12 @@ pub(super) async fn hash(
 }
 
 /// Records the blobs of all parts of a rung, and tells the mesh which are on this disk.
-pub(super) async fn record(importer: &Importer, model: ModelId, rung: &Rung, blobs: Vec<Slices>) -> Result<(), String> {
+pub(in crate::import) async fn record(
+    importer: &Importer,
+    model: ModelId,
+    rung: &Rung,
+    blobs: Vec<Slices>,
+) -> Result<(), String> {
     let mut entries: Vec<_> = (0..).zip(blobs.into_iter().map(|slices| slices.exact)).collect();
     if entries.iter().any(|(part, entry)| rung.recorded(*part).is_some_and(|known| !known.same_content(entry))) {
         return Err(other_file(rung));

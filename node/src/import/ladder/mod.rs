@@ -16,17 +16,19 @@ use std::sync::Arc;
 use coel_api::service::ModelInfo;
 use coel_cloud::Location;
 use coel_store::internal::{Ladder, MeshState, Rounded, Rung};
-use coel_store::{Attachment, ModelId, Precision};
+use coel_store::{Attachment, Manifest, ModelId, Precision, Slices};
 
 use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
-use super::pull::{is_file_of, pull_checkpoint, pull_rung, recheck};
+use super::pull::{is_file_of, pull_checkpoint, pull_rung, recheck, recheck_rung};
+use super::staging::{Link, stage};
 use super::turn::Turn;
 use super::{ImportError, Importer, Until, default_name, import_checkpoint};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::inventory::staging::with_weights;
 
 /// Imports two or more local files.
 pub(super) async fn import(
@@ -109,6 +111,8 @@ async fn add(
     let name = anchor.as_ref().map_or(&context.called, |it| &it.model.name);
     turn.note(&format!("the rungs of {name} are {}", rungs.join(", ")));
     for file in files.iter().filter(|file| !file.rung.is_registered) {
+        let path = file.checkpoint.location().folder().filter(|_| anchor.is_none());
+        context.local_rungs.extend(path.map(|path| (file.rung.clone(), path.to_owned())));
         for model in &context.known {
             if is_file_of(importer, &file.checkpoint, model).await? {
                 context.origin.unchanged.insert(model.meta.id);
@@ -129,8 +133,30 @@ async fn add(
         (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
+    // Of the further rungs, only the lowest is downloaded whole.
+    let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
+    if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none()) {
+        Box::pin(recheck_rung(importer, id, rung, turn)).await?;
+    }
     Box::pin(extend(importer, id, files, &before, until, turn)).await?;
     Ok(model)
+}
+
+/// Hashes a local rung of an update, and copies each part to the members that have it in the same rung of `old`.
+/// `None` if `old` has no such rung.
+pub(super) async fn stage_rung(
+    importer: &Importer,
+    old: ModelId,
+    registered: &Manifest,
+    rung: &Rung,
+    path: PathBuf,
+    turn: &Turn,
+) -> Result<Option<(Vec<Slices>, Vec<Link>)>, String> {
+    let Some(slot) = importer.view.mesh().record(old).details.rungs().find(&rung.name) else { return Ok(None) };
+    let file = run_blocking(move || LocalFile::open(&path).map(|(file, _)| file)).await?;
+    let blobs = hashing::hash(importer, old, rung, file, turn.progress()).await?;
+    let manifest = with_weights(registered, blobs.iter().map(|slices| &slices.exact));
+    Ok(Some((blobs, stage(importer, old, Some(slot), &manifest, turn).await?)))
 }
 
 /// Adds the new rungs among `named` to the `known` ones, which stay unchanged.

@@ -96,6 +96,11 @@ impl Download {
         }
     }
 
+    /// Whether the weights are the `known` ones.
+    pub fn is_known(&self, downloaded: &Downloaded) -> bool {
+        downloaded.blobs.iter().map(|slices| slices.exact.id).eq(self.known.iter().map(|blob| blob.id))
+    }
+
     /// Downloads and checks the weights once. Also returns the indices of the files that fail the check.
     async fn attempt(
         &self,

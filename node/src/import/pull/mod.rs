@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use coel_cloud::Location;
 use coel_model::text::model::TextModel;
-use coel_store::internal::Provenance;
+use coel_store::internal::{Provenance, Rung};
 use coel_store::{Model, ModelDetails, ModelId, Slices, Update};
 use tracing::{instrument, warn};
 
@@ -42,6 +42,8 @@ use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use download::{Download, Downloaded, Slicing};
 use likeness::is_like;
+
+const RECHECKING: &str = "pulling weights to check them, bytes";
 
 /// Pulls and registers the model at `location`, and returns once it is sliced and calibrated. Without a `name`, a known
 /// model keeps its name, and a new one is named after `location`.
@@ -251,7 +253,7 @@ pub(super) async fn recheck(
     if !is_misread && provenance.is_some_and(|it| it.is_checked) {
         return Ok(info);
     }
-    let (name, what) = (model.name.clone(), "pulling weights to check them, bytes".into());
+    let (name, what) = (model.name.clone(), RECHECKING.into());
     let mut download = Download { name, what, model: Some(id), ..Download::default() };
     let checked = async {
         let checkpoint = match source == *opened.location() {
@@ -284,8 +286,7 @@ pub(super) async fn recheck(
     };
     let provenance =
         Provenance { is_checked: true, replaces: None, ..provenance.unwrap_or(&context.provenance).clone() };
-    let is_intact = downloaded.blobs.iter().map(|slices| slices.exact.id).eq(download.known.iter().map(|blob| blob.id));
-    if !is_intact || !model.has_files(&read_files(downloaded.checkpoint.headers())?) {
+    if !download.is_known(&downloaded) || !model.has_files(&read_files(downloaded.checkpoint.headers())?) {
         (context.asked, context.provenance) = (None, Provenance { replaces: Some(id), ..provenance });
         context.is_repair = true;
         return finish(importer, downloaded, None, context, until, turn).await;
@@ -302,6 +303,24 @@ pub(super) async fn recheck(
         .map_err(String::from)?;
     turn.note(&format!("{} matches its published SHA-256", model.name));
     Ok(info)
+}
+
+/// Checks the recorded parts of a complete additional rung against its published SHA-256.
+pub(super) async fn recheck_rung(importer: &Importer, model: ModelId, rung: &Rung, turn: &Turn) -> Result<(), String> {
+    let Some(source) = rung.location.as_ref().and_then(|it| it.parse::<Location>().ok()) else { return Ok(()) };
+    let (name, known) = (format!("rung {}", rung.name), (0..).map_while(|part| rung.recorded(part).cloned()).collect());
+    let mut download =
+        Download { name, what: RECHECKING.into(), model: Some(model), known, is_rung: true, ..Download::default() };
+    let checked = async { download.run(importer, importer.cloud.open(&source).await?, turn).await }.await;
+    let name = &download.name;
+    match checked {
+        Ok(it) if download.is_known(&it) && !it.is_checked => {}
+        Ok(it) if download.is_known(&it) => turn.note(&format!("{name} matches its published SHA-256")),
+        Err(why) if download.damaged.is_empty() => turn.note(&format!("{name} stays unchecked: {why}")),
+        // The log never replaces a part's hash.
+        _ => return Err(format!("{name} is damaged; remove the model with `coel model rm`, and pull it again")),
+    }
+    Ok(())
 }
 
 /// Pulls a complete additional rung of `model`. Members keep their parts until the second result is dropped.
