@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use coel_store::internal::MeshState;
 use coel_store::{BlobError, Blobs, Update};
+use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::cleaning::delete;
+use super::pushing::{Sweep, converse};
 use super::stock::NO_MODEL;
 use super::{Did, Report, Step, Talk, Task};
 use crate::base::system::run_blocking;
@@ -15,6 +17,7 @@ use crate::catalog::blob_users::{UsedBlobs, models_on_disk, stored_files};
 use crate::catalog::inventory::ledger::{Ledger, enough};
 use crate::catalog::inventory::spare::WeightFile;
 use crate::config::Size;
+use crate::import::Importer;
 use crate::mesh::MeshView;
 
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,20 +43,49 @@ pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut Ledger<'_>) -> Opt
     (bytes > 0).then(|| format!("{} of unknown weights kept: {why}", Size(bytes)))
 }
 
-fn used_on_disk(blobs: &Blobs) -> UsedBlobs {
+fn used_on_disk(blobs: &Blobs, log: &MeshState) -> UsedBlobs {
     let models = models_on_disk(blobs);
     let ids = models.iter().flat_map(|model| model.attached.map(|it| it.id).into_iter().chain([model.id]));
-    UsedBlobs::of(ids, &MeshState::default(), blobs, None)
+    UsedBlobs::of(ids.chain(log.models.keys().copied()), log, blobs, None)
 }
 
 pub(crate) fn leftover_notice(bytes: u64) -> Option<String> {
     (bytes > 0).then(|| format!("{} on this disk belongs to no model; `coel weights gc` frees it", Size(bytes)))
 }
 
-/// Runs a task on a disk that has no registered model. Only `gc` succeeds. It keeps every model whose manifest is on
+/// Has the live members free their leftovers, since a pull spreads over their disks. Returns a sentence for each that
+/// had any or failed.
+pub(super) async fn sweep_members(view: &MeshView, dry_run: bool) -> Vec<String> {
+    let (did, verb) = if dry_run { (Did::WouldDrop, "would go") } else { (Did::Dropped, "dropped") };
+    let asked = Vec::from_iter(view.members_there().into_iter().map(|(peer, name)| async move {
+        let silent = Talk::new().0;
+        Some(match converse(view, peer, &name, &Sweep { dry_run }, &silent).await {
+            Ok(report) => format!("{} of leftovers {verb} on node {name}", Size(report.did.get(&did)?.bytes)),
+            Err(why) => format!("One node was not cleaned, so run the command there ({why})"),
+        })
+    }));
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Frees this node's leftovers for another member's `gc`.
+pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result<serde_json::Value, String> {
+    let (view, _tracker) = (node.view.unscoped(), node.blobs.track());
+    // Check before reading the log: an import that has ended by then has registered its model.
+    let is_importing = node.imports.is_running() || view.has_unlisted_blobs() || !view.unregistered_ids().is_empty();
+    let (is_stale, log) = (!catch_up(&view).await, view.mesh());
+    // Slices are listed only in the attached manifest, which may not have arrived.
+    let lacks_manifest = log.models.iter().any(|(id, it)| node.registry.get_with(*id, it.details.attached).is_none());
+    if is_stale || is_importing || lacks_manifest || node.imports.is_running() {
+        return Err(if is_stale { "it cannot sync with its peers" } else { "an import is not finished" }.into());
+    }
+    run(node.blobs.clone(), log, false, false, Task::Gc { keep_bytes: 0, dry_run }, talk).await
+}
+
+/// Runs a task on the files outside the models of `log`. Only `gc` succeeds. It keeps every model whose manifest is on
 /// the disk, because the log may have been lost.
 pub(super) async fn run(
     blobs: Arc<Blobs>,
+    log: Arc<MeshState>,
     is_importing: bool,
     is_stale: bool,
     task: Task,
@@ -62,7 +94,7 @@ pub(super) async fn run(
     let (_tracker, store) = (blobs.track(), blobs.clone());
     let found = run_blocking(move || {
         let files = stored_files(&store)?;
-        let mut ledger = Ledger { reserved: used_on_disk(&store), is_importing, ..Ledger::default() };
+        let mut ledger = Ledger { reserved: used_on_disk(&store, &log), is_importing, ..Ledger::default() };
         let notice = if is_stale { keep_unknown(&files, &mut ledger) } else { None };
         Ok::<_, BlobError>((ledger.judge(&files), notice))
     });

@@ -15,7 +15,7 @@
 //! | [`exporting`] | `export` |
 //! | [`pushing`] | `push`, on both the sender and the receiver |
 //! | `leaving` | the push of last copies for `coel leave` |
-//! | `leftovers` | `gc` without a model |
+//! | `leftovers` | `gc` without a model, and for another member |
 
 mod checking;
 mod cleaning;
@@ -303,11 +303,27 @@ pub(crate) async fn run_named(
     task: Task,
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
+    let done = run_here(node, deployments, asked, task.clone(), talk).await?;
+    let (None, Task::Gc { keep_bytes: 0, dry_run }) = (asked, task) else { return Ok(done) };
+    let mut report: Report = serde_json::from_value(done).map_err(|error| error.to_string())?;
+    let elsewhere = leftovers::sweep_members(&node.view, dry_run).await;
+    report.outcome = report.outcome.into_iter().chain(elsewhere).reduce(|first, next| format!("{first}. {next}"));
+    Ok(serde_json::json!(report))
+}
+
+async fn run_here(
+    node: &CommandHandles,
+    deployments: &Deployments,
+    asked: Option<&str>,
+    task: Task,
+    talk: &Talk,
+) -> Result<serde_json::Value, String> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
     if asked.is_none() && deployments.all().is_empty() {
         let is_importing = is_importing || node.importer.imports.is_running();
-        return leftovers::run(node.importer.blobs.clone(), is_importing, is_stale, task, talk).await;
+        return leftovers::run(node.importer.blobs.clone(), Default::default(), is_importing, is_stale, task, talk)
+            .await;
     }
     let mut stocks = Vec::new();
     let chosen = match asked {
@@ -349,7 +365,9 @@ pub(crate) async fn run_stopped(
     let Some(mut stocks) = Stocks::with_log(folder, log, node, wanted).await? else {
         let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(stock::NO_MODEL))?;
         let blobs = run_blocking(move || Blobs::open(folder)).await.map_err(|error| error.to_string())?;
-        return leftovers::run(blobs.into(), false, is_stale, task, talk).await.map_err(|why| in_folder(&why));
+        return leftovers::run(blobs.into(), Default::default(), false, is_stale, task, talk)
+            .await
+            .map_err(|why| in_folder(&why));
     };
     stocks.is_stale = is_stale;
     stocks.models.iter_mut().for_each(|(stock, _)| stock.data = data.to_owned());

@@ -2,13 +2,13 @@
 //!
 //! The sender issues a [`PushRequest`]. The receiver checks its own disk space, fetches as `coel weights fetch --from`
 //! would, and streams its progress back. Invariant: a request is bounded, and costs the receiver no more than the
-//! sender uploads.
+//! sender uploads. The protocol also carries the [`Sweep`] of `coel weights gc`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId, Protocol};
 use coel_store::{Deployment, ModelId, NodeId, Precision, cbor};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -17,7 +17,7 @@ use tracing::{debug, info};
 
 use super::fetching::fetch;
 use super::stock::Stock;
-use super::{FetchFrom, Report, Shares, Talk, until_removed};
+use super::{FetchFrom, Report, Shares, Talk, leftovers, until_removed};
 use crate::base::ids;
 use crate::catalog::inventory::parts::{ModelPart, Selection};
 pub use crate::compat::in_weights::push;
@@ -25,6 +25,7 @@ pub use crate::compat::tasks::serve_pushes as serve;
 use crate::control::Reply;
 use crate::control::commands::CommandHandles;
 use crate::deployment::Deployments;
+use crate::mesh::MeshView;
 
 /// Sent in every request. Other versions are refused.
 const VERSION: u32 = 1;
@@ -47,6 +48,12 @@ struct PushRequest {
     /// Parts by their index in [`ModelPart::all`]. If not empty, this overrides `which` and `precision`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     parts: Vec<(u32, Precision)>,
+}
+
+/// Asks a member to delete the files that belong to no model. Earlier releases refuse it as malformed.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Sweep {
+    pub dry_run: bool,
 }
 
 fn encode(message: &impl Serialize) -> Result<Frame, String> {
@@ -95,10 +102,20 @@ async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) ->
     }
     let peer = stock.state.members.get(&node).and_then(|member| ids::peer_id(&member.peer));
     let peer = peer.ok_or_else(|| format!("node {node} has no address"))?;
-    let name = stock.name(node);
+    converse(&running.view, peer, &stock.name(node), request, talk).await
+}
+
+/// Sends a request to the member called `name`, and forwards its progress.
+pub(super) async fn converse(
+    view: &MeshView,
+    peer: PeerId,
+    name: &str,
+    request: &(impl Serialize + Sync),
+    talk: &Talk,
+) -> Result<Report, String> {
     let broken =
         |error: &dyn std::fmt::Display| format!("{name} cannot be reached: {error}; `coel status` shows its state");
-    let mut stream = running.view.gossip().open(peer, PROTOCOL).await.map_err(|error| broken(&error))?;
+    let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| broken(&error))?;
     stream.send(&encode(request)?).await.map_err(|error| broken(&error))?;
     loop {
         let heard = timeout(REPLY_TIMEOUT, stream.recv()).await.map_err(|_| broken(&"it has stopped responding"))?;
@@ -142,8 +159,13 @@ async fn answer(
     deployments: Option<&Deployments>,
 ) -> Result<(), String> {
     let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? else { return Ok(()) };
-    let peer = stream.peer();
-    let answer = async {
+    let (peer, (talk, mut heard)) = (stream.peer(), Talk::new());
+    // The work is cancelled as soon as a send to the other node fails.
+    let work = async {
+        let from = node.view.mesh().node_of(&ids::peer_key(peer)).ok_or("the pushing node is not a member")?;
+        if let Ok(Sweep { dry_run }) = decode(&frame) {
+            return leftovers::sweep(&node.importer, dry_run, &talk).await;
+        }
         let request: PushRequest = decode(&frame)?;
         if request.version != VERSION {
             return Err(format!("push protocol version {}; this node uses version {VERSION}", request.version));
@@ -153,17 +175,8 @@ async fn answer(
         if request.model != stock.model {
             return Err(format!("this node does not know the model {} yet", request.model));
         }
-        let from = stock.state.node_of(&ids::peer_key(peer)).ok_or("the pushing node is not a member")?;
-        Ok((stock, request, FetchFrom::Node(from.to_string())))
-    };
-    let (stock, PushRequest { which, precision, parts, .. }, from) = match answer.await {
-        Ok(accepted) => accepted,
-        Err(why) => return send(&mut stream, &Reply::Failed(why)).await,
-    };
-    info!(from = %peer, "receiving weights pushed by another node");
-    let (talk, mut heard) = Talk::new();
-    // The fetch is cancelled as soon as a send to the pushing node fails.
-    let work = async {
+        let PushRequest { which, precision, parts, .. } = request;
+        info!(from = %peer, "receiving weights pushed by another node");
         let shares = Shares::of(&stock, Deployment::default()).await;
         let all = ModelPart::all(&stock.manifest);
         let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
@@ -171,15 +184,16 @@ async fn answer(
             true => which.choose_for(&stock.manifest, &shares.own(&stock), precision)?,
             false => listed.collect::<Option<Vec<_>>>().ok_or("the model has no such part")?,
         };
-        let report = fetch(&stock, &shares, &chosen, from, &talk).await?;
+        let report = tokio::select! {
+            report = fetch(&stock, &shares, &chosen, FetchFrom::Node(from.to_string()), &talk) => report?,
+            why = until_removed(&stock) => return Err(why),
+        };
         serde_json::to_value(report).map_err(|error| error.to_string())
     };
-    let removed = until_removed(&stock);
-    tokio::pin!(work, removed);
+    tokio::pin!(work);
     let done = loop {
         tokio::select! {
             done = &mut work => break done,
-            why = &mut removed => break Err(why),
             Some(reply) = heard.recv() => send(&mut stream, &reply).await?,
         }
     };
