@@ -3,53 +3,65 @@
 use std::collections::BTreeSet;
 
 use coel_model::weights::config::ModelSpec;
-use coel_store::{BlobId, Deployment, Manifest, NodeId, Placement, Precision, Slice};
+use coel_store::{BlobId, Deployment, Manifest, NodeId, Placement, Precision, Slice, Stage};
 
 use super::ledger::Judged;
 use super::parts::{ModelPart, PartName};
 use super::share::DiskShare;
 use super::spare::Verdict;
 
-/// One model's layouts. Do not use it for a ladder, because the placement does not record which rungs are on each disk.
+/// One model's layouts. For a ladder, they tell what a node needs, but not which rungs are on its disk.
 pub(crate) struct Layouts<'a> {
     pub manifest: &'a Manifest,
-    pub spec: &'a ModelSpec,
+    /// `None` on a stopped node that cannot read the model's configuration.
+    pub spec: Option<&'a ModelSpec>,
     pub placement: Option<&'a Placement>,
     pub deployment: &'a Deployment,
 }
 
 impl Layouts<'_> {
-    /// The parts of the stages that `node` runs. An unsplit trunk is omitted, since the log lacks its precision.
-    fn running(&self, node: NodeId) -> DiskShare {
-        let mut share = DiskShare::files(self.manifest);
+    /// Adds a stage's trunk parts to `share`. Without the configuration, the stage could need any of them.
+    pub fn add_stage(&self, share: &mut DiskShare, stage: &Stage) {
+        match self.spec {
+            Some(spec) => share.add_stage(self.manifest, spec, stage),
+            None => share.add_trunk(self.manifest, stage.trunk),
+        }
+    }
+
+    /// Adds the stages that `node` runs. An unsplit trunk is omitted, since the log lacks its precision.
+    fn with_running(&self, mut share: DiskShare, node: NodeId) -> DiskShare {
         let own = self.deployment.running.iter().filter(|(slot, _)| slot.node == node);
-        own.for_each(|(_, running)| share.add_stage(self.manifest, self.spec, &running.stage));
+        own.for_each(|(_, running)| self.add_stage(&mut share, &running.stage));
         share
     }
 
     /// The blobs that `node` has loaded, and therefore keeps.
     pub fn served_by(&self, node: NodeId) -> BTreeSet<BlobId> {
-        let (mut share, placed) = (self.running(node), self.placement.into_iter().flat_map(|it| it.of(node)));
+        let mut share = self.with_running(DiskShare::files(self.manifest), node);
+        let placed = self.placement.into_iter().flat_map(|it| it.of(node));
         share.add_experts(placed.filter_map(|(expert, it)| Some((expert, it.ready.filter(|at| *at == it.precision)?))));
         share.blobs(self.manifest)
     }
 
-    /// The parts that `node` runs or is assigned. `trunk` is the node's trunk precision, which applies to layouts
-    /// without stages.
-    pub fn needed_by(&self, node: NodeId, trunk: Option<Precision>) -> DiskShare {
-        let (mut share, pending) = (self.running(node), self.deployment.pending.as_ref().map(|it| &it.layout));
+    /// The parts that `node` runs or is [assigned](Self::assigned_to).
+    pub fn needed_by(&self, node: NodeId, trunks: &[Precision]) -> DiskShare {
+        self.with_running(self.assigned_to(node, trunks), node)
+    }
+
+    /// The parts that either layout gives `node`. In a layout without stages, it has the whole trunk at `trunks`.
+    pub fn assigned_to(&self, node: NodeId, trunks: &[Precision]) -> DiskShare {
+        let (mut share, pending) =
+            (DiskShare::files(self.manifest), self.deployment.pending.as_ref().map(|it| &it.layout));
         for stages in pending.map(|layout| &layout.stages).into_iter().chain([&self.deployment.stages]) {
-            trunk.into_iter().filter(|_| stages.is_empty()).for_each(|at| share.add_trunk(self.manifest, at));
+            trunks.iter().filter(|_| stages.is_empty()).for_each(|at| share.add_trunk(self.manifest, *at));
             let own = stages.iter().filter(|(slot, _)| slot.node == node);
-            own.for_each(|(_, stage)| share.add_stage(self.manifest, self.spec, stage));
+            own.for_each(|(_, stage)| self.add_stage(&mut share, stage));
         }
         let next = pending.into_iter().flat_map(|layout| &layout.replicas);
         share.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
-        match self.placement {
-            Some(placement) => share.add_experts(placement.of(node).map(|(expert, it)| (expert, it.precision))),
-            // Nothing is placed yet, so this node may be assigned any expert at any precision.
-            None => share.add_experts(self.manifest.experts.keys().flat_map(|id| Precision::ALL.map(|at| (*id, at)))),
-        }
+        share.add_experts(
+            self.placement.into_iter().flat_map(|it| it.of(node)).map(|(expert, it)| (expert, it.precision)),
+        );
         share
     }
 
@@ -83,7 +95,7 @@ impl Layouts<'_> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{Pending, RunningStage, Slot, Stage};
+    use coel_store::{Pending, RunningStage, Slot};
 
     use super::super::copies::tests::placement;
     use super::super::parts::tests::{id, manifest};
@@ -93,8 +105,12 @@ mod tests {
     /// Checks the weights that `find` returns for the [`placement`].
     #[track_caller]
     fn check(deployment: &Deployment, find: impl Fn(&Layouts<'_>) -> BTreeSet<BlobId>, names: &[&str]) {
-        let mut found =
-            find(&Layouts { manifest: &manifest(), spec: &spec(false), placement: Some(&placement()), deployment });
+        let mut found = find(&Layouts {
+            manifest: &manifest(),
+            spec: Some(&spec(false)),
+            placement: Some(&placement()),
+            deployment,
+        });
         found.remove(&id("config.json exact"));
         assert_eq!(found, BTreeSet::from_iter(names.iter().map(|name| id(name))));
     }
@@ -111,7 +127,7 @@ mod tests {
     fn a_node_needs_both_layouts_but_serves_only_what_is_loaded_and_stays() {
         let (mut deployment, slot, stage) =
             (Deployment::default(), Slot::new(NodeId(2), 0), Stage::new(0..1, Precision::Q4));
-        let needs = |node| move |it: &Layouts<'_>| it.needed_by(NodeId(node), Some(Precision::Q4)).blobs(it.manifest);
+        let needs = |node| move |it: &Layouts<'_>| it.needed_by(NodeId(node), &[Precision::Q4]).blobs(it.manifest);
         deployment.stages.insert(slot, stage.clone());
         check(&deployment, needs(1), &[]);
         check(&deployment, needs(2), &["layer.0 base", "0.0 base", "0.1 exact"]);

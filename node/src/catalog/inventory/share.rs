@@ -9,6 +9,7 @@ use coel_model::weights::parts::PartKind;
 use coel_store::internal::{MeshState, Nesting};
 use coel_store::{BlobId, ExpertId, Manifest, ModelId, NodeId, Precision, Slice, Stage};
 
+use super::layouts::Layouts;
 use super::parts::{Assigned, ModelPart, PartName};
 
 /// Parts with their precisions. A part can have several: two stages may share the embedding table, and a node keeps
@@ -40,28 +41,16 @@ impl DiskShare {
         spec: &ModelSpec,
         offered: Option<Precision>,
     ) -> Self {
-        let deployment = log.deployment(model);
-        let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
-        let (mut assigned, derives) = (Self::files(manifest), Nesting::of(manifest).derives());
+        let (placement, derives) = (log.placement_of(model), Nesting::of(manifest).derives());
+        let layouts = Layouts { manifest, spec: Some(spec), placement, deployment: log.deployment(model) };
         // The log does not say at which precision a node holds the whole trunk.
-        if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
-            let is_held = |precision, at| precision == at || (precision < at && derives);
-            let held = Precision::ALL.into_iter().filter(|precision| offered.is_none_or(|at| is_held(*precision, at)));
-            held.for_each(|precision| assigned.add_trunk(manifest, precision));
-        }
-        let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
-        let stages =
-            deployment.stages.iter().chain(pending.into_iter().flat_map(|layout| &layout.stages)).chain(running);
-        for (_, stage) in stages.filter(|(slot, _)| slot.node == node) {
-            assigned.add_stage(manifest, spec, stage);
-        }
-        for (expert, replica) in log.placement_of(model).iter().flat_map(|placed| placed.of(node)) {
+        let may_hold =
+            |precision: &Precision| offered.is_none_or(|at| *precision == at || (*precision < at && derives));
+        let mut assigned = layouts.needed_by(node, &Vec::from_iter(Precision::ALL.into_iter().filter(may_hold)));
+        for (expert, replica) in placement.iter().flat_map(|placed| placed.of(node)) {
             // An expert of a ladder may be loaded at its lowest rung first.
-            let served = replica.ready.or((!derives).then_some(Precision::Q4));
-            assigned.add_experts([replica.precision].into_iter().chain(served).map(|at| (expert, at)));
+            assigned.add_experts(replica.ready.or((!derives).then_some(Precision::Q4)).map(|at| (expert, at)));
         }
-        let next = pending.into_iter().flat_map(|layout| &layout.replicas);
-        assigned.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
         assigned
     }
 

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_model::weights::config::ModelSpec;
-use coel_store::{Deployment, NodeId, Precision, Stage, Stages};
+use coel_store::{Deployment, NodeId, Precision, Stage};
 
 use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Holders;
+use crate::catalog::inventory::layouts::Layouts;
 use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::share::DiskShare;
 use crate::deployment::adapters::AdapterBlobs;
@@ -49,22 +50,7 @@ impl Shares {
 
     /// The assignment of `node`. `whole` is its trunk precision if it runs all layers.
     pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> DiskShare {
-        let mut share = DiskShare::files(&stock.manifest);
-        let mut add_layers = |stages: &Stages| {
-            if stages.is_empty() && !self.too_small.contains(&node) {
-                share.add_trunk(&stock.manifest, whole);
-            }
-            let own = stages.iter().filter(|(slot, _)| slot.node == node);
-            own.for_each(|(_, stage)| self.add_stage(&mut share, stock, stage));
-        };
-        add_layers(&self.deployment.stages);
-        if let Some(pending) = &self.deployment.pending {
-            add_layers(&pending.layout.stages);
-            let replicas = pending.layout.replicas.iter();
-            share.add_experts(replicas.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
-        }
-        share.add_experts(stock.placed(node));
-        share
+        self.layouts(stock).assigned_to(node, (!self.too_small.contains(&node)).then_some(whole).as_slice())
     }
 
     /// The parts that this node must keep: those assigned to it and those it has loaded.
@@ -73,7 +59,8 @@ impl Shares {
         share.add_experts(stock.serves());
         for (_, loaded) in stock.running.iter().flat_map(|running| running.loaded.stages()) {
             let layers = loaded.engine.layers();
-            self.add_stage(&mut share, stock, &Stage::new(layers.start as u16..layers.end as u16, loaded.trunk));
+            self.layouts(stock)
+                .add_stage(&mut share, &Stage::new(layers.start as u16..layers.end as u16, loaded.trunk));
         }
         share
     }
@@ -104,12 +91,8 @@ impl Shares {
         Holders { copies: stock.copies(), stages: self.deployment.is_staged().then_some(stages), lost: lost.collect() }
     }
 
-    /// Adds a stage's trunk parts to `share`. If the model's configuration is unknown, adds the whole trunk, because
-    /// the stage could need any part of it.
-    fn add_stage(&self, share: &mut DiskShare, stock: &Stock, stage: &Stage) {
-        match &self.spec {
-            Some(spec) => share.add_stage(&stock.manifest, spec, stage),
-            None => share.add_trunk(&stock.manifest, stage.trunk),
-        }
+    fn layouts<'a>(&'a self, stock: &'a Stock) -> Layouts<'a> {
+        let (spec, placement) = (self.spec.as_ref(), stock.placement());
+        Layouts { manifest: &stock.manifest, spec, placement, deployment: &self.deployment }
     }
 }

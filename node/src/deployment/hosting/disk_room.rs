@@ -16,6 +16,7 @@ use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::stored_files;
 use crate::catalog::inventory::checks::Checks;
+use crate::catalog::inventory::eviction::{ORDER, Reach, Shortage, Victim};
 use crate::catalog::inventory::layouts::Layouts;
 use crate::catalog::inventory::ledger::{Claims, Judged, Ledger, Tenant, enough};
 use crate::catalog::inventory::spare::Verdict;
@@ -65,25 +66,19 @@ impl HostingHandles {
             return;
         }
         let (model, census) = (meta.id, self.view.take_census().await);
-        self.discard_own(meta, bytes, true, census.clone()).await;
-        let is_protected = |blob: &Judged| blob.is_fallback || census.is_replica(&blob.file.id);
-        let fits_budget = || self.blobs.usage().room_bytes().is_none_or(|room| room > bytes);
-        if meta.sizes.is_ladder() || fits_budget() {
-            self.evict_own(meta, bytes, |blob| !is_protected(blob)).await;
-        }
-        disk.evict(move |other| other != model, bytes, |blob| !is_protected(blob)).await;
-        // If only the file system is full, discard nothing more for an upgrade to a higher rung. A
-        // higher rung is not worth losing a copy of the lowest one.
-        if meta.sizes.is_ladder() && fits_budget() && self.only_raises(model) {
-            return;
-        }
-        // Spare disk replicas may now be discarded too: both the load and last copies take precedence over them.
-        self.discard_own(meta, bytes, true, Arc::default()).await;
-        disk.make_room(Some(model), bytes).await;
-        self.evict_own(meta, bytes, is_protected).await;
-        if !spares_last_copies {
-            self.discard_own(meta, bytes, false, Arc::default()).await;
-            self.evict_own(meta, bytes, |_| true).await;
+        let is_ladder = meta.sizes.is_ladder();
+        for (victim, reach) in ORDER {
+            let fits_budget = self.blobs.usage().room_bytes().is_none_or(|room| room > bytes);
+            let shortage =
+                Shortage { is_ladder, fits_budget, only_raises: self.only_raises(model), spares_last_copies };
+            let may_go = |blob: &Judged| reach.covers(blob, census.is_replica(&blob.file.id));
+            match victim {
+                _ if !shortage.allows(victim, reach) => {}
+                Victim::Served if reach == Reach::Surplus => self.discard_own(meta, bytes, true, census.clone()).await,
+                Victim::Served => self.discard_own(meta, bytes, reach != Reach::All, Arc::default()).await,
+                Victim::Own => self.evict_own(meta, bytes, may_go).await,
+                Victim::Others => disk.evict(move |other| other != model, bytes, may_go).await,
+            }
         }
     }
 
@@ -198,7 +193,7 @@ impl HostingHandles {
         let manifest = &*self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
         let (mut reserved, state) = (disk.used_by_others(Some(model)), view.mesh());
         let (placement, deployment) = (state.placement_of(model), state.deployment(model));
-        let layouts = Layouts { manifest, spec: meta.sizes.spec(), placement, deployment };
+        let layouts = Layouts { manifest, spec: Some(meta.sizes.spec()), placement, deployment };
         // Keep last copies under memory pressure too, because it lowers the precision only temporarily.
         let spares_last_copies = spares_last_copies
             || !short_members(&view.plan_facts()).is_empty()
@@ -219,7 +214,11 @@ impl HostingHandles {
         reserved.add_unlisted(model, manifest, &state.record(model).details);
         // A node that has not made its offer yet may still load the whole trunk.
         let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
-        let mut needed = layouts.needed_by(view.node(), trunk);
+        let mut needed = layouts.needed_by(view.node(), trunk.as_slice());
+        if placement.is_none() {
+            // This node may yet be assigned any expert at any precision.
+            needed.add_experts(manifest.experts.keys().flat_map(|id| Precision::ALL.map(|at| (*id, at))));
+        }
         needed.add_experts((*self.loaded.held()).clone());
         let complete = self.complete_peers(model);
         let claim = |node| (node, if complete.contains(&node) { own.clone() } else { layouts.served_by(node) });

@@ -1,0 +1,85 @@
+//! Orders what a node deletes when a model needs disk space, from the cheapest loss to the most costly.
+
+use super::ledger::Judged;
+
+/// The spare blobs that a step may delete.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Reach {
+    /// Neither disk replicas nor a ladder's fallback rung.
+    Surplus,
+    /// Also disk replicas, over which both the load and last copies take precedence.
+    Replicas,
+    /// Only disk replicas and fallback rungs.
+    Protected,
+    /// Also last copies that can be downloaded or derived again.
+    All,
+}
+
+impl Reach {
+    pub fn covers(self, blob: &Judged, is_replica: bool) -> bool {
+        match self {
+            Self::Surplus => !blob.is_fallback && !is_replica,
+            Self::Replicas => !blob.is_fallback,
+            Self::Protected => blob.is_fallback || is_replica,
+            Self::All => true,
+        }
+    }
+}
+
+/// Whose blobs a step deletes.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Victim {
+    /// Leftovers, and the model's blobs that peers serve. Only `--disk` triggers this.
+    Served,
+    /// The model's blobs that peers promise to keep.
+    Own,
+    Others,
+}
+
+pub(crate) const ORDER: [(Victim, Reach); 8] = [
+    (Victim::Served, Reach::Surplus),
+    (Victim::Own, Reach::Surplus),
+    (Victim::Others, Reach::Surplus),
+    (Victim::Served, Reach::Replicas),
+    (Victim::Others, Reach::Replicas),
+    (Victim::Own, Reach::Protected),
+    (Victim::Served, Reach::All),
+    (Victim::Own, Reach::All),
+];
+
+/// The situation before a step of [`ORDER`].
+pub(crate) struct Shortage {
+    pub is_ladder: bool,
+    /// Whether only the file system is full.
+    pub fits_budget: bool,
+    /// Whether the space is only for higher precisions.
+    pub only_raises: bool,
+    pub spares_last_copies: bool,
+}
+
+impl Shortage {
+    pub fn allows(&self, victim: Victim, reach: Reach) -> bool {
+        match reach {
+            Reach::Surplus => victim != Victim::Own || self.is_ladder || self.fits_budget,
+            // A higher rung is not worth losing a copy of the lowest one.
+            _ if self.is_ladder && self.fits_budget && self.only_raises => false,
+            _ => reach != Reach::All || !self.spares_last_copies,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_higher_rung_displaces_no_replica_from_a_full_file_system() {
+        let furthest = |fits_budget, only_raises, spares_last_copies| {
+            let shortage = Shortage { is_ladder: true, fits_budget, only_raises, spares_last_copies };
+            ORDER.into_iter().rfind(|(victim, reach)| shortage.allows(*victim, *reach)).unwrap().1
+        };
+        assert_eq!(furthest(true, true, false), Reach::Surplus);
+        assert_eq!(furthest(true, false, false), Reach::All);
+        assert_eq!(furthest(false, true, true), Reach::Protected);
+    }
+}
