@@ -14,7 +14,7 @@ pub(super) fn lacks_layers(spec: &ModelSpec, manifest: &Manifest, blobs: &Blobs)
     if spec.family() != Family::DeepseekV4 || !spec.is_gguf() {
         return false;
     }
-    let segments = manifest.slices().next().and_then(|slices| blobs.lies_in(&slices.exact).ok());
+    let segments = manifest.slices().next().and_then(|slices| blobs.segments(&slices.exact).ok());
     let file = segments.into_iter().flatten().find_map(|segment| match segment {
         Segment::File { path, .. } => Checkpoint::open_headers(&path).ok(),
         _ => None,

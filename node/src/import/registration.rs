@@ -248,7 +248,7 @@ pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[
     for ((own, theirs), bytes) in manifest.slices_mut().zip(other.slices()).zip(announced) {
         if bytes.is_some() && own.base.is_none() && own.exact.same_content(&theirs.exact) {
             blobs.mark_used(theirs.blobs().map(|blob| blob.id));
-            if theirs.base.iter().chain(&theirs.refine).all(|slice| blobs.lies_in(slice).is_ok()) {
+            if theirs.base.iter().chain(&theirs.refine).all(|slice| blobs.segments(slice).is_ok()) {
                 (own.base, own.refine) = (theirs.base.clone(), theirs.refine.clone());
             }
         }

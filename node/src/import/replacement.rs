@@ -33,7 +33,7 @@ fn on_cached_branch(path: &Path) -> Option<String> {
 
 /// The files on this node that hold the exact weights of `model`, with one item per segment.
 fn files_of(importer: &Importer, model: &KnownModel) -> impl Iterator<Item = PathBuf> {
-    let blobs = model.meta.manifest.slices().map(|slices| importer.blobs.lies_in(&slices.exact));
+    let blobs = model.meta.manifest.slices().map(|slices| importer.blobs.segments(&slices.exact));
     blobs.flatten().flatten().filter_map(|segment| match segment {
         Segment::File { path, .. } => Some(path),
         _ => None,

@@ -118,7 +118,7 @@ pub(super) fn complete(
         }
         let drafts = [blobs.draft().map_err(failed)?, blobs.draft().map_err(failed)?];
         let Some(drafts) = write(&blobs, &kind, &exact, drafts)? else { continue };
-        let (key, segments) = (slices_key(&exact), blobs.lies_in(&exact).map_err(failed)?);
+        let (key, segments) = (slices_key(&exact), blobs.segments(&exact).map_err(failed)?);
         batch.push((slices, NewPart { key, exact: (exact, segments), slices: NewSlices::Made(drafts) }));
         batch_bytes += bytes.iter().flatten().sum::<u64>();
         if batch_bytes >= BATCH_BYTES || batch.len() >= BATCH_PARTS {

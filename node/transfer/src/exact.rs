@@ -48,7 +48,7 @@ impl ReadAt for ExactBlob {
 /// # Errors
 /// A message if the files are missing or are not a weight blob.
 pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-    let segments = blobs.lies_in(entry).map_err(|error| error.to_string())?;
+    let segments = blobs.segments(entry).map_err(|error| error.to_string())?;
     let pieces = segments.into_iter().map(mapped).collect::<Result<Vec<_>, _>>()?;
     Tensors::parse_pieces(&pieces, what).map_err(|error| error.to_string())
 }
@@ -70,7 +70,7 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
     let verified_ms = blobs.verified_ms(&entry.id).map(u128::from);
     let is_unchanged =
         |segment| modified_ms(segment).zip(verified_ms).is_some_and(|(modified, verified)| modified <= verified);
-    let segments = blobs.lies_in(entry)?;
+    let segments = blobs.segments(entry)?;
     if blobs.has(&entry.id)
         && segments.iter().all(is_unchanged)
         && blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk))

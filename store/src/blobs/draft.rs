@@ -275,8 +275,8 @@ impl Blobs {
                 }
                 NewSlices::Held([base, refine]) => {
                     self.mark_used([base.id, refine.id]);
-                    self.lies_in(&base)?;
-                    self.lies_in(&refine)?;
+                    self.segments(&base)?;
+                    self.segments(&refine)?;
                     (slices.base, slices.refine) = (Some(base), Some(refine));
                 }
             }

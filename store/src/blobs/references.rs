@@ -93,7 +93,7 @@ impl Blobs {
 
     /// Checks every chunk without keeping the content.
     pub fn verify(&self, entry: &BlobEntry) -> Result<(), BlobError> {
-        self.check_or_switch(entry, self.lies_in(entry)?, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])
+        self.check_or_switch(entry, self.segments(entry)?, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])
     }
 }
 

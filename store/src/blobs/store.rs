@@ -283,7 +283,7 @@ impl Blobs {
         Ok(record)
     }
 
-    pub(super) fn segments(&self, id: &BlobId, record: &Record) -> Vec<Segment> {
+    pub(super) fn recorded_segments(&self, id: &BlobId, record: &Record) -> Vec<Segment> {
         match &record.keep {
             Keep::File => vec![Segment::File { path: self.path(id), offset: 0, bytes: record.bytes }],
             Keep::Reference(segments) => segments.clone(),
@@ -291,9 +291,9 @@ impl Blobs {
     }
 
     /// The segments that hold a stored blob's bytes. Checks that their files exist and are long enough.
-    pub fn lies_in(&self, entry: &BlobEntry) -> Result<Vec<Segment>, BlobError> {
+    pub fn segments(&self, entry: &BlobEntry) -> Result<Vec<Segment>, BlobError> {
         let record = self.record_of(entry)?;
-        let segments = self.segments(&entry.id, &record);
+        let segments = self.recorded_segments(&entry.id, &record);
         segment::check(&entry.id, entry.bytes, &segments).map_err(record.keep.fault())?;
         Ok(segments)
     }
@@ -445,7 +445,7 @@ impl Blobs {
             return Err(BlobError::NoSuchChunk { id: *id, chunk, bytes: record.bytes });
         }
         let mut bytes = vec![0; (record.bytes - start).min(CHUNK_BYTES as u64) as usize];
-        let mut reader = segment::Reader::new(*id, self.segments(id, &record));
+        let mut reader = segment::Reader::new(*id, self.recorded_segments(id, &record));
         reader.caches = false;
         reader.read_at(start, &mut bytes).map_err(record.keep.fault())?;
         Ok(bytes)
@@ -486,7 +486,7 @@ impl Blobs {
         room: impl FnOnce(usize) -> std::io::Result<B>,
     ) -> Result<B, BlobError> {
         // Check the files' lengths before allocating.
-        let segments = self.lies_in(entry)?;
+        let segments = self.segments(entry)?;
         let mut content = room(entry.bytes as usize).map_err(io(&self.0.files))?;
         self.check_or_switch(entry, segments, &mut content.as_mut()[..entry.bytes as usize])?;
         Ok(content)
@@ -494,7 +494,7 @@ impl Blobs {
 
     /// Opens a stored blob for random access. Reads are not verified, so the caller must check them or their results.
     pub fn reader(&self, entry: &BlobEntry) -> Result<BlobReader, BlobError> {
-        Ok(BlobReader(segment::Reader::new(entry.id, self.lies_in(entry)?)))
+        Ok(BlobReader(segment::Reader::new(entry.id, self.segments(entry)?)))
     }
 }
 

@@ -580,7 +580,7 @@ fn importing_fetched_blobs_does_not_duplicate_them() {
     assert_eq!((kept.base, kept.refine), (Some(base.clone()), Some(refine.clone())));
     assert_eq!(blobs.usage(), before);
     assert!(
-        matches!(&blobs.lies_in(&fetched).unwrap()[..], [Segment::File { path, .. }] if *path == blobs.path(&fetched.id))
+        matches!(&blobs.segments(&fetched).unwrap()[..], [Segment::File { path, .. }] if *path == blobs.path(&fetched.id))
     );
     let away = dir.path().join("away");
     fs::rename(&checkpoint, &away).unwrap();

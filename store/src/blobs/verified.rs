@@ -41,7 +41,7 @@ impl Blobs {
     /// [`BlobError`], also if the blob is not stored.
     pub fn check(&self, id: &BlobId) -> Result<bool, BlobError> {
         let record = self.record(id)?;
-        let hashed = self.stamped(id, &self.segments(id, &record), || {
+        let hashed = self.stamped(id, &self.recorded_segments(id, &record), || {
             let mut hasher = blake3::Hasher::new();
             for chunk in 0..record.bytes.div_ceil(CHUNK_BYTES as u64) {
                 hasher.update(&self.read_chunk(id, chunk as u32)?);

@@ -1,4 +1,4 @@
-//! Released views of the replicated state, and the deprecated paths and names of release 4994005.
+//! Released views of the replicated state, and the deprecated paths and names of earlier releases.
 //! `docs/rust-api.md` lists those that could not be kept.
 
 #![allow(deprecated)]
@@ -13,6 +13,7 @@ pub(crate) mod views;
 use crate::blobs::BlobError;
 use crate::log::Log;
 use crate::precision::Precision;
+use crate::{BlobEntry, Blobs, Segment};
 
 #[doc(hidden)]
 #[deprecated(note = "moved to `state::apply`")]
@@ -45,6 +46,14 @@ impl BlobError {
     #[deprecated(note = "renamed to `is_source_changed`")]
     pub fn is_astray(&self) -> bool {
         self.is_source_changed()
+    }
+}
+
+#[doc(hidden)]
+impl Blobs {
+    #[deprecated(note = "renamed to `segments`")]
+    pub fn lies_in(&self, entry: &BlobEntry) -> Result<Vec<Segment>, BlobError> {
+        self.segments(entry)
     }
 }
 

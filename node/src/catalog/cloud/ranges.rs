@@ -203,7 +203,7 @@ impl CloudCheckpoint {
         run_blocking(move || {
             let mut made = Vec::new();
             for ((kind, key), entry) in names.into_iter().zip(blobs.keep_drafts(drafts)?) {
-                let (source, segments) = (ExactBlob::open(&blobs, &entry)?, blobs.lies_in(&entry)?);
+                let (source, segments) = (ExactBlob::open(&blobs, &entry)?, blobs.segments(&entry)?);
                 check_part(&source.part(kind)?, &source)?;
                 made.push(NewPart { key, exact: (entry, segments), slices: NewSlices::None });
             }

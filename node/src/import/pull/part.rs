@@ -248,7 +248,7 @@ impl PartPuller {
         run_blocking(move || {
             let mut made = Vec::new();
             for (((kind, is_sliced), key), exact) in kinds.into_iter().zip(keys).zip(blobs.keep_drafts(drafts)?) {
-                let (source, segments) = (ExactBlob::open(&blobs, &exact)?, blobs.lies_in(&exact)?);
+                let (source, segments) = (ExactBlob::open(&blobs, &exact)?, blobs.segments(&exact)?);
                 let slices = slice(&blobs, &source.part(kind)?, &source, is_sliced)?;
                 made.push(NewPart { key, exact: (exact, segments), slices });
             }
