@@ -1,7 +1,7 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::blobs::background::{blob_changes, partial_bytes, spare_room_bytes};
-pub use crate::blobs::draft::import_note;
+pub use crate::blobs::draft::{import_note, keep_drafts, keep_written};
 pub use crate::blobs::promises::Promises;
 pub use crate::blobs::stamps::{FileStamp, Hashed, Standing, standing};
 pub use crate::compat::convert::{gather, state_hash, views};

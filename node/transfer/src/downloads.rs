@@ -344,7 +344,11 @@ impl Downloads {
         // An urgent download shares its links with the others, so it suspends the pacing of all.
         self.schedule.is_background =
             !self.pacer.has_command() && self.jobs.values().all(|job| job.priority == Priority::Finer);
-        self.pacer.set(self.schedule.is_background && self.had_requests);
+        let is_paced = self.schedule.is_background && self.had_requests;
+        if is_paced != self.pacer.is_on() {
+            debug!(is_paced, has_requests = self.had_requests, "the pacing of downloads has changed");
+            self.pacer.set(is_paced);
+        }
         for effect in self.schedule.step(Instant::now()) {
             match effect {
                 Effect::Ask { source, blob, chunk } => {

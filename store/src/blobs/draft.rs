@@ -25,6 +25,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Size of a draft's write buffer.
 const BUFFER_BYTES: usize = 1 << 18;
+/// A large draft is written back in steps of this size, so that its final sync is short.
+const WRITEBACK_BYTES: u64 = 8 << 20;
 /// Maximum size of an import note. A part of 256 GB has 8 MB of hashes in each of its slices.
 pub(super) const NOTE_BYTES_MAX: usize = 32 << 20;
 /// The first byte of a note's key in the index.
@@ -75,6 +77,9 @@ impl Write for Hashed {
         let written = self.file.write(bytes).inspect_err(|_| quota.release_bytes(wanted))?;
         quota.release_bytes(wanted - written as u64);
         self.hash(&bytes[..written])?;
+        if self.hasher.bytes() % WRITEBACK_BYTES < written as u64 {
+            begin_writing(&self.file);
+        }
         Ok(written)
     }
 
@@ -145,7 +150,10 @@ fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
         hasher.update(&chunk);
     }
     for (file, bytes) in [(&mut file, hasher.bytes()), (&mut chunks, hasher.chunks().len() as u64 * 32)] {
-        file.set_len(bytes)?;
+        // ext4 writes a file back when it is closed if it was truncated to nothing.
+        if file.metadata()?.len() != bytes {
+            file.set_len(bytes)?;
+        }
         file.seek(SeekFrom::Start(bytes))?;
     }
     Ok((file, chunks, hasher))
@@ -181,6 +189,23 @@ fn note_key(key: &PartKey) -> Vec<u8> {
 /// The blobs of a previously imported part, whatever has become of their files.
 pub fn import_note(blobs: &Blobs, key: &PartKey) -> Result<Option<Slices>, BlobError> {
     Ok(blobs.0.index.get(&note_key(key))?.map(|bytes| cbor::from_slice(&bytes, NOTE_BYTES_MAX)).transpose()?)
+}
+
+/// Like [`Blobs::keep_draft`] for several drafts, with a single index write.
+pub fn keep_drafts(blobs: &Blobs, mut drafts: Vec<Draft>) -> Result<Vec<BlobEntry>, BlobError> {
+    for draft in &mut drafts {
+        draft.flush().map_err(io(&draft.path))?;
+        begin_writing(&draft.file.get_ref().file);
+    }
+    let made = drafts.iter_mut().map(|draft| draft.finish(sync_ordered)).collect::<Result<Vec<_>, _>>()?;
+    blobs.mark_used(made.iter().map(|entry| entry.id));
+    blobs.keep_finished(&drafts, &made)?;
+    Ok(made)
+}
+
+/// Like [`Blobs::keep`] for parts whose exact blobs [`keep_drafts`] has just stored, which need no second hashing.
+pub fn keep_written(blobs: &Blobs, parts: Vec<NewPart>) -> Result<Vec<Slices>, BlobError> {
+    blobs.keep_parts(parts, |_| true)
 }
 
 impl Blobs {
@@ -234,7 +259,15 @@ impl Blobs {
     }
 
     /// Stores parts with a single index write, and returns their entries in the same order.
-    pub fn keep(&self, mut parts: Vec<NewPart>) -> Result<Vec<Slices>, BlobError> {
+    pub fn keep(&self, parts: Vec<NewPart>) -> Result<Vec<Slices>, BlobError> {
+        self.keep_parts(parts, |exact| self.verify(exact).is_ok())
+    }
+
+    fn keep_parts(
+        &self,
+        mut parts: Vec<NewPart>,
+        is_intact: impl Fn(&BlobEntry) -> bool,
+    ) -> Result<Vec<Slices>, BlobError> {
         let mut count = 0;
         for part in &mut parts {
             let NewSlices::Made(drafts) = &mut part.slices else { continue };
@@ -255,7 +288,8 @@ impl Blobs {
             self.mark_used([exact.id]);
             segment::check(&exact.id, exact.bytes, &segments)?;
             // Keep an intact fetched copy, because open readers refer to its path.
-            if !self.has_file(&exact) {
+            let has_file = self.record_of(&exact).is_ok_and(|record| matches!(record.keep, Keep::File));
+            if !has_file || !is_intact(&exact) {
                 verified::note(&mut batch, &exact.id);
                 // The caller has just hashed it.
                 self.stamped(&exact.id, &segments, || Ok(()))?;
@@ -296,11 +330,6 @@ impl Blobs {
         Ok(kept)
     }
 
-    /// Whether the blob has its own file and passes verification.
-    fn has_file(&self, entry: &BlobEntry) -> bool {
-        self.record_of(entry).is_ok_and(|record| matches!(record.keep, Keep::File)) && self.verify(entry).is_ok()
-    }
-
     /// Deletes a blob's partial download, unless it is in progress.
     fn delete_partial(&self, id: &BlobId) -> Result<(), BlobError> {
         let receiving = lock(&self.0.receiving);
@@ -321,20 +350,7 @@ impl Blobs {
 
     /// Stores a draft under the hash of its content.
     pub fn keep_draft(&self, draft: Draft) -> Result<BlobEntry, BlobError> {
-        Ok(self.keep_drafts(vec![draft])?.remove(0))
-    }
-
-    /// Like [`Self::keep_draft`] for several drafts, with a single index write.
-    #[doc(hidden)]
-    pub fn keep_drafts(&self, mut drafts: Vec<Draft>) -> Result<Vec<BlobEntry>, BlobError> {
-        for draft in &mut drafts {
-            draft.flush().map_err(io(&draft.path))?;
-            begin_writing(&draft.file.get_ref().file);
-        }
-        let made = drafts.iter_mut().map(|draft| draft.finish(sync_ordered)).collect::<Result<Vec<_>, _>>()?;
-        self.mark_used(made.iter().map(|entry| entry.id));
-        self.keep_finished(&drafts, &made)?;
-        Ok(made)
+        Ok(keep_drafts(self, vec![draft])?.remove(0))
     }
 
     fn keep_finished(&self, drafts: &[Draft], made: &[BlobEntry]) -> Result<(), BlobError> {

@@ -15,6 +15,7 @@ use coel_base::system::run_blocking;
 use coel_cloud::Reader;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slicing::part_slices::check_part;
+use coel_store::internal::{keep_drafts, keep_written};
 use coel_store::{BlobEntry, Blobs, Draft, NewPart, NewSlices, PartKey};
 use coel_transfer::exact::ExactBlob;
 use futures::{StreamExt, stream};
@@ -28,8 +29,8 @@ const READS_MAX: usize = 8;
 const EARLY_BYTES_MAX: u64 = 4 << 20;
 /// A request spans gaps up to this size, such as alignment padding and unused scales.
 const GAP_BYTES_MAX: u64 = 64;
-/// Bytes per write, which is enough to bypass a draft's buffer.
-const WRITE_BYTES: u64 = 256 << 10;
+/// Bytes per write. Each write costs two thread switches.
+const WRITE_BYTES: u64 = 1 << 20;
 
 /// Limits concurrent writes to half of the cores. Otherwise they starve the thread that computes the file's SHA-256,
 /// which then has to catch up alone after the download.
@@ -202,12 +203,12 @@ impl CloudCheckpoint {
         let drafts = self.fill(&parts, drafts, &|_| ()).await?;
         run_blocking(move || {
             let mut made = Vec::new();
-            for ((kind, key), entry) in names.into_iter().zip(blobs.keep_drafts(drafts)?) {
+            for ((kind, key), entry) in names.into_iter().zip(keep_drafts(&blobs, drafts)?) {
                 let (source, segments) = (ExactBlob::open(&blobs, &entry)?, blobs.segments(&entry)?);
                 check_part(&source.part(kind)?, &source)?;
                 made.push(NewPart { key, exact: (entry, segments), slices: NewSlices::None });
             }
-            blobs.keep(made)?;
+            keep_written(&blobs, made)?;
             Ok(())
         })
         .await

@@ -30,6 +30,12 @@ pub(super) fn batch_bytes(total_bytes: u64, open_bytes: u64, nodes: usize) -> u6
     (open_bytes.clamp(total_bytes / 32, total_bytes / 8) / nodes.max(1) as u64).min(WINDOW_BYTES) / LANES as u64
 }
 
+/// Shortens a batch that starts beside few `running` ones. Equal batches that start together stay in step, and leave the
+/// link idle whenever they all wait for a response or for the disk.
+pub(super) fn staggered(bytes: u64, running: usize) -> u64 {
+    bytes * (running as u64 + 2) / (LANES as u64 + 1)
+}
+
 /// Forms a batch from the leading `candidates`. Only a batch of one part may exceed `wanted_bytes`, and none may exceed
 /// `room_bytes`.
 pub(super) fn take(
@@ -59,6 +65,11 @@ mod tests {
         assert_eq!(take(1..41, &sizes, 7, 5), [1, 2]);
         assert_eq!(take(1..41, &sizes, 1000, 1000).len(), BATCH_PARTS_MAX);
         assert!(take(0..41, &sizes, 1000, 99).is_empty());
+    }
+
+    #[test]
+    fn batches_that_start_together_differ_in_size() {
+        assert!((0..LANES).map(|running| staggered(70, running)).eq([20, 30, 40, 50, 60, 70]));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::batches::{self, LANES};
 use super::likeness::has_chunk_of;
@@ -41,6 +41,9 @@ const SAME_WAIT: Duration = Duration::from_secs(1);
 /// Time to wait for members before the pull starts, since they may have parts from an earlier pull. Slower members join
 /// later.
 const START_DELAY_MAX: Duration = Duration::from_secs(10);
+/// Progress is reported once per period or step. A report for every packet would cost as much CPU as storing it.
+const REPORT_PERIOD_MS: u128 = 100;
+const REPORT_STEPS: u64 = 200;
 
 /// The nodes of a pull. Members keep their parts until this is dropped.
 pub(in crate::import) struct Lanes {
@@ -289,6 +292,7 @@ impl Lanes {
             return None;
         }
         let wanted = batches::batch_bytes(sizes.iter().sum(), bytes_of(&self.open, sizes), self.nodes.len());
+        let wanted = batches::staggered(wanted, node.running);
         let own = self.open.iter().copied().filter(|index| node.kept.contains(index));
         let mut batch = batches::take(own, sizes, wanted, u64::MAX);
         if batch.is_empty() {
@@ -359,6 +363,7 @@ impl Lanes {
         let check = Check { checkpoint, files, blobs, parts: &parts, arrived, is_shared, hashed };
         let (mut checking, mut damaged) = (check.damaged().boxed(), None);
         let (mut running, mut done, mut checked) = (FuturesUnordered::new(), total - bytes_of(&self.open, &sizes), 0);
+        let (began, mut shown) = (Instant::now(), None);
         loop {
             for node in 0..self.nodes.len() {
                 while let Some((lane, batch)) = self.assign(node, &sizes) {
@@ -366,6 +371,7 @@ impl Lanes {
                 }
             }
             let is_downloaded = running.is_empty() && self.open.is_empty();
+            debug!(done, checked, total, running = running.len(), after = ?began.elapsed(), "pulling");
             if let Some(damaged) = damaged.take_if(|_| is_downloaded) {
                 turn.set(what, total, total);
                 let pulled = arrived.send_replace(Vec::new()).into_iter().flatten().take(sizes.len());
@@ -398,7 +404,9 @@ impl Lanes {
                         }
                     },
                 }
+                let step = (began.elapsed().as_millis() / REPORT_PERIOD_MS, done * REPORT_STEPS / total.max(1));
                 match is_downloaded {
+                    _ if shown.replace(step) == Some(step) => {}
                     true => turn.set(CHECKING, checked, checked_bytes(files)),
                     false => turn.set(what, done, total),
                 }

@@ -21,12 +21,13 @@ mod verify;
 pub mod wire;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use coel_cloud::Location;
 use coel_model::text::model::TextModel;
 use coel_store::internal::{Provenance, Rung};
 use coel_store::{Model, ModelDetails, ModelId, Slices, Update};
-use tracing::{instrument, warn};
+use tracing::{debug, instrument, warn};
 
 use super::admission::{ImportContext, KnownModel};
 use super::cut::{are_parts_of, slices_in};
@@ -71,7 +72,9 @@ pub(crate) async fn pull_until(
     let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
+    let began = Instant::now();
     let checkpoint = importer.cloud.open(location).await?;
+    debug!(after = ?began.elapsed(), "read the headers");
     let show = |same: &ImportProgress| turn.set(&same.what, same.done, same.total);
     importer.imports.while_helping(&checkpoint.location().to_string(), show).await;
     let _tracker = importer.blobs.track();
@@ -85,6 +88,7 @@ pub(crate) async fn pull_until(
         true => Box::pin(ladder::pull(importer, location, checkpoint, context, until, turn)).await?,
         false => pull_checkpoint(importer, location, checkpoint, context, until, turn).await?,
     };
+    debug!(after = ?began.elapsed(), "the model is registered");
     if name.is_none() && location.is_on_hub() {
         add_source_alias(importer, &model, location.to_string().trim_start_matches("hf://")).await;
     }
@@ -228,6 +232,7 @@ async fn finish(
         )
     });
     let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
+    debug!("assembled the model");
     assembled.model.source = source_of(&downloaded.checkpoint);
     Ok(register(importer, assembled, turn).await?)
 }

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coel_model::weights::error::LoadError;
 use coel_model::weights::parts::{Part, PartKind};
@@ -17,13 +17,14 @@ use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::part_slices::{check_part, part_bytes, write_part};
 use coel_store::blobs::Tracker;
+use coel_store::internal::{keep_drafts, keep_written};
 use coel_store::{
     BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices,
 };
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
@@ -238,21 +239,26 @@ impl PartPuller {
         let (blobs, opened) = (self.blobs.clone(), keys.clone());
         let drafts =
             run_blocking(move || opened.iter().map(|key| blobs.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
+        let began = Instant::now();
         let drafts = checkpoint.fill(parts, drafts, came).await.map_err(|error| match error {
             FillError::Cloud(error) => PullError::Cloud(error),
             FillError::Write { part, source } => PullError::Write { part, source },
         })?;
         let kinds = Vec::from_iter(parts.iter().map(|part| (part.kind.clone(), self.is_sliced(checkpoint, part))));
+        let received = began.elapsed();
         let slices_any = kinds.iter().any(|(_, is_sliced)| *is_sliced);
         let (_turn, blobs) = (self.slicing.acquire_many(slices_any.into()).await, self.blobs.clone());
         run_blocking(move || {
             let mut made = Vec::new();
-            for (((kind, is_sliced), key), exact) in kinds.into_iter().zip(keys).zip(blobs.keep_drafts(drafts)?) {
+            for (((kind, is_sliced), key), exact) in kinds.into_iter().zip(keys).zip(keep_drafts(&blobs, drafts)?) {
                 let (source, segments) = (ExactBlob::open(&blobs, &exact)?, blobs.segments(&exact)?);
                 let slices = slice(&blobs, &source.part(kind)?, &source, is_sliced)?;
                 made.push(NewPart { key, exact: (exact, segments), slices });
             }
-            Ok(blobs.keep(made)?)
+            let kept = keep_written(&blobs, made)?;
+            let bytes: u64 = kept.iter().map(|slices| slices.exact.bytes).sum();
+            debug!(bytes, ?received, stored = ?began.elapsed(), "pulled a batch");
+            Ok(kept)
         })
         .await
     }
