@@ -1,7 +1,6 @@
 //! Loss of voters and logs: the warnings, the service that continues, and the operator's recovery steps.
 
 use std::path::Path;
-use std::time::Duration;
 
 use coel_node::control::{NodeFile, Request};
 use coel_node::service::ModelInfo;
@@ -394,8 +393,6 @@ async fn a_restarted_founder_may_leave_once_the_offline_member_has_seen_its_succ
     mesh.node(LAPTOP).start(&Start::Again).await.unwrap();
     until(&mut mesh, LAPTOP, "three members", |status| status.nodes.len() == 3).await;
     coel_at(&laptop, ["invite"]).await.printed();
-    // The founder learns and saves the laptop's progress in the background, and no status shows that.
-    tokio::time::sleep(Duration::from_secs(12)).await;
     mesh.node(LAPTOP).stop().await;
     coel_at(&founder, ["invite"]).await.printed();
     mesh.node(0).stop().await;

@@ -491,7 +491,7 @@ impl Log {
     }
 
     pub(crate) fn hand_over(&self) -> BoxFuture<'_, ()> {
-        handover::hand_over(&self.0).boxed()
+        futures::future::join(recall::save_acknowledged(&self.0), handover::hand_over(&self.0)).map(drop).boxed()
     }
 
     pub(crate) fn set_down(&self, down: &BTreeSet<NodeId>) {

@@ -47,11 +47,16 @@ impl PeerRecords {
 
     /// Records a member's progress. Returns `true` the first time that its log is found to have diverged.
     pub fn heard(&mut self, node: NodeId, progress: Progress, history: &History) -> bool {
-        let known = self.known.durable.entry(node).or_default();
-        *known = known.max(progress.durable);
+        self.reached(node, progress.durable);
         self.reported.insert(node, progress.applied);
         self.share(history);
         history.compare(progress.applied) == Comparison::Other && self.mark_diverged(node, progress.applied.index)
+    }
+
+    /// Raises a member's durable term and index.
+    pub fn reached(&mut self, node: NodeId, durable: Durable) {
+        let known = self.known.durable.entry(node).or_default();
+        *known = known.max(durable);
     }
 
     /// Records that `node` was a member at log index `index`, and returns the earliest such index.

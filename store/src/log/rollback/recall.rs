@@ -254,19 +254,34 @@ pub(in crate::log) async fn persist_records(member: Weak<LocalMember>) {
         if local.has_ended() {
             return;
         }
-        let state = Arc::clone(&local.state.borrow());
-        state.members.keys().for_each(|node| _ = local.rollback.note_admission(&local, *node));
-        let known = {
-            let (mut others, history) = (lock(&local.rollback.others), lock(&local.rollback.history));
-            others.share(&history);
-            others.known().clone()
-        };
-        let Some(store) = lock(&local.rollback.store).clone() else { return };
-        if known != saved && local.full_disk().is_none() {
-            match store.save_known(&known).await {
-                Ok(()) => saved = known,
-                Err(error) => tracing::debug!(%error, "cannot save the other members' progress"),
-            }
+        save_records(&local, &mut saved).await;
+    }
+}
+
+/// Persists the members' progress before a shutdown. That includes what they have acknowledged to this node as their
+/// leader, since their gossip lags by seconds.
+pub(in crate::log) async fn save_acknowledged(local: &LocalMember) {
+    let state = Arc::clone(&local.state.borrow());
+    for &node in state.members.keys().filter(|node| **node != local.identity.node) {
+        let durable = local.rollback.of(local, node);
+        lock(&local.rollback.others).reached(node, durable);
+    }
+    let _ = timeout(SAVE_PERIOD, save_records(local, &mut StoredRecords::default())).await;
+}
+
+async fn save_records(local: &LocalMember, saved: &mut StoredRecords) {
+    let state = Arc::clone(&local.state.borrow());
+    state.members.keys().for_each(|node| _ = local.rollback.note_admission(local, *node));
+    let known = {
+        let (mut others, history) = (lock(&local.rollback.others), lock(&local.rollback.history));
+        others.share(&history);
+        others.known().clone()
+    };
+    let Some(store) = lock(&local.rollback.store).clone() else { return };
+    if known != *saved && local.full_disk().is_none() {
+        match store.save_known(&known).await {
+            Ok(()) => *saved = known,
+            Err(error) => tracing::debug!(%error, "cannot save the other members' progress"),
         }
     }
 }
