@@ -11,7 +11,7 @@ use coel_model::weights::parts::{Part, PartKind};
 use coel_store::manifest::FORMAT;
 use coel_store::{
     AttachedManifest, BlobEntry, BlobId, Blobs, FileEntry, Manifest, Model, ModelDetails, ModelId, PartEntry,
-    Preparation, Slices, Update, Wish,
+    Preparation, Slices, Update,
 };
 use futures::FutureExt;
 use tokio::runtime::Handle;
@@ -29,6 +29,7 @@ use super::workspace::OnNode;
 use super::{Importer, Progress, Until};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
+use crate::catalog::inventory::succession::check_importable;
 use crate::catalog::registry::ModelMeta;
 
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
@@ -69,10 +70,7 @@ impl Hashed {
         let Self { mut manifest, mut announced, files, text } = self;
         let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
         let source_id = id_of(&source)?;
-        // A replaced version has a placeholder name, under which it would be registered once its removal has finished.
-        if state.record(source_id).wish == Some(Wish::Remove) {
-            return Err("this version of the model is still being removed; repeat the command in a moment".into());
-        }
+        check_importable(&state, source_id)?;
         // A ladder's rungs take the place of slices.
         let ladder = context.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
         if ladder.is_some() || state.record(source_id).details.ladder.is_some() {

@@ -77,6 +77,14 @@ pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
     found.min_by_key(|(_, record)| record.registration.name != origin.called).map(|(id, _)| *id)
 }
 
+/// Refuses a version that is being removed. It has a placeholder name, under which it would be registered again.
+pub fn check_importable(state: &MeshState, id: ModelId) -> Result<(), String> {
+    if state.record(id).wish == Some(Wish::Remove) {
+        return Err("this version of the model is still being removed; repeat the command in a moment".into());
+    }
+    Ok(())
+}
+
 /// The current version of `old`, which was called `name`. The log links only the last two versions, so after several
 /// updates the model is found by its name.
 pub fn successor(state: &MeshState, old: ModelId, name: &str) -> Option<ModelId> {
@@ -137,6 +145,7 @@ mod tests {
         register(&mut state, b, "m", "/m", Some(A));
         register(&mut state, c, "m", "/m", Some(b));
         assert_eq!([A, b, c].map(|id| successor(&state, id, "m")), [Some(c), Some(c), None]);
+        assert_eq!([A, b, c].map(|id| check_importable(&state, id).is_ok()), [false, false, true]);
     }
 
     #[test]
