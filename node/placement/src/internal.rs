@@ -6,6 +6,7 @@ pub use crate::budget::trunk_sources::best_trunk;
 pub use crate::experts::loss::LossShares;
 pub use crate::facts::inputs::PlanFacts;
 pub use crate::facts::sources::Sources;
+pub use crate::facts::trunks::trunk_fits;
 pub use crate::leader::unavailable::unavailable;
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};

@@ -41,7 +41,7 @@ impl Choices {
         let share = sizes.experts_bytes(Precision::Q4) / nodes.max(1) as u64;
         let fits = |trunk: &Precision| {
             let on_disk = sizes.disk_fixed_bytes(*trunk) + sizes.largest_expert_bytes(Precision::Exact) + share;
-            sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1
+            trunk_fits(sizes, limits, limits.kv_tokens, *trunk)
                 && disk_bytes.is_none_or(|disk_bytes| on_disk <= disk_bytes)
         };
         let mut accepted = sizes.trunks_within(sizes.trunk_bounds(limits));
@@ -57,6 +57,11 @@ impl Choices {
             expert_bytes_min: sizes.largest_expert_bytes(accepts.map_or(Precision::Exact, Bounds::lowest)).max(1),
         }
     }
+}
+
+/// Whether the trunk, the buffers and a KV cache of `kv_tokens` fit the device's budget.
+pub fn trunk_fits(sizes: &ModelSizes, limits: &Limits, kv_tokens: usize, trunk: Precision) -> bool {
+    sizes.fixed_bytes_with(kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
 }
 
 /// The trunk precision of each of `nodes`.

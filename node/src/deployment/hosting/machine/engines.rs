@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use coel_placement::internal::trunk_fits;
 use coel_store::{Precision, Stage};
 use tracing::{info, warn};
 
@@ -52,7 +53,7 @@ impl Machine {
     /// Whether the trunk, KV cache and buffers of `sizes` fit the device's budget.
     fn fits(&self, index: u8, sizes: &ModelSizes, trunk: Precision) -> bool {
         let limits = self.budget(index).net();
-        sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
+        trunk_fits(sizes, &limits, limits.kv_tokens, trunk)
     }
 
     /// Whether the engines must restart: their layers differ from those in the log, one has died or cannot read its

@@ -6,6 +6,7 @@
 
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
+use coel_placement::internal::trunk_fits;
 use coel_store::Slot;
 
 use super::super::budget::Budget;
@@ -43,7 +44,7 @@ impl Machine {
             (Role::Whole, _) => self.survey.as_ref().map(|survey| survey.kv_tokens),
             (Role::Stage(layers), Some(stage)) if self.grows_kv() && stage.reserved_tokens > 0 => {
                 let (sizes, tokens) = (model.sizes.of_range(layers.clone()), stage.reserved_tokens as usize);
-                (sizes.fixed_bytes_with(tokens, limits.kv, stage.trunk) <= limits.fixed_budget().1).then_some(tokens)
+                trunk_fits(&sizes, &limits, tokens, stage.trunk).then_some(tokens)
             }
             _ => None,
         };
