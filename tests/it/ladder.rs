@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use coel_cloud::internal::{damage, list_hashes};
 use coel_cloud::testing::Hub;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
@@ -168,5 +169,27 @@ async fn an_imported_ladder_takes_a_further_rung_and_refuses_a_fine_tune() {
     for command in ["status", "plan"] {
         let ended = coel_at(&data, [command]).await;
         assert!(ended.printed().contains("144 Q8_0"), "{ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn pulling_again_checks_a_lowest_rung_that_was_added_to_a_model() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let middle = two_rungs(folder.path())[0].metadata().unwrap().len() / 2;
+    for times in [0, u32::MAX] {
+        let hub = Hub::start(REPOSITORY, folder.path()).await.unwrap();
+        let mesh = crate::pull::mesh(&hub, &["a"]).await;
+        let pull = async |tag: &str| coel_at(&mesh.nodes()[0].data(), ["pull", &format!("{REPOSITORY}:{tag}")]).await;
+        damage(&hub, "tiny-Q4_0.gguf", middle, times);
+        pull("Q8_0").await.printed();
+        pull("Q4_0..Q8_0").await.printed();
+        damage(&hub, "tiny-Q4_0.gguf", middle, 0);
+        list_hashes(&hub).unwrap();
+        let again = pull("Q4_0..Q8_0").await;
+        assert!(
+            again.stderr.contains(if times == 0 { "rung Q4_0 matches" } else { "rung Q4_0 is damaged" }),
+            "{again:?}"
+        );
     }
 }

@@ -18,7 +18,7 @@ use crate::support::{
 };
 use crate::weights::ls;
 
-const SMALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/tests/gguf/granite-moe.gguf");
+pub const SMALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/tests/gguf/granite-moe.gguf");
 
 /// The bundled model as a GGUF file. Versions differ in one weight of one expert or, if `is_retrained`, in one weight
 /// of every matrix.

@@ -8,9 +8,10 @@ use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::packed::Encoding;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::model_update::{ask, version, write};
-use crate::support::{coel_at, fixture, guarded, is_down, launcher, lone_node, spec, start, turn, until};
+use crate::model_update::{SMALL, ask, version, write};
+use crate::support::{coel_at, fixture, guarded, is_down, launcher, lone_node, sized, spec, start, turn, until};
 use crate::weights::ls;
 
 async fn is_whole(data: &Path) -> bool {
@@ -144,4 +145,78 @@ async fn a_moved_file_is_found_by_run_and_its_ladder_is_updated_twice() {
         until(&mut mesh, 0, "one version serves", |it| it.models.len() == 1 && it.readiness.ready).await;
         assert_eq!(model_ids(&mesh).await == old, number == 0);
     }
+}
+
+#[tokio::test]
+async fn the_update_of_a_ladder_copies_the_higher_rung_first() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    until(&mut mesh, 1, "the laptop has joined", |it| it.leader.is_some() && it.nodes.len() == 2).await;
+    let (desk, laptop) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
+    let paths = ["m-Q4_0.gguf", "m-Q8_0.gguf"].map(|name| mesh.folder().join(name));
+    let [low, high] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let import = async |number, flags: &[&str]| {
+        write(low.as_ref(), rescaled(Encoding::Q4_0, number));
+        write(high.as_ref(), rescaled(Encoding::Q8_0, number));
+        coel_at(&laptop, [&["model", "import", low, high, "--name", "m"], flags].concat()).await.printed().to_owned()
+    };
+    let old = import(0, &["--wait"]).await;
+    coel_at(&desk, ["weights", "fetch", "--all", "--precision", "Q8_0"]).await.printed();
+    coel_at(&desk, ["model", "precision", "Q8_0"]).await.printed();
+    coel_at(&desk, ["model", "unload", "m"]).await.printed();
+    assert_ne!(import(1, &[]).await, old);
+    mesh.node(1).kill();
+    assert!(is_whole(&desk).await);
+    ask(&mesh.nodes()[0].api().unwrap(), "m").await;
+}
+
+#[tokio::test]
+async fn a_waiting_run_moves_to_the_new_version() {
+    let _turn = turn().await;
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let (data, path) = (mesh.create(sized("desk", 0)).await.unwrap().data(), mesh.folder().join("tiny.gguf"));
+    let import = ["model", "import", path.to_str().unwrap()];
+    write(&path, version(0, true));
+    coel_at(&data, import).await.printed();
+    let mut run = start(&data, ["run", "tiny", "Hello", "--max-tokens", "1"]);
+    let mut lines = BufReader::new(run.stderr.take().unwrap()).lines();
+    let mut until_said = async |text: &str| {
+        while !guarded(lines.next_line()).await.unwrap().expect(text).contains(text) {}
+    };
+    until_said("Not ready yet").await;
+    write(&path, fs::read(SMALL).unwrap());
+    coel_at(&data, import).await.printed();
+    until_said("Serving tiny ").await;
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_returning_member_keeps_the_old_version_while_the_new_one_is_offline() {
+    let _turn = turn().await;
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let router = mesh.create(NodeSpec { memory_bytes: 0, ..spec("router") }).await.unwrap().data();
+    coel_at(&router, ["model", "replicas", "1"]).await.printed();
+    let invite = mesh.invite(2).await.unwrap();
+    mesh.join(vec![spec("desk"), spec("laptop")], &invite).await.unwrap();
+    let (desk, laptop, path) = (mesh.nodes()[1].data(), mesh.nodes()[2].data(), mesh.folder().join("tiny.gguf"));
+    let import = ["model", "import", path.to_str().unwrap()];
+    write(&path, version(0, true));
+    coel_at(&laptop, import).await.printed();
+    until(&mut mesh, 1, "the desk serves", |it| it.readiness.ready).await;
+    mesh.node(1).stop().await;
+    write(&path, version(1, true));
+    coel_at(&laptop, import).await.printed();
+    until(&mut mesh, 0, "the old version is removed", |it| it.models.len() == 1).await;
+    mesh.node(2).stop().await;
+
+    let log = mesh.nodes()[1].log();
+    let has_logged = |text: &str| fs::read_to_string(&log).unwrap().contains(text);
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 1, "the purge waits", |_| has_logged("lack its new version")).await;
+    assert!(!has_logged("deleted a removed model"));
+    mesh.node(2).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 1, "the purge has run", |_| has_logged("deleted a removed model")).await;
+    coel_at(&desk, ["weights", "verify"]).await.printed();
 }

@@ -7,10 +7,11 @@ use std::process::Stdio;
 use coel_cloud::internal::{damage, list_hashes};
 use coel_cloud::testing::{COMMIT, Fault, Hub};
 use coel_node::service::ModelInfo;
+use coel_testnet::node::Start;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::pull::{REPOSITORY, bytes, hub, mesh, pull};
-use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, run, turn, unloaded};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, interrupt, run, start, turn, unloaded, until};
 
 const WEIGHTS: &str = "model.safetensors";
 const PULL: [&str; 3] = ["model", "pull", REPOSITORY];
@@ -123,23 +124,65 @@ async fn a_checked_pull_survives_the_loss_of_a_helper() {
 #[tokio::test]
 async fn a_node_keeps_serving_through_an_outage_and_resumes_its_pull() {
     let _turn = turn().await;
-    let (hub, other) = (hub().await, Copy::new());
-    let mut mesh = mesh(&hub, &["a"]).await;
+    let (first, other) = (hub().await, Copy::new());
+    let mut mesh = mesh(&first, &["a"]).await;
     let data = mesh.nodes()[0].data();
-    coel_at(&data, PULL).await.printed();
+    // Under this name, it could be the wanted model.
+    coel_at(&data, ["pull", REPOSITORY, "--name", "mine"]).await.printed();
     mesh.node(0).stop().await;
     other.edit_weights(|_, data| data.fill(0));
     let hub = Hub::start("coel/other", other.dir()).await.unwrap();
+    let empty = mesh.folder().join("empty");
+    tokio::join!(pull_through_an_outage(&data, "coel/other", &hub), pull_through_an_outage(&empty, REPOSITORY, &first));
+}
+
+/// Runs `coel up --model` until it serves `model`, and asks the default model.
+async fn pull_through_an_outage(data: &Path, model: &str, hub: &Hub) {
     // A request gives up at once on a delay this long.
     hub.misbehave([Fault::Status(503, vec![("retry-after", "9999".into())])]);
-    let flags =
-        "up --model coel/other --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --data";
+    let flags = "up --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --data";
     let mut up = tokio::process::Command::from(unloaded(flags.split(' ')));
-    up.arg(&data).env("HF_ENDPOINT", hub.endpoint()).stderr(Stdio::piped()).kill_on_drop(true);
+    up.arg(data).args(["--model", model]).env("HF_ENDPOINT", hub.endpoint()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut up = up.spawn().unwrap();
     let mut lines = BufReader::new(up.stderr.take().unwrap()).lines();
-    for expected in ["resumes the pull", "Serving coel/other"] {
+    for expected in ["resumes the pull", &format!("Serving {model}")] {
         while !guarded(lines.next_line()).await.unwrap().expect("the node has ended").contains(expected) {}
     }
-    assert!(coel_at(&data, ["chat", QUESTION]).await.printed().contains("Paris"));
+    assert!(coel_at(data, ["chat", QUESTION]).await.printed().contains("Paris"));
+}
+
+fn files_below(path: &Path) -> usize {
+    fs::read_dir(path).map_or(usize::from(path.exists()), |all| all.flatten().map(|it| files_below(&it.path())).sum())
+}
+
+#[tokio::test]
+async fn a_helper_is_cleaned_after_an_abandoned_pull_and_rejoins_another_after_a_restart() {
+    let _turn = turn().await;
+    let hub = hub().await;
+    list_hashes(&hub).unwrap();
+    let mut mesh = mesh(&hub, &["a", "b"]).await;
+    let (data, helper) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
+    let (blobs, partial) = (helper.join("blobs"), helper.join("partial"));
+    hub.limit(bytes().0 / 8);
+    let pulling = start(&data, PULL);
+    until(&mut mesh, 1, "b has parts", |_| files_below(&blobs) > 0).await;
+    interrupt(pulling).await;
+    until(&mut mesh, 1, "b has stopped", |status| status.importing.is_none()).await;
+    let preview = coel_at(&data, ["weights", "gc", "--dry-run", "--json"]).await;
+    assert!(preview.printed().contains("would go on node b") && files_below(&blobs) > 0, "{preview:?}");
+    coel_at(&data, ["weights", "gc"]).await.printed();
+    assert_eq!(files_below(&blobs) + files_below(&partial), 0);
+
+    // The file begins with its largest part, so none of the helper's first parts is hashed yet.
+    let restart = async {
+        until(&mut mesh, 1, "b has reported parts", |_| files_below(&blobs) > 24).await;
+        mesh.node(1).kill();
+        mesh.node(1).start(&Start::Again).await.unwrap();
+        hub.limit(0);
+    };
+    tokio::join!(coel_at(&data, PULL), restart).0.printed();
+    let log = fs::read_to_string(mesh.nodes()[0].log()).unwrap();
+    assert_eq!(log.matches("a member joined the pull").count(), 3, "{log}");
+    coel_at(&data, ["weights", "gc"]).await.printed();
+    assert!(coel_at(&helper, ["chat", QUESTION]).await.printed().contains("Paris"));
 }
