@@ -85,7 +85,7 @@ pub enum Weights {
         #[command(flatten)]
         client: ScopedArgs,
     },
-    /// Delete weights that are not assigned to this node. Copies that `coel model replicas` asks for are kept. Without --model, covers every model.
+    /// Delete weights that are not assigned to this node. Copies that `coel model replicas` asks for are kept. Without --model, covers every model, and abandoned pulls on all live nodes.
     Gc {
         /// Stop deleting once at most this much is left.
         #[arg(long, value_name = "SIZE")]
