@@ -10,6 +10,7 @@ use serde_json::Value;
 pub use crate::generation::rounds::generate_speculating;
 pub use crate::serve::device::{probe::select_for, workload::Workload};
 pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
+pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
 use crate::serve::session::SessionOptions;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
@@ -50,6 +51,12 @@ pub fn with_turns(options: SessionOptions, text: &TextModel, prompt: &[u32]) -> 
 /// Keeps the pages that a session computes off the disk.
 pub fn memory_only(mut options: SessionOptions) -> SessionOptions {
     options.is_memory_only = true;
+    options
+}
+
+/// Makes a session report its cache lookup and its progress to `watch`.
+pub fn with_watch(mut options: SessionOptions, watch: PromptWatch) -> SessionOptions {
+    options.watch = Some(watch);
     options
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use coel_weights::slices::Precision;
 
-use super::lineage::Lineage;
+use super::{lineage::Lineage, prompt_watch::Lookup};
 use crate::{lossy::ReducedRows, nn::router::Route};
 
 /// The result of an expert call.
@@ -90,6 +90,8 @@ pub struct Resumed {
     pub lineage: Lineage,
     /// Origin of the held rows, as far as it is known.
     pub origin: Origin,
+    #[doc(hidden)]
+    pub lookup: Lookup,
 }
 
 /// The result of [`StageSession::run`](super::stage::StageSession::run).

@@ -1,6 +1,7 @@
 //! A node's metrics, for `/metrics` and `coel status`.
 
 mod models;
+mod prompts;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,6 +19,8 @@ use prometheus_client::registry::{Registry, Unit};
 
 pub use models::ModelFigures;
 use models::ModelMetrics;
+#[doc(hidden)]
+pub use prompts::{MissReason, PromptMetrics};
 
 /// Precision as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -152,6 +155,8 @@ pub struct Metrics {
     pub gate: GateMetrics,
     /// Load from other programs, and mesh settings.
     pub load: LoadMetrics,
+    #[doc(hidden)]
+    pub prompts: PromptMetrics,
     /// Replicas changed in the whole mesh since it was created.
     moves: Family<ByCause, Counter>,
     models: ModelMetrics,
@@ -210,6 +215,7 @@ impl Default for Metrics {
             training: TrainingMetrics::register(&mut registry),
             gate: GateMetrics::register(&mut registry),
             load: LoadMetrics::register(&mut registry),
+            prompts: PromptMetrics::register(&mut registry),
             moves: Family::default(),
             models: ModelMetrics::register(&mut registry),
         };

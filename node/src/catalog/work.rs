@@ -22,6 +22,10 @@ const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(120);
 pub(crate) const TRANSFERRING: &str = "transferring weights, bytes";
 /// The step in which a node reads its assigned weights from its own disk.
 pub(crate) const LOADING: &str = "loading weights, bytes";
+/// The step in which a request's prompt is computed.
+pub(crate) const PREFILLING: &str = "prefilling, tokens";
+/// The step in which a prompt waits for a slot, for KV pages, or for its prefix to be restored from disk.
+pub(crate) const BEFORE_PREFILL: &str = "waiting to prefill, tokens";
 /// Prefix of a progress report that is a message for the command to print.
 pub(crate) const NOTE: &str = "Note: ";
 
@@ -34,7 +38,8 @@ pub(crate) enum Purpose {
     Help(String),
     /// Loading a registered model into memory.
     Load(ModelId),
-    /// Work that no request waits for.
+    /// Work that no request waits for. [Prefills](Step::is_prefill) use it too, because older releases cannot decode an
+    /// advert with another purpose.
     Background(ModelId),
 }
 
@@ -51,6 +56,10 @@ pub(crate) struct Step {
 }
 
 impl Step {
+    pub fn is_prefill(&self) -> bool {
+        [PREFILLING, BEFORE_PREFILL].contains(&self.what.as_str())
+    }
+
     /// The step with its estimate adjusted for a report that is `age` old.
     pub fn aged(self, age: Duration) -> Self {
         Self { left: self.left.filter(|_| age < ESTIMATE_AGE_MAX).and_then(|left| left.checked_sub(age)), ..self }
@@ -142,6 +151,12 @@ pub(crate) struct Task {
 }
 
 impl Task {
+    /// The estimated time left in the current step.
+    pub fn left(&self) -> Option<Duration> {
+        let (step, at) = self.work.0.borrow().0.get(&self.key)?.step.clone()?;
+        step.aged(at.elapsed()).left
+    }
+
     /// Reports `done` of `total`. `what` has the format of [`Step::what`].
     pub fn set(&self, what: &str, done: u64, total: u64) {
         self.work.0.send_if_modified(|Tasks(tasks)| {

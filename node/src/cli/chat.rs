@@ -6,6 +6,7 @@
 pub(super) mod api;
 mod failover;
 mod input;
+mod prefill;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::Path;
@@ -63,8 +64,8 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         }
         status => Some(status?),
     };
-    let mut request =
-        json!({ "stream": true, "stream_options": { "include_usage": true }, "temperature": args.temperature });
+    let stream_options = json!({ "include_usage": true, "include_progress": true });
+    let mut request = json!({ "stream": true, "stream_options": stream_options, "temperature": args.temperature });
     if let Some(max_tokens) = args.max_tokens {
         request["max_tokens"] = max_tokens.into();
     }

@@ -1,13 +1,11 @@
 //! Commands that send a request to the node running on a data folder.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_cloud::Location;
 use humantime::format_duration;
-use qrcode::render::unicode::Dense1x2;
-use qrcode::{EcLevel, QrCode};
 
 use super::console::{note, single_line};
 use super::paths::{self, PullSource};
@@ -16,6 +14,8 @@ use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, Scope, ask, ask_to_add};
 use crate::import::Until;
 use coel_api::service::ModelInfo;
+
+mod qr;
 
 /// Refresh interval of `coel status --watch`.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
@@ -27,13 +27,7 @@ pub async fn invite(client: ClientArgs, uses: u32, ttl: Duration, as_qr: bool) -
         return print::json(&serde_json::json!({ "invite": line, "uses": uses, "ttl_s": ttl.as_secs() }));
     }
     if as_qr {
-        let code = QrCode::with_error_correction_level(&line, EcLevel::L)?;
-        // Invert the colors, so that the code appears dark on light in a terminal with a dark background.
-        writeln!(
-            std::io::stdout(),
-            "{}",
-            code.render::<Dense1x2>().dark_color(Dense1x2::Light).light_color(Dense1x2::Dark).build()
-        )?;
+        writeln!(std::io::stdout(), "{}", qr::render(&line, std::io::stdout().is_terminal())?)?;
     }
     writeln!(std::io::stdout(), "{line}")?;
     Ok(())

@@ -27,6 +27,8 @@ use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readines
 
 /// How often a pending submission checks whether it is waiting for its model to load.
 const STATE_CHECK: Duration = Duration::from_millis(100);
+/// The keep-alive interval of a stream that reports the progress of its prefill.
+const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of tool calls in a chat's history, and likewise of tool results. At 8 tokens each, that many fill a
 /// 128K context.
 pub(super) const CALLS_MAX: usize = 16_384;
@@ -148,6 +150,7 @@ pub(super) async fn respond(
 ) -> Result<Response, ApiError> {
     let refused = |error: ServiceError| target.refusal(app, &error);
     let (is_streamed, silent_until) = (asked.stream, Instant::now() + LOAD_SILENCE.min(app.keepalive));
+    let keepalive = if asked.include_progress { app.keepalive.min(PROGRESS_PERIOD) } else { app.keepalive };
     let mut submission = submit(app.clone(), target.clone(), asked, options).boxed();
     let source = loop {
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
@@ -175,7 +178,7 @@ pub(super) async fn respond(
         let (app, target) = (app.clone(), target.clone());
         move |error: &ServiceError| target.refusal(&app, error)
     };
-    stream::streamed(reply, source, (framing, app.keepalive), fault).await.map_err(refused)
+    stream::streamed(reply, source, (framing, keepalive), fault).await.map_err(refused)
 }
 
 /// Resolves once the service has accepted all prompts, which includes loading the model.
@@ -268,7 +271,8 @@ fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, keeper
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
-    let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, ignored, callable };
+    let (include_usage, include_progress) = (asked.include_usage, asked.include_progress);
+    let reply_options = ReplyOptions { logprobs, include_usage, include_progress, ignored, callable };
     let answers = (asked.prompts.len(), asked.answers);
     Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, reply_options))
 }

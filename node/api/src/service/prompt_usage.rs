@@ -1,6 +1,19 @@
-//! The size of a prompt, for replies that report it before the completion has ended.
+//! The size and progress of a prompt, for replies that report them before the completion has ended.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+/// The progress of a running prefill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefillProgress {
+    /// Tokens that are cached or computed.
+    pub done: u64,
+    pub total: u64,
+    /// `None` until there is a rate, and while nothing advances.
+    pub seconds_left: Option<u64>,
+}
 
 /// A prompt's token counts. Both are final once the first event has been received, and are 0 if the service does not
 /// report them.
@@ -8,12 +21,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub struct PromptUsage {
     tokens: usize,
     cached_tokens: AtomicUsize,
+    progress: Mutex<Option<PrefillProgress>>,
 }
 
 impl PromptUsage {
     /// A prompt that has not been looked up in the prefix cache yet.
     pub fn new(tokens: usize) -> Self {
-        Self { tokens, cached_tokens: 0.into() }
+        Self { tokens, ..Self::default() }
     }
 
     /// Tokens of the rendered prompt.
@@ -24,6 +38,16 @@ impl PromptUsage {
     /// Prompt tokens that were found in the prefix cache.
     pub fn cached_tokens(&self) -> usize {
         self.cached_tokens.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn progress(&self) -> Option<PrefillProgress> {
+        *self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `None` means that no prefill is running.
+    #[doc(hidden)]
+    pub fn set_progress(&self, progress: Option<PrefillProgress>) {
+        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = progress;
     }
 
     /// Records the hits in the prefix cache.

@@ -55,6 +55,12 @@ pub struct RouteUsage {
     /// The nodes on other machines that slowed the request because other programs kept their CPUs busy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub busy_nodes: Vec<String>,
+    /// The cached tokens that were restored from disk, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cached_tokens_disk: Option<u64>,
+    /// The cached tokens that an earlier precision plan computed, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cached_tokens_earlier_plan: Option<u64>,
 }
 
 impl RouteUsage {
@@ -78,6 +84,8 @@ impl RouteUsage {
             accepted_tokens: self.accepted_tokens.saturating_add(later.accepted_tokens),
             rows_fused: sum(self.rows_fused, later.rows_fused),
             rows_pruned: sum(self.rows_pruned, later.rows_pruned),
+            cached_tokens_disk: sum(self.cached_tokens_disk, later.cached_tokens_disk),
+            cached_tokens_earlier_plan: sum(self.cached_tokens_earlier_plan, later.cached_tokens_earlier_plan),
             ..later
         };
     }

@@ -6,10 +6,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coel_api::service::RouteUsage;
+use coel_api::service::{PrefillProgress, RouteUsage};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
 use tokio::time::timeout;
+
+use super::prefill::PrefillLine;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest gap between chunks before a node counts as lost. A healthy node sends a chunk at least every 5 s. The
@@ -149,9 +151,17 @@ async fn accepted(response: Response, silence_max: Duration) -> Result<Response,
 impl ReplyStream {
     /// Reads the reply to its end. Dropping the future cancels the reply.
     pub async fn read(mut self, mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>) -> Result<Finished, ReplyError> {
-        let mut events = EventReader::default();
+        let (mut events, mut line) = (EventReader::default(), Some(PrefillLine::default()));
         loop {
+            if let Some((line, progress)) = line.as_mut().zip(events.prefill.take()) {
+                line.show(progress);
+            }
             let chunk = unless_silent(self.silence_max, self.response.chunk()).await;
+            // Once the reply has begun, a progress line would overwrite its text.
+            let mut on_delta = |delta: Delta<'_>| {
+                line = None;
+                on_delta(delta)
+            };
             match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {
                 Ok(chunk) if !events.read(&chunk, &mut on_delta)? => {}
                 // Errors count only before the finish reason. After it, only the usage statistics can be lost.
@@ -185,6 +195,8 @@ fn refusal(body: &Value) -> ReplyError {
 struct EventReader {
     pending: Vec<u8>,
     has_finish_reason: bool,
+    /// The progress that the latest event reported.
+    prefill: Option<PrefillProgress>,
     finished: Finished,
 }
 
@@ -206,6 +218,7 @@ impl EventReader {
             if event.get("error").is_some() {
                 return Err(refusal(&event));
             }
+            self.prefill = serde_json::from_value(event["coel"]["prefill"].clone()).ok();
             let choice = &event["choices"][0];
             self.has_finish_reason |= choice["finish_reason"].is_string();
             self.finished.was_cut_off |= choice["finish_reason"] == "length";

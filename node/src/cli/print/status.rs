@@ -9,6 +9,7 @@ use coel_store::{Bounds, NodeId, Preference};
 use super::narrow::wrapped;
 use super::{line, models, nodes, stages};
 use crate::config::Size;
+use crate::deployment::generation::CacheHits;
 use crate::mesh::now_ms;
 use crate::mesh::view::progress::without_progress;
 use crate::monitor::status::{FullStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
@@ -22,6 +23,7 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
         served(out, status, model)?;
         writeln!(out, "next      {}", line(&next_step(status, model)))?;
         attention(out, status, model)?;
+        model.map_or(Ok(()), |model| cache_hits(out, &model.prefix_cache))?;
         settings(out, status)
     })?;
     if all.len() > 1 {
@@ -143,6 +145,17 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
     }
     super::load(out, &status.extra.placement)?;
     models::removals(out, &status.extra.removals)
+}
+
+/// Prints the prefix cache's hits by tier and its last long miss, once this node has received a prompt.
+fn cache_hits(out: &mut impl Write, hits: &CacheHits) -> io::Result<()> {
+    let CacheHits { prompts, memory_tokens: memory, disk_tokens: disk, computed_tokens: computed, last_miss } = hits;
+    if *prompts > 0 {
+        writeln!(out, "cache     prompt tokens: {memory} from memory, {disk} from disk, {computed} computed")?;
+    }
+    let Some(miss) = last_miss else { return Ok(()) };
+    let (total, why) = (miss.prompt_tokens, line(&miss.message));
+    writeln!(out, "last miss a prompt computed {} of {total} tokens: {why}", total.saturating_sub(miss.cached_tokens))
 }
 
 fn name_of(status: &FullStatus, id: NodeId) -> &str {

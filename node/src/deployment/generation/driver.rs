@@ -109,6 +109,7 @@ impl Driver for NodeDriver<'_> {
 
     async fn between_tokens(&mut self, sequence: &mut Sequence) -> Result<(), End> {
         let mut slot = self.slot.take().expect(HAS_SLOT);
+        self.completion.prefill.set_tokens(sequence.tokens().len());
         if std::mem::take(&mut self.is_lost) {
             slot.backend = self.completion.open(sequence).await?;
             sequence.forget_cache();

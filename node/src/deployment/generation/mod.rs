@@ -12,9 +12,12 @@ mod completion;
 mod context;
 mod driver;
 mod form;
+mod hits;
 mod holds;
 pub(crate) mod meter;
 mod overflow;
+mod permits;
+mod prefill;
 mod prompt;
 mod score;
 mod slot;
@@ -22,14 +25,14 @@ mod usage;
 mod windows;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coel_api::service::{
     AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, SubmitOptions, TracedAnswer,
     Usage, take_final_message, take_prefill,
 };
-use coel_model::internal::{DraftCounts, DraftModel, chat_reply_within, lenient_sequence};
+use coel_model::internal::{DraftCounts, DraftModel, Lookup, chat_reply_within, lenient_sequence};
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
 use coel_store::Precision;
@@ -57,12 +60,14 @@ use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
 use completion::Completion;
 use form::Guide;
+pub(crate) use hits::CacheHits;
+use hits::HitLog;
 use holds::Holds;
 use overflow::Limit;
+use permits::Permits;
+use prefill::Prefill;
 use prompt::{Encoded, Encoding};
 
-/// The maximum number of completions that wait for a slot.
-const WAITING_MAX: usize = 64;
 /// The capacity of a completion's event channel. It holds all events of a scored prompt, so a stalled client cannot
 /// block the scoring of the next prompt.
 const UNREAD_EVENTS_MAX: usize = 4096;
@@ -77,9 +82,8 @@ pub(crate) type Submission = BoxFuture<'static, Result<Vec<TracedAnswer>, Servic
 pub(crate) struct Requests {
     node: RequestHandles,
     queue: Arc<Queue>,
-    admitted: Arc<Semaphore>,
-    /// Separate admission permits for requests that score their prompt, because those queue for longer.
-    scored: Arc<Semaphore>,
+    permits: Permits,
+    hits: SharedHitLog,
     encoding: Encoding,
 }
 
@@ -126,6 +130,15 @@ struct Queue {
     scoring: Semaphore,
 }
 
+#[derive(Clone, Default)]
+struct SharedHitLog(Arc<Mutex<HitLog>>);
+
+impl SharedHitLog {
+    fn lock(&self) -> MutexGuard<'_, HitLog> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Increments a gauge until dropped.
 struct Counted<'a>(&'a Gauge);
 
@@ -148,8 +161,8 @@ impl Requests {
         Self {
             node,
             queue: Arc::new(queue),
-            admitted: Arc::new(Semaphore::new(RUNNING_MAX + WAITING_MAX)),
-            scored: Arc::new(Semaphore::new(WAITING_MAX)),
+            permits: Permits::new(),
+            hits: SharedHitLog::default(),
             encoding: Encoding::default(),
         }
     }
@@ -289,10 +302,9 @@ impl Requests {
         }
         let admitter = &self.node.admitter;
         let hold = admitter.try_hold();
-        let places = if request.scores_prompt { &self.scored } else { &self.admitted };
-        let mut admitted = places.clone().try_acquire_many_owned(request.answers as u32).map_err(|_| {
+        let mut admitted = self.permits.take(request.answers, request.scores_prompt).ok_or_else(|| {
             let waiting = self.waiting();
-            let running = self.taken().saturating_sub(waiting);
+            let running = self.permits.taken().saturating_sub(waiting);
             ServiceError::Busy(format!(
                 "{running} requests are running and {waiting} are queued for memory or a slot; try again in a moment \
                  or ask another node"
@@ -356,6 +368,10 @@ impl Requests {
         let scores = params.logprobs.filter(|_| request.scores_prompt);
         // The gate's KL bound was measured on the base model only.
         let gate = self.node.gate.current().filter(|_| adapter.is_none());
+        // A prompt counts once, however many completions it has. Scoring needs every row, so it cannot hit the cache.
+        let version = adapter.as_ref().map(|adapter| adapter.id);
+        let mut uncounted =
+            scores.is_none().then(|| (self.hits.clone(), self.hits.lock().fingerprint(&prompt, version)));
         let mut answers = Vec::new();
         for (index, sequence) in sequences.into_iter().enumerate() {
             let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
@@ -371,6 +387,9 @@ impl Requests {
                 events,
                 route: answer.route.clone(),
                 prompt: answer.prompt.clone(),
+                prefill: Prefill::new(prompt.len()),
+                uncounted: uncounted.take(),
+                lookup: Lookup::default(),
                 thinking,
                 scores,
                 prompt_alone,
@@ -404,16 +423,16 @@ impl Requests {
     /// Completions that wait for a slot, plus sessions that wait for KV cache pages on this node.
     pub fn waiting(&self) -> usize {
         let running = RUNNING_MAX - self.queue.running.available_permits();
-        self.taken().saturating_sub(running) + meter::activity(&self.node.loaded.engines()).waiting_for_pages
+        self.permits.taken().saturating_sub(running) + meter::activity(&self.node.loaded.engines()).waiting_for_pages
     }
 
-    /// Whether any completion is running or queued. Those that score their prompt are not counted.
+    /// Whether any completion is running or queued.
     pub fn is_serving(&self) -> bool {
-        self.taken() > 0
+        self.permits.taken() > 0
     }
 
-    fn taken(&self) -> usize {
-        RUNNING_MAX + WAITING_MAX - self.admitted.available_permits()
+    pub fn cache_hits(&self) -> CacheHits {
+        self.hits.lock().hits()
     }
 }
 

@@ -38,6 +38,7 @@ impl Completion {
         admitted: OwnedSemaphorePermit,
         sequence: &Sequence,
     ) -> Result<RunSlot<'a>, End> {
+        self.prefill.set_tokens(sequence.tokens().len());
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
         Ok(RunSlot { backend: self.open(sequence).await?, _running: running, admitted })
     }
@@ -55,6 +56,7 @@ impl Completion {
         }
         let admission = slot.admitted.semaphore().clone();
         drop(slot);
+        self.prefill.set_tokens(0);
         {
             debug!("the client is not reading; pausing its completion");
             let _unread = Counted::new(&self.node.metrics.answers_unread);

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::Deployments;
 use crate::base::rung_names::{RungNames, source_type};
 use crate::deployment::Deployment;
+use crate::deployment::generation::CacheHits;
+use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::placement::{Counts, Residence};
 
 /// Whether a registered model is in memory, as one node sees it.
@@ -110,6 +112,10 @@ pub struct ModelSummary {
     pub requests_waiting: u32,
     /// The number of times that this node has loaded the model since the node started.
     pub loads: u64,
+    /// The prefix cache hits of the prompts that this node received.
+    pub(crate) prefix_cache: CacheHits,
+    /// Its running prefills in the whole mesh.
+    pub(crate) prefills: Vec<WorkStatus>,
 }
 
 impl ModelSummary {
@@ -215,6 +221,8 @@ impl Deployment {
             requests_running: peers.values().fold(counts.running, |sum, it| sum.saturating_add(it.requests_running)),
             requests_waiting: peers.values().fold(counts.waiting, |sum, it| sum.saturating_add(it.requests_waiting)),
             loads: counts.loads_total,
+            prefix_cache: self.requests.cache_hits(),
+            prefills: view.work().into_iter().filter(|work| work.is_for(WorkKind::Prefill, &id.to_string())).collect(),
         }
     }
 

@@ -24,6 +24,8 @@ pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
         }
     };
     steps.retain(|step| !matches!(step.purpose, Purpose::Help(_)));
+    // Many queued prompts must not hide other work.
+    steps.sort_by_key(Step::is_prefill);
     steps.truncate(STEPS_MAX);
     for step in &mut steps {
         shorten(&mut step.what);
@@ -46,7 +48,9 @@ pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, 
 }
 
 fn gap(said: &[Step], now: &[Step]) -> Duration {
-    let goes_on = |(said, now): (&Step, &Step)| matches!(now.purpose, Purpose::Background(_)) && said.what == now.what;
+    let goes_on = |(said, now): (&Step, &Step)| {
+        matches!(now.purpose, Purpose::Background(_)) && !now.is_prefill() && said.what == now.what
+    };
     if said.len() == now.len() && said.iter().zip(now).all(goes_on) { BACKGROUND_GAP } else { PROGRESS_GAP }
 }
 

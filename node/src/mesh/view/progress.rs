@@ -1,4 +1,5 @@
-//! Collects the progress of all members' imports, loads and background work, for status, the dashboard and errors.
+//! Collects the progress of all members' imports, loads, prefills and background work, for status, the dashboard and
+//! errors.
 
 use std::fmt;
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub(crate) enum WorkKind {
     /// The model is not registered yet.
     Import,
     Load,
+    /// The prompt of a request that the member received.
+    Prefill,
     /// Work that no request is waiting for.
     #[serde(other)]
     Background,
@@ -114,11 +117,13 @@ impl MeshView {
         });
         let state = self.unscoped().mesh();
         let labels = state.labels();
-        let status = |(node, Step { purpose, what, done, total, left }): (NodeId, Step)| {
+        let status = |(node, step): (NodeId, Step)| {
+            let other = if step.is_prefill() { WorkKind::Prefill } else { WorkKind::Background };
+            let Step { purpose, what, done, total, left } = step;
             let (kind, model, id) = match purpose {
                 Purpose::Import(source) | Purpose::Help(source) => (WorkKind::Import, source, None),
                 Purpose::Load(id) => (WorkKind::Load, state.registration(id)?.name.clone(), Some(id)),
-                Purpose::Background(id) => (WorkKind::Background, state.registration(id)?.name.clone(), Some(id)),
+                Purpose::Background(id) => (other, state.registration(id)?.name.clone(), Some(id)),
             };
             let (phase, unit) = phase_and_unit(&what);
             Some(WorkStatus {

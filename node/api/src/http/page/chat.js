@@ -48,7 +48,7 @@ async function answer(text) {
   let written = "";
   try {
     const messages = [...turns, { role: "user", content: text }];
-    const body = JSON.stringify({ model: model?.id, messages, stream: true, stream_options: { include_usage: true } });
+    const body = JSON.stringify({ model: model?.id, messages, stream: true, stream_options: { include_usage: true, include_progress: true } });
     const response = await ask("/v1/chat/completions", { method: "POST", headers: { "content-type": "application/json" }, body, signal });
     if (!response.ok) {
       const said = await response.json().catch(() => undefined);
@@ -60,6 +60,7 @@ async function answer(text) {
       const chunk = JSON.parse(data);
       if (chunk.error) throw new Error(chunk.error.message);
       usage = chunk.usage ?? usage;
+      if (chunk.coel?.prefill) note.textContent = prefilling(chunk.coel.prefill);
       const [choice] = chunk.choices;
       finish = choice?.finish_reason ?? finish;
       const { content, reasoning_content: thought } = choice?.delta ?? {};
@@ -105,6 +106,12 @@ function appender() {
     carriageReturn = piece.endsWith("\r") ? new Text(printable("\r")) : undefined;
     parent.append(...(carriageReturn ? [printable(piece.slice(0, -1)), carriageReturn] : [printable(piece)]));
   };
+}
+
+/** "Prefilling: 512 of 4000 tokens, about 12 s left" */
+function prefilling({ done, total, seconds_left: seconds }) {
+  const left = seconds < 100 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
+  return `Prefilling: ${done} of ${total} tokens${seconds ? `, about ${left} left` : ""}`;
 }
 
 /** "31 tokens, 84.2 tokens/s, exact" */

@@ -61,6 +61,8 @@ pub struct ReplyOptions {
     pub logprobs: bool,
     /// Whether a stream ends with the usage.
     pub include_usage: bool,
+    /// Whether heartbeats report the progress of the prefill.
+    pub include_progress: bool,
     /// The entries of `coel.ignored`.
     pub ignored: Vec<String>,
     /// The tools of a chat.
@@ -115,7 +117,7 @@ impl Completion {
 
     fn remarks(&self) -> Option<Remarks> {
         let ignored = self.reply_options.ignored.clone();
-        (!ignored.is_empty()).then_some(Remarks { ignored })
+        (!ignored.is_empty()).then_some(Remarks { ignored, prefill: None })
     }
 
     /// An empty delta.
@@ -301,6 +303,8 @@ impl Reply for Completion {
     }
 
     fn heartbeat(&mut self) -> Chunk {
-        Chunk::new(None, &self.chunk(0, self.nothing(), None, None))
+        let prefill = self.accepted.prompt.progress().filter(|_| self.reply_options.include_progress);
+        let coel = prefill.is_some().then_some(Remarks { ignored: Vec::new(), prefill });
+        Chunk::new(None, &Envelope { coel, ..self.chunk(0, self.nothing(), None, None) })
     }
 }

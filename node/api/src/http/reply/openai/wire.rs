@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::http::reply::Call;
 use crate::http::reply::logprobs::Listed;
-use crate::service::{RouteUsage, Usage};
+use crate::service::{PrefillProgress, RouteUsage, Usage};
 
 /// The endpoint of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,11 +64,14 @@ pub struct Envelope {
     pub coel: Option<Remarks>,
 }
 
-/// The `coel` field, in the reply or in the first chunk of a stream.
+/// The `coel` field, in the reply, in the first chunk of a stream, or in a heartbeat.
 #[derive(Debug, Clone, Serialize)]
 pub struct Remarks {
     /// Fields of the request that were not applied.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignored: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefill: Option<PrefillProgress>,
 }
 
 /// The three states of `usage` in OpenAI's streams: absent, `null` until the last chunk, or the counts.

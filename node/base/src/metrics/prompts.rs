@@ -1,0 +1,107 @@
+//! Metrics of the prefix cache, for the prompts that this node received.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+/// Why a long part of a prompt was not in the prefix cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissReason {
+    New,
+    Changed,
+    Concurrent,
+    NoResumePoint,
+    Layout,
+    Precision,
+    NotStored,
+    Evicted,
+    Damaged,
+}
+
+impl MissReason {
+    const ALL: [Self; 9] = [
+        Self::New,
+        Self::Changed,
+        Self::Concurrent,
+        Self::NoResumePoint,
+        Self::Layout,
+        Self::Precision,
+        Self::NotStored,
+        Self::Evicted,
+        Self::Damaged,
+    ];
+
+    /// Its name in JSON and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Changed => "changed",
+            Self::Concurrent => "concurrent",
+            Self::NoResumePoint => "no_resume_point",
+            Self::Layout => "layout",
+            Self::Precision => "precision",
+            Self::NotStored => "not_stored",
+            Self::Evicted => "evicted",
+            Self::Damaged => "damaged",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ByTier {
+    tier: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ByReason {
+    reason: &'static str,
+}
+
+/// Hits by tier and misses by reason.
+#[derive(Debug, Default)]
+pub struct PromptMetrics {
+    hits: Family<ByTier, Counter>,
+    hit_tokens: Family<ByTier, Counter>,
+    computed_tokens: Counter,
+    misses: Family<ByReason, Counter>,
+    last_miss: Family<ByReason, Gauge>,
+}
+
+impl PromptMetrics {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let own = Self::default();
+        registry.register("prefix_cache_hits", "Prompts that took tokens from memory, or from disk", own.hits.clone());
+        registry.register("prefix_cache_hit_tokens", "Prompt tokens taken from each tier", own.hit_tokens.clone());
+        registry.register("prefix_cache_miss_tokens", "Prompt tokens that were computed", own.computed_tokens.clone());
+        registry.register("prefix_cache_misses", "Long prompts that missed the prefix cache", own.misses.clone());
+        let help = "1 for the reason that the last long prompt missed";
+        registry.register("prefix_cache_last_miss", help, own.last_miss.clone());
+        // Every series starts at zero, so that `increase()` sees its first event.
+        own.note_prompt(0, 0, 0);
+        own.set_last_miss(None);
+        own
+    }
+
+    /// Counts one prompt's tokens by where they came from.
+    pub fn note_prompt(&self, memory: u64, disk: u64, computed: u64) {
+        for (tier, tokens) in [("memory", memory), ("disk", disk)] {
+            self.hits.get_or_create(&ByTier { tier }).inc_by(u64::from(tokens > 0));
+            self.hit_tokens.get_or_create(&ByTier { tier }).inc_by(tokens);
+        }
+        self.computed_tokens.inc_by(computed);
+    }
+
+    pub fn note_miss(&self, reason: MissReason) {
+        self.set_last_miss(Some(reason));
+    }
+
+    fn set_last_miss(&self, last: Option<MissReason>) {
+        for reason in MissReason::ALL {
+            let (label, is_last) = (ByReason { reason: reason.name() }, last == Some(reason));
+            self.misses.get_or_create(&label).inc_by(u64::from(is_last));
+            self.last_miss.get_or_create(&label).set(i64::from(is_last));
+        }
+    }
+}

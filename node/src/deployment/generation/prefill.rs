@@ -1,0 +1,116 @@
+//! Publishes the progress of a completion's prefill, to its client and to the mesh.
+//!
+//! A completion is prefilling while its backend lags far behind its tokens. That includes recomputing them after a
+//! failover or a preemption.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coel_api::service::{PrefillProgress, PromptUsage};
+use coel_model::internal::{Lookup, PromptWatch, with_watch};
+use coel_model::serve::pages::PAGE_TOKENS;
+use coel_model::serve::session::SessionOptions;
+use coel_store::ModelId;
+
+use crate::catalog::work::{BEFORE_PREFILL, PREFILLING, Purpose, Task, Work};
+
+/// The polling interval. A shorter prefill is never shown.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// Returns the positions that all stages hold, once they have reported that.
+type StageProbe = Arc<dyn Fn() -> Option<usize> + Send + Sync>;
+
+#[derive(Clone)]
+enum Source {
+    Session(PromptWatch),
+    Stages(StageProbe),
+}
+
+#[derive(Clone)]
+struct State {
+    /// `None` until a backend is open.
+    source: Option<Source>,
+    tokens: usize,
+}
+
+/// Tracks how much of a completion its backend holds. Clones share it.
+#[derive(Clone)]
+pub(super) struct Prefill(Arc<Mutex<State>>);
+
+impl Prefill {
+    pub fn new(tokens: usize) -> Self {
+        Self(Arc::new(Mutex::new(State { source: None, tokens })))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the number of tokens that the backend must hold.
+    pub fn set_tokens(&self, tokens: usize) {
+        self.state().tokens = tokens;
+    }
+
+    /// Follows the local session that is opened with the returned options.
+    pub fn watch_session(&self, options: SessionOptions) -> SessionOptions {
+        let watch = PromptWatch::default();
+        self.state().source = Some(Source::Session(watch.clone()));
+        with_watch(options, watch)
+    }
+
+    pub fn watch_stages(&self, probe: Box<dyn Fn() -> Option<usize> + Send + Sync>) {
+        self.state().source = Some(Source::Stages(probe.into()));
+    }
+
+    /// The cache lookup, if the backend is a local session.
+    pub fn local_lookup(&self) -> Option<Lookup> {
+        if let Some(Source::Session(watch)) = &self.state().source { Some(watch.lookup()) } else { None }
+    }
+
+    fn phase(&self) -> Option<(&'static str, u64, u64)> {
+        let State { source, tokens } = self.state().clone();
+        let position = source.and_then(|source| match source {
+            Source::Session(watch) => watch.position(),
+            Source::Stages(probe) => probe(),
+        });
+        phase(position, tokens)
+    }
+
+    /// Publishes the progress until the future is dropped.
+    pub async fn publish(self, work: Work, model: ModelId, prompt: Arc<PromptUsage>) -> Infallible {
+        let (mut task, mut reported) = (None::<Task>, None);
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            let now = self.phase();
+            let is_news = std::mem::replace(&mut reported, now) != now;
+            task.take_if(|_| now.is_none());
+            prompt.set_progress(now.map(|(what, done, total)| {
+                let task = task.get_or_insert_with(|| work.begin(Purpose::Background(model)));
+                // A batch can take many seconds. Samples from within it would understate the rate.
+                if is_news {
+                    task.set(what, done, total);
+                }
+                PrefillProgress { done, total, seconds_left: task.left().map(|left| left.as_secs_f64().ceil() as u64) }
+            }));
+        }
+    }
+}
+
+/// The step to show, with its done and total tokens. `None` during decode.
+fn phase(position: Option<usize>, tokens: usize) -> Option<(&'static str, u64, u64)> {
+    let (what, done) = position.map_or((BEFORE_PREFILL, 0), |position| (PREFILLING, position));
+    (done + PAGE_TOKENS < tokens).then_some((what, done as u64, tokens as u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_backend_that_is_over_a_page_behind_is_prefilling() {
+        assert_eq!(phase(None, 1000), Some((BEFORE_PREFILL, 0, 1000)));
+        assert_eq!(phase(Some(256), 1000), Some((PREFILLING, 256, 1000)));
+        assert_eq!([phase(Some(999), 1000), phase(Some(1008), 1000), phase(None, 20)], [None; 3]);
+    }
+}
