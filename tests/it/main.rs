@@ -24,6 +24,7 @@ mod dense;
 mod disk_cache;
 mod disk_replicas;
 mod downloads;
+mod earlier_plans;
 mod entry_failover;
 mod executors;
 mod failover;

@@ -32,6 +32,8 @@ const LOSS_RATIO_MAX: f64 = 1.25;
 
 /// The name of this build's kernels of `class`. Kernels with equal names compute equal bits.
 pub fn kernels_name(class: &str) -> String {
+    // The tuned CPU kernels give the same bits with every instruction set.
+    let class = if class.starts_with("cpu-") { "cpu" } else { class };
     format!("{class}#{ARITHMETIC_REVISION}")
 }
 

@@ -114,7 +114,7 @@ fn only_the_plan_may_differ() {
 #[test]
 fn hosts_of_one_class_do_not_matter_even_when_frozen() {
     let frozen = Setting::new(8).with(|it| it.tolerance.is_strict = true);
-    assert!(frozen.with(|it| it.call("cpu", Q4)).reuses(&frozen));
+    assert!(frozen.with(|it| it.call("cpu-neon", Q4)).reuses(&frozen));
     assert!(!frozen.with(|it| it.call("cpu", Q8)).reuses(&frozen));
 }
 
