@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{Access, Handle, Identity, Multiaddr, PeerId, StartError};
+use coel_model::internal::disk::DiskCache;
 use coel_model::internal::set_cpu_use;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
@@ -51,6 +52,7 @@ use crate::mesh::consensus::{leader_failure, raft_network};
 use crate::mesh::membership::identity::{self, IdentityError};
 use crate::mesh::membership::readmission::{self, Readmitted};
 use crate::mesh::membership::{duplicate, exclusion, members};
+use crate::mesh::prompt_cache::{self, Caches};
 use crate::mesh::rpc::server::{BoxTask, Calls};
 use crate::monitor::dashboard::{self, stats};
 use crate::perception::{self, PerceptionHandles};
@@ -190,6 +192,9 @@ pub(crate) async fn run_until(
     raise_open_files();
     limit_free_heap(config.limits.memory_bytes);
     set_cpu_use(config.threads, config.yields);
+    // Before the first write, which may need the cache's space.
+    let (folder, cache_bytes) = (data.clone(), config.cache_disk_bytes);
+    let (cache, _yielding) = run_blocking(move || prompt_cache::open(folder, cache_bytes)).await;
     drop_ballast(&data);
     let (request, devices) = (Request::of(&config), config.devices().to_vec());
     let devices = match config.store_only {
@@ -226,9 +231,16 @@ pub(crate) async fn run_until(
         }
     };
     let (mut origin, mut kept) = (origin, None);
-    while let Ended::Restart { api, blobs } =
-        run_once(config.clone(), Broker::new(devices.clone()), identity.clone(), origin, kept, &mut tell, &mut signals)
-            .await?
+    while let Ended::Restart { api, blobs } = run_once(
+        config.clone(),
+        Broker::new(devices.clone()),
+        identity.clone(),
+        origin,
+        (kept, cache.clone()),
+        &mut tell,
+        &mut signals,
+    )
+    .await?
     {
         // Restart on the same port, so that clients can reconnect.
         config.api = api;
@@ -270,7 +282,7 @@ async fn run_once(
     broker: Broker,
     identity: Identity,
     origin: Origin,
-    kept: Option<Arc<Blobs>>,
+    (kept, cache): (Option<Arc<Blobs>>, DiskCache),
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {
@@ -312,6 +324,7 @@ async fn run_once(
         gossip: gossip.clone(),
         log: log.clone(),
         blobs: blobs.clone(),
+        cache: cache.clone(),
         newcomer,
         lifecycle: lifecycle.clone(),
     };
@@ -323,6 +336,9 @@ async fn run_once(
     if let Some(duplicate) = duplicate {
         // Any other error is a consequence of this one.
         return Err(RunError::Duplicate { data, peer: duplicate.peer });
+    }
+    if lifecycle.has_left() || lifecycle.fatal().as_deref() == Some(members::REMOVED) {
+        prompt_cache::abandon(cache).await;
     }
     if lifecycle.has_left() {
         forget_mesh(&data)?;
@@ -456,6 +472,9 @@ async fn serve(
     served::start(&deployments, &calls, parts.metrics.clone(), uploads.clone(), config.announce.clone(), &mut task);
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
     task("census", Box::pin(mesh::weights::census::follow(parts.view.clone(), data.clone())));
+    let caches = Caches { view: parts.view.clone(), data: data.clone() };
+    task("cache", Box::pin(caches.clone().follow()));
+    task("caches", calls.serve(prompt_cache::PROTOCOL, Access::Members, |calls| caches.serve(calls)));
     task("purge", Box::pin(purge::follow(parts.purge)));
     let store = parts.commands.parts.clone();
     let borrow = move |blob: coel_store::BlobId| {
@@ -549,6 +568,7 @@ async fn serve(
         }
     }
     let served = (&mut web).await;
+    futures::future::join_all(deployments.all().iter().map(|model| model.loaded.flush_prompt_cache())).await;
     tasks.shutdown().await;
     served.map_err(|error| RunError::Fatal(error.to_string()))
 }

@@ -10,6 +10,7 @@ use coel_adapters::{Adapter, LayerAdapter, Lora, Target, stored};
 use coel_gossip::membership::message::{Message, Stamp};
 use coel_gossip::membership::process::Incarnation;
 use coel_gossip::{Frame, Identity, PeerId, fuzzing as frames};
+use coel_model::internal::disk::{self, Stored, StoredModel};
 use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
@@ -119,10 +120,23 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "http-completion", accepts: |body| openai::completion(body, 1).is_ok(), samples: completions },
     Decoder { name: "http-response", accepts: |body| responses::responses(body, 1).is_ok(), samples: response_bodies },
     Decoder { name: "http-message", accepts: |body| anthropic::messages(body, 1).is_ok(), samples: message_bodies },
+    Decoder { name: "cache-entry", accepts: disk::fuzz, samples: cache_entries },
+    Decoder { name: "cache-report", accepts: is_cbor::<Result<Stored, String>>, samples: cache_reports },
     Decoder { name: "safetensors", accepts: is_safetensors, samples: safetensors },
     Decoder { name: "gguf", accepts: |file| gguf::check(file.to_vec()).is_ok(), samples: gguf_files },
     Decoder { name: "model-config", accepts: is_config, samples: configs },
 ];
+
+/// The header of a run of 32 tokens with two records.
+fn cache_entries() -> Vec<Vec<u8>> {
+    let positions = [32, 64, 0, 70, 10, 10, 60].map(u32::to_le_bytes).concat();
+    vec![[&b"coel-kv\x01\x02\0\0"[..], &[7; 16], &positions, &[1; 46], &[2; 46], &[0; 32]].concat()]
+}
+
+fn cache_reports() -> Vec<Vec<u8>> {
+    let stored = Stored { models: vec![StoredModel::default()], ..Stored::default() };
+    [Ok(stored), Err("cannot delete")].iter().map(cbor_of).collect()
+}
 
 fn cbor_of(value: &impl serde::Serialize) -> Vec<u8> {
     cbor::to_vec(value).expect("plain data")

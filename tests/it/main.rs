@@ -13,6 +13,7 @@ mod agents;
 mod ahead;
 mod bad_input;
 mod browser;
+mod cache_commands;
 mod chats;
 mod checkpoints;
 mod commands;

@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["run", "chat", "launch", "pull", "ls", "ps", "rm"]),
     ("Node commands", &["up", "stop", "status", "doctor", "service"]),
     ("Mesh commands", &["invite", "join", "plan", "leave", "forget", "kick", "recover"]),
-    ("Model commands", &["model", "weights", "train", "adapter"]),
+    ("Model commands", &["model", "weights", "cache", "train", "adapter"]),
     ("Standalone commands", &["generate", "eval", "bench", "predictor"]),
 ];
 const OTHER: &str = "Other commands";

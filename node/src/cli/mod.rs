@@ -6,6 +6,7 @@ mod adapter;
 #[doc(hidden)]
 pub mod arguments;
 mod bench;
+mod cache;
 mod chat;
 mod client;
 pub mod console;
@@ -205,6 +206,9 @@ enum Command {
     /// List, fetch, verify, clean up and export the weights on this node.
     #[command(subcommand)]
     Weights(weights::Weights),
+    /// List or clear the prompts that are cached on the members' disks.
+    #[command(subcommand)]
+    Cache(cache::Cache),
     /// Fine-tune a LoRA adapter for one of the mesh's models, or for a local one.
     ///
     /// The adapter is accepted if validation loss improves and general-text perplexity stays within a bound. After Ctrl-C or a
@@ -465,6 +469,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Model(Model::GateBias(fit)) => fit.run(),
         Command::Adapter(adapter) => block_on(adapter.run()),
         Command::Weights(weights) => block_on(weights.run()),
+        Command::Cache(cache) => block_on(cache.run()),
         Command::Predictor(predictor) => predictor.run(),
         Command::Train(train) => train.run(),
         Command::Completions { shell } => {

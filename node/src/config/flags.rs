@@ -61,6 +61,12 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub disk: Option<Size>,
+    /// Disk budget for cached prompts of all models; 0 deletes them and stores no more [default: 4GiB].
+    ///
+    /// Entries are encrypted, expire after a week without use, and give way to weights. They do not count towards --disk.
+    #[arg(long, env = "COEL_CACHE_DISK", value_name = "SIZE", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "size")]
+    pub cache_disk: Option<Size>,
     /// Size of the KV cache in tokens, shared by all requests to this node [default: automatic].
     ///
     /// By default the plan reserves up to 32768 tokens for each loaded model (see `coel model context`), and the cache grows into
@@ -267,6 +273,7 @@ impl Flags {
             vram: self.vram.or(below.vram),
             disk: self.disk.or(below.disk),
             store_only: self.store_only || below.store_only,
+            cache_disk: self.cache_disk.or(below.cache_disk),
             upload_limit: self.upload_limit.or(below.upload_limit),
             kv_tokens: self.kv_tokens.or(below.kv_tokens),
             kv: self.kv.or(below.kv),

@@ -53,6 +53,8 @@ pub const FILE_NAME: &str = "coel.toml";
 const MEMORY_SHARE: f64 = 0.75;
 /// Default KV cache of a node in tokens: enough for a few chats, small beside the experts.
 pub const KV_TOKENS: usize = 4096;
+/// Default budget of the prompt cache on disk: a few chats of 32,000 tokens on a mid-sized model.
+pub(crate) const CACHE_DISK_BYTES: u64 = 4 << 30;
 /// Longest name of a node, in bytes. Admission refuses a longer one.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Default port for peers, TCP and UDP.
@@ -117,6 +119,8 @@ pub(crate) struct NodeConfig {
     pub limits: Limits,
     /// Whether the node only stores weights for others.
     pub store_only: bool,
+    /// The budget of the prompt cache on disk.
+    pub cache_disk_bytes: u64,
     /// Bandwidth limit for sending weights.
     pub upload_limit: Option<Rate>,
     /// The compute device, or the first of a list of GPUs.
@@ -228,6 +232,7 @@ impl Flags {
                 trunk: args.trunk.unwrap_or_default(),
             },
             store_only: args.store_only,
+            cache_disk_bytes: args.cache_disk.map_or(CACHE_DISK_BYTES, |size| size.0),
             upload_limit: args.upload_limit,
             device: devices[0],
             kv_tokens_is_default: args.kv_tokens.is_none(),

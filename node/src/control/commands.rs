@@ -33,6 +33,7 @@ use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::membership::members::{Departure, FAREWELL};
 use crate::mesh::planning::reports::OwnMeasurements;
+use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
 use crate::monitor::status::StatusView;
@@ -118,6 +119,10 @@ pub(crate) async fn converse_with(
                 request => async { adapters::handle(&mut conversation, &scoped()?, request).await }.await,
             };
             return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+        }
+        Incoming::Cache(request) => {
+            let listing = request.handle(Caches { view: node.view.unscoped(), data: node.importer.data.clone() }).await;
+            return conversation.say(&json(&listing).map_or_else(Reply::Failed, Reply::Done)).await;
         }
         Incoming::Model(request) => {
             let reply = match deployments {

@@ -13,7 +13,7 @@ use super::handover::Handover;
 use super::weights::{self, Talk};
 use crate::catalog::inventory::checks::Checks;
 use crate::deployment::Deployments;
-use crate::mesh::MeshView;
+use crate::mesh::{MeshView, prompt_cache};
 
 /// Time limit for other nodes to take over, which may mean downloading all of this node's weights.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
@@ -171,6 +171,7 @@ pub(super) async fn leave(
         // This includes an error after which the node is no longer a member: only the reply was lost.
         _ => {}
     }
+    prompt_cache::abandon(view.prompt_cache().clone()).await;
     // A voter that stops before it is replaced could cost the mesh its quorum. If this node is stopped anyway, the
     // voter handover resumes after a restart.
     log.vote_passed_on().await;

@@ -8,6 +8,7 @@
 //! [`commands`] executes the requests.
 
 pub(crate) mod adapters;
+pub(crate) mod cache;
 mod client;
 pub mod commands;
 pub(crate) mod data_folder;

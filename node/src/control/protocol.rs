@@ -7,6 +7,7 @@ use coel_store::{Bounds, ExpertId, NodeId, Preference};
 use serde::{Deserialize, Serialize};
 
 use super::adapters::AdapterRequest;
+use super::cache::CacheRequest;
 use super::models::ModelRequest;
 use super::settings::SettingsRequest;
 use super::{training, weights};
@@ -107,6 +108,7 @@ pub(super) enum Incoming {
     Training,
     Adapter(AdapterRequest),
     Model(ModelRequest),
+    Cache(CacheRequest),
 }
 
 impl Incoming {
@@ -125,6 +127,9 @@ impl Incoming {
             }
             Ok(Tag { r#do }) if r#do.starts_with(ModelRequest::TAG_PREFIX) => {
                 serde_json::from_str(line).map(Self::Model)
+            }
+            Ok(Tag { r#do }) if r#do.starts_with(CacheRequest::TAG_PREFIX) => {
+                serde_json::from_str(line).map(Self::Cache)
             }
             Ok(Tag { r#do }) if r#do == IMPORT_LADDER => {
                 #[derive(Deserialize)]

@@ -147,6 +147,7 @@ impl PurgeHandles {
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
             is_same.then_some(()).ok_or("the mesh's models have changed")
         };
+        self.deployments.view().prompt_cache().clear(Some(model.0)).map_err(|error| error.to_string())?;
         let manifest = self.manifest(model, removed);
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();

@@ -10,6 +10,7 @@
 //! | [`view`] | the mesh as this node sees it |
 //! | `planning` | the drivers of the planners in [`crate::placement`], and their inputs |
 //! | `weights` | the contents of members' disks, blob sources, and this node's disk quota |
+//! | `prompt_cache` | lists and clears the prompt caches on members' disks |
 //! | `rpc` | serving protocols, and request fan-out to all members |
 //! | `foreground` | the work that this machine's own user is waiting for |
 //!
@@ -22,6 +23,7 @@ pub(crate) mod foreground;
 pub(crate) mod local;
 pub(crate) mod membership;
 pub(crate) mod planning;
+pub(crate) mod prompt_cache;
 pub(crate) mod rpc;
 pub mod view;
 pub(crate) mod weights;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coel_gossip::Handle;
 use coel_model::internal::Yields;
+use coel_model::internal::disk::DiskCache;
 use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::mpsc;
 
@@ -27,6 +28,7 @@ use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
 use crate::mesh::advert::api_address::ApiAddress;
 use crate::mesh::membership::members::Departure;
+use crate::mesh::prompt_cache::last_clear;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
@@ -49,6 +51,7 @@ pub(super) struct Node {
     pub gossip: Handle,
     pub log: Log,
     pub blobs: Arc<Blobs>,
+    pub cache: DiskCache,
     pub newcomer: bool,
     pub lifecycle: Lifecycle,
 }
@@ -75,11 +78,12 @@ pub(super) struct Parts {
 /// Constructs the node's components. The handles for commands, status and the dashboard cover the whole mesh, and are
 /// scoped to a model where they are used.
 pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
-    let Node { config, limits, broker, gossip, log, blobs, newcomer, lifecycle } = node;
+    let Node { config, limits, broker, gossip, log, blobs, cache, newcomer, lifecycle } = node;
     let limits = *limits;
     let (metrics, answers, offer) = (Arc::new(Metrics::default()), AnswerGate::default(), OwnOffer::new(&limits));
     let imports = Imports::within(offer.work().clone());
     offer.set_devices(config.devices().len(), config.kv_tokens_is_default());
+    offer.set_cache_clear(last_clear(&config.data, log.mesh_id()));
     if config.store_only {
         offer.set_store_only();
     } else {
@@ -96,6 +100,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let view = MeshView::new(log.clone(), gossip.clone(), offer.clone(), registry.clone())
         .with_kl_budget(config.kl_budget())
         .with_lossy(config.lossy)
+        .with_prompt_cache(cache.clone())
         .with_unregistered(&config.data);
     let view = if config.yields == Yields::ExceptForeground { view.with_waiters() } else { view };
     if let Some(draft) = &config.draft {

@@ -1,6 +1,6 @@
 //! [`DiskCache`]: keeps the files of all models within one budget.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
@@ -10,7 +10,7 @@ use coel_os::sync::lock;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
 
-use super::budget::{Cost, LIFETIME_MS, Wear, victims};
+use super::budget::{Cost, Wear, victims};
 use super::folder::{Folder, discard, unix_ms};
 use super::format::Header;
 use super::index::Index;
@@ -154,11 +154,14 @@ impl DiskCache {
 
     pub fn stored(&self) -> Stored {
         let (state, now_ms, mut models) = (self.state(), now_ms(), BTreeMap::new());
+        let mut runs = BTreeSet::new();
         for entry in state.index.entries().values() {
             let (model, idle_seconds) = (entry.model, now_ms.saturating_sub(entry.used_ms) / 1_000);
             let sum = models.entry(model).or_insert(StoredModel { model, idle_seconds, ..StoredModel::default() });
             sum.entries += 1;
-            sum.tokens += entry.header.tokens.len() as u64;
+            if runs.insert((entry.header.start_tag, entry.header.tag)) {
+                sum.tokens += entry.header.tokens.len() as u64;
+            }
             sum.bytes += Cost::of(&entry.header, 0).bytes;
             sum.idle_seconds = sum.idle_seconds.min(idle_seconds);
         }
@@ -178,7 +181,7 @@ impl DiskCache {
     /// Deletes expired entries, then others until at most `bytes` remain.
     pub fn shrink_to(&self, bytes: u64) {
         let (_changing, now_ms, state) = (self.changing(), now_ms(), self.state());
-        let expired = state.index.entries().iter().filter(|(_, entry)| entry.used_ms + LIFETIME_MS <= now_ms);
+        let expired = state.index.entries().iter().filter(|(_, entry)| entry.has_expired(now_ms));
         let expired = Vec::from_iter(expired.map(|(id, _)| *id));
         drop(state);
         self.delete(expired);
@@ -212,7 +215,7 @@ impl DiskCache {
     pub(super) fn admit(&self, header: &Header, cost: Cost) -> Result<(), Refusal> {
         let (room_bytes, state) = ((self.0.room)(), self.state());
         let (limit, needed) = (Cost::limit(state.budget_bytes.min(room_bytes)), cost.plus(state.reserved));
-        let (wear, parents) = (state.wear.after(cost.bytes, now_ms()), state.index.parents(header));
+        let (wear, pinned) = (state.wear.after(cost.bytes, now_ms()), state.index.needed_by(header));
         if !needed.minus(limit).is_zero() {
             return Err(Refusal::Full);
         }
@@ -220,7 +223,7 @@ impl DiskCache {
             return Err(Refusal::DailyCap);
         }
         drop(state);
-        if !self.evict(limit.minus(needed), &parents) {
+        if !self.evict(limit.minus(needed), &pinned) {
             return Err(Refusal::Full);
         }
         self.folder().set_wear(wear)?;

@@ -84,6 +84,9 @@ impl ModelCache {
     fn locate(&self, address: &Address) -> Option<(u64, Range<u64>, Found)> {
         let (name, state) = (address.name(), self.cache.state());
         let (id, header, index) = state.index.find(&name)?;
+        if state.index.entries()[&id].has_expired(now_ms()) {
+            return None;
+        }
         let found = Found { start: header.tokens.start, bytes: header.records[index].bytes as usize };
         // Callers follow `start` backwards before anything has authenticated it.
         let fits =
@@ -167,13 +170,6 @@ impl ModelCache {
             return Err(Refusal::Malformed);
         }
         Ok(Draft { file: self.create(header, bytes, entry.generation)?, entry, tracks: tracks.to_vec(), pushed: 0 })
-    }
-
-    pub(in crate::serve) fn write(&self, entry: Entry, records: Vec<(Track, Vec<u8>)>) -> Result<(), Refusal> {
-        let (tracks, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
-        let mut draft = self.begin(entry, &tracks, records.iter().map(|record| record.len() as u64).sum())?;
-        records.into_iter().try_for_each(|mut record| draft.push(&mut record))?;
-        draft.commit()
     }
 
     fn create(&self, header: Header, further_bytes: u64, generation: u64) -> Result<Unfinished, Refusal> {
@@ -275,8 +271,9 @@ impl Unfinished {
         let _changing = cache.changing();
         cache.state().accepts(model, self.generation)?;
         fs::rename(&self.path, cache.folder().entry(model, id))?;
-        cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms: 0 });
-        self.owner.mark_used(id);
+        cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms: now_ms() });
+        let parents = cache.state().index.parents(&self.header);
+        parents.into_iter().for_each(|parent| self.owner.mark_used(parent));
         Ok(())
     }
 }

@@ -67,6 +67,9 @@ impl Folder {
                 }
             }
         }
+        if entries.is_empty() {
+            discard(&self.of(&model).join(NOTE));
+        }
         entries
     }
 

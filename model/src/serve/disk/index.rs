@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::budget::{Cost, Item};
+use super::budget::{Cost, Item, LIFETIME_MS};
 use super::format::{Header, link};
 use super::keys::Hash;
 
@@ -12,6 +12,12 @@ pub(super) struct Indexed {
     pub(super) header: Header,
     /// The time of its last use since the Unix epoch, which its file keeps as the modification time.
     pub(super) used_ms: u64,
+}
+
+impl Indexed {
+    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+        self.used_ms + LIFETIME_MS <= now_ms
+    }
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +84,13 @@ impl Index {
             runs.retain(|(id, _)| is_own(*id));
         }
         runs.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// The entries that a new one must not evict: its parents, and the other layers of its prefix.
+    pub(super) fn needed_by(&self, new: &Header) -> Vec<u64> {
+        let (layers, beside) = (new.layers(), self.holders(new.start_tag).chain(self.holders(new.tag)));
+        let others = beside.filter(|(_, it)| it.layers().end <= layers.start || it.layers().start >= layers.end);
+        others.map(|(id, _)| id).chain(self.parents(new)).collect()
     }
 
     /// `id`, and every entry that depends on it.

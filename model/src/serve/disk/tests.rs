@@ -37,7 +37,11 @@ fn rows(track: &Track) -> Vec<u8> {
 }
 
 fn store(cache: &ModelCache, chat: u32, mut pages: Range<usize>) -> Result<(), Refusal> {
-    pages.try_for_each(|page| cache.write(entry(cache, chat, page), TRACKS.map(|it| (it, rows(&it))).into()))
+    pages.try_for_each(|page| {
+        let mut draft = cache.begin(entry(cache, chat, page), &TRACKS, 100)?;
+        TRACKS.iter().try_for_each(|track| draft.push(&mut rows(track)))?;
+        draft.commit()
+    })
 }
 
 /// The number of a chat's pages that can be restored. Any record that is returned must be right.

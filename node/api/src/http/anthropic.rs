@@ -11,7 +11,7 @@ use serde_json::{Map, json};
 use super::error::ApiError;
 use super::fields::{Fields, missing, outside, quote, shorten, whole};
 use super::openai::tools::{Choice, Offered, Tools};
-use super::openai::{Asked, Submission, sampling};
+use super::openai::{Asked, Submission, memory_only, sampling};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 pub(super) use billing::without_billing_line;
 use content::Chat;
@@ -80,6 +80,7 @@ pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     };
     let model = fields.string("model")?.filter(|name| !name.is_empty());
     let stream = fields.boolean("stream")?.unwrap_or(false);
+    let memory_only = memory_only(&mut fields)?;
     let mut form = None;
     if let Some(mut config) = fields.object("output_config")? {
         if let Some(format) = config.take("format") {
@@ -112,7 +113,7 @@ pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
         repeated: Map::new(),
         ignored,
     };
-    Ok(Submission::new(asked, budgets.into_iter().min()))
+    Ok(Submission::new(asked, budgets.into_iter().min(), memory_only))
 }
 
 /// Converts a tool to OpenAI's format, which templates expect.

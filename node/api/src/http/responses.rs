@@ -157,7 +157,9 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     fields.labels(LABELS);
     fields.no_effect("truncation", |mode| mode == "disabled");
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
-    Ok(Read { submission: Submission::new(openai::finish(asked, fields)?, budget), conversation, held_bytes })
+    let memory_only = openai::memory_only(&mut fields)?;
+    let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);
+    Ok(Read { submission, conversation, held_bytes })
 }
 
 /// Reads `text` and `reasoning` into the chat's variables, and returns the structured output constraint.

@@ -28,7 +28,6 @@ use super::auth::{Auth, is_addressed_locally};
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
 use super::ignored::abridge;
-use super::openai::Submission;
 use super::responses::store::Store;
 use super::{Cors, Options, anthropic, models, ollama, openai, page, responses};
 use crate::service::{Audience, Service};
@@ -192,8 +191,8 @@ async fn chat(State(app): State<App>, request: Request) -> Result<Response, ApiE
 }
 
 async fn completion(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let (asked, turn) = body::read(request, &app.turns, |body| openai::completion(body, rand::random())).await?;
-    answer(&app, Dialect::Completion, (Submission::new(asked, None), turn)).await
+    let read = body::read(request, &app.turns, |body| openai::read_completion(body, rand::random())).await?;
+    answer(&app, Dialect::Completion, read).await
 }
 
 async fn message(State(app): State<App>, request: Request) -> Response {

@@ -82,6 +82,8 @@ pub struct SubmitOptions {
     pub reasoning_budget: Option<usize>,
     /// Whether a reply that calls tools instead of answering in the request's schema may have only one call.
     pub one_call: bool,
+    /// Whether the request has opted out of the prompt cache on disk, on every node.
+    pub memory_only: bool,
 }
 
 /// The token counts of a generation, and the precisions and kernels that computed it.

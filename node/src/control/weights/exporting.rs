@@ -23,6 +23,7 @@ use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, part_kinds};
 use coel_os::durable;
 use coel_os::file::{FileExt, Stamp, folder_lock};
+use coel_store::internal::reclaim_space;
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_bytes, replace_file};
 
 use super::stock::Stock;
@@ -350,6 +351,7 @@ impl Target {
                 Size(missing)
             ));
         }
+        reclaim_space(dir, missing.saturating_add(Blobs::RESERVE_BYTES));
         let partial = files.iter().zip(&assembly.files).filter(|((_, state), _)| *state == State::Partial);
         for ((file, _), of) in partial {
             let prepared = file.set_len(of.bytes).and_then(|()| file.write_all_at(&of.header, 0));

@@ -36,6 +36,8 @@ pub(super) struct Completion {
     pub meta: Arc<ModelMeta>,
     /// The adapter that every backend of this completion is opened with.
     pub adapter: Option<Arc<RequestAdapter>>,
+    /// Whether its prefix may be written to the prompt cache on disk.
+    pub may_store: bool,
     /// The `--gate-kl` gate that every local session of this completion is opened with.
     pub gate: Option<Arc<CostGate>>,
     pub events: mpsc::Sender<Event>,

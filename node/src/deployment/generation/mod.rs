@@ -383,6 +383,7 @@ impl Requests {
                 holds: Some(Holds::new(hold.fork(), &self.node.loaded, kv.limit(sequence.tokens_max()))),
                 meta: meta.clone(),
                 adapter: adapter.clone(),
+                may_store: !options.memory_only,
                 gate: gate.clone(),
                 events,
                 route: answer.route.clone(),

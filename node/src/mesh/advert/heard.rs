@@ -66,6 +66,11 @@ impl Heard {
         read(member)
     }
 
+    /// The number of the last clear of its prompt cache that `node` has advertised, or 0.
+    pub fn cache_clear(&self, node: NodeId, view: &PeerView) -> u64 {
+        self.read(node, view, |member| member.gossiped.as_ref()?.cache_clear).unwrap_or(0)
+    }
+
     /// `node`'s advert for `model`, with ages as of now. Falls back to its node-wide offer.
     pub fn advert(&self, node: NodeId, view: &PeerView, model: Option<ModelId>) -> Option<ModelAdvert> {
         self.read(node, view, |member| member.advert(model, view.facts_said.map(|at| at.elapsed()).unwrap_or_default()))

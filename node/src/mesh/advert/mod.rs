@@ -79,6 +79,9 @@ pub(crate) struct Advert {
     /// The progress of its long-running tasks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     work: Vec<Step>,
+    /// The number of the last `coel cache clear` that it has carried out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cache_clear: Option<u64>,
     /// For a model that is listed here, this overrides the node-wide offer and its related fields.
     #[serde(default)]
     models: ModelAdverts,

@@ -3,7 +3,7 @@
 //! Hosting and import update them; gossip and the planner read them.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
@@ -49,6 +49,7 @@ struct Node {
     work: Work,
     /// See [`NodeBudget::space_bytes`].
     space: watch::Sender<Option<u64>>,
+    cache_clear: AtomicU64,
 }
 
 /// Marks a model as held by a training run, until it is dropped.
@@ -113,9 +114,20 @@ impl OwnOffer {
             ..Offer::default()
         };
         let part = ModelOffer::new(offer, limits.vram_bytes, Allowance::default());
-        let (models, devices, api, offers, activity, said, work, space) = Default::default();
-        let node =
-            Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said, work, space };
+        let (models, devices, api, offers, activity, said, work, space, cache_clear) = Default::default();
+        let node = Node {
+            whole: part.clone(),
+            models,
+            limits: *limits,
+            devices,
+            api,
+            offers,
+            activity,
+            said,
+            work,
+            space,
+            cache_clear,
+        };
         Self { node: Arc::new(node), part }
     }
 
@@ -211,6 +223,15 @@ impl OwnOffer {
             self.node.space.send_replace(Some(bytes.saturating_add(bytes / 16)));
             self.notify(true);
         }
+    }
+
+    /// The number of the last clear of the prompt cache that this node has carried out, or 0.
+    pub(in crate::mesh) fn cache_clear(&self) -> u64 {
+        self.node.cache_clear.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_cache_clear(&self, number: u64) {
+        self.notify(self.node.cache_clear.swap(number, Ordering::Relaxed) != number);
     }
 
     pub(crate) fn node_space(&self) -> watch::Receiver<Option<u64>> {

@@ -162,6 +162,7 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
         stage_offer: own.stage_offer().as_deref().cloned(),
         stage_loads: own.stage_loads(),
         api: own.api(),
+        cache_clear: Some(own.cache_clear()).filter(|number| *number > 0),
         budget: Some(own.budget()),
         work: work::shown(own.work().steps()),
         models,

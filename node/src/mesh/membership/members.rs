@@ -29,7 +29,7 @@ pub const FAREWELL: Duration = Duration::from_secs(2);
 const VOUCH_TTL: Duration = Duration::from_secs(30);
 
 /// The error with which a removed node stops.
-pub(super) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
+pub(crate) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
      removed it (`coel kick`, `coel forget`). To use it again, rejoin with `coel join INVITE`, on the same data \
      folder: its weights are kept";
 

@@ -10,7 +10,7 @@ use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, quote};
 use crate::http::ignored::{NO_EFFECT, abridge};
 use crate::http::openai::tools::{self, Tools};
-use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, sampling};
+use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
 /// A request in Ollama's dialect.
@@ -121,6 +121,8 @@ fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
     let (mut params, preferences, mut options) = options::read(&mut given, seed)?;
     let budgets = [options.reasoning_budget, sampling::reasoning_budget(&mut fields, &sampling::BUDGETS)];
     options.reasoning_budget = budgets.into_iter().flatten().min();
+    // Ollama's clients pass unknown fields only in `options`.
+    options.memory_only = memory_only(&mut fields)? | memory_only(&mut given)?;
     let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
     params.logprobs = fields.boolean("logprobs")?.unwrap_or(false).then_some(top);
     if top > 0 && params.logprobs.is_none() {

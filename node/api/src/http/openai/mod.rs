@@ -104,8 +104,9 @@ pub(super) struct Submission {
 }
 
 impl Submission {
-    pub fn new(asked: Asked, reasoning_budget: Option<usize>) -> Self {
-        let options = SubmitOptions { reasoning_budget, one_call: asked.one_call, ..SubmitOptions::default() };
+    pub fn new(asked: Asked, reasoning_budget: Option<usize>, memory_only: bool) -> Self {
+        let options =
+            SubmitOptions { reasoning_budget, one_call: asked.one_call, memory_only, ..SubmitOptions::default() };
         Self { asked, options, keeper: Keeper::default() }
     }
 }
@@ -156,7 +157,8 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     };
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
-    Ok(Submission::new(finish(asked, fields)?, budget))
+    let memory_only = memory_only(&mut fields)?;
+    Ok(Submission::new(finish(asked, fields)?, budget, memory_only))
 }
 
 /// Reads the body of `POST /v1/completions`.
@@ -164,6 +166,11 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
 /// # Errors
 /// 400, naming the field at fault.
 pub fn completion(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
+    Ok(read_completion(body, seed)?.asked)
+}
+
+/// Like [`completion`], and also returns the submit options.
+pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let prompts = prompts(&mut fields)?;
     let echo = fields.boolean("echo")?.unwrap_or(false);
@@ -183,7 +190,13 @@ pub fn completion(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
         let message = "`n` must be 1 where `echo` and `logprobs` score the prompt: every completion would be the same";
         return Err(ApiError::field("n", message).code("invalid_value"));
     }
-    finish(asked, fields)
+    let memory_only = memory_only(&mut fields)?;
+    Ok(Submission::new(finish(asked, fields)?, None, memory_only))
+}
+
+/// Reads `cache_disk`, by which a request in any dialect opts out of the prompt cache on disk.
+pub(super) fn memory_only(fields: &mut Fields) -> Result<bool, ApiError> {
+    Ok(fields.boolean("cache_disk")? == Some(false))
 }
 
 /// Reads the fields that all endpoints share.

@@ -165,3 +165,20 @@ async fn the_list_of_ignored_fields_is_bounded() {
     let reply = Direct::new(Script::default()).reply(TEXT, &body).await;
     assert_eq!((&reply["coel"]["ignored"][1024], &reply["coel"]["ignored"][1025]), (&json!("and more"), &Value::Null));
 }
+
+#[tokio::test]
+async fn every_dialect_can_opt_out_of_the_disk_cache() {
+    let direct = Direct::new(Script::default());
+    for route in ["/v1/chat/completions", TEXT, "/v1/responses", "/v1/messages", "/api/chat", "/api/generate"] {
+        let mut cases =
+            vec![(json!({"cache_disk": false}), true), (json!({"cache_disk": true}), false), (json!({}), false)];
+        cases.extend(route.starts_with("/api").then(|| (json!({"options": {"cache_disk": false}}), true)));
+        for (fields, memory_only) in cases {
+            let (status, reply) = direct.post(route, merge(base(route), fields)).await;
+            assert!(status == 200 && !reply.contains("cache_disk"), "{route}: {reply}");
+            assert_eq!(direct.script.options.lock().unwrap().memory_only, memory_only, "{route}");
+        }
+        let (status, reply) = direct.post(route, merge(base(route), json!({"cache_disk": "no"}))).await;
+        assert!(status == 400 && reply.contains("cache_disk"), "{route}: {reply}");
+    }
+}
