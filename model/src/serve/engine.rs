@@ -332,6 +332,13 @@ impl Engine {
         self.queue.state.set_source(source);
     }
 
+    /// Learns the earlier precision plans in the cache note of a `peer`, whose files are being copied. Returns the `own`
+    /// note with them added. Only for coel's other crates.
+    #[doc(hidden)]
+    pub fn learn_plans(&self, own: &[u8], peer: &[u8]) -> Vec<u8> {
+        self.queue.state.keys.merge(own, peer)
+    }
+
     /// Loads the trunk from the blobs of its parts. Each part has an exact blob, a base slice, or base and refine
     /// slices. On the CPU, the bytes are used in place.
     pub async fn load_trunk(&self, parts: Vec<impl Into<PartBlobs>>) -> Result<(), EngineError> {

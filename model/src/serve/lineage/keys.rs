@@ -5,6 +5,7 @@
 
 use std::{
     collections::VecDeque,
+    iter::once,
     ops::Range,
     sync::{Arc, Mutex},
 };
@@ -14,12 +15,8 @@ use coel_os::sync::lock;
 use super::{
     Input, Lineage, Plan, Provenance, Tolerance, handle,
     mark::{Mark, blend, key_of},
-    note,
+    note::{self, Entry, KEYS_MAX},
 };
-
-/// The most keys, and the most plans, that are remembered. At the limit of 12 replans an hour, that is most of a day of
-/// plans and their blends. Pages of a forgotten key are found again only if their plan returns.
-const RECENT_MAX: usize = 512;
 
 #[derive(Clone, Debug)]
 struct Layers {
@@ -50,7 +47,7 @@ impl Recent {
     fn insert(&mut self, layers: Layers) -> u64 {
         let key = key_of(&layers.marks);
         self.remove(key);
-        self.0.truncate(RECENT_MAX - 1);
+        self.0.truncate(KEYS_MAX - 1);
         self.0.push_front((key, layers));
         key
     }
@@ -72,7 +69,7 @@ struct Known {
     layers: Range<usize>,
     /// The marks of single layers, by arrangement.
     plans: Recent,
-    /// Chained marks, by page key.
+    /// The input's mark and the chained marks of the layers, by page key.
     pages: Recent,
     /// `None` if only the present plan's pages are reused.
     tolerance: Option<Arc<Tolerance>>,
@@ -90,7 +87,10 @@ impl Known {
             *rows = rows.then(layer, &input.options);
             Some(*rows)
         });
-        let layers = Layers { marks: chained.collect(), is_stable: plan.is_stable && input.is_stable };
+        let layers = Layers {
+            marks: once(upstream.rows).chain(chained).collect(),
+            is_stable: plan.is_stable && input.is_stable,
+        };
         self.pages.insert(layers)
     }
 
@@ -163,7 +163,7 @@ impl Keys {
 
     /// The 256-bit identity of each layer's pages under `key`. `None` if they must not be on disk.
     pub(crate) fn identities(&self, key: u64) -> Option<Vec<[u8; 32]>> {
-        Some(lock(&self.0).stable(key)?.iter().map(|mark| mark.id).collect())
+        Some(lock(&self.0).stable(key)?.iter().skip(1).map(|mark| mark.id).collect())
     }
 
     /// What the next stage is told of the output rows of `lineage`, given what this stage was told.
@@ -175,17 +175,31 @@ impl Keys {
     /// The model's stored `note` with `key` added, or `None` if it needs no change.
     pub(crate) fn save(&self, key: u64, note: &[u8]) -> Option<Vec<u8>> {
         let known = lock(&self.0);
-        let (first, marks) = (known.layers.start, known.stable(key)?.to_vec());
+        let entry = Entry { first: known.layers.start, marks: known.stable(key)?.to_vec() };
         drop(known);
-        note::with(note, first, &marks)
+        let entries = note::decode(note);
+        (!entries.contains(&entry)).then(|| note::encode(once(entry).chain(entries)))
+    }
+
+    /// Learns the keys in the note of a `peer` that used to run some of the layers. Returns the `own` note with them.
+    pub(crate) fn merge(&self, own: &[u8], peer: &[u8]) -> Vec<u8> {
+        // Alternate, so that the newest entries of both survive.
+        let mut entries: Vec<_> =
+            [own, peer].into_iter().flat_map(|it| note::decode(it).into_iter().enumerate()).collect();
+        entries.sort_by_key(|(age, _)| *age);
+        let merged = note::encode(entries.into_iter().map(|(_, entry)| entry));
+        self.load(&merged);
+        merged
     }
 
     /// Learns the keys in a stored `note` that cover the engine's layers.
     pub(crate) fn load(&self, note: &[u8]) {
+        let layers = lock(&self.0).layers.clone();
+        let chains = note::covering(&note::decode(note), layers);
         let mut known = lock(&self.0);
-        for marks in note::covering(note, known.layers.clone()) {
+        for marks in chains {
             let key = key_of(&marks);
-            if known.pages.0.len() < RECENT_MAX && known.pages.get(key).is_none() {
+            if known.pages.0.len() < KEYS_MAX && known.pages.get(key).is_none() {
                 known.pages.0.push_back((key, Layers { marks, is_stable: true }));
             }
         }

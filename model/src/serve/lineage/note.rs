@@ -1,49 +1,74 @@
-//! The stored list of keys, by which the pages of earlier plans are found after a restart. Nothing in it depends on
-//! tokens.
+//! The stored list of keys, by which the pages of earlier plans are found after a restart or a move of layers. Nothing
+//! in it depends on tokens.
 //!
 //! ```text
 //! note  := entry*, the newest first
-//! entry := first layer u16 LE, layer count u16 LE, one mark per layer
+//! entry := first layer u16 LE, layer count u16 LE, the input's mark, one mark per layer
 //! ```
 
-use std::ops::Range;
+use std::{collections::HashSet, ops::Range};
 
 use super::mark::{Mark, key_of, take};
 
-/// The oldest entries are dropped at this size, which holds 239 entries of 60 layers.
+/// The oldest entries are dropped at this size, which holds 235 entries of 60 layers.
 const BYTES_MAX: usize = 1 << 20;
+/// The most keys that a note lists and an engine remembers. At the limit of 12 replans an hour, that is most of a day of
+/// plans and their blends. Pages of a forgotten key are found again only if their plan returns.
+pub(super) const KEYS_MAX: usize = 512;
 
-/// The first layer and the marks of each entry, up to the first truncated one.
-fn entries(mut note: &[u8]) -> impl Iterator<Item = (usize, Vec<Mark>)> {
-    std::iter::from_fn(move || {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) first: usize,
+    /// The mark of the input, followed by those of the layers from `first` on.
+    pub(super) marks: Vec<Mark>,
+}
+
+/// The entries up to the first truncated one.
+pub(super) fn decode(mut note: &[u8]) -> Vec<Entry> {
+    let entries = std::iter::from_fn(|| {
         let (first, count) = (u16::from_le_bytes(take(&mut note)?), u16::from_le_bytes(take(&mut note)?));
-        Some((usize::from(first), (0..count).map(|_| Mark::decode(&mut note)).collect::<Option<Vec<_>>>()?))
-    })
+        let marks = (0..=count).map(|_| Mark::decode(&mut note)).collect::<Option<Vec<_>>>()?;
+        Some(Entry { first: first.into(), marks })
+    });
+    entries.take(KEYS_MAX).collect()
 }
 
-/// The marks of `layers` from each entry that has them all.
-pub(super) fn covering(note: &[u8], layers: Range<usize>) -> impl Iterator<Item = Vec<Mark>> {
-    entries(note).filter_map(move |(first, marks)| {
-        Some(marks.get(layers.start.checked_sub(first)?..)?.get(..layers.len())?.to_vec())
-    })
-}
-
-/// `note` with the `marks` of the layers from `first` on, or `None` if it has them already.
-pub(super) fn with(note: &[u8], first: usize, marks: &[Mark]) -> Option<Vec<u8>> {
-    if entries(note).any(|(_, known)| known == marks) {
-        return None;
-    }
-    let (mut bytes, key) = (Vec::new(), key_of(marks));
-    let others = entries(note).filter(|(_, known)| key_of(known) != key);
-    for (first, marks) in [(first, marks.to_vec())].into_iter().chain(others) {
+/// A note with the first entry of each key, as far as they fit.
+pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
+    let (mut bytes, mut seen) = (Vec::new(), HashSet::new());
+    for Entry { first, marks } in entries.filter(|entry| seen.insert(key_of(&entry.marks))).take(KEYS_MAX) {
         let whole = bytes.len();
         bytes.extend((first as u16).to_le_bytes());
-        bytes.extend((marks.len() as u16).to_le_bytes());
+        bytes.extend(((marks.len() - 1) as u16).to_le_bytes());
         marks.iter().for_each(|mark| mark.encode(&mut bytes));
         if bytes.len() > BYTES_MAX {
             bytes.truncate(whole);
             break;
         }
     }
-    Some(bytes)
+    bytes
+}
+
+/// The marks of the input of `layers` and of those layers. An entry that ends too early continues with each one that took
+/// its rows as input.
+pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Mark>> {
+    let end = layers.end;
+    let from = |layer: usize| {
+        let tails = entries.iter().filter_map(move |entry| entry.marks.get(layer.checked_sub(entry.first)?..));
+        tails.filter(|marks| marks.len() > 1).map(move |marks| &marks[..marks.len().min(end - layer + 1)])
+    };
+    let mut chains: Vec<Vec<Mark>> = from(layers.start).map(<[Mark]>::to_vec).collect();
+    for layer in layers.clone() {
+        let (at, mut longer) = (layer - layers.start, Vec::new());
+        for chain in chains {
+            match chain.len() > at + 1 {
+                true => longer.push(chain),
+                false => longer
+                    .extend(from(layer).filter(|it| it[0].id == chain[at].id).map(|it| [&chain[..at], it].concat())),
+            }
+            longer.truncate(KEYS_MAX);
+        }
+        chains = longer;
+    }
+    chains
 }

@@ -181,3 +181,15 @@ fn earlier_plans_are_found_after_a_restart_with_the_same_or_fewer_layers() {
     assert_eq!(found(0..2, &note).unwrap(), stored);
     assert_eq!(found(0..2, &note[..note.len() - 1]), None);
 }
+
+#[test]
+fn a_stage_that_gains_layers_learns_their_earlier_plan_from_its_peer() {
+    let earlier = Setting::new(9);
+    let (first, rows) = earlier.start(0..1);
+    let (second, pages) = earlier.after(&first, rows).start(1..2);
+    let (own, whole) = (first.save(rows, &[]).unwrap(), Keys::new(0..2));
+    whole.load(&own);
+    assert_eq!(Setting::new(8).usable(&whole).len(), 1);
+    whole.merge(&own, &second.save(pages, &[]).unwrap());
+    assert_eq!(Setting::new(8).usable(&whole)[1..], [earlier.start(0..2).1]);
+}
