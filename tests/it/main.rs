@@ -79,6 +79,7 @@ mod policies;
 mod power_cut;
 mod precision;
 mod predictor;
+mod prefill;
 mod prefix_routing;
 mod pressure;
 mod progress;

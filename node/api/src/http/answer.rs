@@ -116,11 +116,11 @@ impl Target {
 pub(super) async fn answer(
     app: &App,
     dialect: Dialect,
-    (Submission { mut asked, options, keeper }, turn): (Submission, Turn),
+    (Submission { mut asked, options, include_progress, keeper }, turn): (Submission, Turn),
 ) -> Result<Response, ApiError> {
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
-    let reply = reply(app, dialect, &target, &mut asked, keeper);
+    let reply = reply(app, dialect, &target, &mut asked, include_progress, keeper);
     respond(app, &target, (asked, turn), options, reply, Framing::ServerSent).await
 }
 
@@ -150,7 +150,7 @@ pub(super) async fn respond(
 ) -> Result<Response, ApiError> {
     let refused = |error: ServiceError| target.refusal(app, &error);
     let (is_streamed, silent_until) = (asked.stream, Instant::now() + LOAD_SILENCE.min(app.keepalive));
-    let keepalive = if asked.include_progress { app.keepalive.min(PROGRESS_PERIOD) } else { app.keepalive };
+    let keepalive = if reply.reports_progress() { app.keepalive.min(PROGRESS_PERIOD) } else { app.keepalive };
     let mut submission = submit(app.clone(), target.clone(), asked, options).boxed();
     let source = loop {
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
@@ -258,7 +258,7 @@ fn offered(prompts: &[Prompt]) -> &[Value] {
     }
 }
 
-fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, keeper: Keeper) -> Box<dyn Reply> {
+fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, include_progress: bool, keeper: Keeper) -> Box<dyn Reply> {
     let (entropy, created) = (rand::random(), unix_seconds());
     let (name, callable, ignored) = (target.name.as_str(), callable(asked), asked.ignored.clone());
     let shape = match dialect {
@@ -271,8 +271,7 @@ fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, keeper
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
-    let (include_usage, include_progress) = (asked.include_usage, asked.include_progress);
-    let reply_options = ReplyOptions { logprobs, include_usage, include_progress, ignored, callable };
+    let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, include_progress, ignored, callable };
     let answers = (asked.prompts.len(), asked.answers);
     Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, reply_options))
 }

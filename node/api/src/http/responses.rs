@@ -129,7 +129,8 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     let form = take_settings(&mut fields, &mut chat)?;
     // A response has one completion.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
-    let mut asked = common(&mut fields, seed)?;
+    let (mut asked, include_progress) = common(&mut fields, seed)?;
+    asked.ignored.extend(include_progress.then(|| "stream_options.include_progress".to_owned()));
     asked.ignored.extend(offer.ignored.into_iter().chain(history.ignored));
     let limits = [sampling::token_limit(&mut fields, "max_output_tokens")?, asked.params.max_tokens];
     asked.params.max_tokens = limits.into_iter().flatten().min();

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use coel_api::service::{Event, PromptUsage, RouteStage, RouteUsage, ServiceError, Usage};
 use coel_model::gate::CostGate;
-use coel_model::internal::{DraftCounts, generate_speculating};
+use coel_model::internal::{DraftCounts, Lookup, Obstacle, generate_speculating};
 use coel_model::lossy::ReducedRows;
 use coel_model::serve::Advanced;
 use coel_model::serve::session::PromptTreatment;
@@ -19,13 +19,16 @@ use tracing::{info, warn};
 use super::adapter::RequestAdapter;
 use super::driver::NodeDriver;
 use super::form::Guide;
+use super::hits::{Fingerprint, Prefilled};
 use super::holds::Holds;
-use super::{Queue, RequestHandles, Resubmit, Submission, internal, usage};
+use super::prefill::Prefill;
+use super::{Queue, RequestHandles, Resubmit, SharedHitLog, Submission, internal, usage};
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::StageReply;
+use crate::mesh::now_ms;
 use crate::mesh::planning::routing;
 
 /// One completion of a request.
@@ -45,6 +48,11 @@ pub(super) struct Completion {
     pub route: Arc<OnceLock<RouteUsage>>,
     /// Updated before the first event.
     pub prompt: Arc<PromptUsage>,
+    pub prefill: Prefill,
+    /// Set until the prompt's cache hits are recorded, if this completion records them.
+    pub uncounted: Option<(SharedHitLog, Fingerprint)>,
+    /// The prompt's cache lookup, in the completion that records it.
+    pub lookup: Lookup,
     /// Whether the prompt ends inside a reasoning block.
     pub thinking: bool,
     /// The number of alternatives to list for each prompt token, if the prompt is scored.
@@ -111,11 +119,15 @@ impl Completion {
     pub async fn run(mut self, queue: &Queue, admitted: OwnedSemaphorePermit, sequence: Sequence, guide: Guide) {
         let stopping = self.node.lifecycle.stopping().clone();
         let events = self.events.clone();
+        let work = self.node.view.offer().work().clone();
+        let progress = self.prefill.clone().publish(work, self.meta.id, self.prompt.clone());
         let ended = tokio::select! {
+            never = progress => match never {},
             ended = self.generate(queue, admitted, sequence, guide) => ended,
             () = events.closed() => Err(End::Cancelled),
             () = stopping.cancelled() => Err(ServiceError::NotReady("this node is stopping; ask another one".into()).into()),
         };
+        self.prompt.set_progress(None);
         // Stages record their own routing statistics.
         if let Some(model) = self.node.loaded.whole() {
             routing::record_request(&self.node.view, &self.node.traffic, &model.engine);
@@ -201,6 +213,9 @@ impl Completion {
             let mut route = RouteUsage::new(stages.collect(), self.failovers).with_reduced(self.reduced);
             route.adapter = self.adapter.as_ref().map(|adapter| adapter.usage.clone());
             (route.drafted_tokens, route.accepted_tokens) = (self.drafts.drafted as u64, self.drafts.accepted as u64);
+            let if_any = |tokens: usize| (tokens > 0).then_some(tokens as u64);
+            route.cached_tokens_disk = if_any(self.lookup.disk_tokens);
+            route.cached_tokens_earlier_plan = if_any(self.lookup.earlier_tokens);
             let nodes: Vec<_> = self.hops.iter().map(|(slot, _)| slot.node).collect();
             route.busy_nodes = self.node.view.busy_nodes(&nodes);
             route
@@ -233,6 +248,25 @@ impl Completion {
         }
         usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), self.own_class.as_deref());
         self.hops = reply.route.hops.iter().map(|hop| (hop.slot, hop.layers.clone())).collect();
+        if self.uncounted.is_some() {
+            self.lookup = Lookup {
+                disk_tokens: reply.reuse.disk_tokens as usize,
+                earlier_tokens: reply.reuse.earlier_tokens as usize,
+                obstacle: Obstacle::from_code(reply.reuse.miss),
+            };
+        }
+    }
+
+    /// Records the prompt's cache hits, after its first advance.
+    fn count_hits(&mut self) {
+        let Some((log, prompt)) = self.uncounted.take() else { return };
+        let (found, cached_tokens) = (self.prefill.local_lookup().unwrap_or(self.lookup), self.usage.cached_tokens);
+        // One stage may have found more than all of them have in common.
+        let [disk_tokens, earlier_tokens] = [found.disk_tokens, found.earlier_tokens].map(|n| n.min(cached_tokens));
+        self.lookup = Lookup { disk_tokens, earlier_tokens, ..found };
+        let (hops, precisions) = (self.hops.clone(), self.usage.precisions.clone());
+        let prefilled = Prefilled { prompt, cached_tokens, lookup: self.lookup, hops, precisions };
+        log.lock().record(prefilled, &self.node.metrics.prompts, now_ms());
     }
 
     pub fn count_rows(&mut self, cached_tokens: usize, local: u64, remote: u64) {
@@ -240,6 +274,7 @@ impl Completion {
         if !self.has_emitted && !self.has_probed {
             self.usage.cached_tokens = (self.usage.cached_tokens + cached_tokens).min(self.prompt.tokens());
             self.prompt.set_cached_tokens(self.usage.cached_tokens);
+            self.count_hits();
         }
         self.usage.rows_local += local;
         self.usage.rows_remote += remote;

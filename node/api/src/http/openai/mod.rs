@@ -99,6 +99,8 @@ pub struct Asked {
 pub(super) struct Submission {
     pub asked: Asked,
     pub options: SubmitOptions,
+    /// Whether a stream's keep-alives report the progress of its prefill.
+    pub include_progress: bool,
     /// For a request of the Responses API.
     pub keeper: Keeper,
 }
@@ -107,7 +109,7 @@ impl Submission {
     pub fn new(asked: Asked, reasoning_budget: Option<usize>, memory_only: bool) -> Self {
         let options =
             SubmitOptions { reasoning_budget, one_call: asked.one_call, memory_only, ..SubmitOptions::default() };
-        Self { asked, options, keeper: Keeper::default() }
+        Self { asked, options, include_progress: false, keeper: Keeper::default() }
     }
 }
 
@@ -132,7 +134,7 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     let mut tools = Tools::take(&mut fields, tools::function)?;
     tools.choose(&mut fields)?;
     tools.several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
-    let mut asked = common(&mut fields, seed)?;
+    let (mut asked, include_progress) = common(&mut fields, seed)?;
     asked.ignored.append(&mut tools.ignored);
     // A required tool call overrides the response format. Otherwise the service allows either tool calls or a reply
     // that matches the schema.
@@ -158,7 +160,7 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
     let memory_only = memory_only(&mut fields)?;
-    Ok(Submission::new(finish(asked, fields)?, budget, memory_only))
+    Ok(Submission { include_progress, ..Submission::new(finish(asked, fields)?, budget, memory_only) })
 }
 
 /// Reads the body of `POST /v1/completions`.
@@ -180,7 +182,7 @@ pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiE
         fields.consume(&["max_tokens"]);
     }
     let says_limit = fields.contains("max_tokens");
-    let mut asked = common(&mut fields, seed)?;
+    let (mut asked, include_progress) = common(&mut fields, seed)?;
     (asked.prompts, asked.echo) = (prompts, echo);
     if !says_limit {
         asked.params.max_tokens = Some(if repeats_only { 0 } else { TEXT_MAX_TOKENS });
@@ -191,7 +193,7 @@ pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiE
         return Err(ApiError::field("n", message).code("invalid_value"));
     }
     let memory_only = memory_only(&mut fields)?;
-    Ok(Submission::new(finish(asked, fields)?, None, memory_only))
+    Ok(Submission { include_progress, ..Submission::new(finish(asked, fields)?, None, memory_only) })
 }
 
 /// Reads `cache_disk`, by which a request in any dialect opts out of the prompt cache on disk.
@@ -199,19 +201,20 @@ pub(super) fn memory_only(fields: &mut Fields) -> Result<bool, ApiError> {
     Ok(fields.boolean("cache_disk")? == Some(false))
 }
 
-/// Reads the fields that all endpoints share.
-pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<Asked, ApiError> {
+/// Reads the fields that all endpoints share. Also returns `stream_options.include_progress`.
+pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<(Asked, bool), ApiError> {
     let (params, sampling) = sampling::read(fields, seed)?;
     let stream = fields.boolean("stream")?.unwrap_or(false);
-    let (mut include_usage, mut ignored) = (false, Vec::new());
+    let (mut include_usage, mut include_progress, mut ignored) = (false, false, Vec::new());
     if let Some(mut options) = fields.object("stream_options")? {
         include_usage = options.boolean("include_usage")?.unwrap_or(false);
+        include_progress = options.boolean("include_progress")?.unwrap_or(false);
         options.labels(&["include_obfuscation"]);
         ignored = options.unknown();
     }
     let answers = fields.integer("n", 1, ANSWERS_MAX as i64)?.map_or(1, |n| n as usize);
     fields.unsupported("best_of", |value| super::fields::whole(value) == Some(answers as i64))?;
-    Ok(Asked {
+    let asked = Asked {
         model: fields.string("model")?.filter(|name| !name.is_empty()),
         prompts: Vec::new(),
         answers,
@@ -224,7 +227,8 @@ pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<Asked, ApiError> 
         include_usage,
         repeated: Map::new(),
         ignored,
-    })
+    };
+    Ok((asked, include_progress))
 }
 
 /// Refuses the remaining fields that would change the reply, and lists the others as ignored.

@@ -104,6 +104,11 @@ pub(super) trait Reply: Send {
     /// line as data.
     fn heartbeat(&mut self) -> Chunk;
 
+    /// Whether heartbeats carry the progress of the prefill, and so should be sent more often.
+    fn reports_progress(&self) -> bool {
+        false
+    }
+
     /// A heartbeat before the request is accepted.
     fn waiting(&mut self) -> Chunk {
         self.heartbeat()

@@ -302,6 +302,10 @@ impl Reply for Completion {
         Chunk::new(Some("error"), &error.body())
     }
 
+    fn reports_progress(&self) -> bool {
+        self.reply_options.include_progress
+    }
+
     fn heartbeat(&mut self) -> Chunk {
         let prefill = self.accepted.prompt.progress().filter(|_| self.reply_options.include_progress);
         let coel = prefill.is_some().then_some(Remarks { ignored: Vec::new(), prefill });
