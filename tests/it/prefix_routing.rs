@@ -4,7 +4,7 @@ use coel_store::Split;
 use coel_testnet::ask::Transcript;
 use coel_testnet::layout::Route;
 use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_testnet::node::{NodeSpec, Start};
 use coel_testnet::prompts::Prompts;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::json;
@@ -27,19 +27,24 @@ async fn resume(mesh: &mut Mesh, node: usize, prompt: &[u32], expected: &Transcr
     Route::of_usage(&reply.usage)
 }
 
-/// Stops both nodes, and starts them with `--split layers`.
+/// Stops all nodes at once, and starts them again.
 async fn restart(mesh: &mut Mesh) {
-    (0..2).for_each(|node| mesh.node(node).terminate());
-    for node in 0..2 {
+    let nodes = 0..mesh.nodes().len();
+    nodes.clone().for_each(|node| mesh.node(node).terminate());
+    for node in nodes.clone() {
         assert!(mesh.node(node).wait_end().await.is_some());
     }
-    for node in 0..2 {
-        let mut flags = spec("", 0, &shares(&fixture())).flags;
-        flags.extend(["--split".into(), "layers".into()]);
-        mesh.node(node).set_flags(flags);
+    for node in nodes {
+        mesh.node(node).set_flags(by_layers("", 0).flags);
         mesh.node(node).start(&Start::Again).await.unwrap();
     }
     stages::wait_for(mesh, Goal::STAGED.at_once()).await.unwrap();
+}
+
+fn by_layers(name: &str, memory_bytes: u64) -> NodeSpec {
+    let mut node = spec(name, memory_bytes, &shares(&fixture()));
+    node.flags.push("--split=layers".into());
+    node
 }
 
 #[tokio::test]
@@ -54,8 +59,10 @@ async fn a_prefix_is_found_from_another_node_after_restarts_and_under_a_new_layo
 
     let prompt = Vec::from_iter(prompt.into_iter().rev());
     let cold = ask(&mesh, 1, &prompt).await;
-    restart(&mut mesh).await;
-    let route = resume(&mut mesh, 0, &prompt, &cold, "after layers have moved").await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![by_layers("entry", shares.entry())], &invite).await.unwrap();
+    stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
+    let route = resume(&mut mesh, 2, &prompt, &cold, "after layers have moved").await;
     assert!(route.uses("a") && route.uses("b"), "{route:?}");
 
     restart(&mut mesh).await;

@@ -6,7 +6,7 @@
 mod holdings;
 mod recent;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -35,7 +35,7 @@ use recent::RecentPages;
 /// The header names the model, and the payload is a [`Question`] in CBOR. An empty reply is a refusal. A frame must hold
 /// one layer of a file.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/prefix/1", 64 << 20);
-/// The limit for a question or a node's holdings. The tags of the longest request take 9 bytes a page.
+/// The limit for every message but a file. The tags of the longest request take 9 bytes a page.
 const MESSAGE_BYTES_MAX: usize = 16 * TOKENS_MAX / PAGE_TOKENS;
 /// Files are fetched in groups of layers of about this size, which bounds the memory on both nodes.
 const FETCH_BYTES: u64 = 4 << 20;
@@ -57,6 +57,8 @@ enum Question {
     Holdings { tags: Vec<u64>, adapter: Option<AdapterVersion> },
     /// The reply is a cache file with only these layers.
     File { id: u64, layers: Range<u16> },
+    /// The reply is the cache's note, which lists the precision plans that its files were computed under.
+    Plans,
 }
 
 /// Whether the bytes are a valid question or list of holdings.
@@ -140,6 +142,10 @@ impl Stages {
     async fn answer(&self, question: Question) -> Option<Vec<u8>> {
         match question {
             Question::Holdings { tags, adapter } => cbor::to_vec(&self.holdings(&tags, adapter)).ok(),
+            Question::Plans => {
+                let cache = self.cache();
+                Some(run_blocking(move || cache.note()).await)
+            }
             Question::File { id, layers } => {
                 let cache = self.cache();
                 let file = run_blocking(move || cache.export(id, layers.start.into()..layers.end.into())).await?;
@@ -224,7 +230,11 @@ impl Stages {
         let copy = async {
             let _alone = self.0.prefixes.transferring.lock().await;
             located.nodes.insert(slot.node, self.holdings(&cache.tags(prompt.tokens), prompt.adapter));
+            let mut sources = BTreeSet::new();
             for piece in plan(&located).map(|transfer| transfer.pieces).unwrap_or_default() {
+                if sources.insert(piece.from) {
+                    self.learn_plans(device, piece.from, deadline).await?;
+                }
                 self.copy(piece, generation, deadline).await?;
             }
             Ok::<_, String>(())
@@ -240,6 +250,17 @@ impl Stages {
         let round_trip_s = peer.rtt.map_or(NEARBY, |rtt| rtt.least).as_secs_f64();
         let sending_s = bytes as f64 / peer.throughput_bytes_s.unwrap_or(BYTES_S_UNKNOWN);
         Duration::try_from_secs_f64(round_trip_s + sending_s).unwrap_or(Duration::MAX)
+    }
+
+    /// Lets the engine find a peer's files although the new layout has other precisions.
+    async fn learn_plans(&self, device: u8, from: NodeId, deadline: Duration) -> Result<(), String> {
+        let (note, cache) = (self.ask(from, &Question::Plans, deadline).await?, self.cache());
+        if note.len() > MESSAGE_BYTES_MAX {
+            return Err(format!("node {from} sent {} bytes of precision plans", note.len()));
+        }
+        let model = self.0.node.loaded.stage(device).ok_or("the stage has stopped")?;
+        run_blocking(move || cache.set_note(&model.engine.learn_plans(&cache.note(), &note))).await;
+        Ok(())
     }
 
     async fn copy(&self, piece: Piece, generation: u64, deadline: Duration) -> Result<(), String> {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use coel_model::internal::kernels_name;
 use coel_pipeline::{Candidate, Topology};
 use coel_store::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
@@ -142,10 +143,12 @@ impl Located {
     /// Whether `stage` may be able to use the files of `node`, judging by the stages that it runs now.
     fn may_share(&self, stage: &Candidate, node: NodeId) -> bool {
         let known = || self.topology.stages.iter().filter(|it| it.hop.slot.node == node && !it.class.is_empty());
+        // This approximates the rule for pages of other precision plans.
+        let loss_max = stage.expert_loss.saturating_add(stage.expert_loss / 4);
         let is_alike = |other: &Candidate| {
-            (other.class == stage.class && other.kv_bits == stage.kv_bits)
+            (kernels_name(&other.class) == kernels_name(&stage.class) && other.kv_bits == stage.kv_bits)
                 && (other.hop.layers != stage.hop.layers
-                    || (other.trunk, other.expert_loss) == (stage.trunk, stage.expert_loss))
+                    || (other.trunk >= stage.trunk && other.expert_loss <= loss_max))
         };
         known().next().is_none() || known().any(is_alike)
     }

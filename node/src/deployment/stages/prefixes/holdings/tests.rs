@@ -22,7 +22,7 @@ fn disk(layers: Range<u16>, points: &[usize]) -> Holdings {
 fn located(layers: [Range<u16>; 2], holdings: [Holdings; 2]) -> Located {
     let stages = [A, B].into_iter().zip(layers).map(|(node, layers)| {
         let mut stage = Candidate::new(Slot::new(node, 0), layers, 4096);
-        (stage.prefill, stage.class) = (Duration::from_millis(10), "avx2".into());
+        (stage.prefill, stage.class) = (Duration::from_millis(10), "cpu-avx2".into());
         stage
     });
     let nodes = [A, B].into_iter().zip(holdings).collect();
@@ -70,7 +70,8 @@ fn both_sides_of_a_new_boundary_aim_at_the_same_point() {
 #[test]
 fn stages_that_become_complete_copies_share_files_within_a_kernel_class() {
     let mut located = located([0..8, 0..8], [disk(0..4, &[]), disk(4..8, &[])]);
+    located.topology.stages[1].class = "cpu-neon".into();
     assert_eq!(copied(&located, A, 10 * MB), [(0, 4..8), (512, 4..8)]);
-    located.topology.stages[1].class = "neon".into();
+    located.topology.stages[1].class = "cuda".into();
     assert_eq!(copied(&located, A, 10 * MB), []);
 }
