@@ -59,7 +59,7 @@ async fn every_stage_honors_an_opt_out_a_clear_a_removal_and_a_departure() {
     until(async || stored_tokens(&mesh).await.iter().all(|tokens| *tokens >= 256)).await;
     assert_eq!(stored_tokens(&mesh).await, [256; 2], "only one of the prompts may be stored");
     let table = coel(&mesh, 1, "cache ls").await;
-    assert_eq!((table.matches(MODEL).count(), table.matches("written today").count()), (2, 2), "{table}");
+    assert_eq!((table.matches(" ago").count(), table.matches("written today").count()), (2, 2), "{table}");
 
     // The clear reaches b although both nodes restart before they meet again.
     assert!(mesh.node(1).stop().await);

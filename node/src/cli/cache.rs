@@ -39,7 +39,8 @@ impl Cache {
             let names = Vec::from_iter(listing.nodes.iter().map(|node| node.name.as_str())).join(", ");
             note(format_args!("Cleared the prompt cache on {}.", single_line(&names)));
         }
-        let outlook = if request == CacheRequest::Clear { "; it clears its cache when it returns" } else { "" };
+        let outlook =
+            if request == CacheRequest::Clear { "; if it has a cache, it clears it when it returns" } else { "" };
         for name in &listing.absent {
             note(format_args!("{} did not reply{outlook}.", single_line(name)));
         }

@@ -224,9 +224,12 @@ impl Config {
 /// Treats every value as set explicitly by the user.
 impl From<Config> for NodeConfig {
     fn from(config: Config) -> Self {
+        // `Config` has no field for it, and an embedding program must be able to turn it off.
+        let cache_disk = Flags::in_file(&config.data).ok().and_then(|flags| flags.cache_disk);
         let executor = ExecutorKind::default();
         Self {
             devices: vec![config.device],
+            cache_disk_bytes: cache_disk.map_or(crate::config::CACHE_DISK_BYTES, |size| size.0),
             api_pull: false,
             data: config.data,
             listen: config.listen,
