@@ -25,6 +25,8 @@
 //! On the stages of a pipeline, requests are ordered by their priority instead of their age, and a session waits
 //! instead of preempting itself (`stages`).
 //!
+//! A prefix on disk is restored into the pages of an admitted session (`storing`).
+//!
 //! Invariants: a page has one writer, and is read-only once cached; a session keeps its pages while it is in a batch.
 //! The module is independent of the device and of the caller.
 
@@ -32,20 +34,23 @@ use std::{collections::BTreeMap, mem};
 
 use super::{
     ids::{RequestId, SessionId},
-    lineage::Lineage,
+    lineage::{Input, Keys},
     pages::{Pages, pages_for},
-    pools::{Found, Pools, Shortage, Tables},
-    requests::{Terms, Turns},
+    pools::{Found, Pools, Shortage, Trail},
+    requests::Terms,
     results::Origin,
-    retention::Forks,
     state_pool::Pass,
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
 mod drafts;
+mod sequence;
 mod stages;
+mod storing;
 
+use sequence::{Pending, Sequence, Tail};
 pub(crate) use stages::{Held, Role};
+pub(super) use storing::Query;
 
 /// Extra tokens allocated at admission, so that a session does not need another page immediately.
 pub const HEADROOM_TOKENS: usize = 64;
@@ -97,119 +102,14 @@ pub struct Rows {
     pub last: bool,
 }
 
-#[derive(Debug)]
-struct Pending {
-    id: RequestId,
-    /// The request's `past` and tokens, until they are applied to the session.
-    input: Option<(usize, Vec<u32>)>,
-    past: usize,
-    terms: Terms,
-    every_row: bool,
-    started: bool,
-    /// Started at least once.
-    begun: bool,
-    /// Whether the request preempted itself for lack of window pages. Readmitting it with shared pages would fail again
-    /// at the same row.
-    outgrew_shared: bool,
-}
-
-/// The arrangement under which the rows after the last cached page were computed.
-#[derive(Debug, Default, PartialEq, Eq)]
-enum Tail {
-    #[default]
-    Empty,
-    Of(u64, Origin),
-    /// Several arrangements, or an unknown one. These rows and all later ones cannot be cached.
-    Mixed,
-}
-
-#[derive(Debug, Default)]
-struct Sequence {
-    capacity: usize,
-    /// Sessions are ordered by this, and then by their ids. A lower value counts as older.
-    priority: u64,
-    /// The full length of the prompt, if it arrives in several requests.
-    expected: usize,
-    /// The prompt's [match](Found::matched) in the prefix cache.
-    matched: Vec<u64>,
-    /// See [`Terms::turns`].
-    turns: Turns,
-    /// Lineage of the latest request's input.
-    upstream: Lineage,
-    /// See [`Terms::cache_end`].
-    cache_end: Option<usize>,
-    /// See [`Terms::floor`].
-    floor: Option<usize>,
-    /// Whether the session holds only the cached pages that it was resumed with, and has not been admitted yet.
-    only_cached: bool,
-    tokens: Vec<u32>,
-    /// The number of tokens whose keys and values are in the KV cache.
-    stored: usize,
-    table: Tables,
-    /// The [key](Lineage::page_key) of each cached page that the session holds, or held before it was preempted.
-    arrangements: Vec<u64>,
-    tail: Tail,
-    request: Option<Pending>,
-    in_batch: bool,
-    /// The session was dropped, and is removed when its batch ends.
-    closed: bool,
-    /// The number of sessions that overtook this one while it waited.
-    passes: usize,
-    /// The value of [`Admission::releases`] at the session's last attempt to be admitted.
-    tried: u64,
-    /// The pool that was exhausted at that attempt.
-    shortage: Option<Shortage>,
-}
-
-impl Sequence {
-    fn waits(&self) -> bool {
-        self.request.as_ref().is_some_and(|request| !request.started)
-    }
-
-    /// The cacheable length of its first `tokens` positions.
-    fn cacheable(&self, tokens: usize) -> usize {
-        self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
-    }
-
-    /// The longest prefix that its request may take from the cache.
-    fn reusable(&self) -> usize {
-        match &self.request {
-            Some(request) if request.every_row => request.past,
-            request => self.tokens.len() - request.as_ref().map_or(1, |request| request.terms.sampled.max(1)),
-        }
-    }
-
-    /// Caches the pages that have become full and final.
-    fn cache_pages(&mut self, pages: &mut Pools) {
-        let (Tail::Of(arrangement, origin), page_tokens) = (&self.tail, pages.page_tokens()) else { return };
-        for index in self.arrangements.len()..self.cacheable(self.stored) / page_tokens {
-            let tokens = &self.tokens[index * page_tokens..][..page_tokens];
-            pages.cache(&mut self.table, index, *arrangement, tokens, origin.clone());
-            self.arrangements.push(*arrangement);
-        }
-        if self.stored == self.arrangements.len() * page_tokens {
-            self.tail = Tail::Empty;
-        }
-    }
-
-    fn forks(&self, page_tokens: usize) -> Forks {
-        Forks {
-            cached: self.matched.len() * page_tokens,
-            prompt_end: self.tokens.len().max(self.expected),
-            turns: self.turns,
-        }
-    }
-
-    fn has_pages(&self) -> bool {
-        !self.table.pages().is_empty()
-    }
-}
-
 /// The sessions of an engine and their pages.
 #[derive(Debug)]
 pub struct Admission {
     pages: Pools,
+    keys: Keys,
     role: Role,
+    /// Set if there is a disk tier.
+    trails: Option<Vec<Trail>>,
     evicted: Vec<RequestId>,
     sequences: BTreeMap<SessionId, Sequence>,
     /// Whether [`admit`](Self::admit) needs to run again.
@@ -227,13 +127,17 @@ impl Admission {
     /// Like [`new`](Self::new), with an additional pool for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
-        let (evicted, sequences) = Default::default();
-        Self { pages, role: Role::Whole, evicted, sequences, changed: false, releases: 1, preempted: 0 }
+        let (keys, trails, evicted, sequences) = Default::default();
+        Self { pages, keys, role: Role::Whole, trails, evicted, sequences, changed: false, releases: 1, preempted: 0 }
     }
 
     /// Adds state slots for recurrent layers if `has_state` is set.
     pub(crate) fn with_state(self, has_state: bool) -> Self {
         Self { pages: self.pages.with_state(has_state), ..self }
+    }
+
+    pub(crate) fn with_keys(self, keys: Keys) -> Self {
+        Self { keys, ..self }
     }
 
     /// The pool of the layers with full attention.
@@ -269,9 +173,10 @@ impl Admission {
         );
         let sequence = self.sequences.entry(session).or_default();
         (sequence.capacity, sequence.priority) = (capacity, terms.priority);
-        let input = Some((past, tokens));
+        sequence.is_memory_only |= !terms.is_stored;
+        let (input, (started, starts, has_entered, outgrew_shared)) = (Some((past, tokens)), Default::default());
         sequence.request =
-            Some(Pending { id, input, past, terms, every_row, started: false, begun: false, outgrew_shared: false });
+            Some(Pending { id, input, past, terms, every_row, started, starts, has_entered, outgrew_shared });
         self.changed = true;
     }
 
@@ -298,7 +203,7 @@ impl Admission {
         self.sequences.retain(|_, sequence| !sequence.closed);
         for sequence in self.sequences.values_mut() {
             let (capacity, tokens) = (sequence.capacity, mem::take(&mut sequence.tokens));
-            *sequence = Sequence { capacity, tokens, ..Sequence::default() };
+            *sequence = Sequence { capacity, tokens, is_memory_only: sequence.is_memory_only, ..Sequence::default() };
         }
     }
 
@@ -343,6 +248,7 @@ impl Admission {
                 self.sequences.insert(id, sequence);
                 continue;
             }
+            let enters = sequence.only_cached || !sequence.has_pages();
             let origin = match sequence.has_pages() {
                 true if sequence.only_cached => self.enter(&mut sequence, arrangement, &earlier),
                 true => {
@@ -359,14 +265,24 @@ impl Admission {
                 earlier.push(id);
             }
             if let (Some(origin), Some(request)) = (origin, &mut sequence.request) {
-                let cached = if request.begun { 0 } else { sequence.stored.saturating_sub(request.past) };
-                (request.started, request.begun) = (true, true);
+                let cached = if request.starts > 0 { 0 } else { sequence.stored.saturating_sub(request.past) };
+                (request.started, request.starts, request.has_entered) = (true, request.starts + 1, enters);
                 let rows = sequence.tokens.len() - sequence.stored;
                 changes.start.push(Start { request: request.id, session: id, rows, cached, origin });
             }
             self.sequences.insert(id, sequence);
         }
         changes
+    }
+
+    /// For a session that has just taken `cached` tokens from the prefix cache: how many of those are from an earlier
+    /// plan, and how many more tokens matched but had no resume point.
+    pub(crate) fn imperfect_hits(&self, session: SessionId, cached: usize) -> (usize, usize) {
+        let Sequence { arrangements, usable, matched, stored, .. } = &self.sequences[&session];
+        let page_tokens = self.pages.page_tokens();
+        let taken = arrangements.iter().rev().take(pages_for(cached, page_tokens));
+        let earlier = taken.filter(|key| Some(*key) != usable.first()).count() * page_tokens;
+        (earlier.min(cached), (matched.len() * page_tokens).saturating_sub(*stored))
     }
 
     /// The number of a session's next `rows` that go into one chunk. Recurrent state can be saved only where a chunk
@@ -379,7 +295,7 @@ impl Admission {
             None => rows,
         };
         let is_scored = sequence.request.as_ref().is_some_and(|request| request.every_row);
-        if is_scored || sequence.upstream == Lineage::UNCACHEABLE || sequence.tail == Tail::Mixed {
+        if is_scored || sequence.upstream == Input::UNCACHEABLE || sequence.tail == Tail::Mixed {
             return rows;
         }
         let (end, length) = (sequence.stored + rows, sequence.tokens.len());
@@ -446,12 +362,14 @@ impl Admission {
     /// the batch.
     pub fn computed(&mut self, session: SessionId, rows: usize, by: Option<(u64, Origin)>) {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
+        let by = by.filter(|_| sequence.upstream != Input::UNCACHEABLE).and_then(|(arrangement, origin)| {
+            let own = self.keys.page_key(sequence.upstream, arrangement);
+            Some((self.keys.join(sequence.stored_keys(self.pages.page_tokens())?.chain([own]))?, origin))
+        });
         sequence.stored += rows;
-        let by = by.filter(|_| sequence.upstream != Lineage::UNCACHEABLE);
-        let by = by.map(|(arrangement, origin)| (sequence.upstream.page_key(arrangement), origin));
         sequence.tail = match (mem::take(&mut sequence.tail), by) {
             (Tail::Empty, Some((arrangement, origin))) => Tail::Of(arrangement, origin),
-            (Tail::Of(before, mut origin), Some((arrangement, more))) if before == arrangement => {
+            (Tail::Of(_, mut origin), Some((arrangement, more))) => {
                 origin.add(&more);
                 Tail::Of(arrangement, origin)
             }
@@ -486,6 +404,7 @@ impl Admission {
     fn remove(&mut self, session: SessionId) {
         if let Some(mut sequence) = self.sequences.remove(&session) {
             sequence.cache_pages(&mut self.pages);
+            self.leave_trail(&sequence);
             self.pages.cut(&mut sequence.table, 0);
             self.note_release();
         }
@@ -533,7 +452,7 @@ impl Admission {
         let reusable = sequence.reusable();
         let computing = |other: &&Sequence| {
             let wants_pages = |request: &Pending| request.started && !request.every_row;
-            let is_alike = other.upstream == sequence.upstream && other.upstream != Lineage::UNCACHEABLE;
+            let is_alike = other.upstream == sequence.upstream && other.upstream != Input::UNCACHEABLE;
             other.request.as_ref().is_some_and(wants_pages) && other.tail != Tail::Mixed && is_alike
         };
         self.sequences.values().filter(computing).any(|other| {
@@ -564,11 +483,11 @@ impl Admission {
             return None;
         }
         let reusable = sequence.cacheable(sequence.reusable());
-        let (key, is_resumed) = (sequence.upstream.page_key(arrangement), sequence.has_pages());
-        let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
-        let Found { tables: mut table, origin, matched } = match is_resumed {
-            true => Found { tables: mem::take(&mut sequence.table), ..Found::default() },
-            false => self.pages.find(&sequence.tokens[..reusable], known),
+        let (is_resumed, known) = (sequence.has_pages(), &sequence.arrangements);
+        sequence.usable = self.keys.usable(sequence.upstream, arrangement);
+        let Found { tables: mut table, origin, arrangements, matched } = match is_resumed {
+            true => Found { tables: mem::take(&mut sequence.table), arrangements: known.clone(), ..Found::default() },
+            false => self.pages.find(&sequence.tokens[..reusable], known, &sequence.usable),
         };
         // Keep the longer match that `resume` found for the whole prompt: a stage is admitted with only its first
         // chunk.
@@ -586,7 +505,7 @@ impl Admission {
             }
             return None;
         }
-        sequence.arrangements.resize(found, key);
+        sequence.arrangements = arrangements;
         sequence.only_cached = false;
         (sequence.table, sequence.stored, sequence.tail, sequence.passes) =
             (table, found * page_tokens, Tail::Empty, 0);
@@ -644,12 +563,12 @@ impl Admission {
 
     /// Frees all pages of a session that is in no batch, and requeues its request.
     fn preempt(&mut self, sequence: &mut Sequence, stop: &mut Vec<RequestId>) {
-        self.pages.cut(&mut sequence.table, 0);
-        (sequence.stored, sequence.tail, sequence.only_cached) = (0, Tail::Empty, false);
+        self.leave_trail(sequence);
+        sequence.release(&mut self.pages);
         self.note_release();
         self.preempted += 1;
         // A request that was waiting for window pages loses its partial results too.
-        if let Some(request) = sequence.request.as_mut().filter(|request| request.begun) {
+        if let Some(request) = sequence.request.as_mut().filter(|request| request.starts > 0) {
             request.started = false;
             stop.push(request.id);
         }

@@ -9,25 +9,25 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    ops::Range,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
 
+use self::reuse::{Attempts, OpenResume};
 use super::{
-    admission::{Admission, Held, Request, Role, Rows, Start},
+    admission::{Admission, Request, Role, Rows, Start},
     batch::{BatchEntry, InFlightBatch},
     error::EngineError,
     executor::Executor,
     jobs::JobReply,
-    lineage::Lineage,
     load::Load,
-    requests::{Advance, Resume, SessionOptions, StepKind, Terms},
-    results::{Advanced, Resumed, Routes},
+    requests::{Advance, SessionOptions, StepKind, Terms},
+    results::{Advanced, Routes},
     saved_rows::SavedRows,
     scheduler::{Decision, Limits, RequestId, ScheduledChunk, Scheduler, SessionId},
     state::{Activity, EngineState},
+    tier::Tier,
     verify::Verified,
 };
 use crate::{
@@ -39,6 +39,8 @@ use crate::{
         ngrams::history_tokens,
     },
 };
+
+mod reuse;
 
 /// Two batches overlap compute with the wait for experts. More would only make each batch smaller.
 const BATCHES_MAX: usize = 2;
@@ -77,6 +79,7 @@ struct OpenRequest {
     rows: Option<Vec<f32>>,
     reply: JobReply<Option<Verified>>,
     result: Verified,
+    attempts: Attempts,
 }
 
 pub(super) struct Batches {
@@ -89,8 +92,10 @@ pub(super) struct Batches {
     next_id: u64,
     /// While set, no new batch starts, but those in flight finish.
     paused: bool,
-    /// A resume waits here while a cancelled request of its session is still in a batch.
-    resumes: Vec<(Resume, JobReply<Resumed>)>,
+    /// A resume waits here while a cancelled request of its session is still in a batch, and for its restore.
+    resumes: Vec<OpenResume>,
+    /// The disk tier of the prefix cache.
+    tier: Option<Tier>,
     /// Set unless the engine has the model's last layer.
     saved_rows: Option<SavedRows>,
     /// The start of the current stall, in which no batch runs and an idle session blocks a request.
@@ -113,13 +118,14 @@ impl Batches {
         let rows = options.rows_max.clamp(1, CHUNK_ROWS);
         let limits = Limits { rows, prompt_rows_beside: PROMPT_ROWS_BESIDE.min(rows), decode_rows_kept: 0 };
         Self {
-            admission: admission.with_state(plan.has_state()).with_role(role),
+            admission: admission.with_state(plan.has_state()).with_role(role).with_keys(state.keys.clone()),
             scheduler: Scheduler::new(limits),
             requests: BTreeMap::new(),
             in_flight: VecDeque::new(),
             next_id: 0,
             paused: false,
             resumes: Vec::new(),
+            tier: None,
             saved_rows: (!state.has_head()).then(|| SavedRows::new(state.spec.residual_width(), options.page_tokens)),
             blocked_since: None,
             journals: BTreeMap::new(),
@@ -140,45 +146,23 @@ impl Batches {
             let _ = reply.send(Err(EngineError::TooLong { wanted: end, limit }));
             return;
         }
-        let id = RequestId(self.next_id);
-        self.next_id += 1;
+        if past == 0 {
+            self.note_prompt(&tokens);
+        }
+        let id = self.new_id();
         // The scheduler must stop waiting for this session, which may now block on pages.
         self.scheduler.gone(session);
         let every_row = matches!(kind, StepKind::Final { want, watch } if watch || want == Want::All);
         let terms = Terms { floor: kind.floor(end), sampled: kind.sampled(tokens.len()), ..terms };
         self.admission.ask_with(Request { id, session, capacity, past, tokens, every_row }, terms);
-        self.requests
-            .insert(id, OpenRequest { session, options, past, end, kind, rows, reply, result: Verified::default() });
+        let (result, attempts) = (Verified::default(), Attempts::NONE);
+        self.requests.insert(id, OpenRequest { session, options, past, end, kind, rows, reply, result, attempts });
     }
 
-    /// Queues a request to resume a session. The next turn replies.
-    pub(super) fn resume(&mut self, resume: Resume, reply: JobReply<Resumed>) {
-        self.resumes.push((resume, reply));
-    }
-
-    fn serve_resumes(&mut self) {
-        for (resume, reply) in std::mem::take(&mut self.resumes) {
-            // The session may already have been dropped. Recreating it here would leak it.
-            if reply.is_closed() {
-                continue;
-            }
-            if self.admission.is_in_batch(resume.session) {
-                self.resumes.push((resume, reply));
-                continue;
-            }
-            let Held { tokens: held, cached, key, origin } =
-                self.admission.resume(&resume, self.state.arrangement().id);
-            self.state.count(|activity| activity.cached_tokens += cached as u64);
-            let _ = reply.send(Ok(Resumed { held, cached, lineage: self.state.lineage(key), origin }));
-        }
-    }
-
-    /// A session's output rows at `positions`, and the lineage of all the rows that it holds. `None` if some positions
-    /// are not stored. The last stage saves no rows, and returns an empty list.
-    pub(super) fn saved(&self, session: SessionId, positions: Range<usize>) -> Option<(Vec<f32>, Lineage)> {
-        let (table, key) = self.admission.stored(session, positions.end)?;
-        let rows = self.saved_rows.as_ref().map(|saved| saved.read(table, positions));
-        Some((rows.unwrap_or_default(), self.state.lineage(key)))
+    fn new_id(&mut self) -> RequestId {
+        let id = RequestId(self.next_id);
+        self.next_id += 1;
+        id
     }
 
     /// A session's page table, if it stores its first `positions` positions.
@@ -207,6 +191,7 @@ impl Batches {
     /// the scheduler's batching timeout.
     pub(super) fn turn(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         self.drop_cancelled(executor);
+        self.receive_records(executor);
         self.serve_resumes();
         let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
         let ready = self.in_flight.iter().position(|batch| executor.can_step(batch));
@@ -233,7 +218,10 @@ impl Batches {
             self.scheduler.keep_decode_rows(DECODE_ROWS_KEPT.min(rows / 2));
         }
         self.scheduler.set_pipeline(self.state.pipeline_depth(), self.state.layers().start == 0);
-        self.admit(executor);
+        let held_until = self.tier.as_mut().and_then(|tier| tier.hold(&mut self.admission, clock()));
+        if held_until.is_none() {
+            self.admit(executor);
+        }
         self.journals.retain(|session, _| self.admission.journal_start(*session).is_some());
         match self.scheduler.next(clock()) {
             Decision::Run(mut chunks) => {
@@ -246,6 +234,7 @@ impl Batches {
                 Turn::Again
             }
             Decision::WaitUntil(until) => Turn::Wait(Some(until)),
+            Decision::Idle if held_until.is_some() => Turn::Wait(held_until),
             // Pages were released during admission.
             Decision::Idle if self.admission.has_changed() => Turn::Again,
             Decision::Idle => self.unblock(clock()),
@@ -255,7 +244,7 @@ impl Batches {
     /// Called when no batch can start. Preempts an idle session that has blocked a request for [`IDLE_GRACE`].
     fn unblock(&mut self, now: Instant) -> Turn {
         let is_chained = !self.state.runs_all_layers();
-        let Some(session) = self.admission.idle_blocker(is_chained).filter(|_| self.in_flight.is_empty()) else {
+        let Some(session) = self.admission.idle_blocker(is_chained).filter(|_| !self.has_batch_in_flight()) else {
             self.blocked_since = None;
             return Turn::Wait(None);
         };
@@ -267,9 +256,9 @@ impl Batches {
         Turn::Again
     }
 
-    /// Ready when any batch has a reply from remote experts.
+    /// Ready when any batch has a reply from remote experts, or the disk tier has one.
     pub(super) fn poll_replies(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let mut answered = Poll::Pending;
+        let mut answered = self.tier.as_mut().map_or(Poll::Pending, |tier| tier.poll(context));
         for batch in &mut self.in_flight {
             if batch.poll(context).is_ready() {
                 answered = Poll::Ready(());
@@ -295,6 +284,7 @@ impl Batches {
         self.scheduler = Scheduler::new(self.scheduler.limits());
         self.in_flight.clear();
         self.admission.reset();
+        self.reset_tier();
         for request in std::mem::take(&mut self.requests).into_values() {
             request.fail(error());
         }
@@ -304,8 +294,9 @@ impl Batches {
         self.paused = paused;
     }
 
+    /// A restore counts as a batch.
     pub(super) fn has_batch_in_flight(&self) -> bool {
-        !self.in_flight.is_empty()
+        !self.in_flight.is_empty() || self.tier.as_ref().is_some_and(Tier::is_restoring)
     }
 
     /// Replaces the pool with an empty one. No batch may be in flight. Requests wait for pages again, or fail if they
@@ -313,6 +304,7 @@ impl Batches {
     pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
         self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
         self.saved_rows.iter_mut().for_each(SavedRows::clear);
+        self.reset_tier();
         let limit = self.admission.kv_tokens();
         for (id, request) in self.requests.extract_if(.., |_, request| request.end > limit) {
             self.admission.cancel(request.session, id);
@@ -342,6 +334,9 @@ impl Batches {
             }
         }
         for Start { request: id, session, rows, cached, origin } in changes.start {
+            if self.restores_first(id, session) {
+                continue;
+            }
             let request = self.requests.get(&id);
             // Drafts are scheduled as decode, unless earlier rows must be prefilled first, as after a preemption.
             if request.is_some_and(|it| it.kind.floor(it.end).is_some_and(|floor| it.end - rows >= floor)) {
@@ -351,6 +346,11 @@ impl Batches {
                 self.scheduler.submit_in_multiples(id, session, rows, prompt.map_or(1, ReducedPrompt::chunk_multiple));
             }
             if let Some(request) = self.requests.get_mut(&id) {
+                let attempts = std::mem::replace(&mut request.attempts, Attempts::NONE);
+                if let Some(watch) = &request.options.watch {
+                    let uses_disk = self.tier.is_some() && !request.options.is_memory_only;
+                    watch.start(request.end - rows, attempts.lookup(&self.admission, session, cached, uses_disk));
+                }
                 request.result.ran.advanced.cached_tokens += cached;
                 request.result.ran.advanced.add_origin(&origin);
                 executor.state().count(|activity| activity.cached_tokens += cached as u64);
@@ -441,17 +441,26 @@ impl Batches {
 
     fn complete(&mut self, executor: &Executor, mut batch: InFlightBatch, logits: Vec<Vec<f32>>, now: Instant) {
         let (chunks, took) = (batch.chunks(), now.saturating_duration_since(batch.since));
-        let same = executor.state().arrangement() == batch.arrangement;
+        let arrangement = executor.state().arrangement_since(batch.arrangement);
+        self.tier.iter_mut().for_each(|tier| tier.note_batch(now));
         let sessions: Vec<SessionId> = batch.entries.iter().map(|entry| entry.session).collect();
         let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
             let shortlists: Vec<_> = shortlists.by_ref().take(chunk.wanted).collect();
-            let by = (same && !entry.has_fallback).then(|| (batch.arrangement.id, entry.advanced.origin()));
+            let by = arrangement.filter(|_| !entry.has_fallback).map(|id| (id, entry.advanced.origin()));
             if let Some(saved) = &mut self.saved_rows {
                 saved.write(&chunk.pages, chunk.past, &std::mem::take(&mut logits));
             }
             self.admission.computed(entry.session, entry.chunk.rows, by);
+            if let Some(saved) = &mut self.saved_rows
+                && let Some((table, _)) = self.admission.stored(entry.session, 0)
+            {
+                saved.follow(&chunk.pages, table);
+            }
             if let Some(request) = self.requests.get_mut(&entry.chunk.request) {
+                if let Some(watch) = &request.options.watch {
+                    watch.advance(chunk.past + chunk.tokens.len());
+                }
                 let unwatched = request.kind.first_watched(request.past, request.end).saturating_sub(chunk.past);
                 let ran = &mut request.result.ran;
                 ran.advanced.add(&entry.advanced);

@@ -28,6 +28,7 @@ use coel_weights::{
 pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, options::EngineOptions, state::Activity};
 use super::{
     device::{self, Device},
+    disk::ModelCache,
     expert_source::ExpertSource,
     ids::SessionId,
     jobs::{Job, JobQueue, Reconfiguration},
@@ -382,6 +383,20 @@ impl Engine {
     #[doc(hidden)]
     pub fn mtp_cache_bytes(&self) -> Option<u64> {
         self.queue.state.mtp_plan().map(|(spec, pool)| pool.mtp_bytes(&spec))
+    }
+
+    /// Gives the prefix cache a disk tier. Only the first call has an effect.
+    #[doc(hidden)]
+    pub async fn set_prompt_cache(&self, cache: ModelCache) -> Result<(), EngineError> {
+        self.queue.ask(|reply| Job::SetPromptCache { cache, reply }).await
+    }
+
+    /// Writes what the disk tier lacks, most recent chat first and within a time limit. Resizing the pool and unloading
+    /// the trunk do so too, but [`shut_down`](Self::shut_down) does not.
+    #[doc(hidden)]
+    pub async fn flush_prompt_cache(&self) {
+        // A stopped engine has nothing to write.
+        let _ = self.queue.ask(|reply| Job::Flush { reply }).await;
     }
 
     /// KV pool capacity in tokens.

@@ -10,6 +10,7 @@ use coel_weights::{layout::ExpertId, tensors::Tensors};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
+    disk::ModelCache,
     error::EngineError,
     ids::SessionId,
     lineage::Lineage,
@@ -67,6 +68,14 @@ pub(crate) enum Job {
         positions: Range<usize>,
         reply: JobReply<Option<(Vec<f32>, Lineage)>>,
     },
+    SetPromptCache {
+        cache: ModelCache,
+        reply: JobReply<()>,
+    },
+    /// Writes the prefix cache to its disk tier.
+    Flush {
+        reply: JobReply<()>,
+    },
     SetMtp {
         tensors: Option<Tensors>,
         reply: JobReply<()>,
@@ -94,8 +103,8 @@ pub(crate) enum Job {
     Wake,
 }
 
-/// A change that invalidates every page of the KV pool. It is applied between batches, and sessions are then
-/// recomputed.
+/// A change that invalidates every page of the KV pool. It is applied between batches, after a flush. Sessions are
+/// then restored or recomputed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reconfiguration {
     ResizeKv { tokens: usize },

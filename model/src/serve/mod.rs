@@ -10,6 +10,7 @@
 //! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
 //! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
 //! | | `drivers`, `batch`, `executor` | the device and its tensors; one layer of a batch |
+//! | | `tier` | writing the prefix cache to disk, and restoring it |
 //! | | `remote_calls`, `batches`, `yielding`, `worker` | the compute thread, and the requests that it has open |
 //! | engine | `route_log`, [`session`], [`stage`], [`device`], [`scratch`], [`engine`] | the handles that callers hold; selecting a device |
 
@@ -49,6 +50,7 @@ pub mod setup;
 pub mod stage;
 mod state;
 mod state_pool;
+mod tier;
 pub mod verify;
 mod watchdog;
 mod worker;

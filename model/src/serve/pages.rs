@@ -11,6 +11,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    iter,
     sync::Arc,
 };
 
@@ -209,6 +210,40 @@ impl<T> Pages<T> {
         table
     }
 
+    /// The arrangement of each page of the longest cached prefix of `tokens`. The first pages must have the `known`
+    /// arrangements, and later ones any of the `usable`. Among equally long prefixes, earlier entries of `usable` win.
+    pub(super) fn path(&self, tokens: &[u32], known: &[u64], usable: &[u64]) -> Vec<u64> {
+        let mut ends = vec![0];
+        for (index, tokens) in tokens.chunks_exact(self.page_tokens).enumerate() {
+            let (mut contents, mut next) = (Contents { after: 0, arrangement: 0, tokens: tokens.into() }, Vec::new());
+            for after in &ends {
+                for arrangement in known.get(index..=index).unwrap_or(usable) {
+                    (contents.after, contents.arrangement) = (*after, *arrangement);
+                    next.extend(self.by_contents.get(&contents).and_then(|page| self.number(*page)));
+                }
+            }
+            if next.is_empty() {
+                break;
+            }
+            ends = next;
+        }
+        let cached = |number| self.pages[self.page_of(number)? as usize].cached.as_ref();
+        let pages = iter::successors(cached(ends[0]), |page| cached(page.contents.after));
+        let mut path = Vec::from_iter(pages.map(|page| page.contents.arrangement));
+        path.reverse();
+        path
+    }
+
+    /// Makes lookups miss these pages, and so all that follow them. Tables keep them.
+    pub(super) fn hide(&mut self, is_hidden: impl Fn(u32) -> bool) {
+        self.by_contents.retain(|_, page| !is_hidden(*page));
+    }
+
+    /// The note of a cached page.
+    pub(super) fn note(&self, page: u32) -> &T {
+        &self.pages[page as usize].cached.as_ref().expect("the page is cached").note
+    }
+
     /// The unique key and the note of a table's cached page `index`.
     pub(super) fn cached(&self, table: &PageTable, index: usize) -> (u64, &T) {
         let cached = self.pages[table.0[index] as usize].cached.as_ref().expect("the page is cached");
@@ -275,7 +310,10 @@ impl<T> Pages<T> {
         let unkept = self.unkept.pop_first().and_then(|at| self.unused.remove_entry(&at));
         let (_, page) = unkept.or_else(|| self.unused.pop_first()).expect("a page is available");
         let cached = self.pages[page as usize].cached.take().expect("unused pages are cached");
-        self.by_contents.remove(&cached.contents);
+        // The contents of a hidden page may have been cached again.
+        if self.by_contents.get(&cached.contents) == Some(&page) {
+            self.by_contents.remove(&cached.contents);
+        }
         self.numbers.remove(&cached.number);
         page
     }

@@ -21,7 +21,10 @@ use super::{
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
+mod copies;
 mod points;
+
+pub(super) use copies::{Targets, Trail};
 
 /// Fills the page table entries that have slid out of the window.
 const PLACEHOLDER: u32 = 0;
@@ -33,6 +36,11 @@ struct WindowPool {
 }
 
 impl WindowPool {
+    /// The pages that rows after the first `end` pages attend to.
+    fn seen(&self, end: usize) -> Range<usize> {
+        self.window.first_page(end * self.pages.page_tokens())..end
+    }
+
     /// The number of pages that `table` lacks when the full table has `end` pages.
     fn missing(&self, table: &WindowTable, end: usize) -> usize {
         (end - table.first).min(self.window.session_pages()).saturating_sub(table.held.pages().len())
@@ -57,6 +65,8 @@ pub(super) struct Tables {
     state: Option<StateTable>,
     /// Set from the session's [admission](Pools::admit) until it releases all pages.
     chat: Option<ChatId>,
+    /// The forks of that chat's latest prompt.
+    forks: Forks,
 }
 
 impl Tables {
@@ -88,6 +98,8 @@ pub(super) struct Found {
     pub(super) tables: Tables,
     /// Kernel classes and precisions that computed it.
     pub(super) origin: Origin,
+    /// The page key of each of its pages.
+    pub(super) arrangements: Vec<u64>,
     /// The keys of the pages that match in the full pool. The prefix is shorter if another pool lacks part of it.
     pub(super) matched: Vec<u64>,
 }
@@ -280,6 +292,7 @@ impl Pools {
             // Only a prompt's chunk contains this position, so decode steps do not move the chat's forks.
             let position = forks.repeated() - forks.repeated() % self.page_tokens();
             if rows.contains(&position) {
+                tables.forks = forks;
                 self.retention.set_forks(chat, forks);
                 self.add_point(chat, position);
             }
@@ -340,12 +353,17 @@ impl Pools {
     /// Like [`Pages::cache`], in every pool.
     pub(super) fn cache(&mut self, tables: &mut Tables, index: usize, arrangement: u64, tokens: &[u32], by: Origin) {
         self.full.cache(&mut tables.full, index, arrangement, tokens, by);
-        let (key, _) = self.full.cached(&tables.full, index);
-        for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
-            pool.pages.cache_under(&mut table.held, index - table.first, key, ());
-        }
+        self.cache_windows(tables, index);
         if let Some(chat) = tables.chat {
-            self.extend_chat(chat, index, key);
+            self.extend_chat(chat, index, self.full.cached(&tables.full, index).0);
+        }
+    }
+
+    /// Caches the session's `index`-th page in the windows that reach back to it.
+    fn cache_windows(&mut self, tables: &mut Tables, index: usize) {
+        let (key, _) = self.full.cached(&tables.full, index);
+        for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows).filter(|(_, it)| it.first <= index) {
+            pool.pages.cache_under(&mut table.held, index - table.first, key, ());
         }
     }
 
@@ -354,12 +372,8 @@ impl Pools {
         self.full.is_cached(&tables.full, index)
     }
 
-    /// The cached pages of the longest prefix of `tokens` from which a session can continue.
-    pub(super) fn find(&mut self, tokens: &[u32], arrangement: impl Fn(usize) -> u64) -> Found {
-        let mut full = self.full.find(tokens, arrangement, |_| {});
-        let keys: Vec<u64> = (0..full.pages().len()).map(|index| self.full.cached(&full, index).0).collect();
-        let page_tokens = self.page_tokens();
-        let seen = |pool: &WindowPool, found: usize| pool.window.first_page(found * page_tokens)..found;
+    /// The most pages, of those with these `keys`, after which a session can continue.
+    pub(super) fn resumable(&self, keys: &[u64]) -> usize {
         let mut found = keys.len();
         loop {
             if let Some(pool) = &self.state {
@@ -367,25 +381,35 @@ impl Pools {
             }
             // Skip the shorter prefixes whose window contains the same missing page.
             let missing =
-                |pool: &WindowPool| seen(pool, found).rfind(|index| pool.pages.page_under(keys[*index]).is_none());
-            let Some(missing) = self.windows.iter().find_map(missing) else { break };
+                |pool: &WindowPool| pool.seen(found).rfind(|index| pool.pages.page_under(keys[*index]).is_none());
+            let Some(missing) = self.windows.iter().find_map(missing) else { return found };
             found = missing;
         }
+    }
+
+    /// The cached pages of the longest prefix of `tokens` from which a session can continue. See [`Pages::path`].
+    pub(super) fn find(&mut self, tokens: &[u32], known: &[u64], usable: &[u64]) -> Found {
+        let mut arrangements = self.full.path(tokens, known, usable);
+        let tokens = &tokens[..arrangements.len() * self.page_tokens()];
+        let mut full = self.full.find(tokens, |index| arrangements[index], |_| {});
+        let keys: Vec<u64> = (0..full.pages().len()).map(|index| self.full.cached(&full, index).0).collect();
+        let found = self.resumable(&keys);
+        arrangements.truncate(found);
         let state = self.state.as_mut().map(|pool| pool.find(&keys[..found]));
         self.full.cut(&mut full, found);
         let windows = self.windows.iter_mut().map(|pool| {
-            let seen = seen(pool, found);
+            let seen = pool.seen(found);
             WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]) }
         });
-        let tables = Tables { full, windows: windows.collect(), state, chat: None };
-        let origin = self.origin(&tables, found);
-        Found { tables, origin, matched: keys }
+        let tables = Tables { full, windows: windows.collect(), state, ..Tables::default() };
+        let origin = self.origin_of(tables.pages());
+        Found { tables, origin, arrangements, matched: keys }
     }
 
-    /// The combined origin of a session's first `count` pages, which must be cached.
-    pub(super) fn origin(&self, tables: &Tables, count: usize) -> Origin {
+    /// The combined origin of cached `pages`.
+    pub(super) fn origin_of(&self, pages: &[u32]) -> Origin {
         let mut origin = Origin::default();
-        (0..count).for_each(|index| origin.add(self.full.cached(&tables.full, index).1));
+        pages.iter().for_each(|page| origin.add(self.full.note(*page)));
         origin
     }
 }

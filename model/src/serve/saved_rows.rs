@@ -1,7 +1,7 @@
 //! The output rows of an engine without the model's last layer, stored in host memory by page of the full KV pool.
 //!
 //! A row is valid exactly as long as the keys and values of its position, so sharing, caching and eviction need no
-//! bookkeeping here.
+//! bookkeeping here. The exception is a page that was restored from a stage with another last layer: it has no rows.
 
 use std::ops::Range;
 
@@ -26,27 +26,69 @@ impl SavedRows {
     pub(super) fn write(&mut self, table: &[u32], position: usize, rows: &[f32]) {
         for (position, row) in (position..).zip(rows.chunks_exact(self.width)) {
             let (page, values) = self.locate(table, position);
-            if self.pages.len() <= page {
-                self.pages.resize_with(page + 1, Box::default);
+            let length = self.page_tokens * self.width;
+            let rows = self.slot(page);
+            if rows.is_empty() {
+                *rows = vec![0.0; length].into();
             }
-            if self.pages[page].is_empty() {
-                self.pages[page] = vec![0.0; self.page_tokens * self.width].into();
-            }
-            self.pages[page][values].copy_from_slice(row);
+            rows[values].copy_from_slice(row);
         }
     }
 
-    /// The rows at `positions`, which must all have been written.
-    pub(super) fn read(&self, table: &[u32], positions: Range<usize>) -> Vec<f32> {
+    /// The rows at `positions`. The error is the index in `table` of the first page that has none.
+    pub(super) fn read(&self, table: &[u32], positions: Range<usize>) -> Result<Vec<f32>, usize> {
         let mut rows = Vec::with_capacity(positions.len() * self.width);
-        for (page, values) in positions.map(|position| self.locate(table, position)) {
-            rows.extend_from_slice(&self.pages[page][values]);
+        for position in positions {
+            let (page, values) = self.locate(table, position);
+            rows.extend_from_slice(&self.page(page).ok_or(position / self.page_tokens)?[values]);
         }
-        rows
+        Ok(rows)
     }
 
-    fn locate(&self, table: &[u32], position: usize) -> (usize, Range<usize>) {
+    pub(super) fn page(&self, page: u32) -> Option<&[f32]> {
+        self.pages.get(page as usize).map(|rows| &rows[..]).filter(|rows| !rows.is_empty())
+    }
+
+    pub(super) fn forget(&mut self, page: u32) {
+        *self.slot(page) = Box::default();
+    }
+
+    /// Follows a table in which cached pages have replaced equal ones, by moving rows to those that have none.
+    pub(super) fn follow(&mut self, before: &[u32], after: &[u32]) {
+        for (&old, &new) in before.iter().zip(after) {
+            if old != new && self.page(new).is_none() {
+                let rows = std::mem::take(self.slot(old));
+                *self.slot(new) = rows;
+            }
+        }
+    }
+
+    /// The rows of full `pages` as bytes, if all have rows.
+    pub(super) fn export(&self, pages: &[u32]) -> Option<Vec<u8>> {
+        let mut values = Vec::with_capacity(pages.len() * self.page_tokens * self.width);
+        for page in pages {
+            values.extend(self.page(*page)?.iter().map(|value| value.to_le_bytes()));
+        }
+        Some(values.into_flattened())
+    }
+
+    /// Stores [exported](Self::export) rows. `None` if their length is wrong.
+    pub(super) fn import(&mut self, pages: &[u32], bytes: &[u8]) -> Option<()> {
+        let page_bytes = self.page_tokens * self.width * size_of::<f32>();
+        (bytes.len() == pages.len() * page_bytes).then(|| {
+            for (page, bytes) in pages.iter().zip(bytes.chunks_exact(page_bytes)) {
+                *self.slot(*page) = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
+            }
+        })
+    }
+
+    fn slot(&mut self, page: u32) -> &mut Box<[f32]> {
+        self.pages.resize_with(self.pages.len().max(page as usize + 1), Box::default);
+        &mut self.pages[page as usize]
+    }
+
+    fn locate(&self, table: &[u32], position: usize) -> (u32, Range<usize>) {
         let start = position % self.page_tokens * self.width;
-        (table[position / self.page_tokens] as usize, start..start + self.width)
+        (table[position / self.page_tokens], start..start + self.width)
     }
 }

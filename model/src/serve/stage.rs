@@ -103,8 +103,8 @@ impl StageSession {
     }
 
     /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and discards the rest. It
-    /// computes nothing and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all
-    /// of `tokens`, which must not include drafts.
+    /// computes nothing, and waits for pages only to restore a prefix from disk. The next [`run`](Self::run) of a new
+    /// session reserves pages for all of `tokens`, which must not include drafts.
     ///
     /// Held positions yield no logits, so leave out the tokens whose logits are needed. The first stage ignores
     /// `upstream`.

@@ -38,7 +38,7 @@ struct Slot {
 pub(super) enum Pass {
     Final(Forks),
     Tentative,
-    /// Accepted rows from the journal.
+    /// Accepted rows from the journal, or a state from the disk.
     Replay,
 }
 
@@ -251,7 +251,8 @@ impl StatePool {
         self.slots.iter().position(|slot| slot.tables == 0 && !slot.is_kept)
     }
 
-    fn slot_of(&self, key: u64) -> Option<usize> {
+    /// The slot of the snapshot under `key`.
+    pub(super) fn slot_of(&self, key: u64) -> Option<usize> {
         self.slots.iter().position(|slot| slot.snapshot == Some(key))
     }
 }

@@ -215,6 +215,8 @@ struct Worker {
     shrinking: Option<JobReply<()>>,
     /// Pending changes, which are applied once no batch is in flight.
     reconfigurations: VecDeque<(Reconfiguration, JobReply<()>)>,
+    /// The replies that are sent once the prefix cache is on disk.
+    flushes: Vec<JobReply<()>>,
 }
 
 /// Sends a reply, ignoring a dropped receiver.
@@ -231,6 +233,7 @@ impl Worker {
             remote_calls: RemoteCalls::default(),
             shrinking: None,
             reconfigurations: VecDeque::new(),
+            flushes: Vec::new(),
         }
     }
 
@@ -279,12 +282,17 @@ impl Worker {
         self.remote_calls.step_all(&mut self.executor);
         self.batches.set_paused(!self.reconfigurations.is_empty() || !self.executor.has_trunk());
         let mut turn = self.batches.turn(&mut self.executor, clock);
-        if !self.batches.has_batch_in_flight()
-            && let Some((change, reply)) = self.reconfigurations.pop_front()
-        {
-            self.reconfigure(change);
-            answer(reply, Ok(()));
-            turn = Turn::Again;
+        let reconfigures = !self.reconfigurations.is_empty() && !self.batches.has_batch_in_flight();
+        if self.batches.send_records(&mut self.executor, reconfigures || !self.flushes.is_empty(), clock()) {
+            self.flushes.drain(..).for_each(|reply| answer(reply, Ok(())));
+            if reconfigures && let Some((change, reply)) = self.reconfigurations.pop_front() {
+                self.reconfigure(change);
+                answer(reply, Ok(()));
+                turn = Turn::Again;
+            }
+        }
+        if let Turn::Wait(until) = &mut turn {
+            *until = [*until, self.batches.write_deadline()].into_iter().flatten().min();
         }
         if let Some(reply) = self.shrinking.take_if(|_| self.executor.is_disk_cache_within_budget()) {
             answer(reply, Ok(()));
@@ -338,6 +346,8 @@ impl Worker {
             Job::Advance { advance, reply } => self.batches.ask(advance, reply),
             Job::Resume { resume, reply } => self.batches.resume(resume, reply),
             Job::ReadSaved { session, positions, reply } => answer(reply, Ok(self.batches.saved(session, positions))),
+            Job::SetPromptCache { cache, reply } => answer(reply, self.batches.set_prompt_cache(cache)),
+            Job::Flush { reply } => self.flushes.push(reply),
             Job::SetMtp { tensors, reply } => answer(reply, executor.set_mtp(tensors.as_ref())),
             Job::Propose { session, held, token, count, reply } => {
                 let drafts = self.batches.pages(session, held).map(|pages| executor.propose(pages, held, token, count));

@@ -7,7 +7,7 @@
 use std::mem;
 
 use super::{Admission, Found, Origin, RequestId, Sequence, SessionId, Tail};
-use crate::serve::{lineage::Lineage, requests::Resume};
+use crate::serve::{lineage::Input, requests::Resume};
 
 /// An engine's place in a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,20 +31,12 @@ pub(crate) struct Held {
     pub(crate) origin: Origin,
 }
 
-impl Sequence {
-    /// The page key that all stored rows share. `None` if there are no rows or their keys differ.
-    fn uniform_key(&self, page_tokens: usize) -> Option<u64> {
-        let tail = match &self.tail {
-            Tail::Empty => None,
-            Tail::Of(key, _) => Some(*key),
-            Tail::Mixed => return None,
-        };
-        let mut keys = self.arrangements.iter().copied().take(self.stored / page_tokens).chain(tail);
-        keys.next().filter(|first| keys.all(|key| key == *first))
-    }
-}
-
 impl Admission {
+    /// The page key that covers all of a session's stored rows. `None` if there are no rows or no such key.
+    fn joint_key(&self, sequence: &Sequence) -> Option<u64> {
+        self.keys.join(sequence.stored_keys(self.pages.page_tokens())?)
+    }
+
     pub(crate) fn with_role(self, role: Role) -> Self {
         Self { role, ..self }
     }
@@ -58,7 +50,7 @@ impl Admission {
     /// session must not be in a batch or have a request.
     pub(crate) fn resume(&mut self, resume: &Resume, arrangement: u64) -> Held {
         let Resume { session, capacity, terms, tokens } = resume;
-        let (page_tokens, key) = (self.pages.page_tokens(), terms.upstream.page_key(arrangement));
+        let page_tokens = self.pages.page_tokens();
         let mut sequence = self.sequences.remove(session).unwrap_or_default();
         (sequence.capacity, sequence.priority, sequence.expected) = (*capacity, terms.priority, tokens.len() + 1);
         let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
@@ -66,14 +58,15 @@ impl Admission {
         sequence.floor = None;
         sequence.cache_pages(&mut self.pages);
 
-        let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
-        let Found { tables: mut table, matched, .. } = self.pages.find(tokens, known);
+        sequence.usable = self.keys.usable(terms.upstream, arrangement);
+        let Found { tables: mut table, arrangements, matched, .. } =
+            self.pages.find(tokens, &sequence.arrangements, &sequence.usable);
         sequence.matched = matched;
         let found = table.pages().len();
         let cached = (found * page_tokens).saturating_sub(sequence.stored);
         if cached > 0 {
             mem::swap(&mut table, &mut sequence.table);
-            sequence.arrangements.resize(found, key);
+            sequence.arrangements = arrangements;
             (sequence.stored, sequence.tail, sequence.only_cached) = (found * page_tokens, Tail::Empty, true);
         }
         self.pages.cut(&mut table, 0);
@@ -81,13 +74,13 @@ impl Admission {
         sequence.arrangements.truncate(sequence.stored / page_tokens);
         sequence.tokens = tokens[..sequence.stored].to_vec();
 
-        let mut origin = self.pages.origin(&sequence.table, sequence.arrangements.len());
+        let mut origin = self.pages.origin_of(&sequence.table.pages()[..sequence.arrangements.len()]);
         if let Tail::Of(_, of_tail) = &sequence.tail {
             origin.add(of_tail);
         }
         let key = match sequence.stored {
-            0 => (terms.upstream != Lineage::UNCACHEABLE).then_some(key),
-            _ => sequence.uniform_key(page_tokens),
+            0 => (terms.upstream != Input::UNCACHEABLE).then_some(sequence.usable[0]),
+            _ => self.joint_key(&sequence),
         };
         let held = Held { tokens: sequence.stored, cached, key, origin };
         self.sequences.insert(*session, sequence);
@@ -98,7 +91,7 @@ impl Admission {
     /// positions.
     pub(crate) fn stored(&self, session: SessionId, tokens: usize) -> Option<(&[u32], Option<u64>)> {
         let sequence = self.sequences.get(&session).filter(|sequence| sequence.stored >= tokens)?;
-        Some((sequence.table.pages(), sequence.uniform_key(self.pages.page_tokens())))
+        Some((sequence.table.pages(), self.joint_key(sequence)))
     }
 
     /// The requests that [`admit`](Self::admit) ended because their sessions lack earlier positions.

@@ -17,7 +17,7 @@ impl Pools {
         self.keep_full(&keys, true);
         let (chat, replaced) = self.retention.open(keys, forks);
         self.keep_full(&replaced, false);
-        tables.chat = Some(chat);
+        (tables.chat, tables.forks) = (Some(chat), forks);
         for position in self.retention.wanted(chat).into_iter().chain([resumed]) {
             self.add_point(chat, position);
         }

@@ -347,6 +347,12 @@ impl Loaded {
         self.0.engines.borrow().values().cloned().collect()
     }
 
+    /// Writes the engines' prefix caches to disk.
+    pub(crate) async fn flush_prompt_cache(&self) {
+        let engines = Vec::from_iter(self.hosted().into_iter().map(|model| model.engine));
+        futures::future::join_all(engines.iter().map(Engine::flush_prompt_cache)).await;
+    }
+
     /// Those of `experts` that belong on `device`.
     pub(super) fn share_of(&self, device: u8, experts: &HeldExperts) -> HeldExperts {
         let engines = self.0.engines.borrow();

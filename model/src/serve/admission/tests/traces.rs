@@ -9,7 +9,10 @@ use rand_chacha::ChaCha8Rng;
 use super::*;
 use crate::{
     nn::batch::CHUNK_ROWS,
-    serve::{pages::PAGE_TOKENS, requests::Resume},
+    serve::{
+        pages::PAGE_TOKENS,
+        requests::{Resume, Turns},
+    },
 };
 
 const KV_TOKENS: usize = 32_768;

@@ -127,6 +127,7 @@ impl Driver {
         set_foreground(&engine, node.view.waiters().foreground(Need::Model(meta.id)));
         node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
         engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
+        engine.set_prompt_cache(node.view.prompt_cache().model(meta.id.0)).await.map_err(failed)?;
         let model = Hosted { device: index, role, meta, sizes, engine, trunk };
         self.waiting.send_modify(|waiting| waiting.push(model.clone()));
         if kv_tokens > 0 {
@@ -149,6 +150,7 @@ impl Driver {
         self.waiting.send_replace(Vec::new());
         let mut started = self.started.lock().await;
         if !started.is_empty() {
+            join_all(started.iter().map(Engine::flush_prompt_cache)).await;
             join_all(started.iter().map(Engine::shut_down)).await;
             started.clear();
             run_blocking(trim_heap).await;

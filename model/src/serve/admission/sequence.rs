@@ -1,0 +1,140 @@
+//! One session's tokens, pages and pending request.
+
+use crate::serve::{
+    ids::RequestId,
+    lineage::Input,
+    pools::{Pools, Shortage, Tables},
+    requests::{Terms, Turns},
+    results::Origin,
+    retention::Forks,
+};
+
+#[derive(Debug)]
+pub(super) struct Pending {
+    pub(super) id: RequestId,
+    /// The request's `past` and tokens, until they are applied to the session.
+    pub(super) input: Option<(usize, Vec<u32>)>,
+    pub(super) past: usize,
+    pub(super) terms: Terms,
+    pub(super) every_row: bool,
+    pub(super) started: bool,
+    /// How often it has been started.
+    pub(super) starts: usize,
+    /// Whether its latest start admitted the session from the prefix cache.
+    pub(super) has_entered: bool,
+    /// Whether the request preempted itself for lack of window pages. Readmitting it with shared pages would fail again
+    /// at the same row.
+    pub(super) outgrew_shared: bool,
+}
+
+/// The arrangement under which the rows after the last cached page were computed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum Tail {
+    #[default]
+    Empty,
+    Of(u64, Origin),
+    /// Several arrangements, or an unknown one. These rows and all later ones cannot be cached.
+    Mixed,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sequence {
+    pub(super) capacity: usize,
+    /// Sessions are ordered by this, and then by their ids. A lower value counts as older.
+    pub(super) priority: u64,
+    /// The full length of the prompt, if it arrives in several requests.
+    pub(super) expected: usize,
+    /// The prompt's [match](super::Found::matched) in the prefix cache.
+    pub(super) matched: Vec<u64>,
+    /// See [`Terms::turns`].
+    pub(super) turns: Turns,
+    /// Lineage of the latest request's input.
+    pub(super) upstream: Input,
+    /// The [keys](super::Keys::usable) that its latest lookup accepted.
+    pub(super) usable: Vec<u64>,
+    /// Keeps its pages off the disk.
+    pub(super) is_memory_only: bool,
+    /// See [`Terms::cache_end`].
+    pub(super) cache_end: Option<usize>,
+    /// See [`Terms::floor`].
+    pub(super) floor: Option<usize>,
+    /// Whether the session holds only the cached pages that it was resumed with, and has not been admitted yet.
+    pub(super) only_cached: bool,
+    pub(super) tokens: Vec<u32>,
+    /// The number of tokens whose keys and values are in the KV cache.
+    pub(super) stored: usize,
+    pub(super) table: Tables,
+    /// The [key](super::Keys::page_key) of each cached page that the session holds, or held before it was preempted.
+    pub(super) arrangements: Vec<u64>,
+    pub(super) tail: Tail,
+    pub(super) request: Option<Pending>,
+    pub(super) in_batch: bool,
+    /// The session was dropped, and is removed when its batch ends.
+    pub(super) closed: bool,
+    /// The number of sessions that overtook this one while it waited.
+    pub(super) passes: usize,
+    /// The value of [`releases`](super::Admission::releases) at the session's last attempt to be admitted.
+    pub(super) tried: u64,
+    /// The pool that was exhausted at that attempt.
+    pub(super) shortage: Option<Shortage>,
+}
+
+impl Sequence {
+    pub(super) fn waits(&self) -> bool {
+        self.request.as_ref().is_some_and(|request| !request.started)
+    }
+
+    /// The cacheable length of its first `tokens` positions.
+    pub(super) fn cacheable(&self, tokens: usize) -> usize {
+        self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
+    }
+
+    /// The longest prefix that its request may take from the cache.
+    pub(super) fn reusable(&self) -> usize {
+        match &self.request {
+            Some(request) if request.every_row => request.past,
+            request => self.tokens.len() - request.as_ref().map_or(1, |request| request.terms.sampled.max(1)),
+        }
+    }
+
+    /// Caches the pages that have become full and final.
+    pub(super) fn cache_pages(&mut self, pages: &mut Pools) {
+        let (Tail::Of(arrangement, origin), page_tokens) = (&self.tail, pages.page_tokens()) else { return };
+        for index in self.arrangements.len()..self.cacheable(self.stored) / page_tokens {
+            let tokens = &self.tokens[index * page_tokens..][..page_tokens];
+            pages.cache(&mut self.table, index, *arrangement, tokens, origin.clone());
+            self.arrangements.push(*arrangement);
+        }
+        if self.stored == self.arrangements.len() * page_tokens {
+            self.tail = Tail::Empty;
+        }
+    }
+
+    pub(super) fn forks(&self, page_tokens: usize) -> Forks {
+        Forks {
+            cached: self.matched.len() * page_tokens,
+            prompt_end: self.tokens.len().max(self.expected),
+            turns: self.turns,
+        }
+    }
+
+    /// The page keys of its stored rows, or `None` if some have none.
+    pub(super) fn stored_keys(&self, page_tokens: usize) -> Option<impl Iterator<Item = u64>> {
+        let tail = match &self.tail {
+            Tail::Empty => None,
+            Tail::Of(key, _) => Some(*key),
+            Tail::Mixed => return None,
+        };
+        Some(self.arrangements.iter().copied().take(self.stored / page_tokens).chain(tail))
+    }
+
+    /// Frees all its pages.
+    pub(super) fn release(&mut self, pages: &mut Pools) {
+        pages.cut(&mut self.table, 0);
+        (self.stored, self.tail, self.only_cached) = (0, Tail::Empty, false);
+    }
+
+    pub(super) fn has_pages(&self) -> bool {
+        !self.table.pages().is_empty()
+    }
+}

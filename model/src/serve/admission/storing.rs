@@ -1,0 +1,138 @@
+//! What the disk tier needs from admission.
+//!
+//! A restore begins once its session is admitted, so it waits for pages in the same order as a prefill, and counts as
+//! the session's batch. It ends by releasing the pages to the prefix cache, from which the session is admitted again.
+
+use std::{mem, ops::Range};
+
+use super::{Admission, HEADROOM_TOKENS, Origin, Pools, Request, RequestId, Sequence, SessionId, pages_for};
+use crate::serve::{
+    pools::{Targets, Trail},
+    requests::Resume,
+};
+
+/// A prompt to look up on disk.
+pub(in crate::serve) struct Query<'a> {
+    pub(in crate::serve) tokens: &'a [u32],
+    /// The pages that the session lacks, and may take from a cache.
+    pub(in crate::serve) pages: Range<usize>,
+    /// The page keys that it accepts, best first.
+    pub(in crate::serve) keys: &'a [u64],
+}
+
+impl Sequence {
+    fn trail(&self, pools: &Pools) -> Option<Trail> {
+        if self.is_memory_only { None } else { pools.trail(&self.table, &self.tokens, &self.arrangements) }
+    }
+}
+
+impl Admission {
+    pub(in crate::serve) fn pools(&self) -> &Pools {
+        &self.pages
+    }
+
+    /// Starts collecting [trails](Self::take_trails).
+    pub(in crate::serve) fn keep_trails(&mut self) {
+        self.trails = Some(Vec::new());
+    }
+
+    pub(super) fn leave_trail(&mut self, sequence: &Sequence) {
+        if let Some(trails) = &mut self.trails {
+            trails.extend(sequence.trail(&self.pages));
+        }
+    }
+
+    /// The trails of the sessions that have released their pages since the last call.
+    pub(in crate::serve) fn take_trails(&mut self) -> Vec<Trail> {
+        self.trails.as_mut().map(mem::take).unwrap_or_default()
+    }
+
+    pub(in crate::serve) fn running_trails(&self) -> Vec<Trail> {
+        self.sequences.values().filter_map(|sequence| sequence.trail(&self.pages)).collect()
+    }
+
+    /// Empties the prefix cache. Open sessions keep their pages, but those are never written to disk.
+    pub(in crate::serve) fn clear_cache(&mut self) {
+        self.pages.hide(|_| true);
+        self.take_trails();
+        self.sequences.values_mut().for_each(|sequence| sequence.is_memory_only = true);
+    }
+
+    /// Removes a session's page `index` from the prefix cache, and returns the tokens up to its end.
+    pub(in crate::serve) fn hide_page(&mut self, session: SessionId, index: usize) -> &[u32] {
+        let Sequence { table, tokens, .. } = &self.sequences[&session];
+        self.pages.hide(|page| page == table.pages()[index]);
+        &tokens[..tokens.len().min((index + 1) * self.pages.page_tokens())]
+    }
+
+    /// An estimate of the pages that waiting requests will allocate, if nothing of theirs is cached.
+    pub(in crate::serve) fn pages_wanted(&self) -> usize {
+        let wanted = self.sequences.values().filter(|sequence| sequence.waits()).map(|sequence| {
+            let input = sequence.request.as_ref().and_then(|request| request.input.as_ref());
+            let mut end = input.map_or(sequence.tokens.len(), |(past, tokens)| past + tokens.len());
+            if sequence.only_cached || !sequence.has_pages() {
+                end = end.max(sequence.expected) + HEADROOM_TOKENS;
+            }
+            pages_for(end, self.pages.page_tokens()).saturating_sub(sequence.table.pages().len())
+        });
+        wanted.sum()
+    }
+
+    /// The query for a request that has just started, if its session was admitted from the prefix cache.
+    pub(in crate::serve) fn query(&self, session: SessionId) -> Option<Query<'_>> {
+        let (sequence, page_tokens) = (self.sequences.get(&session)?, self.pages.page_tokens());
+        sequence
+            .request
+            .as_ref()
+            .filter(|request| request.started && request.has_entered && request.terms.is_stored)?;
+        let pages = sequence.stored / page_tokens..sequence.cacheable(sequence.reusable()) / page_tokens;
+        Some(Query { tokens: &sequence.tokens, pages, keys: &sequence.usable })
+    }
+
+    /// The query for a session that has just been [resumed](Self::resume).
+    pub(in crate::serve) fn resume_query<'a>(&'a self, resume: &'a Resume) -> Option<Query<'a>> {
+        let (sequence, page_tokens) = (self.sequences.get(&resume.session)?, self.pages.page_tokens());
+        let pages = sequence.stored / page_tokens..resume.tokens.len() / page_tokens;
+        let query = Query { tokens: &resume.tokens, pages, keys: &sequence.usable };
+        (resume.terms.is_stored && resume.tokens.len() < self.kv_tokens()).then_some(query)
+    }
+
+    /// Queues a request that only gets a resumed session the pages for a restore.
+    pub(in crate::serve) fn ask_for_restore(&mut self, id: RequestId, resume: &Resume) {
+        let &Resume { session, capacity, terms, ref tokens } = resume;
+        self.requeue(session);
+        self.ask_with(Request { id, session, capacity, past: 0, tokens: tokens.clone(), every_row: false }, terms);
+    }
+
+    /// Prepares a session that has just been admitted for restoring `pages`. Without space, it is queued again.
+    pub(in crate::serve) fn begin_restore(&mut self, session: SessionId, pages: &Range<usize>) -> Option<Targets> {
+        let sequence = self.sequences.get_mut(&session)?;
+        let targets = self.pages.begin_restore(&mut sequence.table, pages.start, pages.end);
+        sequence.in_batch = targets.is_some();
+        if targets.is_none() {
+            self.requeue(session);
+        }
+        targets
+    }
+
+    /// Caches the `restored` pages, of which a failed restore has none, and queues the session again.
+    pub(in crate::serve) fn end_restore(&mut self, session: SessionId, restored: Vec<(u64, Origin)>) {
+        if let Some(sequence) = self.sequences.get_mut(&session).filter(|_| !restored.is_empty()) {
+            let start = sequence.arrangements.len();
+            sequence.arrangements.extend(restored.iter().map(|(key, _)| *key));
+            self.pages.end_restore(&mut sequence.table, &sequence.tokens, start, restored);
+        }
+        self.requeue(session);
+        self.left_batch(session);
+    }
+
+    /// Releases a session's pages, and undoes the start of its request.
+    pub(in crate::serve) fn requeue(&mut self, session: SessionId) {
+        let Some(sequence) = self.sequences.get_mut(&session) else { return };
+        sequence.release(&mut self.pages);
+        if let Some(request) = sequence.request.as_mut().filter(|request| request.started) {
+            (request.started, request.starts) = (false, request.starts - 1);
+        }
+        self.note_release();
+    }
+}

@@ -1,0 +1,219 @@
+//! The engine's side of the prefix cache's disk tier.
+//!
+//! Cached pages and snapshots never change, so they are written after their request has ended, if they are still in
+//! memory. A restore fills the pages of an admitted session, like a batch. The compute thread only copies bytes between
+//! two layers, and a thread of the tier (`io`) encrypts, writes and reads them.
+//!
+//! Invariants: a restored page enters the prefix cache only after all its records are authenticated. Any fault is a
+//! miss, and fails no request.
+
+use std::{
+    collections::VecDeque,
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use self::{
+    backlog::Backlog,
+    catalog::Catalog,
+    io::{Command, Io, Reply},
+    restore::Restore,
+    write::Writer,
+};
+pub(super) use self::{catalog::Hit, restore::Outcome};
+use super::{
+    admission::{Admission, Query},
+    disk::{ModelCache, Prefix},
+    executor::Executor,
+    ids::SessionId,
+    pools::Targets,
+    saved_rows::SavedRows,
+    state::EngineState,
+};
+
+mod backlog;
+mod catalog;
+mod io;
+mod plan;
+mod restore;
+mod write;
+
+/// The most work of a running request that a crash loses.
+const CHECKPOINT_PERIOD: Duration = Duration::from_secs(30);
+/// The longest that a slow disk delays a request which would evict unwritten pages.
+const HOLD_MAX: Duration = Duration::from_secs(2);
+/// The longest that a slow disk delays an unload, a resize or a stop.
+const FLUSH_MAX: Duration = Duration::from_secs(20);
+/// A retry follows at once, so this needs to cover only the concurrent requests.
+const ROWS_NEEDED_MAX: usize = 64;
+
+/// The memory that records are copied from and to.
+pub(super) struct Memory<'a> {
+    pub(super) executor: &'a mut Executor,
+    pub(super) saved_rows: Option<&'a mut SavedRows>,
+}
+
+pub(super) struct Tier {
+    catalog: Catalog,
+    io: Io,
+    /// The store's generation at the last [check](Self::was_cleared).
+    generation: u64,
+    backlog: Backlog,
+    writer: Option<Writer>,
+    restores: Vec<Restore>,
+    restores_begun: u64,
+    /// The prefixes whose last page was restored without output rows that the next stage then asked for.
+    rows_needed: VecDeque<Prefix>,
+    checkpoint_at: Option<Instant>,
+    hold_until: Option<Instant>,
+    flush_until: Option<Instant>,
+}
+
+impl Tier {
+    pub(super) fn start(state: &EngineState, cache: ModelCache) -> std::io::Result<Self> {
+        state.keys.load(&cache.note());
+        Ok(Self {
+            io: Io::start(cache.clone(), state.keys.clone())?,
+            generation: cache.generation(),
+            catalog: Catalog::new(state, cache),
+            backlog: Backlog::new(state.options.page_tokens),
+            writer: None,
+            restores: Vec::new(),
+            restores_begun: 0,
+            rows_needed: VecDeque::new(),
+            checkpoint_at: None,
+            hold_until: None,
+            flush_until: None,
+        })
+    }
+
+    /// Whether the store has been cleared since the last call. If so, pending writes are dropped.
+    pub(super) fn was_cleared(&mut self) -> bool {
+        let generation = self.catalog.cache.generation();
+        let was_cleared = std::mem::replace(&mut self.generation, generation) != generation;
+        if was_cleared {
+            self.drop_writes();
+        }
+        was_cleared
+    }
+
+    /// Drops all work, because the pools have been emptied.
+    pub(super) fn reset(&mut self) {
+        self.drop_writes();
+        self.restores.clear();
+    }
+
+    fn drop_writes(&mut self) {
+        self.backlog.clear();
+        self.writer.iter_mut().for_each(Writer::abandon);
+    }
+
+    /// The longest stored prefix that is longer than what the session holds, and has at most `pages_max` pages.
+    pub(super) fn find(&self, query: &Query<'_>, pages_max: usize) -> Option<Hit> {
+        self.catalog.find(query, pages_max, &self.rows_needed)
+    }
+
+    /// Makes restores stop before the last page of `tokens`, unless its output rows are stored.
+    pub(super) fn require_rows(&mut self, tokens: &[u32]) {
+        self.rows_needed.truncate(ROWS_NEEDED_MAX - 1);
+        self.rows_needed.push_front(self.catalog.prefixes(tokens).pop().unwrap_or(Prefix::EMPTY));
+    }
+
+    pub(super) fn restore(&mut self, session: SessionId, hit: Hit, targets: Targets) {
+        self.restores_begun += 1;
+        self.restores.push(Restore::new(self.restores_begun, session, hit, targets));
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        !self.restores.is_empty()
+    }
+
+    /// Ready when there is something to [receive](Self::receive).
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.io.poll(context)
+    }
+
+    /// Imports the records that have been read, and returns the restores that have ended.
+    pub(super) fn receive(&mut self, memory: &mut Memory<'_>) -> Vec<(SessionId, Outcome)> {
+        let mut ended = Vec::new();
+        while let Some(reply) = self.io.take_reply() {
+            match reply {
+                Reply::Done => {}
+                Reply::Refused => self.writer.iter_mut().for_each(Writer::abandon),
+                Reply::Ended => self.writer = None,
+                Reply::Read { restore, record } => {
+                    let Some(index) = self.restores.iter().position(|it| it.id == restore) else { continue };
+                    if let Some(outcome) = self.restores[index].import(record, &self.catalog, memory) {
+                        ended.push((self.restores.remove(index).session, outcome));
+                    }
+                }
+            }
+        }
+        ended
+    }
+
+    /// Records a new prompt, which may continue a chat that has unwritten resume points.
+    pub(super) fn note_prompt(&mut self, tokens: &[u32]) {
+        self.backlog.note_prompt(tokens);
+    }
+
+    pub(super) fn note_batch(&mut self, now: Instant) {
+        self.checkpoint_at.get_or_insert(now + CHECKPOINT_PERIOD);
+    }
+
+    /// The time until which admission should wait, if it could evict what is about to be written.
+    pub(super) fn hold(&mut self, admission: &mut Admission, now: Instant) -> Option<Instant> {
+        self.backlog.extend(admission.take_trails(), now);
+        let unwritten = self.backlog.pages_at_risk() + self.writer.as_ref().map_or(0, Writer::pages);
+        let wanted = if unwritten > 0 { admission.pages_wanted() } else { 0 };
+        if wanted == 0 || wanted + unwritten <= admission.pages().available() {
+            self.hold_until = None;
+            return None;
+        }
+        self.backlog.hasten();
+        Some(*self.hold_until.get_or_insert(now + HOLD_MAX)).filter(|until| now < *until)
+    }
+
+    /// Fills the queue with reads, and then with writes. With `flushes`, everything that is worth keeping is due.
+    /// Returns whether that flush has ended.
+    pub(super) fn send(
+        &mut self,
+        admission: &mut Admission,
+        memory: &mut Memory<'_>,
+        flushes: bool,
+        now: Instant,
+    ) -> bool {
+        self.restores.iter_mut().for_each(|restore| restore.request(&mut self.io));
+        self.backlog.extend(admission.take_trails(), now);
+        if self.checkpoint_at.take_if(|at| *at <= now).is_some() || (flushes && self.flush_until.is_none()) {
+            self.backlog.extend(admission.running_trails(), now);
+        }
+        self.flush_until = flushes.then(|| self.flush_until.unwrap_or(now + FLUSH_MAX));
+        // One chat at a time, so that its plan sees what earlier chats have stored.
+        if self.writer.is_none() {
+            self.writer = self.backlog.serve(flushes, now, |trail, urgency| {
+                let plan = plan::plan(trail, urgency, &self.catalog, admission.pools(), memory.saved_rows.as_deref());
+                let has_deferred = plan.has_deferred;
+                (Writer::new(trail, plan, self.generation), has_deferred)
+            });
+        }
+        while self.io.has_space()
+            && let Some(writer) = &mut self.writer
+            && let Some(command) = writer.next_command(&self.catalog, admission.pools(), memory)
+        {
+            let bytes = if let Command::Push(bytes) = &command { bytes.len() } else { 0 };
+            self.io.send(command, bytes);
+        }
+        let has_ended = self.flush_until.take_if(|until| self.writer.is_none() || *until <= now).is_some();
+        if has_ended && self.writer.is_some() {
+            tracing::warn!("the prompt cache was not fully written within {FLUSH_MAX:?}");
+        }
+        has_ended
+    }
+
+    /// The next time at which there is something to [send](Self::send).
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let due = self.backlog.deadline().filter(|_| self.writer.is_none());
+        [self.checkpoint_at, self.flush_until, due].into_iter().flatten().min()
+    }
+}

@@ -1,0 +1,170 @@
+//! Decides which chat is written next, and whether a resume point is worth its bytes. Does no I/O.
+//!
+//! Pages are written once, but every turn of a chat has new resume points, of 63 MiB each in Qwen3.6. Writing them all
+//! would wear the disk, so a large point that saves few tokens is deferred, and usually replaced by the next turn's.
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
+
+use crate::serve::pools::Trail;
+
+/// A chat counts as paused after this long without a request.
+const PAUSE: Duration = Duration::from_secs(60);
+/// Twice a node's limit on concurrent requests.
+const CHATS_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    Routine,
+    /// The chat has paused, or is about to be evicted.
+    Paused,
+    /// The pools are about to be emptied.
+    Last,
+}
+
+impl Urgency {
+    /// The tokens that a resume point of `bytes` must save. For Qwen3.6, that is routinely a minute of prefill on a
+    /// CPU.
+    pub(super) fn gain_min(self, bytes: usize) -> usize {
+        match self {
+            Self::Routine => bytes / (32 << 10),
+            Self::Paused => bytes / (256 << 10),
+            Self::Last => 0,
+        }
+    }
+}
+
+struct Chat {
+    trail: Trail,
+    pauses_at: Instant,
+    /// The urgency with which it was last written.
+    served: Option<Urgency>,
+    is_hastened: bool,
+    /// Whether a later prompt repeats this one, and so holds its pages.
+    is_continued: bool,
+}
+
+impl Chat {
+    fn is_at_risk(&self) -> bool {
+        !self.is_continued && self.served < Some(Urgency::Paused)
+    }
+
+    /// The pages that its next prompt repeats. `None` if other chats repeat them too.
+    fn repeated_pages(&self, page_tokens: usize) -> Option<usize> {
+        let pages = (self.trail.forks.repeated() / page_tokens).min(self.trail.numbers.len());
+        (pages * page_tokens > self.trail.forks.turns.system_end).then_some(pages)
+    }
+
+    fn is_replaced_by(&self, next: &Trail, page_tokens: usize) -> bool {
+        let repeats = |pages: usize| next.numbers.starts_with(&self.trail.numbers[..pages]);
+        let is_next_turn = self.served.is_some() && next.forks.prompt_end > self.trail.forks.prompt_end;
+        repeats(self.trail.numbers.len()) || (is_next_turn && self.repeated_pages(page_tokens).is_some_and(repeats))
+    }
+}
+
+/// The chats that are not fully written.
+pub(super) struct Backlog {
+    page_tokens: usize,
+    /// Most recent first.
+    chats: VecDeque<Chat>,
+}
+
+impl Backlog {
+    pub(super) fn new(page_tokens: usize) -> Self {
+        Self { page_tokens, chats: VecDeque::new() }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.chats.clear();
+    }
+
+    pub(super) fn extend(&mut self, trails: Vec<Trail>, now: Instant) {
+        for trail in trails {
+            self.chats.retain(|chat| !chat.is_replaced_by(&trail, self.page_tokens));
+            self.chats.truncate(CHATS_MAX - 1);
+            let pauses_at = now + PAUSE;
+            self.chats.push_front(Chat { trail, pauses_at, served: None, is_hastened: false, is_continued: false });
+        }
+    }
+
+    pub(super) fn note_prompt(&mut self, tokens: &[u32]) {
+        for chat in &mut self.chats {
+            let repeated = chat.repeated_pages(self.page_tokens).map(|pages| pages * self.page_tokens);
+            chat.is_continued |= repeated.is_some_and(|end| tokens.starts_with(&chat.trail.tokens[..end]));
+        }
+    }
+
+    /// An upper bound of the pages whose eviction would lose something unwritten.
+    pub(super) fn pages_at_risk(&self) -> usize {
+        self.chats.iter().filter(|chat| chat.is_at_risk()).map(|chat| chat.trail.numbers.len()).sum()
+    }
+
+    /// Treats the chats with [pages at risk](Self::pages_at_risk) as paused.
+    pub(super) fn hasten(&mut self) {
+        self.chats.iter_mut().filter(|chat| chat.is_at_risk()).for_each(|chat| chat.is_hastened = true);
+    }
+
+    /// Calls `write` with the most recent chat that is due. The chat stays if `write` says that it deferred something.
+    pub(super) fn serve<T>(
+        &mut self,
+        flushes: bool,
+        now: Instant,
+        write: impl FnOnce(&Trail, Urgency) -> (T, bool),
+    ) -> Option<T> {
+        let urgency = |chat: &Chat| match (flushes, chat.is_hastened || chat.pauses_at <= now) {
+            (true, _) => Urgency::Last,
+            (false, true) => Urgency::Paused,
+            (false, false) => Urgency::Routine,
+        };
+        let index = self.chats.iter().position(|chat| chat.served < Some(urgency(chat)))?;
+        let urgency = urgency(&self.chats[index]);
+        self.chats[index].served = Some(urgency);
+        let (written, has_deferred) = write(&self.chats[index].trail, urgency);
+        if !has_deferred {
+            self.chats.remove(index);
+        }
+        Some(written)
+    }
+
+    /// The time at which the next chat pauses.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.chats.iter().filter(|chat| chat.served < Some(Urgency::Paused)).map(|chat| chat.pauses_at).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::serve::retention::Forks;
+
+    /// A prompt on pages of one token, and a reply that no later prompt repeats.
+    fn trail(prompt: std::ops::Range<u32>) -> Trail {
+        let forks = Forks { prompt_end: prompt.len(), ..Forks::default() };
+        let tokens = Vec::from_iter(prompt.chain([9999]));
+        Trail { numbers: tokens.iter().copied().map(u64::from).collect(), keys: vec![0; tokens.len()], tokens, forks }
+    }
+
+    fn due(backlog: &mut Backlog, flushes: bool, now: Instant) -> Vec<(usize, Urgency)> {
+        let defer = |trail: &Trail, urgency| ((trail.forks.prompt_end, urgency), true);
+        std::iter::from_fn(|| backlog.serve(flushes, now, defer)).collect()
+    }
+
+    #[test]
+    fn only_the_last_turn_of_a_chat_has_its_deferred_points_written() {
+        let (mut backlog, now) = (Backlog::new(1), Instant::now());
+        for prompt in [0..100, 500..550, 0..200] {
+            backlog.extend(vec![trail(prompt.clone())], now);
+            assert_eq!(due(&mut backlog, false, now), [(prompt.len(), Urgency::Routine)]);
+        }
+        backlog.note_prompt(&trail(0..300).tokens);
+        assert_eq!(backlog.pages_at_risk(), 51, "a chat does not evict itself");
+        backlog.hasten();
+        assert_eq!(due(&mut backlog, false, now), [(50, Urgency::Paused)]);
+        assert_eq!((backlog.pages_at_risk(), backlog.deadline()), (0, Some(now + PAUSE)));
+        assert_eq!(due(&mut backlog, false, now + PAUSE), [(200, Urgency::Paused)]);
+        assert_eq!(backlog.deadline(), None);
+        assert_eq!(due(&mut backlog, true, now + PAUSE), [(200, Urgency::Last), (50, Urgency::Last)]);
+    }
+}

@@ -1,0 +1,176 @@
+//! Maps an engine's caches to the store's records, and looks prefixes up in its index. Does no I/O.
+//!
+//! A *run* has a record for each layer with that layer's full-pool pages. A resume point's records have the window
+//! pages and the recurrent state. Layers are looked up separately, since they may have been written by other stages.
+
+use std::{collections::VecDeque, iter, ops::Range};
+
+use crate::{
+    nn::kv_cache::{CachePlan, CachePool},
+    serve::{
+        admission::Query,
+        disk::{Kind, ModelCache, Prefix, Track},
+        lineage::{Keys, digest},
+        state::EngineState,
+    },
+};
+
+/// No run crosses a multiple of this many pages. A prompt that diverges inside a run cannot derive its key.
+const RUN_PAGES: usize = 8;
+
+/// The latest end of a run that contains `page`.
+pub(super) fn run_end(page: usize) -> usize {
+    (page + 1).next_multiple_of(RUN_PAGES)
+}
+
+/// The tracks of the pages that have one key.
+#[derive(Clone)]
+pub(super) struct Tracks {
+    pub(super) key: u64,
+    pub(super) layers: Vec<Track>,
+    /// The output rows or, on the last stage, the MTP layer. A run may lack it.
+    pub(super) extra: Track,
+}
+
+/// A stored record.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub(super) kind: Kind,
+    pub(super) end: Prefix,
+    pub(super) track: Track,
+    pub(super) pages: Range<usize>,
+    pub(super) bytes: usize,
+}
+
+/// Pages that one record of each layer contains.
+pub(super) struct Span {
+    pub(super) key: u64,
+    pub(super) pages: Range<usize>,
+    pub(super) layers: Vec<Source>,
+    pub(super) extra: Option<Source>,
+}
+
+/// The records that extend a session's prefix.
+pub(in crate::serve) struct Hit {
+    pub(in crate::serve) pages: Range<usize>,
+    pub(super) spans: Vec<Span>,
+    /// The resume point at their end, if the engine needs one.
+    pub(super) point: Vec<Source>,
+}
+
+pub(super) struct Catalog {
+    pub(super) cache: ModelCache,
+    pub(super) page_tokens: usize,
+    pub(super) caches: CachePlan,
+    keys: Keys,
+    layers: Range<usize>,
+    has_head: bool,
+}
+
+impl Catalog {
+    pub(super) fn new(state: &EngineState, cache: ModelCache) -> Self {
+        Self {
+            cache,
+            page_tokens: state.options.page_tokens,
+            caches: state.cache_plan(),
+            keys: state.keys.clone(),
+            layers: state.layers(),
+            has_head: state.has_head(),
+        }
+    }
+
+    /// The prefix at each page boundary, starting with the empty one.
+    pub(super) fn prefixes(&self, tokens: &[u32]) -> Vec<Prefix> {
+        let ends = tokens.chunks_exact(self.page_tokens).scan(Prefix::EMPTY, |prefix, page| {
+            *prefix = prefix.then(page);
+            Some(*prefix)
+        });
+        iter::once(Prefix::EMPTY).chain(ends).collect()
+    }
+
+    /// `None` if pages of this key must not be on disk.
+    pub(super) fn tracks(&self, key: u64) -> Option<Tracks> {
+        let layers = self.layers.clone().zip(self.keys.identities(key)?);
+        let layers = Vec::from_iter(layers.map(|(layer, identity)| Track { layer: layer as u16, identity }));
+        let (last, name) = (*layers.last()?, if self.has_head { "mtp" } else { "output rows" });
+        let extra = Track { identity: digest(&[&last.identity, name.as_bytes()]), ..last };
+        Some(Tracks { key, layers, extra })
+    }
+
+    pub(super) fn needs_points(&self) -> bool {
+        self.caches.has_state() || !self.caches.windows().is_empty()
+    }
+
+    /// The pools of a resume point after `end` pages, each with the pages that it covers. Their order does not depend
+    /// on the engine's layers.
+    pub(super) fn point_parts(&self, end: usize) -> Vec<(CachePool, Range<usize>)> {
+        let mut windows = Vec::from_iter(self.caches.windows().iter().copied().zip(0..));
+        windows.sort_unstable();
+        let windows = windows
+            .into_iter()
+            .map(|(window, index)| (CachePool::Window(index), window.first_page(end * self.page_tokens)..end));
+        windows.chain(self.caches.has_state().then_some((CachePool::State, end - 1..end))).collect()
+    }
+
+    /// The size of `parts` in all layers.
+    pub(super) fn bytes(&self, parts: &[(CachePool, Range<usize>)]) -> usize {
+        let page = |pool| self.layers.clone().map(|layer| self.caches.page_bytes(layer, pool)).sum::<usize>();
+        parts.iter().map(|(pool, pages)| page(*pool) * pages.len()).sum()
+    }
+
+    fn source(&self, kind: Kind, end: &Prefix, track: &Track) -> Option<Source> {
+        let found = self.cache.find(kind, end, track)?;
+        let pages = found.start / self.page_tokens..end.tokens() / self.page_tokens;
+        Some(Source { kind, end: *end, track: *track, pages, bytes: found.bytes })
+    }
+
+    /// The longest stored span that starts at `page`, and whose records end within `prefixes`.
+    pub(super) fn span(&self, prefixes: &[Prefix], page: usize, tracks: &Tracks) -> Option<Span> {
+        let ends = prefixes.get(page + 1..prefixes.len().min(run_end(page) + 1))?;
+        let longest = |track: &Track| {
+            let mut sources = ends.iter().rev().filter_map(|end| self.source(Kind::Pages, end, track));
+            sources.find(|source| source.pages.start <= page)
+        };
+        let (layers, extra) = (tracks.layers.iter().map(longest).collect::<Option<Vec<_>>>()?, longest(&tracks.extra));
+        let end = layers.iter().chain(&extra).map(|source| source.pages.end).min()?;
+        Some(Span { key: tracks.key, pages: page..end, layers, extra })
+    }
+
+    /// The records of the resume point at `end`, if all are stored.
+    pub(super) fn point(&self, end: &Prefix, tracks: &Tracks) -> Option<Vec<Source>> {
+        // A layer with full attention may come from a stage that wrote no points.
+        let pools = || (0..self.caches.windows().len()).map(CachePool::Window).chain([CachePool::State]);
+        let has_part = |track: &&Track| pools().any(|pool| self.caches.page_bytes(track.layer.into(), pool) > 0);
+        tracks.layers.iter().filter(has_part).map(|track| self.source(Kind::State, end, track)).collect()
+    }
+
+    /// See [`Tier::find`](super::Tier::find).
+    pub(super) fn find(&self, query: &Query<'_>, pages_max: usize, rows_needed: &VecDeque<Prefix>) -> Option<Hit> {
+        let (mut page, mut limit) = (query.pages.start, query.pages.end.min(pages_max));
+        if page >= limit {
+            return None;
+        }
+        let prefixes = self.prefixes(query.tokens);
+        let mut usable = Vec::from_iter(query.keys.iter().filter_map(|key| self.tracks(*key)));
+        let mut spans = Vec::new();
+        while page < limit
+            && let Some((index, span)) = (0..usable.len()).find_map(|it| Some((it, self.span(&prefixes, page, &usable[it])?)))
+        {
+            // The next run probably has the same key. The present plan's key stays first.
+            usable.swap(index.min(1), index);
+            let lacks_rows = |page: &usize| span.extra.is_none() && rows_needed.contains(&prefixes[page + 1]);
+            limit = span.pages.clone().filter(lacks_rows).fold(limit, usize::min);
+            page = span.pages.end;
+            spans.push(span);
+        }
+        // A point has the key of its last page.
+        let (end, point) = spans.iter().rev().find_map(|span| {
+            let tracks = usable.iter().find(|tracks| tracks.key == span.key)?;
+            let ends = span.pages.start + 1..=span.pages.end.min(limit);
+            ends.rev().find_map(|end| Some((end, self.point(&prefixes[end], tracks)?)))
+        })?;
+        spans.retain(|span| span.pages.start < end);
+        spans.last_mut()?.pages.end = end;
+        Some(Hit { pages: query.pages.start..end, spans, point })
+    }
+}

@@ -1,0 +1,207 @@
+//! The thread that encrypts, writes and reads an engine's records.
+//!
+//! It runs commands in order and answers each. A record counts against the queue until its reply is taken.
+
+use std::{
+    collections::VecDeque,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::mpsc::{Sender, channel},
+    task::{Context, Poll},
+    thread,
+};
+
+use coel_weights::slices::Precision;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use super::catalog::Source;
+use crate::serve::{
+    disk::{Draft, Entry, Kind, ModelCache, Prefix, Refusal, Track},
+    lineage::Keys,
+    results::Origin,
+};
+
+/// The queue takes another record while it holds fewer bytes. Copying this much delays a layer by about a millisecond.
+const QUEUE_BYTES: usize = 4 << 20;
+/// Bounds the queue when records are tiny.
+const QUEUE_COMMANDS: usize = 256;
+
+pub(super) struct NewEntry {
+    pub(super) entry: Entry,
+    /// The page key that `tracks` derive from.
+    pub(super) key: u64,
+    pub(super) tracks: Vec<Track>,
+    /// The size of all records.
+    pub(super) bytes: usize,
+    pub(super) origin: Origin,
+}
+
+pub(super) enum Command {
+    Read {
+        restore: u64,
+        source: Source,
+    },
+    Touch(Vec<(Kind, Prefix, Track)>),
+    /// Drops the previous entry if it is incomplete.
+    Begin(Box<NewEntry>),
+    /// The next track's record. The last one commits the entry.
+    Push(Vec<u8>),
+    /// Ends the writes of a chat.
+    End,
+}
+
+pub(super) enum Reply {
+    Done,
+    Read {
+        restore: u64,
+        record: Option<Record>,
+    },
+    /// A run was not stored, so the chat's later entries are skipped.
+    Refused,
+    Ended,
+}
+
+/// A record's plaintext: the exported bytes, their origin as JSON, and the length of that as a little-endian `u32`.
+pub(super) struct Record {
+    pub(super) bytes: Vec<u8>,
+    pub(super) origin: Origin,
+}
+
+impl Record {
+    fn trailer(origin: &Origin) -> Vec<u8> {
+        let precisions = Precision::ALL.map(|precision| origin.precisions.contains(&precision));
+        let mut trailer = serde_json::json!([precisions, origin.classes]).to_string().into_bytes();
+        trailer.extend((trailer.len() as u32).to_le_bytes());
+        trailer
+    }
+
+    fn parse(mut bytes: Vec<u8>) -> Option<Self> {
+        let (rest, length) = bytes.split_last_chunk::<4>()?;
+        let end = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
+        let (used, classes): (Vec<bool>, Vec<String>) = serde_json::from_slice(&rest[end..]).ok()?;
+        let precisions = Precision::ALL.into_iter().zip(used).filter_map(|(it, is_used)| is_used.then_some(it));
+        bytes.truncate(end);
+        Some(Self { bytes, origin: Origin { precisions: precisions.collect(), classes } })
+    }
+}
+
+/// The compute thread's end of the queue. Dropping it ends the thread.
+pub(super) struct Io {
+    commands: Sender<Command>,
+    replies: UnboundedReceiver<Reply>,
+    arrived: Option<Reply>,
+    /// The size of each unanswered command's record.
+    sizes: VecDeque<usize>,
+}
+
+impl Io {
+    pub(super) fn start(cache: ModelCache, keys: Keys) -> std::io::Result<Self> {
+        let ((commands, queue), (answers, replies)) = (channel(), unbounded_channel());
+        let mut files = Files { cache, keys, open: None, noted_key: None, is_refused: false };
+        thread::Builder::new().name("coel-cache".into()).spawn(move || {
+            for command in queue {
+                // Requests wait for replies, so even a panic must yield one.
+                let failed = match &command {
+                    Command::Read { restore, .. } => Reply::Read { restore: *restore, record: None },
+                    Command::End => Reply::Ended,
+                    _ => Reply::Refused,
+                };
+                if answers.send(catch_unwind(AssertUnwindSafe(|| files.run(command))).unwrap_or(failed)).is_err() {
+                    return;
+                }
+            }
+        })?;
+        Ok(Self { commands, replies, arrived: None, sizes: VecDeque::new() })
+    }
+
+    pub(super) fn has_space(&self) -> bool {
+        self.sizes.len() < QUEUE_COMMANDS && self.sizes.iter().sum::<usize>() < QUEUE_BYTES
+    }
+
+    pub(super) fn send(&mut self, command: Command, bytes: usize) {
+        self.sizes.push_back(bytes);
+        let _ = self.commands.send(command); // The thread outlives `self`.
+    }
+
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.arrived.is_none()
+            && let Poll::Ready(reply) = self.replies.poll_recv(context)
+        {
+            self.arrived = reply;
+        }
+        if self.arrived.is_some() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    pub(super) fn take_reply(&mut self) -> Option<Reply> {
+        let reply = self.arrived.take().or_else(|| self.replies.try_recv().ok())?;
+        self.sizes.pop_front();
+        Some(reply)
+    }
+}
+
+struct OpenEntry {
+    draft: Draft,
+    trailer: Vec<u8>,
+    records_left: usize,
+}
+
+struct Files {
+    cache: ModelCache,
+    keys: Keys,
+    open: Option<OpenEntry>,
+    /// The key of the current chat that was last added to the store's note.
+    noted_key: Option<u64>,
+    is_refused: bool,
+}
+
+impl Files {
+    fn run(&mut self, command: Command) -> Reply {
+        // No other entry depends on a resume point.
+        let is_optional = matches!(&command, Command::Begin(new) if new.entry.kind == Kind::State);
+        let written = match command {
+            Command::Read { restore, source: Source { kind, end, track, .. } } => {
+                return Reply::Read { restore, record: self.cache.read(kind, &end, &track).and_then(Record::parse) };
+            }
+            Command::End => {
+                (self.open, self.noted_key, self.is_refused) = (None, None, false);
+                return Reply::Ended;
+            }
+            Command::Touch(used) => {
+                used.iter().for_each(|(kind, end, track)| self.cache.touch(*kind, end, track));
+                Ok(())
+            }
+            _ if self.is_refused => Ok(()),
+            Command::Begin(new) => self.begin(&new),
+            Command::Push(bytes) => self.push(bytes),
+        };
+        let Err(refusal) = written else { return Reply::Done };
+        tracing::debug!(%refusal, "an entry was not written to the disk cache");
+        self.is_refused = !is_optional;
+        if is_optional { Reply::Done } else { Reply::Refused }
+    }
+
+    fn begin(&mut self, new: &NewEntry) -> Result<(), Refusal> {
+        self.open = None;
+        let (trailer, records_left) = (Record::trailer(&new.origin), new.tracks.len());
+        let draft = self.cache.begin(new.entry, &new.tracks, (new.bytes + records_left * trailer.len()) as u64)?;
+        if self.noted_key.replace(new.key) != Some(new.key)
+            && let Some(note) = self.keys.save(new.key, &self.cache.note())
+        {
+            self.cache.set_note(&note);
+        }
+        self.open = Some(OpenEntry { draft, trailer, records_left });
+        Ok(())
+    }
+
+    fn push(&mut self, mut bytes: Vec<u8>) -> Result<(), Refusal> {
+        let Some(mut open) = self.open.take() else { return Ok(()) };
+        bytes.reserve_exact(open.trailer.len());
+        bytes.extend_from_slice(&open.trailer);
+        open.draft.push(&mut bytes)?;
+        open.records_left -= 1;
+        if open.records_left == 0 {
+            return open.draft.commit();
+        }
+        self.open = Some(open);
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! Lists the entries that a chat adds to the store. Does no I/O.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+};
+
+use super::{
+    backlog::Urgency,
+    catalog::{Catalog, Tracks, run_end},
+};
+use crate::serve::{
+    disk::{Kind, Prefix, Track},
+    pools::{Pools, Trail},
+    retention::Forks,
+    saved_rows::SavedRows,
+};
+
+/// An entry to write.
+pub(super) struct Write {
+    pub(super) kind: Kind,
+    /// Empty for a resume point.
+    pub(super) pages: Range<usize>,
+    pub(super) tracks: Tracks,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) prefixes: Vec<Prefix>,
+    /// Parents first.
+    pub(super) writes: VecDeque<Write>,
+    /// Stored records that the chat uses, besides their ancestors.
+    pub(super) used: Vec<(Kind, Prefix, Track)>,
+    /// Whether a resume point was left for a greater urgency.
+    pub(super) has_deferred: bool,
+}
+
+/// The page boundaries at which new runs end, because a later prompt may diverge soon after them.
+fn cuts(forks: Forks, length: usize, page_tokens: usize) -> BTreeSet<usize> {
+    let Forks { cached, prompt_end, turns } = forks;
+    let near_end = [0, 1, 3].map(|back| (forks.repeated() / page_tokens).saturating_sub(back));
+    let likely = [cached, prompt_end, turns.system_end, turns.user_start, turns.user_end].map(|at| at / page_tokens);
+    likely.into_iter().chain(near_end).chain([length.saturating_sub(1)]).collect()
+}
+
+pub(super) fn plan(
+    trail: &Trail,
+    urgency: Urgency,
+    catalog: &Catalog,
+    pools: &Pools,
+    rows: Option<&SavedRows>,
+) -> Plan {
+    let mut plan = Plan { prefixes: catalog.prefixes(&trail.tokens), ..Plan::default() };
+    let pages = Vec::from_iter(trail.numbers.iter().map_while(|number| pools.full().page_of(*number)));
+    let points = plan.choose_points(trail, pages.len(), urgency, catalog, pools);
+    let cuts = cuts(trail.forks, pages.len(), catalog.page_tokens);
+    let mut page = 0;
+    for alike in trail.keys[..pages.len()].chunk_by(u64::eq) {
+        let Some(tracks) = catalog.tracks(alike[0]) else { break };
+        let (alike_end, mut last_stored) = (page + alike.len(), None);
+        while page < alike_end {
+            // The store links a point to the run that ends there.
+            let limit = points.range(page + 1..).copied().fold(alike_end, usize::min);
+            let end = cuts.range(page + 1..).copied().fold(limit.min(run_end(page)), usize::min);
+            let has_rows = rows.is_some_and(|rows| pages[page..end].iter().all(|page| rows.page(*page).is_some()));
+            match catalog.span(&plan.prefixes[..=limit], page, &tracks) {
+                Some(span) if span.extra.is_some() || !has_rows => (page, last_stored) = (span.pages.end, Some(span)),
+                _ => {
+                    plan.writes.push_back(Write { kind: Kind::Pages, pages: page..end, tracks: tracks.clone() });
+                    page = end;
+                }
+            }
+            if points.contains(&page) {
+                plan.writes.push_back(Write { kind: Kind::State, pages: page..page, tracks: tracks.clone() });
+            }
+        }
+        plan.used.extend(last_stored.iter().flat_map(|span| &span.layers).map(|it| (it.kind, it.end, it.track)));
+    }
+    let (pages, entries) = (pages.len(), plan.writes.len());
+    tracing::debug!(
+        ?urgency,
+        pages,
+        entries,
+        ?points,
+        deferred = plan.has_deferred,
+        "writing a chat to the disk cache"
+    );
+    plan
+}
+
+impl Plan {
+    /// The ends of the resume points to write, within the first `length` pages.
+    fn choose_points(
+        &mut self,
+        trail: &Trail,
+        length: usize,
+        urgency: Urgency,
+        catalog: &Catalog,
+        pools: &Pools,
+    ) -> BTreeSet<usize> {
+        let (mut points, forks, page_tokens) = (BTreeSet::new(), trail.forks, catalog.page_tokens);
+        if !catalog.needs_points() {
+            return points;
+        }
+        for fork in [forks.repeated(), usize::MAX, forks.turns.system_end, forks.turns.user_end] {
+            let end = pools.resumable(&trail.numbers[..length.min(fork / page_tokens)]);
+            let Some(tracks) = trail.keys[..end].last().and_then(|key| catalog.tracks(*key)) else { continue };
+            let stored = |end: usize| catalog.point(&self.prefixes[end], &tracks);
+            if let Some(sources) = stored(end) {
+                self.used.extend(sources.iter().map(|it| (it.kind, it.end, it.track)));
+                continue;
+            }
+            let gain_min = urgency.gain_min(catalog.bytes(&catalog.point_parts(end)));
+            let mut too_near = (0..end).rev().take_while(|earlier| (end - earlier) * page_tokens < gain_min);
+            if too_near.any(|earlier| earlier == 0 || points.contains(&earlier) || stored(earlier).is_some()) {
+                self.has_deferred = true;
+            } else {
+                points.insert(end);
+            }
+        }
+        points
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads the records of a [`Hit`] in order, and imports them into a session's pages.
+
+use std::ops::Range;
+
+use super::{
+    Memory,
+    catalog::{Catalog, Hit, Source},
+    io::{Command, Io, Record},
+};
+use crate::{
+    nn::kv_cache::CachePool,
+    serve::{ids::SessionId, pools::Targets, results::Origin},
+};
+
+pub(in crate::serve) enum Outcome {
+    /// The key and origin of each restored page.
+    Restored(Vec<(u64, Origin)>),
+    /// A record was unreadable. A prefix of up to this many pages does not need it.
+    Failed { pages_max: usize },
+}
+
+enum Part {
+    Layer(Range<usize>),
+    Extra(Range<usize>),
+    Point,
+}
+
+pub(super) struct Restore {
+    pub(super) id: u64,
+    pub(super) session: SessionId,
+    pages: Range<usize>,
+    targets: Targets,
+    reads: Vec<(Part, Source)>,
+    requested: usize,
+    imported: usize,
+    /// The pages that have no stored output rows or MTP rows.
+    without_extra: Vec<u32>,
+    restored: Vec<(u64, Origin)>,
+}
+
+impl Restore {
+    pub(super) fn new(id: u64, session: SessionId, hit: Hit, targets: Targets) -> Self {
+        let (mut reads, mut without_extra, mut restored) = (Vec::new(), Vec::new(), Vec::new());
+        for span in hit.spans {
+            restored.extend(span.pages.clone().map(|_| (span.key, Origin::default())));
+            reads.extend(span.layers.into_iter().map(|source| (Part::Layer(span.pages.clone()), source)));
+            match span.extra {
+                Some(source) => reads.push((Part::Extra(span.pages), source)),
+                None => without_extra.extend_from_slice(&targets.of(CachePool::Full)[span.pages]),
+            }
+        }
+        reads.extend(hit.point.into_iter().map(|source| (Part::Point, source)));
+        Self { id, session, pages: hit.pages, targets, reads, requested: 0, imported: 0, without_extra, restored }
+    }
+
+    /// Queues as many reads as fit.
+    pub(super) fn request(&mut self, io: &mut Io) {
+        while io.has_space()
+            && let Some((_, source)) = self.reads.get(self.requested)
+        {
+            io.send(Command::Read { restore: self.id, source: source.clone() }, source.bytes);
+            self.requested += 1;
+        }
+    }
+
+    /// Imports the next record. Returns the outcome if this ends the restore.
+    pub(super) fn import(
+        &mut self,
+        record: Option<Record>,
+        catalog: &Catalog,
+        memory: &mut Memory<'_>,
+    ) -> Option<Outcome> {
+        if record.and_then(|record| self.copy(&record, catalog, memory)).is_none() {
+            let pages_max = match &self.reads[self.imported].0 {
+                Part::Layer(pages) | Part::Extra(pages) => pages.start,
+                Part::Point => self.pages.end - 1,
+            };
+            return Some(Outcome::Failed { pages_max });
+        }
+        self.imported += 1;
+        if self.imported < self.reads.len() {
+            return None;
+        }
+        // These pages still have the rows of their previous use.
+        for page in &self.without_extra {
+            match &mut memory.saved_rows {
+                Some(rows) => rows.forget(*page),
+                None => memory.executor.import_mtp(&[*page], &[]),
+            }
+        }
+        Some(Outcome::Restored(std::mem::take(&mut self.restored)))
+    }
+
+    fn copy(&mut self, record: &Record, catalog: &Catalog, memory: &mut Memory<'_>) -> Option<()> {
+        let (part, source) = &self.reads[self.imported];
+        let (layer, full) = (usize::from(source.track.layer), self.targets.of(CachePool::Full));
+        match part {
+            Part::Layer(pages) => {
+                let bytes = slice(&record.bytes, &source.pages, pages)?;
+                memory.executor.import_pages(layer, CachePool::Full, &full[pages.clone()], bytes).ok()?;
+                pages.clone().for_each(|page| self.restored[page - self.pages.start].1.add(&record.origin));
+            }
+            Part::Extra(pages) => {
+                let bytes = slice(&record.bytes, &source.pages, pages)?;
+                match &mut memory.saved_rows {
+                    Some(rows) => rows.import(&full[pages.clone()], bytes)?,
+                    None => memory.executor.import_mtp(&full[pages.clone()], bytes),
+                }
+            }
+            Part::Point => {
+                let mut rest = record.bytes.as_slice();
+                for (pool, pages) in catalog.point_parts(self.pages.end) {
+                    let bytes = rest.split_off(..pages.len() * catalog.caches.page_bytes(layer, pool))?;
+                    memory.executor.import_pages(layer, pool, self.targets.of(pool), bytes).ok()?;
+                }
+                return rest.is_empty().then_some(());
+            }
+        }
+        Some(())
+    }
+}
+
+/// The bytes of the `wanted` pages, in a record of the `stored` ones.
+fn slice<'a>(record: &'a [u8], stored: &Range<usize>, wanted: &Range<usize>) -> Option<&'a [u8]> {
+    let page_bytes = record.len().is_multiple_of(stored.len()).then(|| record.len() / stored.len())?;
+    record.get((wanted.start - stored.start) * page_bytes..(wanted.end - stored.start) * page_bytes)
+}

@@ -1,0 +1,118 @@
+//! Exports the entries of one chat, a record at a time.
+//!
+//! Nothing is pinned meanwhile. Pages are located anew for every record, and an entry is dropped if one is gone.
+
+use std::{collections::VecDeque, mem, ops::Range};
+
+use super::{
+    Memory,
+    catalog::Catalog,
+    io::{Command, NewEntry},
+    plan::{Plan, Write},
+};
+use crate::{
+    nn::kv_cache::CachePool,
+    serve::{
+        disk::{Entry, Kind},
+        pools::{Pools, Trail},
+        retention::Forks,
+    },
+};
+
+/// The rest of the entry that is being written.
+struct Open {
+    parts: Vec<(CachePool, Range<usize>)>,
+    layers: VecDeque<usize>,
+    extra: Option<Vec<u8>>,
+}
+
+pub(super) struct Writer {
+    plan: Plan,
+    /// See [`Trail::numbers`].
+    numbers: Vec<u64>,
+    forks: Forks,
+    generation: u64,
+    open: Option<Open>,
+    has_ended: bool,
+}
+
+impl Writer {
+    pub(super) fn new(trail: &Trail, plan: Plan, generation: u64) -> Self {
+        Self { plan, numbers: trail.numbers.clone(), forks: trail.forks, generation, open: None, has_ended: false }
+    }
+
+    /// The pages of the chat, until all its records are exported.
+    pub(super) fn pages(&self) -> usize {
+        if self.has_ended { 0 } else { self.numbers.len() }
+    }
+
+    pub(super) fn abandon(&mut self) {
+        self.plan.writes.clear();
+        self.open = None;
+    }
+
+    /// `None` after [`Command::End`].
+    pub(super) fn next_command(
+        &mut self,
+        catalog: &Catalog,
+        pools: &Pools,
+        memory: &mut Memory<'_>,
+    ) -> Option<Command> {
+        // Before any write, whose evictions must spare these records.
+        if !self.plan.used.is_empty() {
+            return Some(Command::Touch(mem::take(&mut self.plan.used)));
+        }
+        if let Some(record) = self.next_record(pools, memory) {
+            return Some(Command::Push(record));
+        }
+        if let Some(entry) = self.plan.writes.pop_front().and_then(|write| self.begin(write, catalog, pools, memory)) {
+            return Some(Command::Begin(Box::new(entry)));
+        }
+        self.abandon();
+        (!mem::replace(&mut self.has_ended, true)).then_some(Command::End)
+    }
+
+    fn begin(&mut self, write: Write, catalog: &Catalog, pools: &Pools, memory: &mut Memory<'_>) -> Option<NewEntry> {
+        let Write { kind, pages, tracks } = write;
+        let full = pools.locate(CachePool::Full, &self.numbers[pages.clone()])?;
+        let (parts, extra) = match kind {
+            Kind::Pages => (vec![(CachePool::Full, pages.clone())], export_extra(&full, memory)),
+            Kind::State => (catalog.point_parts(pages.end), None),
+        };
+        let (start, end) = (self.plan.prefixes[pages.start], self.plan.prefixes[pages.end]);
+        let (needs_state, forks, generation) = (catalog.needs_points(), self.forks, self.generation);
+        let entry = NewEntry {
+            entry: Entry { kind, start, end, needs_state, forks, generation },
+            key: tracks.key,
+            tracks: tracks.layers.iter().copied().chain(extra.is_some().then_some(tracks.extra)).collect(),
+            bytes: catalog.bytes(&parts) + extra.as_ref().map_or(0, Vec::len),
+            origin: pools.origin_of(&full),
+        };
+        self.open = Some(Open { parts, layers: tracks.layers.iter().map(|it| usize::from(it.layer)).collect(), extra });
+        Some(entry)
+    }
+
+    /// `None` once the open entry is complete, or cannot be completed.
+    fn next_record(&mut self, pools: &Pools, memory: &mut Memory<'_>) -> Option<Vec<u8>> {
+        let open = self.open.as_mut()?;
+        let Some(layer) = open.layers.pop_front() else { return open.extra.take() };
+        let mut record = Vec::new();
+        for (pool, pages) in &open.parts {
+            let held = pools.locate(*pool, &self.numbers[pages.clone()])?;
+            let exported = memory.executor.export_pages(layer, *pool, pages.start, &held);
+            let bytes = exported.inspect_err(|error| tracing::debug!(%error, layer, "cannot export pages")).ok()?;
+            match record.is_empty() {
+                true => record = bytes,
+                false => record.extend(bytes),
+            }
+        }
+        Some(record)
+    }
+}
+
+fn export_extra(pages: &[u32], memory: &mut Memory<'_>) -> Option<Vec<u8>> {
+    match &memory.saved_rows {
+        Some(rows) => rows.export(pages),
+        None => Some(memory.executor.export_mtp(pages)).filter(|bytes| !bytes.is_empty()),
+    }
+}
