@@ -97,6 +97,9 @@ impl Driver {
         if self.scene.has(Bug::AssumesAnyTrunk) {
             facts.members.values_mut().flat_map(|it| &mut it.offer).for_each(|offer| Arc::make_mut(offer).holds = None);
         }
+        if self.scene.has(Bug::OverratesOtherDisks) {
+            facts.stage_offers.values_mut().for_each(|offer| Arc::make_mut(offer).space_bytes = None);
+        }
         let (leased_bytes, unleased_bytes) = (lease.bytes(), lease.unleased_bytes());
         let (disk_changes, space_bytes) = self.with(id, |it| (it.disk_changes, it.disk.space_bytes));
         Surroundings {

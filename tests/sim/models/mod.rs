@@ -104,6 +104,12 @@ pub enum Bug {
     KeepsAbandonedPulls,
     /// Partial downloads are not shown.
     HidesPartialFiles,
+    /// A promise to keep a blob outlasts the blob.
+    KeepsStalePromises,
+    /// A version can be imported again while it is being removed.
+    ImportsDuringARemoval,
+    /// Hosting keeps its stored trunk as if the other nodes had space for the experts.
+    OverratesOtherDisks,
 }
 
 /// One history.

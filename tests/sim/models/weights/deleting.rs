@@ -72,7 +72,9 @@ impl Driver {
     fn delete(&self, id: BlobId, act: &'static str, since: u64) {
         let checked = self.scene.truth().delete(self.machine(), id, act, since);
         self.check(checked);
-        self.guards().promised.end(&id);
+        if !self.scene.has(Bug::KeepsStalePromises) {
+            self.guards().promised.end(&id);
+        }
     }
 
     /// Deletes the files that peers confirm, unless they are guarded.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_node::internal::updates::{Origin, Stager, StagingStep, next_step, predecessor, share_of};
+use coel_node::internal::updates::{Origin, Stager, StagingStep, check_importable, next_step, predecessor, share_of};
 use coel_store::internal::{MeshState, Provenance};
-use coel_store::{BlobEntry, BlobId, ModelId, NodeId, Update, Wish};
+use coel_store::{BlobEntry, BlobId, ModelId, NodeId, Update};
 use futures::future::join_all;
 
 use super::invariants::check_predecessor;
@@ -90,7 +90,7 @@ impl Driver {
         }
         let name = state.registration(replaces.unwrap_or(id)).map_or(&called, |model| &model.name).clone();
         let drops_rungs = replaces.is_some_and(|old| !catalog::nesting(old).derives() && import.kind != Kind::Ladder);
-        let is_being_removed = state.record(id).wish == Some(Wish::Remove);
+        let is_being_removed = check_importable(&state, id).is_err() && !self.scene.has(Bug::ImportsDuringARemoval);
         if drops_rungs || is_being_removed || state.named(&name).is_some_and(|other| other != replaces.unwrap_or(id)) {
             return None;
         }

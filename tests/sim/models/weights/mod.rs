@@ -9,6 +9,7 @@ mod importing;
 mod invariants;
 mod peers;
 mod rest;
+mod scenarios;
 mod store;
 
 pub use peers::Guards;
@@ -130,37 +131,44 @@ impl Run {
             .for_each(|node| node.add(Import { kind, is_named, cancel_after, damaged_downloads }));
     }
 
+    /// Gives the machines empty disks, and the `homes` their checkpoints.
+    fn install(&mut self, machines: usize, homes: &[Home]) {
+        let (mut truth, mut hardware) = (self.scene.truth(), Hardware::default());
+        hardware.disk.ignores_stamps = truth.bug == Some(Bug::CountsOverwrittenFiles);
+        (truth.machines, truth.is_cloud_up) = (vec![hardware; machines], true);
+        truth.download_time = Duration::from_millis(self.world.rng.random_range(5..100));
+        for home in homes {
+            truth.versions.extend(home.source.kinds().iter().flat_map(|kind| (0..VERSIONS).map(|it| kind.model(it))));
+            let stamp = FileStamp { bytes: 1, modified_ns: 0, inode: 0 };
+            let file = (home.source, Checkpoint { folder: 0, stamp, version: 0, is_damaged: false });
+            truth.machines[home.machine].disk.checkpoints.extend(Some(file).filter(|_| home.source != Source::Hub));
+        }
+    }
+
+    /// Starts the next machine, which founds the mesh or joins it.
+    async fn add_machine(&mut self, budget_mib: u64) -> Result<(), String> {
+        if self.world.hosts.is_empty() {
+            self.set_budget(0, budget_mib << 20);
+            self.world.create().await;
+        } else {
+            self.join(0, budget_mib << 20).await.ok_or("no invite was issued")?;
+        }
+        Ok(())
+    }
+
     /// Forms a mesh of two to four nodes, and imports one or two sources.
     async fn form_with_disks(&mut self) -> Result<Vec<Home>, String> {
         let (machines, count) = (self.pick(&[2, 2, 2, 3, 3, 3, 4]), self.pick(&[1, 1, 2]));
         let rng = &mut self.world.rng;
         let sources = Source::ALL.choose_multiple(rng, count);
         let homes = Vec::from_iter(sources.map(|&source| Home { source, machine: rng.random_range(0..machines) }));
-        {
-            let (mut truth, mut hardware) = (self.scene.truth(), Hardware::default());
-            hardware.disk.ignores_stamps = truth.bug == Some(Bug::CountsOverwrittenFiles);
-            (truth.machines, truth.is_cloud_up) = (vec![hardware; machines], true);
-            truth.download_time = Duration::from_millis(rng.random_range(5..100));
-            for home in &homes {
-                truth
-                    .versions
-                    .extend(home.source.kinds().iter().flat_map(|kind| (0..VERSIONS).map(|it| kind.model(it))));
-                let stamp = FileStamp { bytes: 1, modified_ns: 0, inode: 0 };
-                let file = (home.source, Checkpoint { folder: 0, stamp, version: 0, is_damaged: false });
-                truth.machines[home.machine].disk.checkpoints.extend(Some(file).filter(|_| home.source != Source::Hub));
-            }
-        }
+        self.install(machines, &homes);
         for machine in 0..machines {
-            let budget = self.pick(&[120, 200, 350, 600, 1200]) << 20;
+            let budget_mib = self.pick(&[120, 200, 350, 600, 1200]);
             if self.world.rng.random_bool(0.2) {
                 self.fill_disk(machine);
             }
-            if machine == 0 {
-                self.set_budget(0, budget);
-                self.world.create().await;
-            } else {
-                self.join(0, budget).await.ok_or("no invite was issued")?;
-            }
+            self.add_machine(budget_mib).await?;
         }
         self.sleep(2000).await?;
         let split = self.pick(&[Split::Auto, Split::Auto, Split::Auto, Split::Experts, Split::Layers]);
@@ -256,16 +264,6 @@ fn history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
 fn no_update_download_or_full_disk_costs_a_model() {
     let count = crate::number("COEL_DISK_HISTORIES", HISTORIES);
     assert_no_violation(history, count, if count < HISTORIES { &[] } else { &EXPECTED });
-}
-
-#[test]
-fn rare_histories_with_disks_keep_every_invariant() {
-    for (seed, what) in [
-        (639, "a version is imported again while it is being removed"),
-        (1428, "a stored exact trunk leaves a full disk no room for the experts"),
-    ] {
-        assert_eq!(history(seed, None).0.violation, None, "{what}");
-    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::models::rest::REST_S;
 use crate::models::{Driver, Run};
 
 impl Run {
-    async fn settles_on_disk(&mut self) -> Result<(), String> {
+    pub(super) async fn settles_on_disk(&mut self) -> Result<(), String> {
         self.within(REST_S, "at rest", |run| {
             let state = run.scene.truth().latest.clone();
             let is_busy =
@@ -68,7 +68,7 @@ impl Run {
     }
 
     /// Checks that each member shows the bytes that belong to no model, and that `gc` frees them.
-    async fn free_leftovers(&mut self) -> Result<(), String> {
+    pub(super) async fn free_leftovers(&mut self) -> Result<(), String> {
         self.settles_on_disk().await?;
         for node in self.members() {
             let (shown, stored) = (node.leftover_bytes(), self.scene.truth().orphaned_bytes(node.machine()));

@@ -1,0 +1,122 @@
+//! Scripted histories for faults that few random ones reach.
+
+use std::time::Duration;
+
+use coel_store::{ModelId, Precision, Split, Update, Wish};
+
+use super::importing::Import;
+use super::{Edit, Home};
+use crate::models::catalog::{Kind, Source};
+use crate::models::rest::REST_S;
+use crate::models::{Bug, Driver, Run, play};
+
+const SPARSE: Home = Home { source: Source::Sparse, machine: 0 };
+
+impl Run {
+    async fn form_of<const N: usize>(&mut self, budgets_mib: [u64; N], homes: &[Home]) -> Result<[Driver; N], String> {
+        self.install(N, homes);
+        for budget_mib in budgets_mib {
+            self.add_machine(budget_mib).await?;
+            self.sleep(3000).await?;
+        }
+        Ok(std::array::from_fn(|machine| self.driver(machine).expect("it has joined")))
+    }
+
+    async fn import_on(&mut self, node: &Driver, kind: Kind) -> Result<ModelId, String> {
+        node.add(Import::of(kind));
+        self.settles_on_disk().await?;
+        node.whole().named(kind.files()[0]).ok_or_else(|| "the import has failed".into())
+    }
+}
+
+/// Asserts that `script` passes, and that each of the `bugs` makes it fail with its message.
+#[track_caller]
+fn guard(bugs: &[(Bug, &str)], script: impl AsyncFn(&mut Run) -> Result<(), String>) {
+    assert_eq!(play(1, None, &script).0.violation, None);
+    for &(bug, says) in bugs {
+        let violation = play(1, Some(bug), &script).0.violation;
+        assert!(violation.as_ref().is_some_and(|it| it.contains(says)), "{bug:?}: {violation:?}");
+    }
+}
+
+#[test]
+fn a_stored_trunk_is_lowered_when_it_leaves_no_disk_for_the_experts() {
+    guard(&[(Bug::OverratesOtherDisks, "is not served")], async |run| {
+        // The importer has too little memory to host anything.
+        let [importer, host] = run.form_of([10, 1200], &[SPARSE]).await?;
+        importer.operate(vec![Update::Split(Split::Experts), Update::Replicas(1)]);
+        let model = Kind::Sparse.model(0);
+        for part in &crate::models::catalog::facts(model).manifest.trunk {
+            host.disk(|disk| disk.write(&part.slices.exact, true));
+        }
+        run.leave_free(1, Some(50));
+        run.import_on(&importer, Kind::Sparse).await?;
+        run.serves(&host, model, REST_S, "beside a full disk").await?;
+        assert_eq!(host.with(model, |it| Some(it.engine.as_ref()?.trunk)), Some(Precision::Q4));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_model_moves_off_an_importer_that_cannot_store_its_slices() {
+    guard(&[], async |run| {
+        // The importer reads exact weights in place, but they do not quite fit its memory.
+        let [importer, other] = run.form_of([350, 200], &[SPARSE, Home { source: Source::Dense, machine: 1 }]).await?;
+        importer.operate(vec![Update::Split(Split::Experts)]);
+        run.leave_free(0, Some(0));
+        let dense = run.import_on(&other, Kind::Dense).await?;
+        run.serves(&other, dense, REST_S, "at first").await?;
+        let model = run.import_on(&importer, Kind::Sparse).await?;
+        run.serves(&importer, model, REST_S, "beside a full disk").await
+    });
+}
+
+#[test]
+fn an_abandoned_pull_of_once_promised_blobs_can_be_freed() {
+    guard(&[(Bug::KeepsStalePromises, "cannot be freed")], async |run| {
+        let [node] = run.form_of([600], &[Home { source: Source::Hub, machine: 0 }]).await?;
+        let model = run.import_on(&node, Kind::Pulled).await?;
+        for file in node.disk(|disk| disk.files()) {
+            node.guards().promised.make(&file.id, true, node.now());
+        }
+        node.operate(vec![Update::Wish { model, wish: Wish::Remove }]);
+        run.settles_on_disk().await?;
+        node.add(Import { cancel_after: Some(Duration::from_millis(20)), ..Import::of(Kind::Pulled) });
+        run.free_leftovers().await
+    });
+}
+
+#[test]
+fn a_replaced_version_does_not_return_under_its_placeholder_name() {
+    guard(&[(Bug::ImportsDuringARemoval, "replaced-")], async |run| {
+        let [node] = run.form_of([600], &[SPARSE]).await?;
+        let old = run.import_on(&node, Kind::Sparse).await?;
+        run.serves(&node, old, REST_S, "at first").await?;
+        // A long request delays the removal.
+        node.request(old, Duration::from_secs(3), None);
+        run.edit(SPARSE, Edit::Overwrite);
+        node.add(Import::of(Kind::Sparse));
+        run.sleep(1000).await?;
+        assert_eq!(node.whole().record(old).wish, Some(Wish::Remove));
+        // The first version is imported again, so slowly that its removal ends meanwhile.
+        (0..2).for_each(|_| run.edit(SPARSE, Edit::Overwrite));
+        run.scene.truth().download_time = Duration::from_secs(10);
+        run.import_on(&node, Kind::Sparse).await?;
+        node.whole().registration(old).map_or(Ok(()), |model| Err(format!("it is registered as {}", model.name)))
+    });
+}
+
+#[test]
+fn a_restarted_founder_may_leave_while_a_member_that_knows_the_others_is_off() {
+    guard(&[], async |run| {
+        run.form_of([600; 3], &[SPARSE]).await?;
+        run.sleep(12_000).await?;
+        run.shut_down(1).await;
+        run.sleep(3000).await?;
+        run.shut_down(0).await;
+        run.world.start(0);
+        run.sleep(10_000).await?;
+        run.driver(0).expect("it has restarted").leave();
+        run.within(30, "after a restart", |run| run.world.is_running(0).then(|| "leaving is refused".into())).await
+    });
+}
