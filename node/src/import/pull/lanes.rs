@@ -81,7 +81,7 @@ struct Node {
     running: usize,
     running_bytes: u64,
     failures: usize,
-    /// Whether its last failure was an outage of the cloud.
+    /// Whether the cloud has been unavailable since its last complete batch. For a member, a retry notice shows that.
     has_outage: bool,
     /// Whether it has dropped out, so that its parts must be pulled again.
     is_lost: bool,
@@ -325,12 +325,12 @@ impl Lanes {
             Ok(_) if node.is_lost => self.reopen(batch),
             Ok((lane, pulled)) => {
                 node.idle.push(lane);
+                node.has_outage = false;
                 batch.into_iter().zip(pulled).for_each(|(index, slices)| self.arrive(number, index, slices));
             }
             Err(why) => {
                 node.failures += 1;
-                // A member's error is only text, but it reports its retries before it gives up.
-                node.has_outage = why.is_outage || node.waited.is_some();
+                node.has_outage |= why.is_outage;
                 self.note(self.nodes[number].name.clone(), &why.message);
                 self.reopen(batch);
             }
@@ -415,7 +415,8 @@ impl Lanes {
     }
 
     fn show_wait(&mut self, node: usize, message: &str, turn: &Turn) {
-        let Node { name, waited, .. } = &mut self.nodes[node];
+        let Node { name, waited, has_outage, .. } = &mut self.nodes[node];
+        *has_outage = true;
         if waited.is_none_or(|at| at.elapsed() >= SAME_WAIT) {
             let message = format!("{message}, on node {name}");
             warn!("{message}");

@@ -301,11 +301,7 @@ pub(super) async fn recheck(
     let (registered, mut details) =
         (Model::clone(&importer.view.mesh().record(id).registration), ModelDetails::default());
     details.provenance = Some(provenance.into());
-    importer
-        .view
-        .update_or_local(Update::RegisterModel { id, model: registered, details })
-        .await
-        .map_err(String::from)?;
+    importer.view.update_or_local(Update::RegisterModel { id, model: registered, details }).await?;
     turn.note(&format!("{} matches its published SHA-256", model.name));
     Ok(info)
 }
