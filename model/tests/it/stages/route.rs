@@ -37,10 +37,12 @@ impl Route {
         let mut is_open = tokens.len() == 1 && self.sessions.iter().all(|session| session.held() == position);
         'attempt: loop {
             if !std::mem::take(&mut is_open) {
-                let mut lineage = Lineage::TOKENS;
+                let (mut lineage, mut provenance) = (Lineage::TOKENS, None);
                 for session in &mut self.sessions {
                     hop().await;
+                    session.set_upstream(provenance);
                     lineage = session.resume(&self.tokens[..end - wanted], lineage).await.unwrap().lineage;
+                    provenance = session.provenance();
                 }
             }
             let mut logits = Vec::new();
@@ -65,8 +67,10 @@ impl Route {
     async fn forward(&mut self, chunk: Range<usize>, want: Want, hop: &impl AsyncFn()) -> Result<Vec<f32>, StageError> {
         let lacks_from: Vec<usize> = self.sessions.iter().map(|session| session.held().min(chunk.end)).collect();
         let (mut input, mut lineage, mut logits) = (None, Lineage::TOKENS, Vec::new());
+        let mut provenance = None;
         for (index, session) in self.sessions.iter_mut().enumerate() {
             hop().await;
+            session.set_upstream(provenance);
             let (own, next) = (lacks_from[index], lacks_from.get(index + 1).copied().unwrap_or(chunk.end));
             let mut output = if next < own { session.saved(next..own).await? } else { Vec::new() };
             if own < chunk.end {
@@ -74,7 +78,7 @@ impl Route {
                 output.extend(ran.rows.iter().skip(next.saturating_sub(own) * self.width));
                 logits = ran.advanced.logits;
             }
-            (input, lineage) = (Some(output), session.lineage());
+            (input, lineage, provenance) = (Some(output), session.lineage(), session.provenance());
         }
         Ok(logits)
     }

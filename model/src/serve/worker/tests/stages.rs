@@ -8,6 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use super::*;
 use crate::serve::stage::{Lineage, StageError, StageSession};
 
+mod disk;
 #[path = "../../../../tests/it/stages/route.rs"]
 mod route;
 
