@@ -154,7 +154,8 @@ impl Catalog {
         let mut usable = Vec::from_iter(query.keys.iter().filter_map(|key| self.tracks(*key)));
         let mut spans = Vec::new();
         while page < limit
-            && let Some((index, span)) = (0..usable.len()).find_map(|it| Some((it, self.span(&prefixes, page, &usable[it])?)))
+            && let Some((index, span)) =
+                (0..usable.len()).find_map(|it| Some((it, self.span(&prefixes, page, &usable[it])?)))
         {
             // The next run probably has the same key. The present plan's key stays first.
             usable.swap(index.min(1), index);
