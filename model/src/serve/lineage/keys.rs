@@ -23,11 +23,17 @@ struct Layers {
     marks: Vec<Mark>,
     /// See [`Input::is_stable`].
     is_stable: bool,
+    /// Whether rows have had this key. Others are forgotten first, because a rollout passes through a plan per expert.
+    has_rows: bool,
 }
 
 impl Layers {
     fn blend(&self, other: &Self) -> Option<Self> {
-        Some(Self { marks: blend(&self.marks, &other.marks)?, is_stable: self.is_stable && other.is_stable })
+        Some(Self {
+            marks: blend(&self.marks, &other.marks)?,
+            is_stable: self.is_stable && other.is_stable,
+            has_rows: false,
+        })
     }
 }
 
@@ -44,10 +50,14 @@ impl Recent {
         self.0.remove(self.0.iter().position(|(known, _)| *known == key)?)
     }
 
-    fn insert(&mut self, layers: Layers) -> u64 {
+    fn insert(&mut self, mut layers: Layers) -> u64 {
         let key = key_of(&layers.marks);
-        self.remove(key);
-        self.0.truncate(KEYS_MAX - 1);
+        layers.has_rows |= self.remove(key).is_some_and(|(_, known)| known.has_rows);
+        if self.0.len() >= KEYS_MAX {
+            // The latest keys may be about to get rows.
+            let passing = self.0.iter().rposition(|(_, known)| !known.has_rows).filter(|age| *age >= KEYS_MAX / 8);
+            self.0.remove(passing.unwrap_or(KEYS_MAX - 1));
+        }
         self.0.push_front((key, layers));
         key
     }
@@ -90,6 +100,7 @@ impl Known {
         let layers = Layers {
             marks: once(upstream.rows).chain(chained).collect(),
             is_stable: plan.is_stable && input.is_stable,
+            has_rows: false,
         };
         self.pages.insert(layers)
     }
@@ -119,7 +130,7 @@ impl Keys {
         let marks = plan.marks(known.layers.clone());
         known.present_loss = marks.iter().map(|mark| mark.loss).fold(0, u64::saturating_add);
         known.tolerance = plan.sources.tolerance.clone().filter(|tolerance| !tolerance.is_strict);
-        known.plans.insert(Layers { marks, is_stable: plan.sources.opaque.is_none() })
+        known.plans.insert(Layers { marks, is_stable: plan.sources.opaque.is_none(), has_rows: false })
     }
 
     /// The arrangement of a batch that began under one and ended under another. `None` if its rows cannot be cached.
@@ -143,7 +154,8 @@ impl Keys {
             // Not the loss of the input itself, or the allowance would compound from stage to stage.
             let present = Mark { loss: known.present_loss(input.provenance), ..*last };
             let is_tolerated = |layers: &Layers| layers.marks.last().is_some_and(|it| tolerance.accepts(it, &present));
-            let earlier = known.pages.0.iter().filter(|(other, layers)| *other != key && is_tolerated(layers));
+            let earlier =
+                known.pages.0.iter().filter(|(other, layers)| *other != key && layers.has_rows && is_tolerated(layers));
             usable.extend(earlier.map(|(other, _)| *other));
         }
         usable
@@ -153,12 +165,16 @@ impl Keys {
     pub(crate) fn join(&self, keys: impl IntoIterator<Item = u64>) -> Option<u64> {
         let mut keys: Vec<u64> = keys.into_iter().collect();
         keys.dedup();
-        if let [key] = keys[..] {
-            return Some(key);
-        }
         let mut known = lock(&self.0);
-        known.tolerance.as_ref()?;
-        known.pages.blend(&keys)
+        let key = match keys[..] {
+            [key] => key,
+            _ if known.tolerance.is_some() => known.pages.blend(&keys)?,
+            _ => return None,
+        };
+        if let Some((_, layers)) = known.pages.0.iter_mut().find(|(other, _)| *other == key) {
+            layers.has_rows = true;
+        }
+        Some(key)
     }
 
     /// The 256-bit identity of each layer's pages under `key`. `None` if they must not be on disk.
@@ -197,11 +213,10 @@ impl Keys {
         let layers = lock(&self.0).layers.clone();
         let chains = note::covering(&note::decode(note), layers);
         let mut known = lock(&self.0);
-        for marks in chains {
-            let key = key_of(&marks);
-            if known.pages.0.len() < KEYS_MAX && known.pages.get(key).is_none() {
-                known.pages.0.push_back((key, Layers { marks, is_stable: true }));
-            }
+        for marks in chains.into_iter().rev() {
+            // A key that is known already has the later prediction.
+            let marks = known.pages.get(key_of(&marks)).map_or(marks, |layers| layers.marks.clone());
+            known.pages.insert(Layers { marks, is_stable: true, has_rows: true });
         }
     }
 }

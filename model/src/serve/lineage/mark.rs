@@ -43,9 +43,12 @@ impl Mark {
     /// chat that outlives many plans needs few marks. `None` if more than the plan differs.
     fn blend(&self, other: &Self) -> Option<Self> {
         let (loss, precisions) = (self.loss.max(other.loss), self.precisions | other.precisions);
-        let id = match self.id == other.id {
-            true => self.id,
-            false => digest(&[b"blend", &self.basis, &loss.to_le_bytes(), &[precisions]]),
+        let (id, loss) = if self.id == other.id {
+            (self.id, loss)
+        } else {
+            // Round up by at most 1/64, or each expert that a new plan lowers would give a running chat another key.
+            let loss = loss | (u64::MAX >> 7).checked_shr(loss.leading_zeros()).unwrap_or(0);
+            (digest(&[b"blend", &self.basis, &loss.to_le_bytes(), &[precisions]]), loss)
         };
         (self.basis == other.basis).then_some(Self { id, basis: self.basis, loss, precisions })
     }

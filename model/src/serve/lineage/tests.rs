@@ -76,7 +76,7 @@ impl Setting {
     /// A new engine's keys, and its present one.
     fn start(&self, layers: Range<usize>) -> (Keys, u64) {
         let keys = Keys::new(layers);
-        let key = self.usable(&keys)[0];
+        let key = keys.join([self.usable(&keys)[0]]).unwrap();
         (keys, key)
     }
 
@@ -135,7 +135,7 @@ fn an_earlier_plan_is_reused_within_the_bounds_and_a_quarter_more_loss() {
 #[test]
 fn rows_on_top_of_an_earlier_plan_count_as_the_worse_plan() {
     let (keys, earlier) = Setting::new(10).start(0..2);
-    let present = Setting::new(8).usable(&keys)[0];
+    let present = keys.join([Setting::new(8).usable(&keys)[0]]).unwrap();
     let blend = keys.join([earlier, present]).unwrap();
     assert_eq!(keys.join([earlier, blend, present]), Some(blend));
     assert_eq!(Setting::new(8).usable(&keys), [present, blend, earlier]);
@@ -192,4 +192,14 @@ fn a_stage_that_gains_layers_learns_their_earlier_plan_from_its_peer() {
     assert_eq!(Setting::new(8).usable(&whole).len(), 1);
     whole.merge(&own, &second.save(pages, &[]).unwrap());
     assert_eq!(Setting::new(8).usable(&whole)[1..], [earlier.start(0..2).1]);
+}
+
+#[test]
+fn a_long_rollout_does_not_displace_an_idle_chats_key() {
+    let mut setting = Setting::new(8);
+    let (keys, idle) = setting.start(0..2);
+    for step in 1..600 {
+        setting.trunk.bytes.insert(0, step);
+        assert_eq!(setting.usable(&keys)[1..], [idle]);
+    }
 }
