@@ -110,6 +110,8 @@ pub struct Admission {
     role: Role,
     /// Set if there is a disk tier.
     trails: Option<Vec<Trail>>,
+    /// See [`hold_entries`](Self::hold_entries).
+    holds_entries: bool,
     evicted: Vec<RequestId>,
     sequences: BTreeMap<SessionId, Sequence>,
     /// Whether [`admit`](Self::admit) needs to run again.
@@ -127,8 +129,19 @@ impl Admission {
     /// Like [`new`](Self::new), with an additional pool for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
-        let (keys, trails, evicted, sequences) = Default::default();
-        Self { pages, keys, role: Role::Whole, trails, evicted, sequences, changed: false, releases: 1, preempted: 0 }
+        let (keys, trails, holds_entries, evicted, sequences) = Default::default();
+        Self {
+            pages,
+            keys,
+            role: Role::Whole,
+            trails,
+            holds_entries,
+            evicted,
+            sequences,
+            changed: false,
+            releases: 1,
+            preempted: 0,
+        }
     }
 
     /// Adds state slots for recurrent layers if `has_state` is set.
@@ -249,6 +262,10 @@ impl Admission {
                 continue;
             }
             let enters = sequence.only_cached || !sequence.has_pages();
+            if enters && self.holds_entries {
+                self.sequences.insert(id, sequence);
+                continue;
+            }
             let origin = match sequence.has_pages() {
                 true if sequence.only_cached => self.enter(&mut sequence, arrangement, &earlier),
                 true => {

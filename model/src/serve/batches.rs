@@ -18,6 +18,7 @@ use self::reuse::{Attempts, OpenResume};
 use super::{
     admission::{Admission, Request, Role, Rows, Start},
     batch::{BatchEntry, InFlightBatch},
+    disk::ModelCache,
     error::EngineError,
     executor::Executor,
     jobs::JobReply,
@@ -96,6 +97,8 @@ pub(super) struct Batches {
     resumes: Vec<OpenResume>,
     /// The disk tier of the prefix cache.
     tier: Option<Tier>,
+    /// The store, even if it is off, with its last seen generation.
+    store: Option<(ModelCache, u64)>,
     /// Set unless the engine has the model's last layer.
     saved_rows: Option<SavedRows>,
     /// The start of the current stall, in which no batch runs and an idle session blocks a request.
@@ -126,6 +129,7 @@ impl Batches {
             paused: false,
             resumes: Vec::new(),
             tier: None,
+            store: None,
             saved_rows: (!state.has_head()).then(|| SavedRows::new(state.spec.residual_width(), options.page_tokens)),
             blocked_since: None,
             journals: BTreeMap::new(),
@@ -219,9 +223,8 @@ impl Batches {
         }
         self.scheduler.set_pipeline(self.state.pipeline_depth(), self.state.layers().start == 0);
         let held_until = self.tier.as_mut().and_then(|tier| tier.hold(&mut self.admission, clock()));
-        if held_until.is_none() {
-            self.admit(executor);
-        }
+        self.admission.hold_entries(held_until.is_some());
+        self.admit(executor);
         self.journals.retain(|session, _| self.admission.journal_start(*session).is_some());
         match self.scheduler.next(clock()) {
             Decision::Run(mut chunks) => {
@@ -234,9 +237,9 @@ impl Batches {
                 Turn::Again
             }
             Decision::WaitUntil(until) => Turn::Wait(Some(until)),
-            Decision::Idle if held_until.is_some() => Turn::Wait(held_until),
             // Pages were released during admission.
             Decision::Idle if self.admission.has_changed() => Turn::Again,
+            Decision::Idle if held_until.is_some() => Turn::Wait(held_until),
             Decision::Idle => self.unblock(clock()),
         }
     }

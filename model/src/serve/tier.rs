@@ -56,7 +56,7 @@ pub(super) struct Memory<'a> {
 pub(super) struct Tier {
     catalog: Catalog,
     io: Io,
-    /// The store's generation at the last [check](Self::was_cleared).
+    /// The store's generation when the pending requests began.
     generation: u64,
     backlog: Backlog,
     writer: Option<Writer>,
@@ -87,14 +87,10 @@ impl Tier {
         })
     }
 
-    /// Whether the store has been cleared since the last call. If so, pending writes are dropped.
-    pub(super) fn was_cleared(&mut self) -> bool {
-        let generation = self.catalog.cache.generation();
-        let was_cleared = std::mem::replace(&mut self.generation, generation) != generation;
-        if was_cleared {
-            self.drop_writes();
-        }
-        was_cleared
+    /// Drops pending writes, because the store has been cleared.
+    pub(super) fn begin_generation(&mut self, generation: u64) {
+        self.generation = generation;
+        self.drop_writes();
     }
 
     /// Drops all work, because the pools have been emptied.
@@ -161,7 +157,7 @@ impl Tier {
         self.checkpoint_at.get_or_insert(now + CHECKPOINT_PERIOD);
     }
 
-    /// The time until which admission should wait, if it could evict what is about to be written.
+    /// The time until which new sessions should wait, if they could evict what is about to be written.
     pub(super) fn hold(&mut self, admission: &mut Admission, now: Instant) -> Option<Instant> {
         self.backlog.extend(admission.take_trails(), now);
         let unwritten = self.backlog.pages_at_risk() + self.writer.as_ref().map_or(0, Writer::pages);

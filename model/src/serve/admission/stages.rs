@@ -53,6 +53,7 @@ impl Admission {
         let page_tokens = self.pages.page_tokens();
         let mut sequence = self.sequences.remove(session).unwrap_or_default();
         (sequence.capacity, sequence.priority, sequence.expected) = (*capacity, terms.priority, tokens.len() + 1);
+        sequence.is_memory_only |= !terms.is_stored;
         let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
         self.truncate(&mut sequence, common);
         sequence.floor = None;

@@ -65,6 +65,11 @@ impl Admission {
         &tokens[..tokens.len().min((index + 1) * self.pages.page_tokens())]
     }
 
+    /// While set, no session is admitted. Admitted ones continue.
+    pub(in crate::serve) fn hold_entries(&mut self, holds: bool) {
+        self.changed |= mem::replace(&mut self.holds_entries, holds) != holds;
+    }
+
     /// An estimate of the pages that waiting requests will allocate, if nothing of theirs is cached.
     pub(in crate::serve) fn pages_wanted(&self) -> usize {
         let wanted = self.sequences.values().filter(|sequence| sequence.waits()).map(|sequence| {

@@ -82,6 +82,7 @@ impl OpenResume {
 impl Batches {
     /// Starts the disk tier, unless it is running or `cache` is off.
     pub(in crate::serve) fn set_prompt_cache(&mut self, cache: ModelCache) -> Result<(), EngineError> {
+        self.store.get_or_insert_with(|| (cache.clone(), cache.generation()));
         if self.tier.is_none() && cache.is_enabled() && !self.state.layers().is_empty() {
             let tier = Tier::start(&self.state, cache);
             self.tier = Some(tier.map_err(|error| EngineError::Start(error.to_string()))?);
@@ -92,7 +93,10 @@ impl Batches {
 
     /// Empties the prefix cache in memory too, once the one on disk has been cleared.
     fn follow_clears(&mut self) {
-        if self.tier.as_mut().is_some_and(Tier::was_cleared) {
+        let Some((cache, known)) = &mut self.store else { return };
+        let generation = cache.generation();
+        if mem::replace(known, generation) != generation {
+            self.tier.iter_mut().for_each(|tier| tier.begin_generation(generation));
             self.admission.clear_cache();
         }
     }

@@ -68,7 +68,12 @@ impl DiskCache {
 impl ModelCache {
     /// Does no I/O.
     pub fn is_enabled(&self) -> bool {
-        self.cache.state().budget_bytes > 0
+        self.budget_bytes() > 0
+    }
+
+    /// The budget that all models share. Does no I/O.
+    pub(crate) fn budget_bytes(&self) -> u64 {
+        self.cache.state().budget_bytes
     }
 
     /// Counts the clears of this model's entries. Does no I/O.

@@ -65,10 +65,13 @@ pub(super) struct Catalog {
     keys: Keys,
     layers: Range<usize>,
     has_head: bool,
+    /// The size of a page's output rows.
+    rows_bytes: usize,
 }
 
 impl Catalog {
     pub(super) fn new(state: &EngineState, cache: ModelCache) -> Self {
+        let row_bytes = state.spec.residual_width() * size_of::<f32>();
         Self {
             cache,
             page_tokens: state.options.page_tokens,
@@ -76,6 +79,7 @@ impl Catalog {
             keys: state.keys.clone(),
             layers: state.layers(),
             has_head: state.has_head(),
+            rows_bytes: if state.has_head() { 0 } else { state.options.page_tokens * row_bytes },
         }
     }
 
@@ -116,6 +120,14 @@ impl Catalog {
     pub(super) fn bytes(&self, parts: &[(CachePool, Range<usize>)]) -> usize {
         let page = |pool| self.layers.clone().map(|layer| self.caches.page_bytes(layer, pool)).sum::<usize>();
         parts.iter().map(|(pool, pages)| page(*pool) * pages.len()).sum()
+    }
+
+    /// How many of a chat's first `length` pages fit the store together with a resume point, without which they may be
+    /// useless. A tenth of the budget is left for headers and further points.
+    pub(super) fn fitting(&self, length: usize) -> usize {
+        let room = usize::try_from(self.cache.budget_bytes() / 10 * 9).unwrap_or(usize::MAX);
+        let page_bytes = self.bytes(&[(CachePool::Full, 0..1)]) + self.rows_bytes;
+        length.min(room.saturating_sub(self.bytes(&self.point_parts(length))) / page_bytes.max(1))
     }
 
     fn source(&self, kind: Kind, end: &Prefix, track: &Track) -> Option<Source> {

@@ -96,7 +96,7 @@ pub(super) struct Io {
 impl Io {
     pub(super) fn start(cache: ModelCache, keys: Keys) -> std::io::Result<Self> {
         let ((commands, queue), (answers, replies)) = (channel(), unbounded_channel());
-        let mut files = Files { cache, keys, open: None, noted_key: None, is_refused: false };
+        let mut files = Files { cache, keys, open: None, noted_key: None, is_refused: false, has_warned: false };
         thread::Builder::new().name("coel-cache".into()).spawn(move || {
             for command in queue {
                 // Requests wait for replies, so even a panic must yield one.
@@ -151,6 +151,7 @@ struct Files {
     /// The key of the current chat that was last added to the store's note.
     noted_key: Option<u64>,
     is_refused: bool,
+    has_warned: bool,
 }
 
 impl Files {
@@ -175,6 +176,9 @@ impl Files {
         };
         let Err(refusal) = written else { return Reply::Done };
         tracing::debug!(%refusal, "an entry was not written to the disk cache");
+        if matches!(refusal, Refusal::Io(_) | Refusal::DailyCap) && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(%refusal, "cannot write prompts to the disk cache");
+        }
         self.is_refused = !is_optional;
         if is_optional { Reply::Done } else { Reply::Refused }
     }

@@ -51,7 +51,8 @@ pub(super) fn plan(
     rows: Option<&SavedRows>,
 ) -> Plan {
     let mut plan = Plan { prefixes: catalog.prefixes(&trail.tokens), ..Plan::default() };
-    let pages = Vec::from_iter(trail.numbers.iter().map_while(|number| pools.full().page_of(*number)));
+    let fitting = &trail.numbers[..catalog.fitting(trail.numbers.len())];
+    let pages = Vec::from_iter(fitting.iter().map_while(|number| pools.full().page_of(*number)));
     let points = plan.choose_points(trail, pages.len(), urgency, catalog, pools);
     let cuts = cuts(trail.forks, pages.len(), catalog.page_tokens);
     let mut page = 0;
