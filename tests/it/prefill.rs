@@ -48,7 +48,12 @@ async fn check_progress(mesh: &Mesh) {
             assert!(stderr.read_line(&mut seen).await.unwrap() > 0, "the chat showed no progress: {seen}");
         }
     };
-    guarded(async { tokio::join!(in_chat, until_ps(&b, has_estimate), until_dashboard_has_estimate(&api)) }).await;
+    let everywhere = async { tokio::join!(in_chat, until_ps(&b, has_estimate), until_dashboard_has_estimate(&api)) };
+    tokio::select! {
+        biased;
+        _ = guarded(everywhere) => {}
+        status = chat.wait() => panic!("the chat ended before ps and the dashboard showed its progress: {status:?}"),
+    }
     chat.kill().await.unwrap();
     guarded(until_ps(&b, |text| !text.contains("prefill"))).await;
 }

@@ -122,6 +122,20 @@ impl ChatApi {
     /// Starts a streamed reply. [`SILENCE_TIMEOUT`] applies only if there is another node to try (`has_alternative`).
     pub async fn send(&self, node: &Node, body: &Value, has_alternative: bool) -> Result<ReplyStream, ReplyError> {
         let silence_max = if has_alternative { SILENCE_TIMEOUT } else { Duration::MAX };
+        match self.post(node, body, silence_max).await {
+            // In strict mode, a node of an older release refuses this option as unknown.
+            Err(ReplyError::Refused(why)) if why.contains("include_progress") => {
+                let mut body = body.clone();
+                if let Some(options) = body["stream_options"].as_object_mut() {
+                    options.remove("include_progress");
+                }
+                self.post(node, &body, silence_max).await
+            }
+            sent => sent,
+        }
+    }
+
+    async fn post(&self, node: &Node, body: &Value, silence_max: Duration) -> Result<ReplyStream, ReplyError> {
         let response =
             unless_silent(silence_max, self.request(Method::POST, node, "/v1/chat/completions").json(body).send())
                 .await?;

@@ -99,7 +99,12 @@ impl HitLog {
         self.hits.computed_tokens += computed;
         if let Some((reason, shared)) = self.why_missed(&new) {
             metrics.note_miss(reason);
-            let (reason, message) = (reason.name().to_owned(), explain(reason, shared));
+            let mut message = explain(reason, shared);
+            // A restart empties `recent`, so a prompt that was never stored then looks new.
+            if reason == MissReason::New && new.lookup.obstacle == Obstacle::MemoryOnly {
+                message += "; the disk cache is off or the request opted out";
+            }
+            let reason = reason.name().to_owned();
             self.hits.last_miss = Some(Miss { reason, message, prompt_tokens, cached_tokens, at_ms: now_ms });
         }
         if prompt_tokens >= LONG_MISS_TOKENS {
