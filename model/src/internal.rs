@@ -71,7 +71,8 @@ pub fn without_breaks(prompt: &str) -> String {
     prompt.replace(BREAK, "")
 }
 
-/// Like [`TextModel::from_files`], but a template that does not compile fails only when it is used, so that it can be replaced.
+/// Like [`TextModel::from_files`], but a template's compile error is deferred until the template is used. The model
+/// still loads, so the user can replace the template.
 pub fn lenient_text_model(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<TextModel, TextError> {
     TextModel::load(config, files)
 }

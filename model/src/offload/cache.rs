@@ -192,7 +192,7 @@ impl<Id: Copy + Ord> Cache<Id> {
     }
 
     /// Reserves bytes for loading a non-resident entry. Returns the reservation and the evicted entries, or `None` if
-    /// it was not admitted. In the eviction order, a lower `worth` takes precedence over a lower score.
+    /// it was not admitted. Eviction candidates are compared by `worth` before they are compared by score.
     pub(super) fn reserve(
         &mut self,
         id: Id,

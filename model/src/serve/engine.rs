@@ -333,8 +333,8 @@ impl Engine {
         self.queue.state.set_source(source);
     }
 
-    /// Learns the earlier precision plans in the cache note of a `peer`, whose files are being copied. Returns the `own`
-    /// note with them added. Only for coel's other crates.
+    /// Loads the earlier precision plans listed in `peer`, the cache note of a node whose cache files are being copied.
+    /// Returns this node's note, `own`, merged with the peer's. Only for coel's other crates.
     #[doc(hidden)]
     pub fn learn_plans(&self, own: &[u8], peer: &[u8]) -> Vec<u8> {
         self.queue.state.keys.merge(own, peer)
@@ -391,8 +391,8 @@ impl Engine {
         self.queue.ask(|reply| Job::SetPromptCache { cache, reply }).await
     }
 
-    /// Writes what the disk tier lacks, most recent chat first and within a time limit. Resizing the pool and unloading
-    /// the trunk do so too, but [`shut_down`](Self::shut_down) does not.
+    /// Writes the cached prefixes that are not on disk yet, most recent chat first and within a time limit. Resizing
+    /// the pool and unloading the trunk also flush, but [`shut_down`](Self::shut_down) does not.
     #[doc(hidden)]
     pub async fn flush_prompt_cache(&self) {
         // A stopped engine has nothing to write.

@@ -1,11 +1,12 @@
 //! The engine's side of the prefix cache's disk tier.
 //!
-//! Cached pages and snapshots never change, so they are written after their request has ended, if they are still in
-//! memory. A restore fills the pages of an admitted session, like a batch. The compute thread only copies bytes between
-//! two layers, and a thread of the tier (`io`) encrypts, writes and reads them.
+//! Cached pages and snapshots are immutable, so they can be written after their request has ended, provided that they
+//! are still in memory. A restore fills the pages of an admitted session, as a batch does. The compute thread only
+//! copies bytes, after finishing one layer and before starting the next. A separate thread (`io`) encrypts, writes and
+//! reads them.
 //!
-//! Invariants: a restored page enters the prefix cache only after all its records are authenticated. Any fault is a
-//! miss, and fails no request.
+//! Invariants: a restored page enters the prefix cache only after all its records are authenticated. Any fault is
+//! treated as a cache miss, and never fails a request.
 
 use std::{
     collections::VecDeque,
@@ -38,13 +39,13 @@ mod plan;
 mod restore;
 mod write;
 
-/// The most work of a running request that a crash loses.
+/// How often the pages of running requests are written. This bounds the work that a crash loses.
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(30);
-/// The longest that a slow disk delays a request which would evict unwritten pages.
+/// The longest that a new request waits for the disk if admitting it would evict unwritten pages.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 /// The longest that a slow disk delays an unload, a resize or a stop.
 const FLUSH_MAX: Duration = Duration::from_secs(20);
-/// A retry follows at once, so this needs to cover only the concurrent requests.
+/// The capacity of `rows_needed`. An affected request retries at once, so one entry per concurrent request is enough.
 const ROWS_NEEDED_MAX: usize = 64;
 
 /// The memory that records are copied from and to.
@@ -62,7 +63,7 @@ pub(super) struct Tier {
     writer: Option<Writer>,
     restores: Vec<Restore>,
     restores_begun: u64,
-    /// The prefixes whose last page was restored without output rows that the next stage then asked for.
+    /// Prefixes whose last page was restored without its output rows, although the next stage turned out to need them.
     rows_needed: VecDeque<Prefix>,
     checkpoint_at: Option<Instant>,
     hold_until: Option<Instant>,
@@ -157,7 +158,8 @@ impl Tier {
         self.checkpoint_at.get_or_insert(now + CHECKPOINT_PERIOD);
     }
 
-    /// The time until which new sessions should wait, if they could evict what is about to be written.
+    /// The time until which admission should pause, because new sessions could evict pages that are not written yet.
+    /// `None` if it need not pause.
     pub(super) fn hold(&mut self, admission: &mut Admission, now: Instant) -> Option<Instant> {
         self.backlog.extend(admission.take_trails(), now);
         let unwritten = self.backlog.pages_at_risk() + self.writer.as_ref().map_or(0, Writer::pages);
@@ -170,8 +172,8 @@ impl Tier {
         Some(*self.hold_until.get_or_insert(now + HOLD_MAX)).filter(|until| now < *until)
     }
 
-    /// Fills the queue with reads, and then with writes. With `flushes`, everything that is worth keeping is due.
-    /// Returns whether that flush has ended.
+    /// Fills the I/O queue with reads, and then with writes. If `flushes` is set, deferred writes are queued too, and
+    /// the result says whether the flush has ended.
     pub(super) fn send(
         &mut self,
         admission: &mut Admission,
@@ -185,7 +187,7 @@ impl Tier {
             self.backlog.extend(admission.running_trails(), now);
         }
         self.flush_until = flushes.then(|| self.flush_until.unwrap_or(now + FLUSH_MAX));
-        // One chat at a time, so that its plan sees what earlier chats have stored.
+        // Write one chat at a time, so that each chat's plan can skip the entries that earlier chats have stored.
         if self.writer.is_none() {
             self.writer = self.backlog.serve(flushes, now, |trail, urgency| {
                 let plan = plan::plan(trail, urgency, &self.catalog, admission.pools(), memory.saved_rows.as_deref());

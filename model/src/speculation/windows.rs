@@ -219,8 +219,8 @@ impl Speculation {
         self.measurements.add(pass, verifier.load);
     }
 
-    /// Whether to send another window. That window is useful only if the leading drafts are accepted, and `guesses` is
-    /// their number.
+    /// Whether to send another window. `guesses` is the number of leading drafts that must be accepted for that window
+    /// to be useful.
     fn may_send(&self, costs: Costs, guesses: usize) -> bool {
         let windows = || self.in_flight.iter().chain(&self.planned);
         let Some(last) = windows().next_back() else { return true };

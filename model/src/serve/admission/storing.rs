@@ -1,7 +1,8 @@
-//! What the disk tier needs from admission.
+//! Admission's support for writing prefixes to the disk tier and restoring them.
 //!
-//! A restore begins once its session is admitted, so it waits for pages in the same order as a prefill, and counts as
-//! the session's batch. It ends by releasing the pages to the prefix cache, from which the session is admitted again.
+//! A restore begins once its session is admitted, so it waits for pages in the same order as a prefill. While it runs,
+//! the session counts as being in a batch. At the end, the restored pages are released to the prefix cache. The session
+//! is then admitted again, and finds them as an ordinary cache hit.
 
 use std::{mem, ops::Range};
 
@@ -16,7 +17,7 @@ pub(in crate::serve) struct Query<'a> {
     pub(in crate::serve) tokens: &'a [u32],
     /// The pages that the session lacks, and may take from a cache.
     pub(in crate::serve) pages: Range<usize>,
-    /// The page keys that it accepts, best first.
+    /// The page keys that the session accepts, best first.
     pub(in crate::serve) keys: &'a [u64],
 }
 
@@ -70,7 +71,7 @@ impl Admission {
         self.changed |= mem::replace(&mut self.holds_entries, holds) != holds;
     }
 
-    /// An estimate of the pages that waiting requests will allocate, if nothing of theirs is cached.
+    /// An estimate of the pages that waiting requests will allocate, assuming no cache hits.
     pub(in crate::serve) fn pages_wanted(&self) -> usize {
         let wanted = self.sequences.values().filter(|sequence| sequence.waits()).map(|sequence| {
             let input = sequence.request.as_ref().and_then(|request| request.input.as_ref());
@@ -102,14 +103,15 @@ impl Admission {
         (resume.terms.is_stored && resume.tokens.len() < self.kv_tokens()).then_some(query)
     }
 
-    /// Queues a request that only gets a resumed session the pages for a restore.
+    /// Queues a request whose only purpose is to allocate the pages that a resumed session will be restored into.
     pub(in crate::serve) fn ask_for_restore(&mut self, id: RequestId, resume: &Resume) {
         let &Resume { session, capacity, terms, ref tokens } = resume;
         self.requeue(session);
         self.ask_with(Request { id, session, capacity, past: 0, tokens: tokens.clone(), every_row: false }, terms);
     }
 
-    /// Prepares a session that has just been admitted for restoring `pages`. Without space, it is queued again.
+    /// Prepares a newly admitted session for restoring `pages`. If the pools lack space, requeues the session and
+    /// returns `None`.
     pub(in crate::serve) fn begin_restore(&mut self, session: SessionId, pages: &Range<usize>) -> Option<Targets> {
         let sequence = self.sequences.get_mut(&session)?;
         let targets = self.pages.begin_restore(&mut sequence.table, pages.start, pages.end);
@@ -120,7 +122,7 @@ impl Admission {
         targets
     }
 
-    /// Caches the `restored` pages, of which a failed restore has none, and queues the session again.
+    /// Caches the `restored` pages and requeues the session. `restored` is empty if the restore failed.
     pub(in crate::serve) fn end_restore(&mut self, session: SessionId, restored: Vec<(u64, Origin)>) {
         if let Some(sequence) = self.sequences.get_mut(&session).filter(|_| !restored.is_empty()) {
             let start = sequence.arrangements.len();

@@ -19,7 +19,7 @@ use crate::serve::{
 
 /// A prompt's attempts to restore a prefix.
 pub(super) struct Attempts {
-    /// The most pages that the next one may cover. It falls with every attempt, so they end.
+    /// The most pages that the next attempt may restore. Every attempt lowers this limit, which bounds the retries.
     pages_max: usize,
     is_running: bool,
     restored_tokens: usize,
@@ -64,7 +64,7 @@ impl Attempts {
 pub(super) struct OpenResume {
     resume: Resume,
     reply: JobReply<Resumed>,
-    /// The request that gets it pages for a restore.
+    /// The admission request that allocates pages for a restore.
     request: Option<RequestId>,
     /// The tokens that the session itself held.
     own: Option<usize>,
@@ -156,7 +156,8 @@ impl Batches {
             }
             return true;
         }
-        // A later stage restores only when it is resumed, since releasing its pages would evict the request.
+        // Stages after the first restore only during a resume. A restore releases the session's pages, which on such a
+        // stage would evict the running request.
         let Some(request) = requests.get_mut(&id).filter(|request| request.rows.is_none()) else { return false };
         let Some(hit) = admission.query(session).and_then(|query| tier.find(&query, request.attempts.pages_max)) else {
             return false;
@@ -218,7 +219,8 @@ impl Batches {
             Ok(rows) => return Some((rows.unwrap_or_default(), self.state.lineage(key))),
             Err(index) => index,
         };
-        // This page was written by a stage that ended at another layer. The next resume stops before it.
+        // This page has no output rows, because it was stored by a stage with a different last layer. Hide it, so that
+        // the next resume stops before it.
         let tokens = self.admission.hide_page(session, index);
         self.tier.iter_mut().for_each(|tier| tier.require_rows(tokens));
         if !self.admission.is_in_batch(session) {

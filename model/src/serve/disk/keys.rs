@@ -52,7 +52,7 @@ pub(super) fn short(hasher: &Hasher) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// One layer's data along a prefix.
+/// Identifies the series of records that hold one layer's data for successive parts of a prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Track {
     pub(crate) layer: u16,
@@ -92,8 +92,8 @@ impl Address<'_> {
         LessSafeKey::new(key.expect("the cipher takes 256 bits"))
     }
 
-    /// Encrypts the data of the positions from `start` in place, and returns its trailer. `nonce` must be random, since
-    /// one address can be written with different data.
+    /// Encrypts `data` in place, and returns the record's trailer. `start` is the record's first token position, which
+    /// is authenticated too. `nonce` must be random, since one address can be written with different data.
     pub(super) fn seal(&self, start: usize, nonce: [u8; NONCE_LEN], data: &mut [u8]) -> Option<Vec<u8>> {
         let start = Aad::from((start as u64).to_le_bytes());
         let tag = self.key().seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), start, data).ok()?;

@@ -444,7 +444,7 @@ impl Executor {
     /// Whether the experts of the next layer are predicted.
     fn predicts(&self) -> bool {
         let on_cpu = || self.cpu.as_ref().is_some_and(CpuOffload::holds_any);
-        // A cache of size zero is unused, and a prediction costs an attention pass.
+        // A disk cache of size zero has nothing to prefetch into, so predicting for it would waste an attention pass.
         let on_disk = self.disk.as_ref().is_some_and(|disk| disk.capacity() > 0);
         on_disk || on_cpu() || self.state.options.measure_recall
     }

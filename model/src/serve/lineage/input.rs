@@ -1,4 +1,4 @@
-//! What a stage knows about its input rows.
+//! The origin of a stage's input rows, which is part of the stage's cache keys.
 
 use super::{
     Lineage, digest,
@@ -9,7 +9,8 @@ use super::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Provenance {
     pub(super) rows: Mark,
-    /// The loss of the same layers under their present plans. Rows from a cache may have another.
+    /// The predicted loss of the upstream layers under their current precision plans. It can differ from `rows.loss` if
+    /// the rows came from a cache.
     pub(super) present_loss: u64,
 }
 
@@ -20,7 +21,7 @@ impl Provenance {
         bytes
     }
 
-    /// `None` unless `bytes` have the length of an encoding.
+    /// The inverse of [`encode`](Self::encode). `None` if `bytes` has the wrong length.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (present_loss, rows) = (u64::from_le_bytes(take(&mut bytes)?), Mark::decode(&mut bytes)?);
         bytes.is_empty().then_some(Self { rows, present_loss })
@@ -30,10 +31,10 @@ impl Provenance {
 /// The origin of a request's input, and the session's options that affect its rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Input {
-    /// `None` if nothing that is computed from it may be cached.
+    /// `None` if rows computed from this input must not be cached.
     pub(super) provenance: Option<Provenance>,
     pub(super) options: [u8; 32],
-    /// Whether it has the same meaning in every process, which pages on disk need.
+    /// Whether this identity means the same in every process. Pages may be stored on disk only if it does.
     pub(super) is_stable: bool,
 }
 
@@ -45,7 +46,8 @@ impl Input {
         Self { provenance: Some(provenance), options: [0; 32], is_stable: true }
     }
 
-    /// The rows of a previous stage. Without their `provenance`, only pages in memory of the same `lineage` match.
+    /// The input for rows from a previous stage. If `provenance` is `None`, the request cannot use the disk tier, and
+    /// matches only in-memory pages with the same `lineage`.
     pub(crate) fn rows(lineage: Lineage, provenance: Option<Provenance>) -> Self {
         match provenance {
             _ if lineage == Lineage::UNCACHEABLE => Self::UNCACHEABLE,
@@ -58,7 +60,7 @@ impl Input {
         }
     }
 
-    /// Binds a session's option. `UNCACHEABLE` stays unchanged.
+    /// Hashes a session option into the input's identity. `UNCACHEABLE` stays unchanged.
     pub(crate) fn under(self, option: &str, value: &[u8]) -> Self {
         match self.provenance {
             Some(_) => Self { options: digest(&[&self.options, option.as_bytes(), value]), ..self },

@@ -1,7 +1,8 @@
-//! The keys of an engine's pages, and which of them a request may reuse.
+//! Computes the cache keys of an engine's pages, and decides which keys a request may reuse.
 //!
-//! A key stands for one chained [`Mark`] per layer. Rows that are computed on top of another plan's pages, or while the
-//! plan changes, get the key of a blend. A plan's own key therefore always means the bits of an uncached run.
+//! A key is a hash of one chained [`Mark`] per layer. Rows depend on several precision plans if they continue another
+//! plan's pages, or if the plan changes while they are computed. Such rows get a separate key, that of a *blend* of the
+//! plans. Pages under a plan's own key are therefore always bit-identical to an uncached run of that plan.
 
 use std::{
     collections::VecDeque,
@@ -23,7 +24,8 @@ struct Layers {
     marks: Vec<Mark>,
     /// See [`Input::is_stable`].
     is_stable: bool,
-    /// Whether rows have had this key. Others are forgotten first, because a rollout passes through a plan per expert.
+    /// Whether any rows were computed under this key. Keys without rows are evicted first, because a rollout changes
+    /// one expert at a time and so creates many short-lived plans.
     has_rows: bool,
 }
 
@@ -54,7 +56,8 @@ impl Recent {
         let key = key_of(&layers.marks);
         layers.has_rows |= self.remove(key).is_some_and(|(_, known)| known.has_rows);
         if self.0.len() >= KEYS_MAX {
-            // The latest keys may be about to get rows.
+            // Prefer to evict the oldest key without rows. Spare the newest keys, whose rows may still be being
+            // computed.
             let passing = self.0.iter().rposition(|(_, known)| !known.has_rows).filter(|age| *age >= KEYS_MAX / 8);
             self.0.remove(passing.unwrap_or(KEYS_MAX - 1));
         }
@@ -62,7 +65,7 @@ impl Recent {
         key
     }
 
-    /// The key of the blend of `keys`, which all count as used.
+    /// Returns the key of the blend of `keys`, and marks each of them as recently used.
     fn blend(&mut self, keys: &[u64]) -> Option<u64> {
         let mut all = self.get(*keys.first()?)?.clone();
         for key in keys {
@@ -109,7 +112,7 @@ impl Known {
         self.pages.get(key).filter(|layers| layers.is_stable).map(|layers| layers.marks.as_slice())
     }
 
-    /// The loss up to the engine's last layer if no stage reused any page.
+    /// The predicted loss of all layers up to this engine's last, assuming that no stage reuses cached pages.
     fn present_loss(&self, upstream: Option<Provenance>) -> u64 {
         upstream.map_or(0, |it| it.present_loss).saturating_add(self.present_loss)
     }
@@ -133,7 +136,8 @@ impl Keys {
         known.plans.insert(Layers { marks, is_stable: plan.sources.opaque.is_none(), has_rows: false })
     }
 
-    /// The arrangement of a batch that began under one and ended under another. `None` if its rows cannot be cached.
+    /// The blended arrangement for a batch during which the arrangement changed from `began` to `ended`. `None` if the
+    /// batch's rows cannot be cached.
     pub(crate) fn between(&self, began: u64, ended: u64) -> Option<u64> {
         let mut known = lock(&self.0);
         known.tolerance.as_ref()?;
@@ -151,7 +155,8 @@ impl Keys {
         let key = known.page_key(input, arrangement);
         let mut usable = vec![key];
         if let (Some(tolerance), Some(last)) = (&known.tolerance, known.pages.get(key).and_then(|it| it.marks.last())) {
-            // Not the loss of the input itself, or the allowance would compound from stage to stage.
+            // Compare with the loss under the current plans, not with the input's actual loss. Otherwise the tolerated
+            // extra loss would compound from stage to stage.
             let present = Mark { loss: known.present_loss(input.provenance), ..*last };
             let is_tolerated = |layers: &Layers| layers.marks.last().is_some_and(|it| tolerance.accepts(it, &present));
             let earlier =
@@ -182,7 +187,8 @@ impl Keys {
         Some(lock(&self.0).stable(key)?.iter().skip(1).map(|mark| mark.id).collect())
     }
 
-    /// What the next stage is told of the output rows of `lineage`, given what this stage was told.
+    /// The provenance to send to the next stage with output rows of `lineage`. `upstream` is the provenance that this
+    /// stage received.
     pub(crate) fn provenance(&self, lineage: Lineage, upstream: Option<Provenance>) -> Option<Provenance> {
         let known = lock(&self.0);
         Some(Provenance { rows: *known.stable(lineage.0)?.last()?, present_loss: known.present_loss(upstream) })
@@ -197,9 +203,10 @@ impl Keys {
         (!entries.contains(&entry)).then(|| note::encode(once(entry).chain(entries)))
     }
 
-    /// Learns the keys in the note of a `peer` that used to run some of the layers. Returns the `own` note with them.
+    /// Merges this node's note, `own`, with the note of a `peer` that used to run some of the layers. Loads the merged
+    /// note's keys, and returns that note.
     pub(crate) fn merge(&self, own: &[u8], peer: &[u8]) -> Vec<u8> {
-        // Alternate, so that the newest entries of both survive.
+        // Interleave the two notes, so that the newest entries of both survive the size limit.
         let mut entries: Vec<_> =
             [own, peer].into_iter().flat_map(|it| note::decode(it).into_iter().enumerate()).collect();
         entries.sort_by_key(|(age, _)| *age);
@@ -214,7 +221,7 @@ impl Keys {
         let chains = note::covering(&note::decode(note), layers);
         let mut known = lock(&self.0);
         for marks in chains.into_iter().rev() {
-            // A key that is known already has the later prediction.
+            // If the key is already known, keep its marks, since their predicted loss is more recent than the note's.
             let marks = known.pages.get(key_of(&marks)).map_or(marks, |layers| layers.marks.clone());
             known.pages.insert(Layers { marks, is_stable: true, has_rows: true });
         }

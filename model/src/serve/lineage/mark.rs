@@ -4,17 +4,18 @@ use coel_weights::slices::Precision;
 
 use super::{digest, handle};
 
-/// Describes how a layer computes or, once [chained](Self::then), how it and all layers before it do.
+/// A fingerprint of one layer's computation. After [chaining](Self::then), it also covers all earlier layers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// Binds `basis` and the precisions. Equal tokens have equal rows under one id, unless it is of a
+    /// A hash of `basis` and the precisions. The same tokens and id give the same rows, unless the mark is a
     /// [blend](Self::blend).
     pub(super) id: [u8; 32],
-    /// Binds what no precision plan changes, such as the kernels, the KV type, the adapter and the gate.
+    /// A hash of the settings that are independent of the precision plan, such as the kernels, the KV type, the adapter
+    /// and the gate.
     pub(super) basis: [u8; 32],
     /// The predicted KL divergence, in the unit of [`Tolerance`](super::Tolerance).
     pub(super) loss: u64,
-    /// The precisions that took part, as a set of [`expert_bit`] and [`trunk_bit`].
+    /// The precisions that were used, as a bit set of [`expert_bit`] and [`trunk_bit`].
     pub(super) precisions: u8,
 }
 
@@ -39,14 +40,16 @@ impl Mark {
         }
     }
 
-    /// The mark of rows that depend on two plans, which counts as the worse of them. It binds neither plan's id, so a
-    /// chat that outlives many plans needs few marks. `None` if more than the plan differs.
+    /// The mark of rows that depend on two precision plans. It has the higher of their losses. Its id is not derived
+    /// from either plan's id, so a chat that outlives many plans needs few marks. `None` if the marks differ in
+    /// `basis`.
     fn blend(&self, other: &Self) -> Option<Self> {
         let (loss, precisions) = (self.loss.max(other.loss), self.precisions | other.precisions);
         let (id, loss) = if self.id == other.id {
             (self.id, loss)
         } else {
-            // Round up by at most 1/64, or each expert that a new plan lowers would give a running chat another key.
+            // Round the loss up by at most 1/64. Otherwise a running chat would get a new key each time one expert's
+            // precision is lowered.
             let loss = loss | (u64::MAX >> 7).checked_shr(loss.leading_zeros()).unwrap_or(0);
             (digest(&[b"blend", &self.basis, &loss.to_le_bytes(), &[precisions]]), loss)
         };
@@ -71,7 +74,7 @@ pub(super) fn blend(one: &[Mark], other: &[Mark]) -> Option<Vec<Mark>> {
     one.iter().zip(other).map(|(one, other)| one.blend(other)).collect()
 }
 
-/// The number that stands for these marks in memory.
+/// The 64-bit key that identifies these marks in memory.
 pub(super) fn key_of(marks: &[Mark]) -> u64 {
     handle(&marks.iter().map(|mark| &mark.id[..]).collect::<Vec<_>>())
 }

@@ -10,10 +10,10 @@ use std::{collections::HashSet, ops::Range};
 
 use super::mark::{Mark, key_of, take};
 
-/// The oldest entries are dropped at this size, which holds 235 entries of 60 layers.
+/// The maximum size of a note, beyond which the oldest entries are dropped. It holds 235 entries of 60 layers.
 const BYTES_MAX: usize = 1 << 20;
-/// The most keys that a note lists and an engine remembers. At the limit of 12 replans an hour, that is most of a day of
-/// plans and their blends. Pages of a forgotten key are found again only if their plan returns.
+/// The most keys that a note lists and an engine remembers. At the limit of 12 replans an hour, this covers the plans
+/// and blends of most of a day. Pages under a forgotten key are found again only if their plan becomes current again.
 pub(super) const KEYS_MAX: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(super) fn decode(mut note: &[u8]) -> Vec<Entry> {
     entries.take(KEYS_MAX).collect()
 }
 
-/// A note with the first entry of each key, as far as they fit.
+/// Encodes `entries` as a note. Keeps only the first entry for each key, and stops at the size limit.
 pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     let (mut bytes, mut seen) = (Vec::new(), HashSet::new());
     for Entry { first, marks } in entries.filter(|entry| seen.insert(key_of(&entry.marks))).take(KEYS_MAX) {
@@ -49,8 +49,8 @@ pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     bytes
 }
 
-/// The marks of the input of `layers` and of those layers. An entry that ends too early continues with each one that took
-/// its rows as input.
+/// The chains of marks that cover `layers`. Each chain has the input's mark, then one mark per layer. An entry that
+/// ends before the last layer is joined with every entry that took its output rows as input.
 pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Mark>> {
     let end = layers.end;
     let from = |layer: usize| {

@@ -1,7 +1,7 @@
 //! Derives the marks of an engine's layers from their weights and kernels.
 //!
-//! An expert counts with its precision and the kernels that compute it. Its host does not count, because sums are in
-//! fixed point and so have the same bits wherever they are computed.
+//! A mark depends on each expert's precision and on the kernels that compute it. It does not depend on the expert's
+//! host, because sums are in fixed point and so have the same bits wherever they are computed.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ use crate::{nn::router::GateBias, serve::options::EngineOptions};
 /// earlier revisions stored are then misses.
 const ARITHMETIC_REVISION: u32 = 1;
 
-/// The most that the loss of reused pages may be, as a multiple of the present plan's.
+/// The maximum ratio of the predicted loss of reused pages to that of the current plan.
 const LOSS_RATIO_MAX: f64 = 1.25;
 
 /// The name of this build's kernels of `class`. Kernels with equal names compute equal bits.
@@ -43,7 +43,7 @@ pub struct RemoteExpert {
     pub precision: Precision,
     /// The distinct [names](kernels_name) of its hosts' kernels, sorted.
     pub kernels: Vec<Arc<str>>,
-    /// The ids of its hosts that have not named their kernels.
+    /// The ids of the expert's hosts that have not reported which kernels they use.
     pub unnamed_hosts: Vec<u64>,
 }
 
@@ -55,26 +55,26 @@ pub struct RemoteExperts {
     pub rounding: Option<String>,
 }
 
-/// The terms on which pages of other precision plans are reused. Losses are proportional to predicted KL divergence,
-/// in one unit for all nodes, and are listed in the order of [`Precision::ALL`].
+/// The conditions for reusing pages that were computed under other precision plans. Losses are proportional to the
+/// predicted KL divergence, and all nodes use the same unit. Arrays of losses are in the order of [`Precision::ALL`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tolerance {
     /// Only pages of the present plan are reused.
     pub is_strict: bool,
-    /// Names the weights that the precisions stand for, if the model is a ladder.
+    /// For a model with a precision ladder, identifies the weights (rung) that each precision refers to.
     pub rungs: String,
     pub expert_bounds: RangeInclusive<Precision>,
     pub trunk_bounds: RangeInclusive<Precision>,
     pub expert_losses: BTreeMap<ExpertId, [u64; 3]>,
     /// The losses of one layer's trunk.
     pub trunk_losses: [u64; 3],
-    /// The present loss of the layers after the engine's.
+    /// The predicted loss of the layers after this engine's, under their current plans.
     pub later_loss: u64,
 }
 
 impl Tolerance {
-    /// Whether rows of `earlier` may stand in for those of `present`. A precision outside the bounds is allowed while
-    /// the present plan has it too.
+    /// Whether rows with the mark `earlier` may be reused in place of rows with the mark `present`. A precision outside
+    /// the bounds is allowed as long as the current plan uses it too.
     pub(super) fn accepts(&self, earlier: &Mark, present: &Mark) -> bool {
         let experts = Precision::ALL.into_iter().filter(|it| self.expert_bounds.contains(it)).map(expert_bit);
         let trunks = Precision::ALL.into_iter().filter(|it| self.trunk_bounds.contains(it)).map(trunk_bit);
@@ -91,8 +91,8 @@ impl Tolerance {
 pub(crate) struct TrunkIdentity {
     pub(super) kernels: String,
     pub(super) precision: Precision,
-    /// The size of each layer's tensors, which tells apart two quantizations with one label. The embedding table counts
-    /// with layer 0.
+    /// The size of each layer's tensors, which distinguishes two quantizations with the same precision label. The
+    /// embedding table is included in layer 0.
     pub(super) bytes: BTreeMap<usize, u64>,
 }
 
@@ -109,7 +109,8 @@ impl TrunkIdentity {
     }
 }
 
-/// The inputs of a [`Plan`] that come from outside the engine. Equal pointers compare without a scan.
+/// The inputs of a [`Plan`] that come from outside the engine. Comparing them is cheap while the `Arc`s are unchanged,
+/// since equal pointers skip the comparison of contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sources {
     pub(crate) tolerance: Option<Arc<Tolerance>>,
@@ -151,7 +152,7 @@ impl Plan<'_> {
                 let losses = tolerance.and_then(|it| it.expert_losses.get(&id));
                 loss = loss.saturating_add(losses.map_or(0, |losses| losses[precision as usize]));
             }
-            // Outside a mesh nothing names the rungs, so the size tells two quantizations apart.
+            // Outside a mesh there is no `Tolerance::rungs`, so use the expert's size to distinguish quantizations.
             let bytes = held.filter(|_| tolerance.is_none()).map_or(0, |(_, bytes)| bytes);
             let is_rounded = called.is_some() && remote.is_some_and(|remote| remote.rounding.is_some());
             let hosts = called.map_or(&[][..], |it| it.unnamed_hosts.as_slice());

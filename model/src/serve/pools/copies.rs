@@ -1,4 +1,4 @@
-//! Locates what the disk tier writes, and allocates what it restores.
+//! Locates the cached pages that the disk tier writes, and allocates the pages that it restores into.
 
 use super::{Pools, Tables};
 use crate::{
@@ -12,7 +12,7 @@ pub(in crate::serve) struct Trail {
     pub(in crate::serve) tokens: Vec<u32>,
     /// The [unique key](crate::serve::pages::Pages::cached) of each page in the full pool.
     pub(in crate::serve) numbers: Vec<u64>,
-    /// The page key that each was computed under.
+    /// The page key that each page was computed under.
     pub(in crate::serve) keys: Vec<u64>,
     pub(in crate::serve) forks: Forks,
 }
@@ -26,7 +26,7 @@ pub(in crate::serve) struct Targets {
 }
 
 impl Targets {
-    /// For the full pool, the session's whole page table.
+    /// The target pages or slot in `pool`. For the full pool, this is the session's whole page table.
     pub(in crate::serve) fn of(&self, pool: CachePool) -> &[u32] {
         match pool {
             CachePool::Full => &self.full,
@@ -57,9 +57,10 @@ impl Pools {
         each.collect()
     }
 
-    /// Moves the windows of a newly admitted session to the end of its first `end` pages. It holds `start` cached ones.
+    /// Allocates the window pages and state slot for restoring pages `start..end` of a newly admitted session, which
+    /// already holds `start` cached pages. Returns `None` if a window pool lacks space.
     ///
-    /// The session cannot compute afterwards: the caller must release its tables, also if there is no space.
+    /// The session cannot compute afterwards, so the caller must release its tables whatever the result.
     pub(in crate::serve) fn begin_restore(&mut self, tables: &mut Tables, start: usize, end: usize) -> Option<Targets> {
         let page_tokens = self.page_tokens();
         for (index, table) in tables.windows.iter_mut().enumerate() {

@@ -12,7 +12,7 @@ use crate::serve::pools::Trail;
 
 /// A chat counts as paused after this long without a request.
 const PAUSE: Duration = Duration::from_secs(60);
-/// Twice a node's limit on concurrent requests.
+/// The most chats in the backlog: twice a node's limit on concurrent requests.
 const CHATS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,8 +25,8 @@ pub(super) enum Urgency {
 }
 
 impl Urgency {
-    /// The tokens that a resume point of `bytes` must save. For Qwen3.6, that is routinely a minute of prefill on a
-    /// CPU.
+    /// The minimum number of prefill tokens that a resume point of `bytes` must save to be written. For Qwen3.6 at
+    /// `Routine` urgency, this is about a minute of prefill on a CPU.
     pub(super) fn gain_min(self, bytes: usize) -> usize {
         match self {
             Self::Routine => bytes / (32 << 10),
@@ -42,7 +42,7 @@ struct Chat {
     /// The urgency with which it was last written.
     served: Option<Urgency>,
     is_hastened: bool,
-    /// Whether a later prompt repeats this one, and so holds its pages.
+    /// Whether a later prompt continues this chat. That prompt's session then protects the pages from eviction.
     is_continued: bool,
 }
 
@@ -51,7 +51,8 @@ impl Chat {
         !self.is_continued && self.served < Some(Urgency::Paused)
     }
 
-    /// The pages that its next prompt repeats. `None` if other chats repeat them too.
+    /// The number of leading pages that the chat's next prompt will repeat. `None` if they cover only the system
+    /// prompt, which other chats share.
     fn repeated_pages(&self, page_tokens: usize) -> Option<usize> {
         let pages = (self.trail.forks.repeated() / page_tokens).min(self.trail.numbers.len());
         (pages * page_tokens > self.trail.forks.turns.system_end).then_some(pages)
@@ -96,7 +97,7 @@ impl Backlog {
         }
     }
 
-    /// An upper bound of the pages whose eviction would lose something unwritten.
+    /// An upper bound on the number of pages whose eviction would lose data that is not on disk yet.
     pub(super) fn pages_at_risk(&self) -> usize {
         self.chats.iter().filter(|chat| chat.is_at_risk()).map(|chat| chat.trail.numbers.len()).sum()
     }
@@ -106,7 +107,8 @@ impl Backlog {
         self.chats.iter_mut().filter(|chat| chat.is_at_risk()).for_each(|chat| chat.is_hastened = true);
     }
 
-    /// Calls `write` with the most recent chat that is due. The chat stays if `write` says that it deferred something.
+    /// Calls `write` with the most recent chat that is due. The chat stays in the backlog if `write` reports that it
+    /// deferred a resume point.
     pub(super) fn serve<T>(
         &mut self,
         flushes: bool,

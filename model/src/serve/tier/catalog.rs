@@ -15,20 +15,21 @@ use crate::{
     },
 };
 
-/// No run crosses a multiple of this many pages. A prompt that diverges inside a run cannot derive its key.
+/// Runs are split at every multiple of this many pages. A run's encryption key depends on all its tokens, so a prompt
+/// that diverges inside a run can use none of it.
 const RUN_PAGES: usize = 8;
 
-/// The latest end of a run that contains `page`.
+/// The furthest page boundary at which a run that contains `page` can end.
 pub(super) fn run_end(page: usize) -> usize {
     (page + 1).next_multiple_of(RUN_PAGES)
 }
 
-/// The tracks of the pages that have one key.
+/// The tracks that store the pages computed under one page key.
 #[derive(Clone)]
 pub(super) struct Tracks {
     pub(super) key: u64,
     pub(super) layers: Vec<Track>,
-    /// The output rows or, on the last stage, the MTP layer. A run may lack it.
+    /// The track of the stage's output rows or, on the last stage, of the MTP layer. It is optional in a run.
     pub(super) extra: Track,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Source {
     pub(super) bytes: usize,
 }
 
-/// Pages that one record of each layer contains.
+/// A range of pages that can be restored from a single record per layer.
 pub(super) struct Span {
     pub(super) key: u64,
     pub(super) pages: Range<usize>,
@@ -54,7 +55,7 @@ pub(super) struct Span {
 pub(in crate::serve) struct Hit {
     pub(in crate::serve) pages: Range<usize>,
     pub(super) spans: Vec<Span>,
-    /// The resume point at their end, if the engine needs one.
+    /// The records of the resume point at the end of `pages`. Empty if the engine needs no resume points.
     pub(super) point: Vec<Source>,
 }
 
@@ -92,7 +93,7 @@ impl Catalog {
         iter::once(Prefix::EMPTY).chain(ends).collect()
     }
 
-    /// `None` if pages of this key must not be on disk.
+    /// The tracks for a page key. `None` if pages with this key must not be stored on disk.
     pub(super) fn tracks(&self, key: u64) -> Option<Tracks> {
         let layers = self.layers.clone().zip(self.keys.identities(key)?);
         let layers = Vec::from_iter(layers.map(|(layer, identity)| Track { layer: layer as u16, identity }));
@@ -105,8 +106,8 @@ impl Catalog {
         self.caches.has_state() || !self.caches.windows().is_empty()
     }
 
-    /// The pools of a resume point after `end` pages, each with the pages that it covers. Their order does not depend
-    /// on the engine's layers.
+    /// The parts of a resume point after `end` pages: each window or state pool, with the range of pages needed from
+    /// it. The order of the parts does not depend on which layers the engine runs.
     pub(super) fn point_parts(&self, end: usize) -> Vec<(CachePool, Range<usize>)> {
         let mut windows = Vec::from_iter(self.caches.windows().iter().copied().zip(0..));
         windows.sort_unstable();
@@ -122,8 +123,8 @@ impl Catalog {
         parts.iter().map(|(pool, pages)| page(*pool) * pages.len()).sum()
     }
 
-    /// How many of a chat's first `length` pages fit the store together with a resume point, without which they may be
-    /// useless. A tenth of the budget is left for headers and further points.
+    /// The number of a chat's first `length` pages that fit in the store. Space is reserved for one resume point, since
+    /// the pages may be useless without it. A tenth of the budget is left for headers and further points.
     pub(super) fn fitting(&self, length: usize) -> usize {
         let room = usize::try_from(self.cache.budget_bytes() / 10 * 9).unwrap_or(usize::MAX);
         let page_bytes = self.bytes(&[(CachePool::Full, 0..1)]) + self.rows_bytes;
@@ -150,7 +151,8 @@ impl Catalog {
 
     /// The records of the resume point at `end`, if all are stored.
     pub(super) fn point(&self, end: &Prefix, tracks: &Tracks) -> Option<Vec<Source>> {
-        // A layer with full attention may come from a stage that wrote no points.
+        // Require records only for layers with a window or recurrent state. A full-attention layer may have been stored
+        // by a stage that wrote no resume points.
         let pools = || (0..self.caches.windows().len()).map(CachePool::Window).chain([CachePool::State]);
         let has_part = |track: &&Track| pools().any(|pool| self.caches.page_bytes(track.layer.into(), pool) > 0);
         tracks.layers.iter().filter(has_part).map(|track| self.source(Kind::State, end, track)).collect()
@@ -169,14 +171,15 @@ impl Catalog {
             && let Some((index, span)) =
                 (0..usable.len()).find_map(|it| Some((it, self.span(&prefixes, page, &usable[it])?)))
         {
-            // The next run probably has the same key. The present plan's key stays first.
+            // The next run probably has the same key, so try that key right after the current plan's, which stays
+            // first.
             usable.swap(index.min(1), index);
             let lacks_rows = |page: &usize| span.extra.is_none() && rows_needed.contains(&prefixes[page + 1]);
             limit = span.pages.clone().filter(lacks_rows).fold(limit, usize::min);
             page = span.pages.end;
             spans.push(span);
         }
-        // A point has the key of its last page.
+        // Find the last stored resume point. A point is stored under the page key of the page that it follows.
         let (end, point) = spans.iter().rev().find_map(|span| {
             let tracks = usable.iter().find(|tracks| tracks.key == span.key)?;
             let ends = span.pages.start + 1..=span.pages.end.min(limit);

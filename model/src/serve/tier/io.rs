@@ -1,6 +1,7 @@
 //! The thread that encrypts, writes and reads an engine's records.
 //!
-//! It runs commands in order and answers each. A record counts against the queue until its reply is taken.
+//! It runs commands in order and replies to each. A record counts towards the queue's size limit until the compute
+//! thread has taken its reply.
 
 use std::{
     collections::VecDeque,
@@ -20,7 +21,8 @@ use crate::serve::{
     results::Origin,
 };
 
-/// The queue takes another record while it holds fewer bytes. Copying this much delays a layer by about a millisecond.
+/// The queue accepts another record while it holds less than this many bytes. Copying this much delays a layer by about
+/// a millisecond.
 const QUEUE_BYTES: usize = 4 << 20;
 /// Bounds the queue when records are tiny.
 const QUEUE_COMMANDS: usize = 256;
@@ -41,7 +43,7 @@ pub(super) enum Command {
         source: Source,
     },
     Touch(Vec<(Kind, Prefix, Track)>),
-    /// Drops the previous entry if it is incomplete.
+    /// Starts a new entry, and drops the previous one if it is incomplete.
     Begin(Box<NewEntry>),
     /// The next track's record. The last one commits the entry.
     Push(Vec<u8>),
@@ -60,7 +62,7 @@ pub(super) enum Reply {
     Ended,
 }
 
-/// A record's plaintext: the exported bytes, their origin as JSON, and the length of that as a little-endian `u32`.
+/// A record's plaintext: the exported bytes, their origin as JSON, and the JSON's length as a little-endian `u32`.
 pub(super) struct Record {
     pub(super) bytes: Vec<u8>,
     pub(super) origin: Origin,
@@ -84,7 +86,7 @@ impl Record {
     }
 }
 
-/// The compute thread's end of the queue. Dropping it ends the thread.
+/// The compute thread's end of the queue. Dropping it ends the I/O thread.
 pub(super) struct Io {
     commands: Sender<Command>,
     replies: UnboundedReceiver<Reply>,
@@ -148,7 +150,7 @@ struct Files {
     cache: ModelCache,
     keys: Keys,
     open: Option<OpenEntry>,
-    /// The key of the current chat that was last added to the store's note.
+    /// The page key that was last added to the store's note while writing the current chat.
     noted_key: Option<u64>,
     is_refused: bool,
     has_warned: bool,
@@ -156,7 +158,7 @@ struct Files {
 
 impl Files {
     fn run(&mut self, command: Command) -> Reply {
-        // No other entry depends on a resume point.
+        // No other entry depends on a resume point, so the chat's writes can continue if the store refuses one.
         let is_optional = matches!(&command, Command::Begin(new) if new.entry.kind == Kind::State);
         let written = match command {
             Command::Read { restore, source: Source { kind, end, track, .. } } => {

@@ -29,9 +29,10 @@ pub(super) struct Plan {
     pub(super) prefixes: Vec<Prefix>,
     /// Parents first.
     pub(super) writes: VecDeque<Write>,
-    /// Stored records that the chat uses, besides their ancestors.
+    /// Records of this chat that are already stored and must be marked as used. Marking a record also marks its
+    /// ancestors.
     pub(super) used: Vec<(Kind, Prefix, Track)>,
-    /// Whether a resume point was left for a greater urgency.
+    /// Whether a resume point was skipped, to be written later at a higher urgency.
     pub(super) has_deferred: bool,
 }
 
@@ -60,7 +61,8 @@ pub(super) fn plan(
         let Some(tracks) = catalog.tracks(alike[0]) else { break };
         let (alike_end, mut last_stored) = (page + alike.len(), None);
         while page < alike_end {
-            // The store links a point to the run that ends there.
+            // End the run at the next resume point, because the store links each point to a run that ends at its
+            // position.
             let limit = points.range(page + 1..).copied().fold(alike_end, usize::min);
             let end = cuts.range(page + 1..).copied().fold(limit.min(run_end(page)), usize::min);
             let has_rows = rows.is_some_and(|rows| pages[page..end].iter().all(|page| rows.page(*page).is_some()));

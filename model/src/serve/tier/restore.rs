@@ -15,7 +15,7 @@ use crate::{
 pub(in crate::serve) enum Outcome {
     /// The key and origin of each restored page.
     Restored(Vec<(u64, Origin)>),
-    /// A record was unreadable. A prefix of up to this many pages does not need it.
+    /// A record was unreadable. A retry that restores at most `pages_max` pages avoids that record.
     Failed { pages_max: usize },
 }
 
@@ -81,7 +81,7 @@ impl Restore {
         if self.imported < self.reads.len() {
             return None;
         }
-        // These pages still have the rows of their previous use.
+        // No rows were restored for these pages, so clear the stale rows from their previous use.
         for page in &self.without_extra {
             match &mut memory.saved_rows {
                 Some(rows) => rows.forget(*page),
@@ -120,7 +120,7 @@ impl Restore {
     }
 }
 
-/// The bytes of the `wanted` pages, in a record of the `stored` ones.
+/// Extracts the bytes of the `wanted` pages from a record that holds the `stored` pages.
 fn slice<'a>(record: &'a [u8], stored: &Range<usize>, wanted: &Range<usize>) -> Option<&'a [u8]> {
     let page_bytes = record.len().is_multiple_of(stored.len()).then(|| record.len() / stored.len())?;
     record.get((wanted.start - stored.start) * page_bytes..(wanted.end - stored.start) * page_bytes)

@@ -1,6 +1,7 @@
 //! Exports the entries of one chat, a record at a time.
 //!
-//! Nothing is pinned meanwhile. Pages are located anew for every record, and an entry is dropped if one is gone.
+//! Pages are not pinned during the export. They are looked up again for every record, and an entry is dropped if one of
+//! its pages has been evicted.
 
 use std::{collections::VecDeque, mem, ops::Range};
 
@@ -41,7 +42,7 @@ impl Writer {
         Self { plan, numbers: trail.numbers.clone(), forks: trail.forks, generation, open: None, has_ended: false }
     }
 
-    /// The pages of the chat, until all its records are exported.
+    /// The chat's page count, or 0 once all its records are exported.
     pub(super) fn pages(&self) -> usize {
         if self.has_ended { 0 } else { self.numbers.len() }
     }
@@ -51,14 +52,14 @@ impl Writer {
         self.open = None;
     }
 
-    /// `None` after [`Command::End`].
+    /// The next command for the I/O thread. `None` after [`Command::End`].
     pub(super) fn next_command(
         &mut self,
         catalog: &Catalog,
         pools: &Pools,
         memory: &mut Memory<'_>,
     ) -> Option<Command> {
-        // Before any write, whose evictions must spare these records.
+        // Mark the chat's stored records as used first, so that the writes below do not evict them.
         if !self.plan.used.is_empty() {
             return Some(Command::Touch(mem::take(&mut self.plan.used)));
         }

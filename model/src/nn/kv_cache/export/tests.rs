@@ -188,7 +188,8 @@ fn rows_of_a_pages_earlier_user_are_not_exported() {
     let mut placed = Placed::new(kernels, &model, KvPrecision::F16, [0, 1, 2, 3, 4], 1);
     placed.run(kernels, &model, &trunk, 0..PREFIX);
     let clean = placed.export(kernels);
-    // The second page of a sequence ends more groups than the first, so it leaves rows that the first does not write.
+    // More groups end in a sequence's second page than in its first. Reusing the second page as the first therefore
+    // leaves stale rows in it.
     placed.pages = [1, 2, 0, 3, 4];
     placed.run(kernels, &model, &trunk, 0..PREFIX);
     assert!(placed.export(kernels) == clean);

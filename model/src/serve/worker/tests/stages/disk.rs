@@ -162,7 +162,8 @@ fn entries_serve_other_stage_boundaries() {
         assert_eq!(host.ask(&text(96, 1)), 8, "{family}");
         host.restart(&[]);
         assert_eq!(host.ask(&text(104, 1)), 8, "{family}");
-        // A second stage without entries needs output rows that were never stored. Afterwards they are.
+        // A second stage without a disk cache needs the first stage's output rows, which were never stored. The first
+        // request recomputes and stores them, and the second restores them.
         for (length, expected) in [(112, 112), (116, 4)] {
             host.restart(&[1]);
             host.engines[1] = start_engine(&host.model, host.engines[1].layers());
@@ -274,7 +275,8 @@ fn crashes_and_damaged_files_change_no_reply() {
                     scope.spawn(|| host.ask(chat));
                 }
             });
-            // In a new engine, the two prompts can share only 20 tokens through memory.
+            // A new engine's in-memory cache can supply only the 20 tokens that the prompts share, so a larger hit came
+            // from disk.
             restored += usize::from(fault < 2 && host.engines[0].activity().cached_tokens > 40);
         }
     }
