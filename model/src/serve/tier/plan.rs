@@ -105,12 +105,19 @@ impl Plan {
         if !catalog.needs_points() {
             return points;
         }
-        for fork in [forks.repeated(), usize::MAX, forks.turns.system_end, forks.turns.user_end] {
-            let end = pools.resumable(&trail.numbers[..length.min(fork / page_tokens)]);
-            let Some(tracks) = trail.keys[..end].last().and_then(|key| catalog.tracks(*key)) else { continue };
-            let stored = |end: usize| catalog.point(&self.prefixes[end], &tracks);
-            if let Some(sources) = stored(end) {
+        let tracks = |end: usize| catalog.tracks(*trail.keys[..end].last()?);
+        let stored = |end: usize| catalog.point(&self.prefixes[end], &tracks(end)?);
+        // Chats may share only a part of a system prompt, or a prefix that no template marks.
+        let system_end = forks.turns.system_end;
+        let shared = if system_end == 0 { forks.cached } else { forks.cached.min(system_end) };
+        for fork in [forks.repeated(), usize::MAX, system_end, forks.turns.user_end, shared] {
+            let wanted = length.min(fork / page_tokens);
+            let end = pools.resumable(&trail.numbers[..wanted]);
+            if let Some(sources) = stored(wanted).or_else(|| stored(end)) {
                 self.used.extend(sources.iter().map(|it| (it.kind, it.end, it.track)));
+                continue;
+            }
+            if tracks(end).is_none() {
                 continue;
             }
             let gain_min = urgency.gain_min(catalog.bytes(&catalog.point_parts(end)));

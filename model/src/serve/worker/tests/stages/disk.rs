@@ -133,6 +133,21 @@ fn a_chat_resumes_after_an_eviction_a_resize_and_a_restart() {
 }
 
 #[test]
+fn a_new_chat_restores_a_shared_system_prompt() {
+    for (mut host, splits) in hosts() {
+        let rows = [2, 3].map(|salt| {
+            host.restart(splits);
+            for engine in &mut host.engines {
+                block_on(engine.resize_kv(8 * CONTEXT)).unwrap();
+                *engine = engine.with_sessions(SessionOptions::default().with_turns(73, 73..120));
+            }
+            host.ask(&[text(73, 1), text(50, salt)].concat())
+        });
+        assert_eq!(rows, [123, 123 - 72], "{}", host.name);
+    }
+}
+
+#[test]
 fn an_open_session_is_restored_without_its_rejected_drafts() {
     for family in KINDS {
         let (mut host, tokens) = (Host::of(family, &[]), text(100, 1));
