@@ -45,9 +45,10 @@ impl UsedBlobs {
         used
     }
 
-    /// Replaces the lengths of pending ranges by the ids of those that this node has downloaded, so that a leftover of
-    /// the same length does not count as used. `state` must list every model. The lengths stay while a local rung is
-    /// being hashed, or if a record cannot be read.
+    /// A ladder range whose hash is not in the log yet is recognized only by its length, so a leftover of the same
+    /// length counts as used. This replaces those lengths by the ids of the ranges that this node has downloaded.
+    /// `state` must list every model. The lengths stay while a local rung is being hashed, or if a record cannot be
+    /// read.
     pub(crate) fn resolve_pending(&mut self, state: &MeshState, blobs: &Blobs) {
         for (model, record) in &state.models {
             let Some(ladder) = record.details.ladder.as_deref() else { continue };

@@ -45,7 +45,8 @@ impl Reclaimable for Yielding {
     }
 }
 
-/// Opens the cache of a data folder. It gives way to weights and databases while the second value lives.
+/// Opens the cache of a data folder. Until the returned [`Reclaimable`] is dropped, the cache is shrunk whenever
+/// weights or databases need its disk space.
 pub(crate) fn open(data: PathBuf, budget_bytes: u64) -> (DiskCache, Arc<dyn Reclaimable>) {
     let dir = data.join("cache");
     let measured = dir.clone();
@@ -114,7 +115,8 @@ impl Caches {
 
     /// Like [`Self::list`], after deleting all entries.
     pub(crate) async fn clear(&self) -> BTreeMap<NodeId, Report> {
-        // The time orders this clear after those in a part of the mesh that this node has not heard from.
+        // Use at least the current time as the number, so that it also exceeds the numbers of earlier clears that this
+        // node has not heard of, for example during a partition.
         self.ask(self.latest_clear().saturating_add(1).max(now_ms())).await
     }
 

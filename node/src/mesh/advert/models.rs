@@ -54,7 +54,7 @@ pub(crate) struct ModelAdvert {
     pub speed_age_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskAdvert>,
-    /// The name of each device's kernels, by which homes key the rows that its experts compute.
+    /// The name of each device's kernels. Nodes that call this member's experts include it in their prefix cache keys.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub kernels: BTreeMap<u8, String>,
     pub progress: Progress,
