@@ -192,7 +192,7 @@ pub(crate) async fn run_until(
     raise_open_files();
     limit_free_heap(config.limits.memory_bytes);
     set_cpu_use(config.threads, config.yields);
-    // Before the first write, which may need the cache's space.
+    // Open the prompt cache before anything else is written, so that it can free space on a full disk.
     let (folder, cache_bytes) = (data.clone(), config.cache_disk_bytes);
     let (cache, _yielding) = run_blocking(move || prompt_cache::open(folder, cache_bytes)).await;
     drop_ballast(&data);
@@ -334,7 +334,7 @@ async fn run_once(
     let duplicate = gossip.duplicate();
     gossip.shutdown().await;
     if let Some(duplicate) = duplicate {
-        // Any other error is a consequence of this one.
+        // Report the duplicate identity first, because any other error follows from it.
         return Err(RunError::Duplicate { data, peer: duplicate.peer });
     }
     if lifecycle.has_left() || lifecycle.fatal().as_deref() == Some(members::REMOVED) {

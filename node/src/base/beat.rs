@@ -23,7 +23,8 @@ const GATHER: Duration = Duration::from_millis(10);
 const IDLE_BELOW: Duration = Duration::from_millis(15);
 
 static RAFT_CALL: Notify = Notify::const_new();
-/// Whether the node was idle before the current tick, and whether that tick has made a Raft call.
+/// `IS_IDLE_BEAT` is set if the node was idle before the current tick. `HAS_CALLED` is set once the node has sent a
+/// Raft RPC in this tick.
 static IS_IDLE_BEAT: AtomicBool = AtomicBool::new(false);
 static HAS_CALLED: AtomicBool = AtomicBool::new(false);
 

@@ -220,8 +220,8 @@ impl<'a> Line<'a> {
         let is_incomplete = invite::is_in(&so_far) && so_far.parse::<Invite>().is_err();
         // Autocorrection turns the hyphens of a flag into a dash.
         let is_flag = word.starts_with('-') || word.starts_with(['–', '—']) && word.contains(char::is_alphabetic);
-        // A word after a flag is a mistake, such as `--store-only false` or `--data my folder`, so it is not treated as
-        // text pasted with the invite.
+        // Text that was pasted with the invite follows it directly. If a flag comes in between, as in `--store-only
+        // false` or `--data my folder`, the extra word is a usage error.
         let is_adjacent = at + 1 == self.words.len();
         let is_piece = if is_incomplete { !["-h", "--help"].contains(&word) } else { is_adjacent && !is_flag };
         if is_piece && at > self.flags_start && invite::is_in(word) && !introduces_invite(&so_far) {

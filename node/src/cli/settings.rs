@@ -124,7 +124,7 @@ impl Context {
         let scope = self.client.scope();
         let request = self.floor.map_or(SettingsRequest::Settings, |Floor(tokens)| SettingsRequest::Context { tokens });
         let floor = Some(send(scope, request).await?.context_floor as usize).filter(|tokens| *tokens > 0);
-        // The setting is kept even if no plan can be made at the moment.
+        // The setting is already stored, so a failure to plan is not an error.
         let plan: Option<Stages> = ask_plan(scope, &Request::Plan { trace: None, answers: None }, None).await.ok();
         let plan = plan.map(|plan| plan.pipeline).unwrap_or_default();
         if self.client.output.json {

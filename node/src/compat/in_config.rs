@@ -224,7 +224,8 @@ impl Config {
 /// Treats every value as set explicitly by the user.
 impl From<Config> for NodeConfig {
     fn from(config: Config) -> Self {
-        // `Config` has no field for it, and an embedding program must be able to turn it off.
+        // Read `cache_disk` from `coel.toml`: `Config` has no such field, and a program that embeds a node must be able
+        // to turn the disk cache off.
         let cache_disk = Flags::in_file(&config.data).ok().and_then(|flags| flags.cache_disk);
         let executor = ExecutorKind::default();
         Self {

@@ -24,8 +24,9 @@ impl Handover<'_> {
         self.placement.trunk_ready.contains(&self.node) || self.deployment.stages_of(self.node).next().is_some()
     }
 
-    /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Until then the node may have
-    /// the only copy of a part, because a change of layout drops its replicas at once.
+    /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Having no assignment is not
+    /// enough to leave: a new layout unassigns the leaving node at once, when it may still have the only copy of a
+    /// part.
     pub fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
         let is_other = |node: &NodeId| *node != self.node && !down.contains(node);
         let is_served = |expert: &ExpertId| self.placement.hosts(*expert).any(|(node, _)| is_other(&node));

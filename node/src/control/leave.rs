@@ -81,7 +81,7 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
             return;
         }
         if !changes.changed().await {
-            // The node is stopping, which the next proposal reports.
+            // The node is stopping. The caller learns that when its next proposal fails.
             return;
         }
     }
@@ -168,7 +168,8 @@ pub(super) async fn leave(
             handles.answers.open();
             return Err(why);
         }
-        // This includes an error after which the node is no longer a member: only the reply was lost.
+        // An error also counts as success if the node is no longer a member: the removal was committed, and only its
+        // reply was lost.
         _ => {}
     }
     prompt_cache::abandon(view.prompt_cache().clone()).await;

@@ -51,8 +51,8 @@ pub(crate) enum ModelRequest {
     /// Sets the chat template, if given; an empty one resets it. Replies with a [`template::ModelTemplate`].
     #[serde(rename = "model_template")]
     Template { source: Option<String> },
-    /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, unless this node has
-    /// lost weights that importing it would restore.
+    /// Replies with the registered model that has the same contents as the checkpoint in `dir` (an absolute path).
+    /// Finds none if this node has lost weights of that model, so that the command imports the checkpoint again.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
     /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.

@@ -62,7 +62,7 @@ impl Failover {
     ) -> Result<Finished, ReplyError> {
         self.learn_nodes().await;
         let (nodes, mut partial) = (self.nodes(), PartialReply::default());
-        // The first error, and when a node was last lost.
+        // `cause` is the first error, and `lost_at` is the time at which a node was last lost.
         let (mut cause, mut lost_at, mut has_noted_wait) = (None::<ReplyError>, None, false);
         loop {
             let (mut not_ready, mut refused) = (None, None);

@@ -144,7 +144,7 @@ fn check_name(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
     if got == id { Ok(()) } else { Err(BlobError::OtherContent { id, got }) }
 }
 
-/// Records verification times. If that fails, the next check is only due earlier.
+/// Records when the blobs were verified. A failure is harmless: they are then verified again sooner.
 async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
     let blobs = stock.blobs.clone();
     if let Err(error) = run_blocking(move || blobs.note_checked(&checked)).await {

@@ -89,7 +89,8 @@ pub(super) async fn fetch(
     Ok(Report { fault, ..report })
 }
 
-/// Evicts a ladder's disposable ranges to free `bytes`, unless any chosen range is itself disposable or pending.
+/// Frees `bytes` by evicting a ladder's [disposable](Stock::disposable) ranges. Does nothing if one of the ranges to
+/// fetch is itself disposable, or has no hash yet.
 async fn make_room_in_ladder(
     stock: &Stock,
     shares: &Shares,
@@ -104,7 +105,8 @@ async fn make_room_in_ladder(
     }
 }
 
-/// Downloads and records the chosen ranges that no node has read yet, if the cloud may be used. Returns their parts.
+/// Downloads the chosen ranges of a ladder that no node has hashed yet, and records their hashes. This needs a cloud
+/// source in `from`. Returns the parts that the ranges belong to.
 async fn download_pending(
     stock: &Stock,
     chosen: &[(ModelPart<'_>, Precision)],

@@ -110,7 +110,8 @@ async fn confirm(disk: &Disk, checks: &mut Checks, judged: &[Judged], talk: &Tal
     let (mut done, total) = (0u64, judged.iter().map(|it| it.file.bytes).sum::<u64>());
     talk.progress(what, done, total);
     for some in judged.chunks(FILES_PER_REPORT) {
-        // The peers do not promise to keep their copies, because they may need the space for this node's layers.
+        // Do not ask the peers to promise to keep their copies: they may need the space to take over this node's
+        // layers.
         disk.confirm(checks, some, |_| false).await;
         done += some.iter().map(|it| it.file.bytes).sum::<u64>();
         talk.progress(what, done, total);

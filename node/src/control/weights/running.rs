@@ -63,7 +63,8 @@ impl Sources {
     /// Whether to retry after this error. An unreachable peer may return shortly.
     fn should_retry(&self, fault: &FetchError, state: &MeshState) -> bool {
         let members = state.labels().into_map();
-        // Only members count: another task may have requested the same blob from the cloud.
+        // Ignore unreachable sources that are not members. The error may list a cloud source that another task
+        // requested for the same blob.
         let is_silent = |(name, fault): &(String, SourceFault)| {
             matches!(fault, SourceFault::Unreachable(_)) && members.values().any(|label| label == name)
         };

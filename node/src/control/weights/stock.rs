@@ -158,7 +158,7 @@ impl Stock {
         let (nesting, default) = (Nesting::of(&self.manifest), stored_precision(&self.manifest));
         if self.running.as_ref().is_some_and(|running| running.offer.get().store_only) {
             let has = |blob: &BlobEntry| self.blobs.has(&blob.id);
-            // The node stores slices instead if the exact weights were no longer available.
+            // If an expert's exact weights were no longer available, the node stores its Q8 slices instead.
             let stored = |slices: &Slices| match &slices.base {
                 Some(base) if nesting.derives() && has(base) && !has(&slices.exact) => Precision::Q8,
                 _ => default,

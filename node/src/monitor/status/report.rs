@@ -142,7 +142,7 @@ impl StatusView {
             device: self.loaded.model().map(|model| model.engine.class().to_string()),
             leader: self.view.leader(),
             term: log.term(),
-            // From the same snapshot as the hash.
+            // Read from the same snapshot as `state_hash`, so that the two match.
             applied: state.applied.index,
             state_hash: state_hash(&state),
             epoch: self.view.agreed().epoch().0,
