@@ -36,8 +36,8 @@ pub trait ExpertSource: Send + Sync {
         true
     }
 
-    /// The precision and kernels of each remote expert, which then key cached pages in place of [`Arrangement::id`].
-    /// Called right after [`arrangement`](Self::arrangement). Only for coel's other crates.
+    /// The precision and kernels of each remote expert. If this is `Some`, it replaces [`Arrangement::id`] in the keys
+    /// of cached pages. Called right after [`arrangement`](Self::arrangement). Only for coel's other crates.
     #[doc(hidden)]
     fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
         None

@@ -2,9 +2,9 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `mark` | the 256-bit identity and the predicted loss of one layer's rows |
+//! | `fingerprint` | the 256-bit identity and the predicted loss of one layer's rows |
 //! | `input` | what a stage knows about its input rows |
-//! | `plan` | the marks of an engine's layers, from their weights and kernels |
+//! | `plan` | the fingerprints of an engine's layers, from their weights and kernels |
 //! | `keys` | the keys of pages, and which of them a request may reuse |
 //! | `note` | the stored list of keys, by which earlier plans are found after a restart |
 //!
@@ -12,7 +12,7 @@
 
 mod input;
 mod keys;
-mod mark;
+mod fingerprint;
 mod note;
 mod plan;
 #[cfg(test)]

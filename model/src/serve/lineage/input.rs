@@ -2,13 +2,13 @@
 
 use super::{
     Lineage, digest,
-    mark::{Mark, take},
+    fingerprint::{Fingerprint, take},
 };
 
 /// The 256-bit form of a [`Lineage`], with the predicted loss of its rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Provenance {
-    pub(super) rows: Mark,
+    pub(super) rows: Fingerprint,
     /// The predicted loss of the upstream layers under their current precision plans. It can differ from `rows.loss` if
     /// the rows came from a cache.
     pub(super) present_loss: u64,
@@ -23,7 +23,7 @@ impl Provenance {
 
     /// The inverse of [`encode`](Self::encode). `None` if `bytes` has the wrong length.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (present_loss, rows) = (u64::from_le_bytes(take(&mut bytes)?), Mark::decode(&mut bytes)?);
+        let (present_loss, rows) = (u64::from_le_bytes(take(&mut bytes)?), Fingerprint::decode(&mut bytes)?);
         bytes.is_empty().then_some(Self { rows, present_loss })
     }
 }
@@ -40,7 +40,7 @@ pub(crate) struct Input {
 
 impl Input {
     pub(crate) const UNCACHEABLE: Self = Self { provenance: None, options: [0; 32], is_stable: false };
-    pub(crate) const TOKENS: Self = Self::stable(Provenance { rows: Mark::TOKENS, present_loss: 0 });
+    pub(crate) const TOKENS: Self = Self::stable(Provenance { rows: Fingerprint::TOKENS, present_loss: 0 });
 
     const fn stable(provenance: Provenance) -> Self {
         Self { provenance: Some(provenance), options: [0; 32], is_stable: true }
@@ -54,7 +54,7 @@ impl Input {
             Some(provenance) => Self::stable(provenance),
             None => {
                 let id = digest(&[b"lineage", &lineage.0.to_le_bytes()]);
-                let rows = Mark { id, basis: id, ..Mark::default() };
+                let rows = Fingerprint { id, basis: id, ..Fingerprint::default() };
                 Self { provenance: Some(Provenance { rows, present_loss: 0 }), ..Self::UNCACHEABLE }
             }
         }

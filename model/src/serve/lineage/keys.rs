@@ -1,6 +1,6 @@
 //! Computes the cache keys of an engine's pages, and decides which keys a request may reuse.
 //!
-//! A key is a hash of one chained [`Mark`] per layer. Rows depend on several precision plans if they continue another
+//! A key is a hash of one chained [`Fingerprint`] per layer. Rows depend on several precision plans if they continue another
 //! plan's pages, or if the plan changes while they are computed. Such rows get a separate key, that of a *blend* of the
 //! plans. Pages under a plan's own key are therefore always bit-identical to an uncached run of that plan.
 
@@ -15,13 +15,13 @@ use coel_os::sync::lock;
 
 use super::{
     Input, Lineage, Plan, Provenance, Tolerance, handle,
-    mark::{Mark, blend, key_of},
+    fingerprint::{Fingerprint, blend, key_of},
     note::{self, Entry, KEYS_MAX},
 };
 
 #[derive(Clone, Debug)]
 struct Layers {
-    marks: Vec<Mark>,
+    fingerprints: Vec<Fingerprint>,
     /// See [`Input::is_stable`].
     is_stable: bool,
     /// Whether any rows were computed under this key. Keys without rows are evicted first, because a rollout changes
@@ -32,14 +32,14 @@ struct Layers {
 impl Layers {
     fn blend(&self, other: &Self) -> Option<Self> {
         Some(Self {
-            marks: blend(&self.marks, &other.marks)?,
+            fingerprints: blend(&self.fingerprints, &other.fingerprints)?,
             is_stable: self.is_stable && other.is_stable,
             has_rows: false,
         })
     }
 }
 
-/// Marks by their key, the most recently used first.
+/// Fingerprints by their key, the most recently used first.
 #[derive(Debug, Default)]
 struct Recent(VecDeque<(u64, Layers)>);
 
@@ -53,7 +53,7 @@ impl Recent {
     }
 
     fn insert(&mut self, mut layers: Layers) -> u64 {
-        let key = key_of(&layers.marks);
+        let key = key_of(&layers.fingerprints);
         layers.has_rows |= self.remove(key).is_some_and(|(_, known)| known.has_rows);
         if self.0.len() >= KEYS_MAX {
             // Prefer to evict the oldest key without rows. Spare the newest keys, whose rows may still be being
@@ -65,7 +65,7 @@ impl Recent {
         key
     }
 
-    /// Returns the key of the blend of `keys`, and marks each of them as recently used.
+    /// Returns the key of the blend of `keys`, and fingerprints each of them as recently used.
     fn blend(&mut self, keys: &[u64]) -> Option<u64> {
         let mut all = self.get(*keys.first()?)?.clone();
         for key in keys {
@@ -80,9 +80,9 @@ impl Recent {
 #[derive(Debug, Default)]
 struct Known {
     layers: Range<usize>,
-    /// The marks of single layers, by arrangement.
+    /// The fingerprints of single layers, by arrangement.
     plans: Recent,
-    /// The input's mark and the chained marks of the layers, by page key.
+    /// The input's fingerprint and the chained fingerprints of the layers, by page key.
     pages: Recent,
     /// `None` if only the present plan's pages are reused.
     tolerance: Option<Arc<Tolerance>>,
@@ -96,20 +96,20 @@ impl Known {
             let upstream = input.provenance.map_or_else(Vec::new, |it| it.rows.id.to_vec());
             return handle(&[&upstream, &input.options, &arrangement.to_le_bytes()]);
         };
-        let chained = plan.marks.iter().scan(upstream.rows, |rows, layer| {
+        let chained = plan.fingerprints.iter().scan(upstream.rows, |rows, layer| {
             *rows = rows.then(layer, &input.options);
             Some(*rows)
         });
         let layers = Layers {
-            marks: once(upstream.rows).chain(chained).collect(),
+            fingerprints: once(upstream.rows).chain(chained).collect(),
             is_stable: plan.is_stable && input.is_stable,
             has_rows: false,
         };
         self.pages.insert(layers)
     }
 
-    fn stable(&self, key: u64) -> Option<&[Mark]> {
-        self.pages.get(key).filter(|layers| layers.is_stable).map(|layers| layers.marks.as_slice())
+    fn stable(&self, key: u64) -> Option<&[Fingerprint]> {
+        self.pages.get(key).filter(|layers| layers.is_stable).map(|layers| layers.fingerprints.as_slice())
     }
 
     /// The predicted loss of all layers up to this engine's last, assuming that no stage reuses cached pages.
@@ -130,10 +130,10 @@ impl Keys {
     /// Makes `plan` the present one, and returns the id of its arrangement.
     pub(crate) fn adopt(&self, plan: &Plan<'_>) -> u64 {
         let mut known = lock(&self.0);
-        let marks = plan.marks(known.layers.clone());
-        known.present_loss = marks.iter().map(|mark| mark.loss).fold(0, u64::saturating_add);
+        let fingerprints = plan.fingerprints(known.layers.clone());
+        known.present_loss = fingerprints.iter().map(|fingerprint| fingerprint.loss).fold(0, u64::saturating_add);
         known.tolerance = plan.sources.tolerance.clone().filter(|tolerance| !tolerance.is_strict);
-        known.plans.insert(Layers { marks, is_stable: plan.sources.opaque.is_none(), has_rows: false })
+        known.plans.insert(Layers { fingerprints, is_stable: plan.sources.opaque.is_none(), has_rows: false })
     }
 
     /// The blended arrangement for a batch during which the arrangement changed from `began` to `ended`. `None` if the
@@ -154,11 +154,11 @@ impl Keys {
         let mut known = lock(&self.0);
         let key = known.page_key(input, arrangement);
         let mut usable = vec![key];
-        if let (Some(tolerance), Some(last)) = (&known.tolerance, known.pages.get(key).and_then(|it| it.marks.last())) {
+        if let (Some(tolerance), Some(last)) = (&known.tolerance, known.pages.get(key).and_then(|it| it.fingerprints.last())) {
             // Compare with the loss under the current plans, not with the input's actual loss. Otherwise the tolerated
             // extra loss would compound from stage to stage.
-            let present = Mark { loss: known.present_loss(input.provenance), ..*last };
-            let is_tolerated = |layers: &Layers| layers.marks.last().is_some_and(|it| tolerance.accepts(it, &present));
+            let present = Fingerprint { loss: known.present_loss(input.provenance), ..*last };
+            let is_tolerated = |layers: &Layers| layers.fingerprints.last().is_some_and(|it| tolerance.accepts(it, &present));
             let earlier =
                 known.pages.0.iter().filter(|(other, layers)| *other != key && layers.has_rows && is_tolerated(layers));
             usable.extend(earlier.map(|(other, _)| *other));
@@ -184,7 +184,7 @@ impl Keys {
 
     /// The 256-bit identity of each layer's pages under `key`. `None` if they must not be on disk.
     pub(crate) fn identities(&self, key: u64) -> Option<Vec<[u8; 32]>> {
-        Some(lock(&self.0).stable(key)?.iter().skip(1).map(|mark| mark.id).collect())
+        Some(lock(&self.0).stable(key)?.iter().skip(1).map(|fingerprint| fingerprint.id).collect())
     }
 
     /// The provenance to send to the next stage with output rows of `lineage`. `upstream` is the provenance that this
@@ -197,7 +197,7 @@ impl Keys {
     /// The model's stored `note` with `key` added, or `None` if it needs no change.
     pub(crate) fn save(&self, key: u64, note: &[u8]) -> Option<Vec<u8>> {
         let known = lock(&self.0);
-        let entry = Entry { first: known.layers.start, marks: known.stable(key)?.to_vec() };
+        let entry = Entry { first: known.layers.start, fingerprints: known.stable(key)?.to_vec() };
         drop(known);
         let entries = note::decode(note);
         (!entries.contains(&entry)).then(|| note::encode(once(entry).chain(entries)))
@@ -220,10 +220,10 @@ impl Keys {
         let layers = lock(&self.0).layers.clone();
         let chains = note::covering(&note::decode(note), layers);
         let mut known = lock(&self.0);
-        for marks in chains.into_iter().rev() {
-            // If the key is already known, keep its marks, since their predicted loss is more recent than the note's.
-            let marks = known.pages.get(key_of(&marks)).map_or(marks, |layers| layers.marks.clone());
-            known.pages.insert(Layers { marks, is_stable: true, has_rows: true });
+        for fingerprints in chains.into_iter().rev() {
+            // If the key is already known, keep its fingerprints, since their predicted loss is more recent than the note's.
+            let fingerprints = known.pages.get(key_of(&fingerprints)).map_or(fingerprints, |layers| layers.fingerprints.clone());
+            known.pages.insert(Layers { fingerprints, is_stable: true, has_rows: true });
         }
     }
 }

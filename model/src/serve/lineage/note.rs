@@ -3,12 +3,12 @@
 //!
 //! ```text
 //! note  := entry*, the newest first
-//! entry := first layer u16 LE, layer count u16 LE, the input's mark, one mark per layer
+//! entry := first layer u16 LE, layer count u16 LE, the input's fingerprint, one fingerprint per layer
 //! ```
 
 use std::{collections::HashSet, ops::Range};
 
-use super::mark::{Mark, key_of, take};
+use super::fingerprint::{Fingerprint, key_of, take};
 
 /// The maximum size of a note, beyond which the oldest entries are dropped. It holds 235 entries of 60 layers.
 const BYTES_MAX: usize = 1 << 20;
@@ -19,16 +19,16 @@ pub(super) const KEYS_MAX: usize = 512;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) first: usize,
-    /// The mark of the input, followed by those of the layers from `first` on.
-    pub(super) marks: Vec<Mark>,
+    /// The fingerprint of the input, followed by those of the layers from `first` on.
+    pub(super) fingerprints: Vec<Fingerprint>,
 }
 
 /// The entries up to the first truncated one.
 pub(super) fn decode(mut note: &[u8]) -> Vec<Entry> {
     let entries = std::iter::from_fn(|| {
         let (first, count) = (u16::from_le_bytes(take(&mut note)?), u16::from_le_bytes(take(&mut note)?));
-        let marks = (0..=count).map(|_| Mark::decode(&mut note)).collect::<Option<Vec<_>>>()?;
-        Some(Entry { first: first.into(), marks })
+        let fingerprints = (0..=count).map(|_| Fingerprint::decode(&mut note)).collect::<Option<Vec<_>>>()?;
+        Some(Entry { first: first.into(), fingerprints })
     });
     entries.take(KEYS_MAX).collect()
 }
@@ -36,11 +36,11 @@ pub(super) fn decode(mut note: &[u8]) -> Vec<Entry> {
 /// Encodes `entries` as a note. Keeps only the first entry for each key, and stops at the size limit.
 pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     let (mut bytes, mut seen) = (Vec::new(), HashSet::new());
-    for Entry { first, marks } in entries.filter(|entry| seen.insert(key_of(&entry.marks))).take(KEYS_MAX) {
+    for Entry { first, fingerprints } in entries.filter(|entry| seen.insert(key_of(&entry.fingerprints))).take(KEYS_MAX) {
         let whole = bytes.len();
         bytes.extend((first as u16).to_le_bytes());
-        bytes.extend(((marks.len() - 1) as u16).to_le_bytes());
-        marks.iter().for_each(|mark| mark.encode(&mut bytes));
+        bytes.extend(((fingerprints.len() - 1) as u16).to_le_bytes());
+        fingerprints.iter().for_each(|fingerprint| fingerprint.encode(&mut bytes));
         if bytes.len() > BYTES_MAX {
             bytes.truncate(whole);
             break;
@@ -49,15 +49,15 @@ pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     bytes
 }
 
-/// The chains of marks that cover `layers`. Each chain has the input's mark, then one mark per layer. An entry that
+/// The chains of fingerprints that cover `layers`. Each chain has the input's fingerprint, then one fingerprint per layer. An entry that
 /// ends before the last layer is joined with every entry that took its output rows as input.
-pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Mark>> {
+pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Fingerprint>> {
     let end = layers.end;
     let from = |layer: usize| {
-        let tails = entries.iter().filter_map(move |entry| entry.marks.get(layer.checked_sub(entry.first)?..));
-        tails.filter(|marks| marks.len() > 1).map(move |marks| &marks[..marks.len().min(end - layer + 1)])
+        let tails = entries.iter().filter_map(move |entry| entry.fingerprints.get(layer.checked_sub(entry.first)?..));
+        tails.filter(|fingerprints| fingerprints.len() > 1).map(move |fingerprints| &fingerprints[..fingerprints.len().min(end - layer + 1)])
     };
-    let mut chains: Vec<Vec<Mark>> = from(layers.start).map(<[Mark]>::to_vec).collect();
+    let mut chains: Vec<Vec<Fingerprint>> = from(layers.start).map(<[Fingerprint]>::to_vec).collect();
     for layer in layers.clone() {
         let (at, mut longer) = (layer - layers.start, Vec::new());
         for chain in chains {

@@ -1,6 +1,6 @@
-//! Derives the marks of an engine's layers from their weights and kernels.
+//! Derives the fingerprints of an engine's layers from their weights and kernels.
 //!
-//! A mark depends on each expert's precision and on the kernels that compute it. It does not depend on the expert's
+//! A fingerprint depends on each expert's precision and on the kernels that compute it. It does not depend on the expert's
 //! host, because sums are in fixed point and so have the same bits wherever they are computed.
 
 use std::{
@@ -19,7 +19,7 @@ use coel_weights::{
 
 use super::{
     digest,
-    mark::{Mark, expert_bit, trunk_bit},
+    fingerprint::{Fingerprint, expert_bit, trunk_bit},
 };
 use crate::{nn::router::GateBias, serve::options::EngineOptions};
 
@@ -73,13 +73,13 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    /// Whether rows with the mark `earlier` may be reused in place of rows with the mark `present`. A precision outside
+    /// Whether rows with the fingerprint `earlier` may be reused in place of rows with the fingerprint `present`. A precision outside
     /// the bounds is allowed as long as the current plan uses it too.
-    pub(super) fn accepts(&self, earlier: &Mark, present: &Mark) -> bool {
+    pub(super) fn accepts(&self, earlier: &Fingerprint, present: &Fingerprint) -> bool {
         let experts = Precision::ALL.into_iter().filter(|it| self.expert_bounds.contains(it)).map(expert_bit);
         let trunks = Precision::ALL.into_iter().filter(|it| self.trunk_bounds.contains(it)).map(trunk_bit);
         let allowed = experts.chain(trunks).fold(present.precisions, |all, bit| all | bit);
-        let whole_loss = |mark: &Mark| mark.loss.saturating_add(self.later_loss) as f64;
+        let whole_loss = |fingerprint: &Fingerprint| fingerprint.loss.saturating_add(self.later_loss) as f64;
         earlier.basis == present.basis
             && earlier.precisions & !allowed == 0
             && whole_loss(earlier) <= LOSS_RATIO_MAX * whole_loss(present)
@@ -131,11 +131,11 @@ pub(crate) struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    pub(super) fn marks(&self, layers: Range<usize>) -> Vec<Mark> {
-        layers.map(|layer| self.mark(layer)).collect()
+    pub(super) fn fingerprints(&self, layers: Range<usize>) -> Vec<Fingerprint> {
+        layers.map(|layer| self.fingerprint(layer)).collect()
     }
 
-    fn mark(&self, layer: usize) -> Mark {
+    fn fingerprint(&self, layer: usize) -> Fingerprint {
         let (trunk, tolerance, remote) =
             (self.trunk, self.sources.tolerance.as_deref(), self.sources.remote.as_deref());
         let mut precisions = trunk_bit(trunk.precision);
@@ -165,7 +165,7 @@ impl Plan<'_> {
         }
         let basis = self.basis(layer, &other_kernels);
         let weights: Vec<u8> = weights.into_iter().flat_map(u64::to_le_bytes).collect();
-        Mark { id: digest(&[&basis, &weights]), basis, loss, precisions }
+        Fingerprint { id: digest(&[&basis, &weights]), basis, loss, precisions }
     }
 
     fn basis(&self, layer: usize, other_kernels: &[u8]) -> [u8; 32] {

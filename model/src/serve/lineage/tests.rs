@@ -93,7 +93,7 @@ impl Setting {
 }
 
 #[test]
-fn only_the_plan_may_differ() {
+fn pages_are_not_reused_with_other_kernels_or_options() {
     let base = Setting::new(8);
     let changes: [fn(&mut Setting); 9] = [
         |it| it.options.kv = KvPrecision::F16,
@@ -119,7 +119,7 @@ fn hosts_of_one_class_do_not_matter_even_when_frozen() {
 }
 
 #[test]
-fn an_earlier_plan_is_reused_within_the_bounds_and_a_quarter_more_loss() {
+fn an_earlier_plan_is_reused_within_the_precision_bounds_and_kl_limit() {
     let present = Setting::new(8);
     assert_eq!([0, 10, 11].map(|coarse| present.reuses(&Setting::new(coarse))), [true, true, false]);
     assert_eq!([Q8, Q4].map(|trunk| present.reuses(&present.with(|it| it.trunk.precision = trunk))), [true, false]);
@@ -145,7 +145,7 @@ fn rows_on_top_of_an_earlier_plan_count_as_the_worse_plan() {
 }
 
 #[test]
-fn the_allowance_does_not_compound_along_a_route() {
+fn the_kl_limit_does_not_compound_across_stages() {
     let (first, rows) = Setting::new(10).start(0..1);
     let (second, pages) = Setting::new(12).after(&first, rows).start(1..2);
     let present = Setting::new(8);
@@ -155,7 +155,7 @@ fn the_allowance_does_not_compound_along_a_route() {
 }
 
 #[test]
-fn identities_do_not_depend_on_the_cut() {
+fn identities_do_not_depend_on_stage_boundaries() {
     let setting = Setting::new(8).with(|it| it.input = it.input.under("adapter", &[1]));
     let identities = |(keys, key): &(Keys, u64)| keys.identities(*key);
     let first = setting.start(0..1);

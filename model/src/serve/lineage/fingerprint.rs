@@ -6,8 +6,8 @@ use super::{digest, handle};
 
 /// A fingerprint of one layer's computation. After [chaining](Self::then), it also covers all earlier layers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Mark {
-    /// A hash of `basis` and the precisions. The same tokens and id give the same rows, unless the mark is a
+pub(super) struct Fingerprint {
+    /// A hash of `basis` and the precisions. The same tokens and id give the same rows, unless the fingerprint is a
     /// [blend](Self::blend).
     pub(super) id: [u8; 32],
     /// A hash of the settings that are independent of the precision plan, such as the kernels, the KV type, the adapter
@@ -27,10 +27,10 @@ pub(super) fn trunk_bit(precision: Precision) -> u8 {
     expert_bit(precision) << 4
 }
 
-impl Mark {
+impl Fingerprint {
     pub(super) const TOKENS: Self = Self { id: [0; 32], basis: [0; 32], loss: 0, precisions: 0 };
 
-    /// The mark of these rows after `layer`, in a session with these `options`.
+    /// The fingerprint of these rows after `layer`, in a session with these `options`.
     pub(super) fn then(self, layer: &Self, options: &[u8; 32]) -> Self {
         Self {
             id: digest(&[&self.id, &layer.id, options]),
@@ -40,8 +40,8 @@ impl Mark {
         }
     }
 
-    /// The mark of rows that depend on two precision plans. It has the higher of their losses. Its id is not derived
-    /// from either plan's id, so a chat that outlives many plans needs few marks. `None` if the marks differ in
+    /// The fingerprint of rows that depend on two precision plans. It has the higher of their losses. Its id is not derived
+    /// from either plan's id, so a chat that outlives many plans needs few fingerprints. `None` if the fingerprints differ in
     /// `basis`.
     fn blend(&self, other: &Self) -> Option<Self> {
         let (loss, precisions) = (self.loss.max(other.loss), self.precisions | other.precisions);
@@ -69,14 +69,14 @@ impl Mark {
     }
 }
 
-/// Blends the marks of the same layers.
-pub(super) fn blend(one: &[Mark], other: &[Mark]) -> Option<Vec<Mark>> {
+/// Blends the fingerprints of the same layers.
+pub(super) fn blend(one: &[Fingerprint], other: &[Fingerprint]) -> Option<Vec<Fingerprint>> {
     one.iter().zip(other).map(|(one, other)| one.blend(other)).collect()
 }
 
-/// The 64-bit key that identifies these marks in memory.
-pub(super) fn key_of(marks: &[Mark]) -> u64 {
-    handle(&marks.iter().map(|mark| &mark.id[..]).collect::<Vec<_>>())
+/// The 64-bit key that identifies these fingerprints in memory.
+pub(super) fn key_of(fingerprints: &[Fingerprint]) -> u64 {
+    handle(&fingerprints.iter().map(|fingerprint| &fingerprint.id[..]).collect::<Vec<_>>())
 }
 
 pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
