@@ -9,8 +9,12 @@ use coel_weights::config::ModelSpec;
 
 use crate::{
     serve::{Advanced, engine::Engine, session::Session, verify::unverified_rows_max},
-    text::query::{Query, QueryError, Verdict},
+    text::query::{Query, QueryError, Verdict, WINDOW_ROWS_MAX},
 };
+
+/// The most bytes of logits in the windows of all sessions on one engine. They are outside the memory budget, and exist
+/// in several copies between the kernels and the sampler.
+const LOGITS_BYTES_MAX: usize = 16 << 20;
 
 /// The limits and current load of a backend that verifies drafts. Only batch-invariant backends can do so.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +37,11 @@ impl Verifier {
     pub fn new(spec: &ModelSpec, capacity: usize, load: usize, has_mtp: bool) -> Self {
         let (vocab, unverified_max) = (spec.config().vocab_size, unverified_rows_max(spec));
         Self { vocab, unverified_max, capacity, load, has_mtp, stages: None }
+    }
+
+    /// The most rows of one window.
+    pub(super) fn window_rows_max(&self) -> usize {
+        (LOGITS_BYTES_MAX / size_of::<f32>() / self.vocab.max(1) / self.load.max(1)).clamp(1, WINDOW_ROWS_MAX)
     }
 
     pub fn of_session(engine: &Engine, session: &Session) -> Option<Self> {
@@ -64,5 +73,19 @@ impl Window {
         let began = Instant::now();
         verdict.proposed = session.propose(position, token, self.query.proposals()).await;
         verdict.proposing = began.elapsed();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_windows_share_a_limit_on_logits() {
+        let rows = |vocab, load| {
+            Verifier { vocab, unverified_max: 64, capacity: 4096, load, has_mtp: false, stages: None }.window_rows_max()
+        };
+        assert_eq!([1, 2, 4].map(|load| rows(262_144, load)), [16, 8, 4]);
+        assert_eq!([rows(49_152, 4), rows(1 << 23, 1)], [16, 1]);
     }
 }

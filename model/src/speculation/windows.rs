@@ -18,7 +18,7 @@ use super::{
 };
 use crate::text::{
     grammar::Allowed,
-    query::{Verdict, WINDOW_ROWS_MAX, score_rows_max},
+    query::{Verdict, WINDOW_ROWS_MAX},
     sampling::Choice,
     sequence::Sequence,
 };
@@ -255,7 +255,7 @@ impl Speculation {
     /// Plans windows over the first `room` guesses, and returns the range of guesses that the new windows cover.
     fn split(&mut self, costs: Costs, verifier: &Verifier, room: usize) -> Range<usize> {
         let chances: Vec<_> = self.guesses.iter().map(|guess| self.chance(guess)).collect();
-        let (room, rows_max) = (room.min(chances.len()), score_rows_max(verifier.vocab).min(WINDOW_ROWS_MAX));
+        let (room, rows_max) = (room.min(chances.len()), verifier.window_rows_max());
         let has_mtp = self.uses_mtp && verifier.has_mtp;
         let proposals = if has_mtp { self.records[MODEL].wanted(costs, self.verified) } else { 0 };
         let is_proposed = has_mtp && self.guesses.back().is_some_and(|guess| guess.drafter == MODEL);
