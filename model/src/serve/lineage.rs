@@ -10,9 +10,9 @@
 //!
 //! Identities are equal across processes, builds and machines, and do not depend on where stages are cut.
 
+mod fingerprint;
 mod input;
 mod keys;
-mod fingerprint;
 mod note;
 mod plan;
 #[cfg(test)]

@@ -14,8 +14,9 @@ use std::{
 use coel_os::sync::lock;
 
 use super::{
-    Input, Lineage, Plan, Provenance, Tolerance, handle,
+    Input, Lineage, Plan, Provenance, Tolerance,
     fingerprint::{Fingerprint, blend, key_of},
+    handle,
     note::{self, Entry, KEYS_MAX},
 };
 
@@ -154,11 +155,14 @@ impl Keys {
         let mut known = lock(&self.0);
         let key = known.page_key(input, arrangement);
         let mut usable = vec![key];
-        if let (Some(tolerance), Some(last)) = (&known.tolerance, known.pages.get(key).and_then(|it| it.fingerprints.last())) {
+        if let (Some(tolerance), Some(last)) =
+            (&known.tolerance, known.pages.get(key).and_then(|it| it.fingerprints.last()))
+        {
             // Compare with the loss under the current plans, not with the input's actual loss. Otherwise the tolerated
             // extra loss would compound from stage to stage.
             let present = Fingerprint { loss: known.present_loss(input.provenance), ..*last };
-            let is_tolerated = |layers: &Layers| layers.fingerprints.last().is_some_and(|it| tolerance.accepts(it, &present));
+            let is_tolerated =
+                |layers: &Layers| layers.fingerprints.last().is_some_and(|it| tolerance.accepts(it, &present));
             let earlier =
                 known.pages.0.iter().filter(|(other, layers)| *other != key && layers.has_rows && is_tolerated(layers));
             usable.extend(earlier.map(|(other, _)| *other));
@@ -222,7 +226,8 @@ impl Keys {
         let mut known = lock(&self.0);
         for fingerprints in chains.into_iter().rev() {
             // If the key is already known, keep its fingerprints, since their predicted loss is more recent than the note's.
-            let fingerprints = known.pages.get(key_of(&fingerprints)).map_or(fingerprints, |layers| layers.fingerprints.clone());
+            let fingerprints =
+                known.pages.get(key_of(&fingerprints)).map_or(fingerprints, |layers| layers.fingerprints.clone());
             known.pages.insert(Layers { fingerprints, is_stable: true, has_rows: true });
         }
     }

@@ -36,7 +36,8 @@ pub(super) fn decode(mut note: &[u8]) -> Vec<Entry> {
 /// Encodes `entries` as a note. Keeps only the first entry for each key, and stops at the size limit.
 pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     let (mut bytes, mut seen) = (Vec::new(), HashSet::new());
-    for Entry { first, fingerprints } in entries.filter(|entry| seen.insert(key_of(&entry.fingerprints))).take(KEYS_MAX) {
+    for Entry { first, fingerprints } in entries.filter(|entry| seen.insert(key_of(&entry.fingerprints))).take(KEYS_MAX)
+    {
         let whole = bytes.len();
         bytes.extend((first as u16).to_le_bytes());
         bytes.extend(((fingerprints.len() - 1) as u16).to_le_bytes());
@@ -55,7 +56,9 @@ pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Finge
     let end = layers.end;
     let from = |layer: usize| {
         let tails = entries.iter().filter_map(move |entry| entry.fingerprints.get(layer.checked_sub(entry.first)?..));
-        tails.filter(|fingerprints| fingerprints.len() > 1).map(move |fingerprints| &fingerprints[..fingerprints.len().min(end - layer + 1)])
+        tails
+            .filter(|fingerprints| fingerprints.len() > 1)
+            .map(move |fingerprints| &fingerprints[..fingerprints.len().min(end - layer + 1)])
     };
     let mut chains: Vec<Vec<Fingerprint>> = from(layers.start).map(<[Fingerprint]>::to_vec).collect();
     for layer in layers.clone() {

@@ -2,7 +2,10 @@
 
 use std::{fs, time::Duration};
 
+use coel_kernels::cpu::isa::Isa;
+
 use super::*;
+use crate::{nn::kv_cache::CachePool, serve::lineage::kernels_name};
 
 /// A tiny checkpoint with a context and a KV pool of `kv_tokens`.
 pub(super) fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::TempDir) {
@@ -77,4 +80,41 @@ fn a_prompt_that_runs_out_of_window_pages_keeps_its_rows() {
     assert_eq!((activity.preempted, activity.rows), (1, 768 + 2), "releasing a shared page frees no memory");
     let (advanced, routes) = poll(&mut request).expect("the request has finished").1.unwrap();
     assert!((advanced.logits, routes) == expected);
+}
+
+/// Pages on disk outlive the build that wrote them, so their bits may change only with the revision in their keys.
+#[test]
+fn logits_and_exported_pages_match_the_arithmetic_revision() {
+    Isa::available().into_iter().for_each(check_arithmetic);
+}
+
+fn check_arithmetic(isa: Isa) {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let open = |dir: &Path| Bench::over(dir, Box::new(CpuKernels::new(isa, 1)), None, 512);
+    let line = |name: &str, bench: &mut Bench| {
+        let (mut hasher, plan) = (blake3::Hasher::new(), bench.worker.executor.state().cache_plan());
+        bench.alone(&prompt(32, 1)).0.iter().for_each(|logit| _ = hasher.update(&logit.to_le_bytes()));
+        for layer in bench.engine.layers() {
+            let pools = (0..plan.windows().len()).map(CachePool::Window).chain([CachePool::Full]);
+            for pool in pools.filter(|pool| plan.page_bytes(layer, *pool) > 0) {
+                hasher.update(&bench.worker.executor.export_pages(layer, pool, 0, &[0, 1]).unwrap());
+            }
+            hasher.update(&(plan.page_bytes(layer, CachePool::State) as u64).to_le_bytes());
+        }
+        format!("{} {name} {}\n", kernels_name("cpu"), hasher.finalize())
+    };
+    let families = ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "granite-moe", "qwen3_5-moe"];
+    let mut found = families.map(|family| line(family, &mut open(&tests.join("families").join(family)))).concat();
+    for precision in Precision::ALL {
+        let mut bench = open(Path::new(FIXTURE));
+        for id in (0..24).map(|index| ExpertId { layer: 0, index }) {
+            bench.worker.executor.load_expert(id, &bench.checkpoint.expert(id).sliced(precision).unwrap()).unwrap();
+        }
+        found += &line(precision.name(), &mut bench);
+    }
+    let path = tests.join("arithmetic.txt");
+    assert!(
+        fs::read_to_string(&path).unwrap_or_default().lines().eq(found.lines()),
+        "{isa:?}: if the change is intended, raise ARITHMETIC_REVISION, and then put this test's output in {path:?}:\n{found}"
+    );
 }
