@@ -40,9 +40,9 @@ impl Fingerprint {
         }
     }
 
-    /// The fingerprint of rows that depend on two precision plans. It has the higher of their losses. Its id is not derived
-    /// from either plan's id, so a chat that outlives many plans needs few fingerprints. `None` if the fingerprints differ in
-    /// `basis`.
+    /// The fingerprint of rows that depend on two precision plans. It has the higher of their losses. Its id is not
+    /// derived from either plan's id, so a chat that outlives many plans needs few fingerprints. `None` if the
+    /// fingerprints differ in `basis`.
     fn blend(&self, other: &Self) -> Option<Self> {
         let (loss, precisions) = (self.loss.max(other.loss), self.precisions | other.precisions);
         let (id, loss) = if self.id == other.id {

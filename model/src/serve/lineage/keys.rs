@@ -1,8 +1,9 @@
 //! Computes the cache keys of an engine's pages, and decides which keys a request may reuse.
 //!
-//! A key is a hash of one chained [`Fingerprint`] per layer. Rows depend on several precision plans if they continue another
-//! plan's pages, or if the plan changes while they are computed. Such rows get a separate key, that of a *blend* of the
-//! plans. Pages under a plan's own key are therefore always bit-identical to an uncached run of that plan.
+//! A key is a hash of one chained [`Fingerprint`] per layer. Rows depend on several precision plans if they continue
+//! another plan's pages, or if the plan changes while they are computed. Such rows get a separate key, that of a
+//! *blend* of the plans. Pages under a plan's own key are therefore always bit-identical to an uncached run of that
+//! plan.
 
 use std::{
     collections::VecDeque,

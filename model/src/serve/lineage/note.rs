@@ -50,8 +50,8 @@ pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     bytes
 }
 
-/// The chains of fingerprints that cover `layers`. Each chain has the input's fingerprint, then one fingerprint per layer. An entry that
-/// ends before the last layer is joined with every entry that took its output rows as input.
+/// The chains of fingerprints that cover `layers`. Each chain has the input's fingerprint, then one fingerprint per
+/// layer. An entry that ends before the last layer is joined with every entry that took its output rows as input.
 pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Fingerprint>> {
     let end = layers.end;
     let from = |layer: usize| {

@@ -1,7 +1,7 @@
 //! Derives the fingerprints of an engine's layers from their weights and kernels.
 //!
-//! A fingerprint depends on each expert's precision and on the kernels that compute it. It does not depend on the expert's
-//! host, because sums are in fixed point and so have the same bits wherever they are computed.
+//! A fingerprint depends on each expert's precision and on the kernels that compute it. It does not depend on the
+//! expert's host, because sums are in fixed point and so have the same bits wherever they are computed.
 
 use std::{
     collections::BTreeMap,
@@ -73,8 +73,8 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    /// Whether rows with the fingerprint `earlier` may be reused in place of rows with the fingerprint `present`. A precision outside
-    /// the bounds is allowed as long as the current plan uses it too.
+    /// Whether rows with the fingerprint `earlier` may be reused in place of rows with the fingerprint `present`. A
+    /// precision outside the bounds is allowed as long as the current plan uses it too.
     pub(super) fn accepts(&self, earlier: &Fingerprint, present: &Fingerprint) -> bool {
         let experts = Precision::ALL.into_iter().filter(|it| self.expert_bounds.contains(it)).map(expert_bit);
         let trunks = Precision::ALL.into_iter().filter(|it| self.trunk_bounds.contains(it)).map(trunk_bit);
