@@ -292,8 +292,8 @@ impl Admission {
         changes
     }
 
-    /// For a session that has just taken `cached` tokens from the prefix cache: how many of those are from an earlier
-    /// plan, and how many more tokens matched but had no resume point.
+    /// Returns two counts for a session that has just taken `cached` tokens from the prefix cache: the tokens that were
+    /// computed under an earlier precision plan, and the further tokens that matched but had no resume point.
     pub(crate) fn imperfect_hits(&self, session: SessionId, cached: usize) -> (usize, usize) {
         let Sequence { arrangements, usable, matched, stored, .. } = &self.sequences[&session];
         let page_tokens = self.pages.page_tokens();

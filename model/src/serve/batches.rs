@@ -93,11 +93,11 @@ pub(super) struct Batches {
     next_id: u64,
     /// While set, no new batch starts, but those in flight finish.
     paused: bool,
-    /// A resume waits here while a cancelled request of its session is still in a batch, and for its restore.
+    /// Pending resumes. Each waits for its session's cancelled request to leave its batch, or for a restore from disk.
     resumes: Vec<OpenResume>,
     /// The disk tier of the prefix cache.
     tier: Option<Tier>,
-    /// The store, even if it is off, with its last seen generation.
+    /// The disk store and its last seen generation. Set even if the store is turned off.
     store: Option<(ModelCache, u64)>,
     /// Set unless the engine has the model's last layer.
     saved_rows: Option<SavedRows>,
@@ -297,7 +297,7 @@ impl Batches {
         self.paused = paused;
     }
 
-    /// A restore counts as a batch.
+    /// Whether a batch or a restore from disk is in flight.
     pub(super) fn has_batch_in_flight(&self) -> bool {
         !self.in_flight.is_empty() || self.tier.as_ref().is_some_and(Tier::is_restoring)
     }

@@ -234,7 +234,8 @@ impl<T> Pages<T> {
         path
     }
 
-    /// Makes lookups miss these pages, and so all that follow them. Tables keep them.
+    /// Hides the selected pages from lookups, which also makes the pages after them unreachable. Page tables that
+    /// already hold them are unaffected.
     pub(super) fn hide(&mut self, is_hidden: impl Fn(u32) -> bool) {
         self.by_contents.retain(|_, page| !is_hidden(*page));
     }
@@ -310,7 +311,7 @@ impl<T> Pages<T> {
         let unkept = self.unkept.pop_first().and_then(|at| self.unused.remove_entry(&at));
         let (_, page) = unkept.or_else(|| self.unused.pop_first()).expect("a page is available");
         let cached = self.pages[page as usize].cached.take().expect("unused pages are cached");
-        // The contents of a hidden page may have been cached again.
+        // If this page was hidden, another page may now be cached under the same contents. Keep that page's entry.
         if self.by_contents.get(&cached.contents) == Some(&page) {
             self.by_contents.remove(&cached.contents);
         }

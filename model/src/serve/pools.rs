@@ -372,7 +372,7 @@ impl Pools {
         self.full.is_cached(&tables.full, index)
     }
 
-    /// The most pages, of those with these `keys`, after which a session can continue.
+    /// The length, in pages, of the longest prefix of `keys` from which a session can continue.
     pub(super) fn resumable(&self, keys: &[u64]) -> usize {
         let mut found = keys.len();
         loop {

@@ -53,7 +53,8 @@ impl SavedRows {
         *self.slot(page) = Box::default();
     }
 
-    /// Follows a table in which cached pages have replaced equal ones, by moving rows to those that have none.
+    /// Updates the rows after deduplication has changed a page table from `before` to `after`. If a replacement page
+    /// has no rows, it takes those of the page that it replaced.
     pub(super) fn follow(&mut self, before: &[u32], after: &[u32]) {
         for (&old, &new) in before.iter().zip(after) {
             if old != new && self.page(new).is_none() {
