@@ -12,6 +12,8 @@ use crate::serve::pools::Trail;
 
 /// A chat counts as paused after this long without a request.
 const PAUSE: Duration = Duration::from_secs(60);
+/// A chat is written completely once it has been paused for this long. A flush days later would renew its expiry.
+const DEFERRAL_MAX: Duration = Duration::from_secs(3600);
 /// The most chats in the backlog: twice a node's limit on concurrent requests.
 const CHATS_MAX: usize = 64;
 
@@ -20,7 +22,7 @@ pub(super) enum Urgency {
     Routine,
     /// The chat has paused, or is about to be evicted.
     Paused,
-    /// The pools are about to be emptied.
+    /// The pools are about to be emptied, or the chat has been idle for a long time.
     Last,
 }
 
@@ -115,7 +117,7 @@ impl Backlog {
         now: Instant,
         write: impl FnOnce(&Trail, Urgency) -> (T, bool),
     ) -> Option<T> {
-        let urgency = |chat: &Chat| match (flushes, chat.is_hastened || chat.pauses_at <= now) {
+        let urgency = |chat: &Chat| match (flushes || chat.pauses_at + DEFERRAL_MAX <= now, chat.is_hastened || chat.pauses_at <= now) {
             (true, _) => Urgency::Last,
             (false, true) => Urgency::Paused,
             (false, false) => Urgency::Routine,
@@ -124,15 +126,16 @@ impl Backlog {
         let urgency = urgency(&self.chats[index]);
         self.chats[index].served = Some(urgency);
         let (written, has_deferred) = write(&self.chats[index].trail, urgency);
-        if !has_deferred {
+        if !has_deferred || urgency == Urgency::Last {
             self.chats.remove(index);
         }
         Some(written)
     }
 
-    /// The time at which the next chat pauses.
+    /// The time at which a chat's urgency next rises.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.chats.iter().filter(|chat| chat.served < Some(Urgency::Paused)).map(|chat| chat.pauses_at).min()
+        let delay = |chat: &Chat| if chat.served < Some(Urgency::Paused) { Duration::ZERO } else { DEFERRAL_MAX };
+        self.chats.iter().map(|chat| chat.pauses_at + delay(chat)).min()
     }
 }
 
@@ -166,7 +169,11 @@ mod tests {
         assert_eq!(due(&mut backlog, false, now), [(50, Urgency::Paused)]);
         assert_eq!((backlog.pages_at_risk(), backlog.deadline()), (0, Some(now + PAUSE)));
         assert_eq!(due(&mut backlog, false, now + PAUSE), [(200, Urgency::Paused)]);
+        let idle_at = now + PAUSE + DEFERRAL_MAX;
+        assert_eq!(backlog.deadline(), Some(idle_at));
+        assert_eq!(due(&mut backlog, false, idle_at), [(200, Urgency::Last), (50, Urgency::Last)]);
+        backlog.extend(vec![trail(700..730)], idle_at);
+        assert_eq!(due(&mut backlog, true, idle_at), [(30, Urgency::Last)]);
         assert_eq!(backlog.deadline(), None);
-        assert_eq!(due(&mut backlog, true, now + PAUSE), [(200, Urgency::Last), (50, Urgency::Last)]);
     }
 }
