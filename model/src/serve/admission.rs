@@ -36,7 +36,7 @@ use super::{
     ids::{RequestId, SessionId},
     lineage::{Input, Keys},
     pages::{Pages, pages_for},
-    pools::{Found, Pools, Shortage, Trail},
+    pools::{Found, PageChain, Pools, Shortage},
     requests::Terms,
     results::Origin,
     state_pool::Pass,
@@ -109,7 +109,7 @@ pub struct Admission {
     keys: Keys,
     role: Role,
     /// Set if there is a disk tier.
-    trails: Option<Vec<Trail>>,
+    chains: Option<Vec<PageChain>>,
     /// See [`hold_entries`](Self::hold_entries).
     holds_entries: bool,
     evicted: Vec<RequestId>,
@@ -129,12 +129,12 @@ impl Admission {
     /// Like [`new`](Self::new), with an additional pool for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
-        let (keys, trails, holds_entries, evicted, sequences) = Default::default();
+        let (keys, chains, holds_entries, evicted, sequences) = Default::default();
         Self {
             pages,
             keys,
             role: Role::Whole,
-            trails,
+            chains,
             holds_entries,
             evicted,
             sequences,
@@ -421,7 +421,7 @@ impl Admission {
     fn remove(&mut self, session: SessionId) {
         if let Some(mut sequence) = self.sequences.remove(&session) {
             sequence.cache_pages(&mut self.pages);
-            self.leave_trail(&sequence);
+            self.record_chain(&sequence);
             self.pages.cut(&mut sequence.table, 0);
             self.note_release();
         }
@@ -580,7 +580,7 @@ impl Admission {
 
     /// Frees all pages of a session that is in no batch, and requeues its request.
     fn preempt(&mut self, sequence: &mut Sequence, stop: &mut Vec<RequestId>) {
-        self.leave_trail(sequence);
+        self.record_chain(sequence);
         sequence.release(&mut self.pages);
         self.note_release();
         self.preempted += 1;

@@ -24,7 +24,7 @@ use crate::nn::{kv_cache::WindowPages, window::Window};
 mod copies;
 mod points;
 
-pub(super) use copies::{Targets, Trail};
+pub(super) use copies::{PageChain, Targets};
 
 /// Fills the page table entries that have slid out of the window.
 const PLACEHOLDER: u32 = 0;

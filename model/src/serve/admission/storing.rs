@@ -8,7 +8,7 @@ use std::{mem, ops::Range};
 
 use super::{Admission, HEADROOM_TOKENS, Origin, Pools, Request, RequestId, Sequence, SessionId, pages_for};
 use crate::serve::{
-    pools::{Targets, Trail},
+    pools::{PageChain, Targets},
     requests::Resume,
 };
 
@@ -22,8 +22,8 @@ pub(in crate::serve) struct Query<'a> {
 }
 
 impl Sequence {
-    fn trail(&self, pools: &Pools) -> Option<Trail> {
-        if self.is_memory_only { None } else { pools.trail(&self.table, &self.tokens, &self.arrangements) }
+    fn chain(&self, pools: &Pools) -> Option<PageChain> {
+        if self.is_memory_only { None } else { pools.chain(&self.table, &self.tokens, &self.arrangements) }
     }
 }
 
@@ -32,30 +32,30 @@ impl Admission {
         &self.pages
     }
 
-    /// Starts collecting [trails](Self::take_trails).
-    pub(in crate::serve) fn keep_trails(&mut self) {
-        self.trails = Some(Vec::new());
+    /// Starts collecting [chains](Self::take_chains).
+    pub(in crate::serve) fn collect_chains(&mut self) {
+        self.chains = Some(Vec::new());
     }
 
-    pub(super) fn leave_trail(&mut self, sequence: &Sequence) {
-        if let Some(trails) = &mut self.trails {
-            trails.extend(sequence.trail(&self.pages));
+    pub(super) fn record_chain(&mut self, sequence: &Sequence) {
+        if let Some(chains) = &mut self.chains {
+            chains.extend(sequence.chain(&self.pages));
         }
     }
 
-    /// The trails of the sessions that have released their pages since the last call.
-    pub(in crate::serve) fn take_trails(&mut self) -> Vec<Trail> {
-        self.trails.as_mut().map(mem::take).unwrap_or_default()
+    /// The chains of the sessions that have released their pages since the last call.
+    pub(in crate::serve) fn take_chains(&mut self) -> Vec<PageChain> {
+        self.chains.as_mut().map(mem::take).unwrap_or_default()
     }
 
-    pub(in crate::serve) fn running_trails(&self) -> Vec<Trail> {
-        self.sequences.values().filter_map(|sequence| sequence.trail(&self.pages)).collect()
+    pub(in crate::serve) fn running_chains(&self) -> Vec<PageChain> {
+        self.sequences.values().filter_map(|sequence| sequence.chain(&self.pages)).collect()
     }
 
     /// Empties the prefix cache. Open sessions keep their pages, but those are never written to disk.
     pub(in crate::serve) fn clear_cache(&mut self) {
         self.pages.hide(|_| true);
-        self.take_trails();
+        self.take_chains();
         self.sequences.values_mut().for_each(|sequence| sequence.is_memory_only = true);
     }
 

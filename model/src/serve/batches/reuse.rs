@@ -86,7 +86,7 @@ impl Batches {
         if self.tier.is_none() && cache.is_enabled() && !self.state.layers().is_empty() {
             let tier = Tier::start(&self.state, cache);
             self.tier = Some(tier.map_err(|error| EngineError::Start(error.to_string()))?);
-            self.admission.keep_trails();
+            self.admission.collect_chains();
         }
         Ok(())
     }
@@ -199,7 +199,7 @@ impl Batches {
 
     /// Drops the disk tier's work after the pools have been emptied.
     pub(super) fn reset_tier(&mut self) {
-        self.admission.take_trails();
+        self.admission.take_chains();
         self.tier.iter_mut().for_each(Tier::reset);
         self.requests.values_mut().for_each(|request| request.attempts.renew());
         for open in &mut self.resumes {

@@ -8,7 +8,7 @@ use crate::{
 
 /// The cached pages of a session. It does not protect them from eviction.
 #[derive(Debug)]
-pub(in crate::serve) struct Trail {
+pub(in crate::serve) struct PageChain {
     pub(in crate::serve) tokens: Vec<u32>,
     /// The [unique key](crate::serve::pages::Pages::cached) of each page in the full pool.
     pub(in crate::serve) numbers: Vec<u64>,
@@ -37,9 +37,9 @@ impl Targets {
 }
 
 impl Pools {
-    /// The trail of an admitted session whose cached pages have these `keys`.
-    pub(in crate::serve) fn trail(&self, tables: &Tables, tokens: &[u32], keys: &[u64]) -> Option<Trail> {
-        (tables.chat.is_some() && !keys.is_empty()).then(|| Trail {
+    /// The chain of an admitted session whose cached pages have these `keys`.
+    pub(in crate::serve) fn chain(&self, tables: &Tables, tokens: &[u32], keys: &[u64]) -> Option<PageChain> {
+        (tables.chat.is_some() && !keys.is_empty()).then(|| PageChain {
             tokens: tokens[..keys.len() * self.page_tokens()].to_vec(),
             numbers: (0..keys.len()).map(|index| self.full.cached(&tables.full, index).0).collect(),
             keys: keys.to_vec(),
@@ -47,7 +47,7 @@ impl Pools {
         })
     }
 
-    /// The pages or slots of `pool` that belong to these [numbers](Trail::numbers), if all are still cached.
+    /// The pages or slots of `pool` that belong to these [numbers](PageChain::numbers), if all are still cached.
     pub(in crate::serve) fn locate(&self, pool: CachePool, numbers: &[u64]) -> Option<Vec<u32>> {
         let each = numbers.iter().map(|number| match pool {
             CachePool::Full => self.full.page_of(*number),

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::serve::pools::Trail;
+use crate::serve::pools::PageChain;
 
 /// A chat counts as paused after this long without a request.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ impl Urgency {
 }
 
 struct Chat {
-    trail: Trail,
+    chain: PageChain,
     pauses_at: Instant,
     /// The urgency with which it was last written.
     served: Option<Urgency>,
@@ -56,14 +56,14 @@ impl Chat {
     /// The number of leading pages that the chat's next prompt will repeat. `None` if they cover only the system
     /// prompt, which other chats share.
     fn repeated_pages(&self, page_tokens: usize) -> Option<usize> {
-        let pages = (self.trail.forks.repeated() / page_tokens).min(self.trail.numbers.len());
-        (pages * page_tokens > self.trail.forks.turns.system_end).then_some(pages)
+        let pages = (self.chain.forks.repeated() / page_tokens).min(self.chain.numbers.len());
+        (pages * page_tokens > self.chain.forks.turns.system_end).then_some(pages)
     }
 
-    fn is_replaced_by(&self, next: &Trail, page_tokens: usize) -> bool {
-        let repeats = |pages: usize| next.numbers.starts_with(&self.trail.numbers[..pages]);
-        let is_next_turn = self.served.is_some() && next.forks.prompt_end > self.trail.forks.prompt_end;
-        repeats(self.trail.numbers.len()) || (is_next_turn && self.repeated_pages(page_tokens).is_some_and(repeats))
+    fn is_replaced_by(&self, next: &PageChain, page_tokens: usize) -> bool {
+        let repeats = |pages: usize| next.numbers.starts_with(&self.chain.numbers[..pages]);
+        let is_next_turn = self.served.is_some() && next.forks.prompt_end > self.chain.forks.prompt_end;
+        repeats(self.chain.numbers.len()) || (is_next_turn && self.repeated_pages(page_tokens).is_some_and(repeats))
     }
 }
 
@@ -83,25 +83,25 @@ impl Backlog {
         self.chats.clear();
     }
 
-    pub(super) fn extend(&mut self, trails: Vec<Trail>, now: Instant) {
-        for trail in trails {
-            self.chats.retain(|chat| !chat.is_replaced_by(&trail, self.page_tokens));
+    pub(super) fn extend(&mut self, chains: Vec<PageChain>, now: Instant) {
+        for chain in chains {
+            self.chats.retain(|chat| !chat.is_replaced_by(&chain, self.page_tokens));
             self.chats.truncate(CHATS_MAX - 1);
             let pauses_at = now + PAUSE;
-            self.chats.push_front(Chat { trail, pauses_at, served: None, is_hastened: false, is_continued: false });
+            self.chats.push_front(Chat { chain, pauses_at, served: None, is_hastened: false, is_continued: false });
         }
     }
 
     pub(super) fn note_prompt(&mut self, tokens: &[u32]) {
         for chat in &mut self.chats {
             let repeated = chat.repeated_pages(self.page_tokens).map(|pages| pages * self.page_tokens);
-            chat.is_continued |= repeated.is_some_and(|end| tokens.starts_with(&chat.trail.tokens[..end]));
+            chat.is_continued |= repeated.is_some_and(|end| tokens.starts_with(&chat.chain.tokens[..end]));
         }
     }
 
     /// An upper bound on the number of pages whose eviction would lose data that is not on disk yet.
     pub(super) fn pages_at_risk(&self) -> usize {
-        self.chats.iter().filter(|chat| chat.is_at_risk()).map(|chat| chat.trail.numbers.len()).sum()
+        self.chats.iter().filter(|chat| chat.is_at_risk()).map(|chat| chat.chain.numbers.len()).sum()
     }
 
     /// Treats the chats with [pages at risk](Self::pages_at_risk) as paused.
@@ -115,9 +115,12 @@ impl Backlog {
         &mut self,
         flushes: bool,
         now: Instant,
-        write: impl FnOnce(&Trail, Urgency) -> (T, bool),
+        write: impl FnOnce(&PageChain, Urgency) -> (T, bool),
     ) -> Option<T> {
-        let urgency = |chat: &Chat| match (flushes || chat.pauses_at + DEFERRAL_MAX <= now, chat.is_hastened || chat.pauses_at <= now) {
+        let urgency = |chat: &Chat| match (
+            flushes || chat.pauses_at + DEFERRAL_MAX <= now,
+            chat.is_hastened || chat.pauses_at <= now,
+        ) {
             (true, _) => Urgency::Last,
             (false, true) => Urgency::Paused,
             (false, false) => Urgency::Routine,
@@ -125,7 +128,7 @@ impl Backlog {
         let index = self.chats.iter().position(|chat| chat.served < Some(urgency(chat)))?;
         let urgency = urgency(&self.chats[index]);
         self.chats[index].served = Some(urgency);
-        let (written, has_deferred) = write(&self.chats[index].trail, urgency);
+        let (written, has_deferred) = write(&self.chats[index].chain, urgency);
         if !has_deferred || urgency == Urgency::Last {
             self.chats.remove(index);
         }
@@ -145,14 +148,19 @@ mod tests {
     use crate::serve::retention::Forks;
 
     /// A prompt on pages of one token, and a reply that no later prompt repeats.
-    fn trail(prompt: std::ops::Range<u32>) -> Trail {
+    fn chain(prompt: std::ops::Range<u32>) -> PageChain {
         let forks = Forks { prompt_end: prompt.len(), ..Forks::default() };
         let tokens = Vec::from_iter(prompt.chain([9999]));
-        Trail { numbers: tokens.iter().copied().map(u64::from).collect(), keys: vec![0; tokens.len()], tokens, forks }
+        PageChain {
+            numbers: tokens.iter().copied().map(u64::from).collect(),
+            keys: vec![0; tokens.len()],
+            tokens,
+            forks,
+        }
     }
 
     fn due(backlog: &mut Backlog, flushes: bool, now: Instant) -> Vec<(usize, Urgency)> {
-        let defer = |trail: &Trail, urgency| ((trail.forks.prompt_end, urgency), true);
+        let defer = |chain: &PageChain, urgency| ((chain.forks.prompt_end, urgency), true);
         std::iter::from_fn(|| backlog.serve(flushes, now, defer)).collect()
     }
 
@@ -160,10 +168,10 @@ mod tests {
     fn only_the_last_turn_of_a_chat_has_its_deferred_points_written() {
         let (mut backlog, now) = (Backlog::new(1), Instant::now());
         for prompt in [0..100, 500..550, 0..200] {
-            backlog.extend(vec![trail(prompt.clone())], now);
+            backlog.extend(vec![chain(prompt.clone())], now);
             assert_eq!(due(&mut backlog, false, now), [(prompt.len(), Urgency::Routine)]);
         }
-        backlog.note_prompt(&trail(0..300).tokens);
+        backlog.note_prompt(&chain(0..300).tokens);
         assert_eq!(backlog.pages_at_risk(), 51, "a chat does not evict itself");
         backlog.hasten();
         assert_eq!(due(&mut backlog, false, now), [(50, Urgency::Paused)]);
@@ -172,7 +180,7 @@ mod tests {
         let idle_at = now + PAUSE + DEFERRAL_MAX;
         assert_eq!(backlog.deadline(), Some(idle_at));
         assert_eq!(due(&mut backlog, false, idle_at), [(200, Urgency::Last), (50, Urgency::Last)]);
-        backlog.extend(vec![trail(700..730)], idle_at);
+        backlog.extend(vec![chain(700..730)], idle_at);
         assert_eq!(due(&mut backlog, true, idle_at), [(30, Urgency::Last)]);
         assert_eq!(backlog.deadline(), None);
     }

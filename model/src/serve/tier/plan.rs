@@ -11,7 +11,7 @@ use super::{
 };
 use crate::serve::{
     disk::{Kind, Prefix, Track},
-    pools::{Pools, Trail},
+    pools::{PageChain, Pools},
     retention::Forks,
     saved_rows::SavedRows,
 };
@@ -45,19 +45,19 @@ fn cuts(forks: Forks, length: usize, page_tokens: usize) -> BTreeSet<usize> {
 }
 
 pub(super) fn plan(
-    trail: &Trail,
+    chain: &PageChain,
     urgency: Urgency,
     catalog: &Catalog,
     pools: &Pools,
     rows: Option<&SavedRows>,
 ) -> Plan {
-    let mut plan = Plan { prefixes: catalog.prefixes(&trail.tokens), ..Plan::default() };
-    let fitting = &trail.numbers[..catalog.fitting(trail.numbers.len())];
+    let mut plan = Plan { prefixes: catalog.prefixes(&chain.tokens), ..Plan::default() };
+    let fitting = &chain.numbers[..catalog.fitting(chain.numbers.len())];
     let pages = Vec::from_iter(fitting.iter().map_while(|number| pools.full().page_of(*number)));
-    let points = plan.choose_points(trail, pages.len(), urgency, catalog, pools);
-    let cuts = cuts(trail.forks, pages.len(), catalog.page_tokens);
+    let points = plan.choose_points(chain, pages.len(), urgency, catalog, pools);
+    let cuts = cuts(chain.forks, pages.len(), catalog.page_tokens);
     let mut page = 0;
-    for alike in trail.keys[..pages.len()].chunk_by(u64::eq) {
+    for alike in chain.keys[..pages.len()].chunk_by(u64::eq) {
         let Some(tracks) = catalog.tracks(alike[0]) else { break };
         let (alike_end, mut last_stored) = (page + alike.len(), None);
         while page < alike_end {
@@ -95,24 +95,24 @@ impl Plan {
     /// The ends of the resume points to write, within the first `length` pages.
     fn choose_points(
         &mut self,
-        trail: &Trail,
+        chain: &PageChain,
         length: usize,
         urgency: Urgency,
         catalog: &Catalog,
         pools: &Pools,
     ) -> BTreeSet<usize> {
-        let (mut points, forks, page_tokens) = (BTreeSet::new(), trail.forks, catalog.page_tokens);
+        let (mut points, forks, page_tokens) = (BTreeSet::new(), chain.forks, catalog.page_tokens);
         if !catalog.needs_points() {
             return points;
         }
-        let tracks = |end: usize| catalog.tracks(*trail.keys[..end].last()?);
+        let tracks = |end: usize| catalog.tracks(*chain.keys[..end].last()?);
         let stored = |end: usize| catalog.point(&self.prefixes[end], &tracks(end)?);
         // Chats may share only a part of a system prompt, or a prefix that no template marks.
         let system_end = forks.turns.system_end;
         let shared = if system_end == 0 { forks.cached } else { forks.cached.min(system_end) };
         for fork in [forks.repeated(), usize::MAX, system_end, forks.turns.user_end, shared] {
             let wanted = length.min(fork / page_tokens);
-            let end = pools.resumable(&trail.numbers[..wanted]);
+            let end = pools.resumable(&chain.numbers[..wanted]);
             if let Some(sources) = stored(wanted).or_else(|| stored(end)) {
                 self.used.extend(sources.iter().map(|it| (it.kind, it.end, it.track)));
                 continue;

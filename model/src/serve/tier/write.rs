@@ -15,7 +15,7 @@ use crate::{
     nn::kv_cache::CachePool,
     serve::{
         disk::{Entry, Kind},
-        pools::{Pools, Trail},
+        pools::{PageChain, Pools},
         retention::Forks,
     },
 };
@@ -29,7 +29,7 @@ struct Open {
 
 pub(super) struct Writer {
     plan: Plan,
-    /// See [`Trail::numbers`].
+    /// See [`PageChain::numbers`].
     numbers: Vec<u64>,
     forks: Forks,
     generation: u64,
@@ -38,8 +38,8 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(trail: &Trail, plan: Plan, generation: u64) -> Self {
-        Self { plan, numbers: trail.numbers.clone(), forks: trail.forks, generation, open: None, has_ended: false }
+    pub(super) fn new(chain: &PageChain, plan: Plan, generation: u64) -> Self {
+        Self { plan, numbers: chain.numbers.clone(), forks: chain.forks, generation, open: None, has_ended: false }
     }
 
     /// The chat's page count, or 0 once all its records are exported.

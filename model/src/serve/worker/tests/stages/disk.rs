@@ -169,7 +169,7 @@ fn an_open_session_is_restored_without_its_rejected_drafts() {
 }
 
 #[test]
-fn entries_serve_other_stage_boundaries() {
+fn a_chat_resumes_after_the_stage_boundary_moves() {
     for family in KINDS {
         let mut host = Host::of(family, &[]);
         host.ask(&text(88, 1));
@@ -222,21 +222,30 @@ fn drafts_of_the_mtp_layer_are_the_same_after_a_restart() {
 }
 
 #[test]
-fn nothing_is_written_twice_after_a_clear_or_for_a_request_that_opts_out() {
+fn an_opted_out_request_writes_nothing() {
     let host = Host::of("qwen3_5-moe", &[]);
     let mut private = host.engines[0].open_session_with(CONTEXT, memory_only(SessionOptions::default())).unwrap();
     block_on(private.advance(&text(88, 2), Want::Last)).unwrap();
     drop(private);
     host.flush();
     assert_eq!(host.files().len(), 0);
+}
 
+#[test]
+fn a_repeated_prompt_rewrites_no_file() {
+    let host = Host::of("qwen3_5-moe", &[]);
     let [first, second] = [(); 2].map(|()| {
         host.ask(&text(88, 1));
         host.flush();
         Vec::from_iter(host.files().into_iter().map(|path| fs::read(path).unwrap()))
     });
     assert!(!first.is_empty() && first == second, "a rewritten file would have a new nonce");
+}
 
+#[test]
+fn a_clear_empties_memory_and_drops_pending_writes() {
+    let host = Host::of("qwen3_5-moe", &[]);
+    host.ask(&text(88, 1));
     let mut running = host.engines[0].open_session(CONTEXT).unwrap();
     block_on(running.advance(&text(96, 1), Want::Last)).unwrap();
     host.cache.clear(None).unwrap();
