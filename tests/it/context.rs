@@ -29,16 +29,22 @@ pub async fn serves(data: &Path, tokens: u64, is_exact: bool) {
     .await;
 }
 
-#[tokio::test]
-async fn setting_a_minimum_context_lowers_precision_without_a_restart() {
-    let _turn = turn().await;
+/// The bundled model with a context of 16,384 tokens, and a node that has room for 5,120 beside the exact weights.
+pub fn long_model_and_node() -> (Copy, NodeSpec) {
     let model = Copy::new();
     model.edit("config.json", |config| config["max_position_embeddings"] = 16_384.into());
     let sizes = ModelSizes::of_folder(&ModelFolder::open(&model.dir()).unwrap());
     let experts = sizes.experts_bytes(Precision::Exact) + sizes.largest_expert_bytes(Precision::Exact);
     let memory_bytes = sizes.fixed_bytes(5120, Precision::Exact) + experts + 50_000;
+    (model, NodeSpec { name: "a".into(), memory_bytes, ..NodeSpec::default() })
+}
+
+#[tokio::test]
+async fn setting_a_minimum_context_lowers_precision_without_a_restart() {
+    let _turn = turn().await;
+    let (model, node) = long_model_and_node();
     let mut mesh = Mesh::new(launcher()).unwrap();
-    let data = mesh.create(NodeSpec { name: "a".into(), memory_bytes, ..NodeSpec::default() }).await.unwrap().data();
+    let data = mesh.create(node).await.unwrap().data();
     coel_at(&data, ["model", "import", model.dir().to_str().unwrap()]).await.printed();
     serves(&data, 5120, true).await;
     for command in ["status", "plan"] {

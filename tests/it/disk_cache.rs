@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::stages::{ATTEMPTS, client, mesh, shares};
-use crate::support::{Copy, POLL, coel_at, fixture, guarded, seed, setting, skip, turn};
+use crate::support::{POLL, coel_at, fixture, guarded, seed, setting, skip, turn};
 use crate::{adapters, context, families};
 
 /// The most tokens of the previous prompt that a resumed chat may compute again.
@@ -233,9 +233,8 @@ impl Rig {
         self.verify().await;
     }
 
-    /// Sends turns and edits of several chats between random faults. Returns the number of hits that can only have come
-    /// from disk.
-    async fn run_with_faults(mut self, requests: usize) -> usize {
+    /// Sends turns and edits of several chats between random faults.
+    async fn run_with_faults(mut self, family: &str, requests: usize) {
         use Damage::{Delete, FlipBit, Replace, Truncate, ZeroHalf};
         let (mut chats, mut in_memory, mut disk_hits) = (vec![Vec::new(); 6], BTreeSet::new(), 0);
         for number in 0..requests {
@@ -265,12 +264,17 @@ impl Rig {
                 self.mesh.node(1 - entry).kill();
                 self.recover().await;
             }
-            let what = format!("request {number} of seed {}, chat {index}", seed());
+            let what = format!("{family}: request {number} of seed {}, chat {index}", seed());
             let cached = self.record(body, reply.finish().await.unwrap(), &what).await;
             disk_hits += usize::from(in_memory.insert(index) && fault < 30 && cached > 0);
         }
+        // Equal replies prove nothing unless some of them were restored.
+        println!("{family}: {disk_hits} of {requests} requests hit the disk cache after a restart");
+        assert!(disk_hits >= requests / 50, "{family}");
+        let mut chat = self.new_chat().await;
+        self.restart().await;
+        self.assert_resumes(0, &mut chat, family).await;
         self.verify().await;
-        disk_hits
     }
 }
 
@@ -361,11 +365,7 @@ async fn a_chat_resumes_after_eviction_and_memory_pressure() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_chat_resumes_in_a_resized_pool() {
     let _turn = turn().await;
-    let model = Copy::new();
-    model.edit("config.json", |config| config["max_position_embeddings"] = 16_384.into());
-    let mut shares = shares(&model.dir());
-    shares.kv_tokens = 5120;
-    let node = NodeSpec { name: "a".into(), memory_bytes: shares.whole(), ..NodeSpec::default() };
+    let (model, node) = context::long_model_and_node();
     let mut rig = Rig::start(&model.dir(), Split::Auto, vec![node]).await;
     let data = rig.mesh.nodes()[0].data();
     context::serves(&data, 5120, true).await;
@@ -395,10 +395,8 @@ async fn kills_and_damaged_files_change_no_reply() {
         async move {
             let folder = tempfile::tempdir().unwrap();
             let rig = Rig::split(&families::model(folder.path(), family), split).await;
-            Rig { rng, ..rig }.run_with_faults(requests).await
+            Rig { rng, ..rig }.run_with_faults(family, requests).await;
         }
     });
-    let disk_hits = futures::future::join_all(runs).await;
-    println!("hits on disk, in {requests} requests each: {disk_hits:?}");
-    assert!(disk_hits.iter().any(|hits| *hits > 0));
+    futures::future::join_all(runs).await;
 }

@@ -258,7 +258,14 @@ fn offered(prompts: &[Prompt]) -> &[Value] {
     }
 }
 
-fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, include_progress: bool, keeper: Keeper) -> Box<dyn Reply> {
+fn reply(
+    app: &App,
+    dialect: Dialect,
+    target: &Target,
+    asked: &mut Asked,
+    include_progress: bool,
+    keeper: Keeper,
+) -> Box<dyn Reply> {
     let (entropy, created) = (rand::random(), unix_seconds());
     let (name, callable, ignored) = (target.name.as_str(), callable(asked), asked.ignored.clone());
     let shape = match dialect {
@@ -271,7 +278,8 @@ fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, includ
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
-    let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, include_progress, ignored, callable };
+    let reply_options =
+        ReplyOptions { logprobs, include_usage: asked.include_usage, include_progress, ignored, callable };
     let answers = (asked.prompts.len(), asked.answers);
     Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, reply_options))
 }
