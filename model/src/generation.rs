@@ -64,7 +64,7 @@ pub trait Driver {
 
     /// Starts verifying `windows` of `tokens`, and returns the verdict on the oldest window in flight. The windows in
     /// flight are cancelled if a new window or an ordinary step does not start where they end. Returns `None` if the
-    /// session was lost, like [`try_advance`](Self::try_advance).
+    /// drafts were refused, or the session was lost as in [`try_advance`](Self::try_advance).
     #[doc(hidden)]
     fn verify(
         &mut self,

@@ -460,7 +460,8 @@ impl Client {
 
     /// Penalizes the stage or link that failed an attempt, and retries. An idle request retries at its next advance.
     fn recover(&mut self, broken: Break, cx: &mut Context<'_>) {
-        if self.has_drafts() && matches!(broken, Break::Fault(_, Fault::RefusesDrafts)) {
+        // Only a wrong draft may need the experts that are away, so drafts never wait for them.
+        if self.has_drafts() && matches!(broken, Break::Fault(_, Fault::RefusesDrafts | Fault::ExpertsAway(_))) {
             return self.fail(Failure::DraftsRefused, cx);
         }
         let Some(Attempt { hops, .. }) = self.attempt.take() else { return };

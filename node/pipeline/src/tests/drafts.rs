@@ -77,7 +77,7 @@ fn standbys_get_no_drafts() {
 
 #[test]
 fn a_request_continues_without_the_drafts_that_a_stage_refuses() {
-    for fault in [Fault::RefusesDrafts, Fault::TooLong { limit: 12 }] {
+    for fault in [Fault::RefusesDrafts, Fault::TooLong { limit: 12 }, Fault::ExpertsAway("b is away".into())] {
         let (mut world, id) = speculating(World::new(&[(2, 0..2), (3, 2..4)]), 10, 3);
         world.engine(3).fault = Some(fault);
         (0..3).for_each(|_| assert_eq!(world.wait(id), Err(Failure::DraftsRefused)));

@@ -171,7 +171,7 @@ impl Completion {
     }
 
     /// Receives the next reply from the stages. `tokens` is the sequence length sent so far. Returns `None` if the
-    /// backend must be reopened.
+    /// route is outdone, or the stages refuse the drafts in flight.
     pub(super) async fn receive(
         &mut self,
         staged: &mut Staged,
@@ -179,11 +179,7 @@ impl Completion {
     ) -> Result<Option<StageReply>, ServiceError> {
         let outdone = staged.client.outdone.clone();
         let reply = match self.node.admitter.unless_gone(outdone.run_until_cancelled(staged.client.receive())).await? {
-            None => return Ok(None),
-            Some(Err(StageFailure::DraftsRefused)) => {
-                self.failovers += 1;
-                return Ok(None);
-            }
+            None | Some(Err(StageFailure::DraftsRefused)) => return Ok(None),
             Some(reply) => reply.map_err(|failure| stage_error(failure, tokens))?,
         };
         self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
@@ -209,8 +205,8 @@ impl Completion {
         Ok(Some(advanced))
     }
 
-    /// Appends `tokens` to a local session, waiting for experts whose hosts are down. For a draft window, it also
-    /// returns each row's logits. Returns `None` if the backend must be reopened.
+    /// Appends `tokens` to a local session, waiting for experts whose hosts are down. A draft window does not wait,
+    /// and also returns each row's logits. Returns `None` if the backend must be reopened.
     pub(super) async fn step(
         &mut self,
         Local { model, session, client, computed }: &mut Local,
@@ -240,6 +236,9 @@ impl Completion {
                     info!("the layout is changing; continuing on the new one");
                     self.failovers += 1;
                     return Ok(None);
+                }
+                Err(EngineError::Source(SourceError::Unavailable { why, .. })) if matches!(step, Step::Window(_)) => {
+                    return Err(ServiceError::MissingExperts(why));
                 }
                 Err(EngineError::Source(SourceError::Unavailable { layer, experts, why })) => (layer, experts, why),
                 Err(EngineError::Source(SourceError::Missing(why))) => return Err(ServiceError::MissingExperts(why)),

@@ -15,7 +15,7 @@ use super::backend::Backend;
 use super::completion::{Completion, End};
 use super::prompt::REASONING_OPEN;
 use super::slot::RunSlot;
-use super::windows::Pairs;
+use super::windows::{Pairs, Verification};
 use super::{Queue, internal};
 
 const HAS_SLOT: &str = "the loop ends unless a slot is taken again";
@@ -88,9 +88,10 @@ impl Driver for NodeDriver<'_> {
             Backend::Local(local) => self.completion.verify_locally(local, tokens, windows).await?,
             Backend::Staged(staged) => self.completion.verify_on_stages(staged, tokens, windows).await?,
         };
-        let (verdict, pairs) = verified.unzip();
-        (self.is_lost, self.pairs) = (verdict.is_none(), pairs.unwrap_or_default());
-        Ok(verdict)
+        self.is_lost = matches!(verified, Verification::Lost);
+        let Verification::Done(verdict, pairs) = verified else { return Ok(None) };
+        self.pairs = pairs;
+        Ok(Some(verdict))
     }
 
     fn keep(&mut self, window: Range<usize>, tokens: &[u32], counts: DraftCounts) -> Result<(), End> {

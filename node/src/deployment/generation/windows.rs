@@ -33,6 +33,15 @@ impl Pairs {
     }
 }
 
+/// The result of verifying a draft window.
+pub(super) enum Verification {
+    Done(Verdict, Pairs),
+    /// The drafts could not be computed. The backend keeps its final tokens, and an ordinary decode step follows.
+    Refused,
+    /// The backend must be reopened.
+    Lost,
+}
+
 impl Completion {
     pub(super) fn speculation(&self) -> Speculation {
         if !self.node.speculates {
@@ -42,20 +51,21 @@ impl Completion {
         drafter.map_or_else(Speculation::on, |drafter| Speculation::on().with_drafter(drafter))
     }
 
-    /// Verifies one draft window on a local session. Returns `None` if the backend must be reopened.
+    /// Verifies one draft window on a local session.
     pub(super) async fn verify_locally(
         &mut self,
         local: &mut Local,
         tokens: &[u32],
         mut windows: Vec<Window>,
-    ) -> Result<Option<(Verdict, Pairs)>, ServiceError> {
+    ) -> Result<Verification, ServiceError> {
         let window = windows.pop().expect("a session is given one window at a time");
         let (rows, step) = (&tokens[window.positions.clone()], Step::Window(window.query.verify(window.verified)));
         let (advanced, sampled) = match self.step(local, rows, step).await {
             Ok(Some(stepped)) => stepped,
             // A missing expert is not an error here, because only a draft token may have needed it. An ordinary decode
-            // step follows, and fails if it needs that expert too.
-            Ok(None) | Err(ServiceError::MissingExperts(_)) => return Ok(None),
+            // step follows, and waits or fails if it needs that expert too.
+            Err(ServiceError::MissingExperts(_)) => return Ok(Verification::Refused),
+ Ok(None) => return Ok(Verification::Lost),
             Err(error) => return Err(error),
         };
         let by_row = Some(sampled.iter().map(|row| row.pairs_elsewhere).collect());
@@ -63,23 +73,22 @@ impl Completion {
         let (verdict, window) = run_blocking(move || (window.judge(&tokens, &sampled), window)).await;
         let mut verdict = verdict.map_err(|error| internal(&error))?;
         window.propose(&mut local.session, &mut verdict).await;
-        Ok(Some((verdict, Pairs { local: advanced.pairs_here, remote: advanced.pairs_elsewhere, by_row })))
+        Ok(Verification::Done(verdict, Pairs { local: advanced.pairs_here, remote: advanced.pairs_elsewhere, by_row }))
     }
 
-    /// Sends `windows` to the stages, and waits for the verdict on the oldest one in flight. Returns `None` if the
-    /// backend must be reopened.
+    /// Sends `windows` to the stages, and waits for the verdict on the oldest one in flight.
     pub(super) async fn verify_on_stages(
         &mut self,
         staged: &mut Staged,
         tokens: &[u32],
         windows: Vec<Window>,
-    ) -> Result<Option<(Verdict, Pairs)>, ServiceError> {
+    ) -> Result<Verification, ServiceError> {
         for Window { positions, verified, query } in windows {
             staged.client.send(positions.start, &tokens[positions], Some(verified), query);
         }
-        let Some(reply) = self.receive(staged, tokens.len()).await? else { return Ok(None) };
+        let Some(reply) = self.receive(staged, tokens.len()).await? else { return Ok(if staged.client.outdone.is_cancelled() { Verification::Lost } else { Verification::Refused }); };
         let verdict = reply.answer.into_verdict().ok_or_else(|| internal(&"the last stage returned no token"))?;
-        Ok(Some((verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote, by_row: None })))
+        Ok(Verification::Done(verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote, by_row: None }))
     }
 
     /// Marks `tokens`, which start at `position`, as final, so that an ordinary decode step continues after them.
