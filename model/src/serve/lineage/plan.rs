@@ -4,7 +4,7 @@
 //! expert's host, because sums are in fixed point and so have the same bits wherever they are computed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::{Range, RangeInclusive},
     sync::Arc,
 };
@@ -141,7 +141,7 @@ impl Plan<'_> {
         let mut precisions = trunk_bit(trunk.precision);
         let mut loss = tolerance.map_or(0, |it| it.trunk_losses[trunk.precision as usize]);
         let mut weights = vec![precisions.into(), trunk.bytes.get(&layer).copied().unwrap_or(0)];
-        let mut other_kernels = Vec::<u8>::new();
+        let (mut classes, mut other_kernels) = (BTreeSet::from([trunk.kernels.as_bytes()]), Vec::<u8>::new());
         let count = if self.config.is_sparse(layer) { self.config.num_experts } else { 0 };
         for id in (0..count).map(|index| ExpertId { layer: layer as u16, index: index as u16 }) {
             let held = (self.held)(id);
@@ -159,16 +159,17 @@ impl Plan<'_> {
             weights.extend([u64::from(precision.map_or(0, expert_bit)), bytes, is_rounded.into(), hosts.len() as u64]);
             weights.extend(hosts);
             if let Some(called) = called.filter(|it| it.kernels.iter().any(|name| **name != *trunk.kernels)) {
+                classes.extend(called.kernels.iter().map(|name| name.as_bytes()));
                 other_kernels.extend(id.index.to_le_bytes());
                 other_kernels.extend(digest(&called.kernels.iter().map(|name| name.as_bytes()).collect::<Vec<_>>()));
             }
         }
-        let basis = self.basis(layer, &other_kernels);
+        let basis = self.basis(layer, &digest(&Vec::from_iter(classes)));
         let weights: Vec<u8> = weights.into_iter().flat_map(u64::to_le_bytes).collect();
-        Fingerprint { id: digest(&[&basis, &weights]), basis, loss, precisions }
+        Fingerprint { id: digest(&[&basis, &weights, &other_kernels]), basis, loss, precisions }
     }
 
-    fn basis(&self, layer: usize, other_kernels: &[u8]) -> [u8; 32] {
+    fn basis(&self, layer: usize, classes: &[u8]) -> [u8; 32] {
         let Sources { tolerance, remote, opaque } = self.sources;
         let kv = match self.options.kv {
             KvPrecision::F32 => "f32",
@@ -181,7 +182,7 @@ impl Plan<'_> {
         digest(&[
             &(layer as u64).to_le_bytes(),
             self.trunk.kernels.as_bytes(),
-            other_kernels,
+            classes,
             kv.as_bytes(),
             &(self.options.page_tokens as u64).to_le_bytes(),
             &bias,

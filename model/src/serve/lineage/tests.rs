@@ -203,3 +203,13 @@ fn a_long_rollout_does_not_displace_an_idle_chats_key() {
         assert_eq!(setting.usable(&keys)[1..], [idle]);
     }
 }
+
+#[test]
+fn a_move_between_a_layers_kernel_classes_counts_as_another_plan() {
+    let before = Setting::new(8).with(|it| it.call("cuda", Q4));
+    let after = before.with(|it| {
+        let (id, expert) = it.remote.experts.pop_first().unwrap();
+        it.remote.experts.insert(ExpertId { index: 1, ..id }, expert);
+    });
+    assert!(after.reuses(&before) && !after.with(|it| it.tolerance.is_strict = true).reuses(&before));
+}

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_gossip::{Frame, Handle, PeerId, RequestError};
+use coel_gossip::{Frame, Handle, PeerId, PeerView, RequestError};
 use coel_model::gate::ExpertCosts;
 use coel_model::internal::{RemoteExperts, Tolerance};
 use coel_model::lossy::Reduction;
@@ -21,6 +21,7 @@ use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_model::weights::config::{LayerSpec, ModelSpec};
 use coel_os::sync::lock;
+use coel_store::internal::MeshState;
 use coel_store::{ExpertId, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -35,10 +36,13 @@ use super::hosts::HostTable;
 use super::watch::{ReplicaWatch, live_hosts};
 use super::wire::{CallRequests, PROTOCOL};
 use crate::base::ids;
+use crate::base::memo::{Memo, Version};
 use crate::base::metrics::Metrics;
 use crate::deployment::hosting::{Loaded, LoadedModel, WeakLoaded};
 use crate::mesh::MeshView;
 use crate::placement::WayReport;
+
+type PeersVersion = Version<BTreeMap<PeerId, PeerView>>;
 
 /// The node handles that a [`Caller`] uses.
 pub struct CallerHandles {
@@ -59,6 +63,8 @@ pub struct Caller {
     /// fail all others.
     hosts: Arc<Mutex<HostTable>>,
     arrangement: Arc<KnownArrangement>,
+    /// The live hosts. Adverts are read only along with them, which keeps that off the path of a token.
+    live: Memo<(Version<MeshState>, PeersVersion), Vec<NodeId>>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -70,7 +76,7 @@ impl Caller {
     pub fn new(handles: CallerHandles) -> Self {
         let runtime = tokio::runtime::Handle::current();
         let arrangement = Arc::new(KnownArrangement::new(handles.view.node(), 0..usize::MAX, &handles.view.mesh()));
-        Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement, runtime }
+        Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement, live: Memo::default(), runtime }
     }
 
     /// A caller for an engine that runs only `layers`. It shares this caller's host table, but has its own
@@ -78,7 +84,7 @@ impl Caller {
     pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
         let (handles, hosts, runtime) = (self.handles.clone(), self.hosts.clone(), self.runtime.clone());
         let arrangement = Arc::new(KnownArrangement::new(handles.view.node(), layers, &handles.view.mesh()));
-        Self { handles, hosts, arrangement, runtime }
+        Self { handles, hosts, arrangement, live: Memo::default(), runtime }
     }
 
     /// The latency of one row for each expert, estimated from its hosts' round trips, measured speed and gossiped load.
@@ -119,13 +125,17 @@ impl ExpertSource for Caller {
     fn arrangement(&self) -> Arrangement {
         let view = &self.handles.view;
         let state = view.mesh();
-        let peers = view.peers();
-        let kernels = state.members.iter().filter_map(|(&node, member)| {
-            let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            Some((node, view.advert_of(node, peer)?.kernels))
+        let gossiped = view.gossip().peers().borrow().clone();
+        let live = self.live.get((Version::of(&state), Version::of(&gossiped)), |_| {
+            let peers = view.peers();
+            let kernels = state.members.iter().filter_map(|(&node, member)| {
+                let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+                Some((node, view.advert_of(node, peer)?.kernels))
+            });
+            self.arrangement.describe(kernels.collect(), view.resolve_wire(self.handles.wire));
+            live_hosts(&state, &peers)
         });
-        self.arrangement.describe(kernels.collect(), view.resolve_wire(self.handles.wire));
-        self.arrangement.observe(&state, live_hosts(&state, &peers))
+        self.arrangement.observe(&state, live.to_vec())
     }
 
     fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {

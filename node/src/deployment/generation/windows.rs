@@ -65,7 +65,7 @@ impl Completion {
             // A missing expert is not an error here, because only a draft token may have needed it. An ordinary decode
             // step follows, and waits or fails if it needs that expert too.
             Err(ServiceError::MissingExperts(_)) => return Ok(Verification::Refused),
- Ok(None) => return Ok(Verification::Lost),
+            Ok(None) => return Ok(Verification::Lost),
             Err(error) => return Err(error),
         };
         let by_row = Some(sampled.iter().map(|row| row.pairs_elsewhere).collect());
@@ -86,7 +86,9 @@ impl Completion {
         for Window { positions, verified, query } in windows {
             staged.client.send(positions.start, &tokens[positions], Some(verified), query);
         }
-        let Some(reply) = self.receive(staged, tokens.len()).await? else { return Ok(if staged.client.outdone.is_cancelled() { Verification::Lost } else { Verification::Refused }); };
+        let Some(reply) = self.receive(staged, tokens.len()).await? else {
+            return Ok(if staged.client.outdone.is_cancelled() { Verification::Lost } else { Verification::Refused });
+        };
         let verdict = reply.answer.into_verdict().ok_or_else(|| internal(&"the last stage returned no token"))?;
         Ok(Verification::Done(verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote, by_row: None }))
     }
