@@ -173,23 +173,22 @@ async fn an_imported_ladder_takes_a_further_rung_and_refuses_a_fine_tune() {
 }
 
 #[tokio::test]
-async fn pulling_again_checks_a_lowest_rung_that_was_added_to_a_model() {
+async fn pulling_again_repairs_a_lowest_rung_that_was_added_to_a_model() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     let middle = two_rungs(folder.path())[0].metadata().unwrap().len() / 2;
-    for times in [0, u32::MAX] {
-        let hub = Hub::start(REPOSITORY, folder.path()).await.unwrap();
-        let mesh = crate::pull::mesh(&hub, &["a"]).await;
-        let pull = async |tag: &str| coel_at(&mesh.nodes()[0].data(), ["pull", &format!("{REPOSITORY}:{tag}")]).await;
-        damage(&hub, "tiny-Q4_0.gguf", middle, times);
-        pull("Q8_0").await.printed();
-        pull("Q4_0..Q8_0").await.printed();
-        damage(&hub, "tiny-Q4_0.gguf", middle, 0);
-        list_hashes(&hub).unwrap();
+    let hub = Hub::start(REPOSITORY, folder.path()).await.unwrap();
+    let mesh = crate::pull::mesh(&hub, &["a", "b"]).await;
+    let pull = async |tag: &str| coel_at(&mesh.nodes()[0].data(), ["pull", &format!("{REPOSITORY}:{tag}")]).await;
+    damage(&hub, "tiny-Q4_0.gguf", middle, u32::MAX);
+    pull("Q8_0").await.printed();
+    pull("Q4_0..Q8_0").await.printed();
+    damage(&hub, "tiny-Q4_0.gguf", middle, 0);
+    list_hashes(&hub).unwrap();
+    for expected in ["rung Q4_0 is repaired", "rung Q4_0 matches"] {
         let again = pull("Q4_0..Q8_0").await;
-        assert!(
-            again.stderr.contains(if times == 0 { "rung Q4_0 matches" } else { "rung Q4_0 is damaged" }),
-            "{again:?}"
-        );
+        assert!(!again.printed().is_empty() && again.stderr.contains(expected), "{again:?}");
     }
+    coel_at(&mesh.nodes()[0].data(), ["model", "precision", "Q4_0"]).await.printed();
+    ask(&mesh).await;
 }

@@ -135,11 +135,39 @@ async fn add(
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
     // Of the further rungs, only the lowest is downloaded whole.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
-    if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none()) {
-        Box::pin(recheck_rung(importer, id, rung, turn)).await?;
+    if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none())
+        && let Some((blobs, _helpers)) = Box::pin(recheck_rung(importer, id, rung, turn)).await?
+    {
+        replace_hashes(importer, id, rung, blobs, turn).await?;
     }
     Box::pin(extend(importer, id, files, &before, until, turn)).await?;
     Ok(model)
+}
+
+/// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file,
+/// so the rung is listed anew under the other spelling of its location. That also reloads the model.
+async fn replace_hashes(
+    importer: &Importer,
+    model: ModelId,
+    damaged: &Rung,
+    blobs: Vec<Slices>,
+    turn: &Turn,
+) -> Result<(), String> {
+    let state = importer.view.mesh();
+    let ladder = state.record(model).details.ladder.as_ref().ok_or("the model was removed")?.without_hashes();
+    let mut rungs = Vec::from_iter(ladder.iter().map(|(_, rung)| rung.clone()));
+    let rung =
+        rungs.iter_mut().find(|it| it.key() == damaged.key()).ok_or("the rungs have changed; repeat the command")?;
+    let old = rung.location.take().unwrap_or_default();
+    rung.location = Some(old.strip_prefix("hf://").map_or_else(|| format!("hf://{old}"), str::to_owned));
+    let rung = rung.clone();
+    importer.attach(model, Attachment::Ladder(Ladder::new(rungs)?)).await?;
+    hashing::record(importer, model, &rung, blobs).await?;
+    importer.view.until_applied_everywhere().await;
+    let is_reset = importer.view.mesh().record(model).precision.bounds != state.record(model).precision.bounds;
+    let advice = if is_reset { "; set `coel model precision` again" } else { "" };
+    turn.note(&format!("rung {} is repaired{advice}", rung.name));
+    Ok(())
 }
 
 /// Hashes a local rung of an update, and copies each part to the members that have it in the same rung of `old`.
@@ -210,7 +238,8 @@ async fn extend(
     let mut whole = Vec::new();
     for file in &files {
         // A rung keeps the source that it was added with.
-        let is_own = |rung: &Rung| (&rung.name, &rung.location) == (&file.rung.name, &file.rung.location);
+        let source = |rung: &Rung| rung.location.as_ref().and_then(|it| it.parse::<Location>().ok());
+        let is_own = |rung: &Rung| rung.name == file.rung.name && source(rung) == source(&file.rung);
         let Some((slot, rung)) = ladder.iter().find(|(_, rung)| !rung.is_registered && is_own(rung)) else { continue };
         let is_lowest = slot == Precision::Q4;
         if let Some(path) = file.checkpoint.location().folder().map(PathBuf::from) {

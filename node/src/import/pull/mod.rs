@@ -306,22 +306,30 @@ pub(super) async fn recheck(
     Ok(info)
 }
 
-/// Checks the recorded parts of a complete additional rung against its published SHA-256.
-pub(super) async fn recheck_rung(importer: &Importer, model: ModelId, rung: &Rung, turn: &Turn) -> Result<(), String> {
-    let Some(source) = rung.location.as_ref().and_then(|it| it.parse::<Location>().ok()) else { return Ok(()) };
+/// Checks the recorded parts of a complete additional rung against its published SHA-256. If they are damaged, returns
+/// the right ones like [`pull_rung`].
+pub(super) async fn recheck_rung(
+    importer: &Importer,
+    model: ModelId,
+    rung: &Rung,
+    turn: &Turn,
+) -> Result<Option<(Vec<Slices>, Downloaded)>, ImportError> {
+    let Some(source) = rung.location.as_ref().and_then(|it| it.parse::<Location>().ok()) else { return Ok(None) };
     let (name, known) = (format!("rung {}", rung.name), (0..).map_while(|part| rung.recorded(part).cloned()).collect());
     let mut download =
         Download { name, what: RECHECKING.into(), model: Some(model), known, is_rung: true, ..Download::default() };
     let checked = async { download.run(importer, importer.cloud.open(&source).await?, turn).await }.await;
     let name = &download.name;
     match checked {
-        Ok(it) if download.is_known(&it) && !it.is_checked => {}
+        Ok(it) if !it.is_checked => {}
         Ok(it) if download.is_known(&it) => turn.note(&format!("{name} matches its published SHA-256")),
         Err(why) if download.damaged.is_empty() => turn.note(&format!("{name} stays unchecked: {why}")),
-        // The log never replaces a part's hash.
-        _ => return Err(format!("{name} is damaged; remove the model with `coel model rm`, and pull it again")),
+        Ok(mut it) => return Ok(Some((std::mem::take(&mut it.blobs), it))),
+        Err(why) => {
+            return Err(ImportError { message: format!("{name} is damaged, and was not repaired: {why}"), ..why });
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Pulls a complete additional rung of `model`. Members keep their parts until the second result is dropped.
