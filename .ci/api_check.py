@@ -1,4 +1,4 @@
-"""Compares the crates' public items with the list of released ones (docs/rust-api.md)."""
+"""Compares the crates' public items with the list of released ones (docs/design/build.md)."""
 
 import argparse
 import gc
