@@ -1,8 +1,11 @@
-//! The store of the prefix cache's disk tier. It knows neither engines nor the layout of their data.
+//! The file store behind the prefix cache's disk tier. It knows neither engines nor the layout of their data.
 //!
-//! An *entry* is a file with a run of pages, or with the state at one position. It has a *record* for each layer, whose
-//! name and key derive from the whole token prefix. Invariants: no tokens and no keys are stored; a record that
-//! decrypts is intact and belongs to that prefix; and any fault is only a miss.
+//! An *entry* is one file. It holds either a *run* of consecutive KV pages, or the *state* that a session needs to
+//! resume at one position. An entry has one encrypted *record* per layer. A record's name and encryption key are
+//! derived from the whole token prefix.
+//!
+//! Invariants: neither tokens nor encryption keys are stored; a record that decrypts is intact and belongs to the
+//! requested prefix; and any fault only causes a cache miss.
 
 mod budget;
 mod cache;

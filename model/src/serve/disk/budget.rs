@@ -1,7 +1,8 @@
-//! The limits of the disk tier, and its choice of entries to evict (pure).
+//! The disk tier's limits and eviction policy. Does no I/O.
 //!
-//! The entries of all models form a forest, in which a path from a root to a last run of pages is a chat. Only leaves
-//! are evicted, so what remains is usable. They are valued by the same policy as resume points in memory.
+//! The entries of all models form a forest, in which an entry's parent is the run of pages that it continues. A chat is
+//! the path from a root to its last run. Only leaves are evicted, so no remaining entry loses its prefix. Leaves are
+//! ranked by the same policy as resume points in memory.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -14,14 +15,16 @@ use crate::serve::retention::{Forks, Outlook};
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 /// An entry is deleted this long after its last use.
 pub(super) const LIFETIME_MS: u64 = 7 * DAY_MS;
-/// Time for which runs are kept without the state that makes them usable, which is written after them.
+/// Grace period for a run whose state entry is still missing. The run is unusable without that state, but is written
+/// before it.
 const STATE_DELAY_MS: u64 = 60_000;
-/// Files are charged in the blocks of common file systems.
+/// File sizes are rounded up to this block size, which common file systems use.
 const BLOCK_BYTES: u64 = 4096;
-/// A round of evictions takes this fraction of the leaves at most, before the rest are valued again.
+/// One eviction round removes about `1 / ROUND_PARTS` of the leaves at most. The remaining leaves are then ranked
+/// again.
 const ROUND_PARTS: usize = 32;
 
-/// Disk space, and records in the index, each of which takes about 80 bytes of memory.
+/// The resources that entries use: disk space, and index records. An index record takes about 80 bytes of memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) bytes: u64,
@@ -35,8 +38,8 @@ impl Cost {
         Self { bytes: blocks.saturating_mul(BLOCK_BYTES), records: header.records.len() as u64 }
     }
 
-    /// The limit for a cache of `bytes`. A real model's records average more than 64 KiB, so only tiny models reach the
-    /// limit on their number.
+    /// The limits for a cache of `bytes`. A real model's records average more than 64 KiB, so only tiny models reach
+    /// the limit on the number of records.
     pub(super) fn limit(bytes: u64) -> Self {
         Self { bytes, records: (bytes >> 16).max(1 << 16) }
     }
@@ -62,7 +65,7 @@ pub(super) struct Wear {
 }
 
 impl Wear {
-    /// At 16 GiB a day, a small SSD that is rated for 150 TB lasts over 20 years.
+    /// The daily write limit, which bounds SSD wear. At 16 GiB a day, a small SSD rated for 150 TB lasts over 20 years.
     pub(super) fn cap_bytes(budget_bytes: u64) -> u64 {
         if budget_bytes == 0 { 0 } else { budget_bytes.saturating_mul(4).max(1 << 30) }
     }
@@ -77,9 +80,9 @@ impl Wear {
 #[derive(Clone, Debug)]
 pub(super) struct Item {
     pub(super) id: u64,
-    /// Indices of items. There are several only after layers or precisions have changed.
+    /// The indices of the parent items. There are several only after the layer range or the precisions have changed.
     pub(super) parents: Vec<usize>,
-    /// Empty for a state.
+    /// The token positions that the entry covers. Empty for a state entry.
     pub(super) tokens: Range<usize>,
     pub(super) needs_state: bool,
     pub(super) forks: Forks,
@@ -88,7 +91,7 @@ pub(super) struct Item {
     pub(super) is_pinned: bool,
 }
 
-/// The entries to evict, in order, to free `excess`. `None` if that would take a pinned one.
+/// The entries to evict, in order, to free `excess`. `None` if a pinned entry would have to be evicted.
 pub(super) fn victims(items: &[Item], mut excess: Cost, now_ms: u64) -> Option<Vec<u64>> {
     let mut forest = Forest { items, children: vec![0; items.len()], is_evicted: vec![false; items.len()] };
     for &parent in items.iter().flat_map(|item| &item.parents) {
@@ -124,7 +127,7 @@ impl Forest<'_> {
         self.items.iter().enumerate().filter(|(index, _)| !self.is_evicted[*index])
     }
 
-    /// From an item up to its root.
+    /// The indices of an item and its ancestors, ending with the root.
     fn path(&self, index: usize) -> impl Iterator<Item = usize> {
         std::iter::successors(Some(index), |&index| self.items[index].parents.first().copied())
     }
@@ -151,7 +154,7 @@ impl Forest<'_> {
         leaves.into_iter().map(|(_, _, index)| index).collect()
     }
 
-    /// The weighted tokens that each item saves as a resume point.
+    /// The prefill tokens that each item saves as a resume point, weighted by how likely it is to be used.
     fn savings(&self) -> Vec<f64> {
         let items = self.items;
         let (mut is_tip, mut points) = (vec![true; items.len()], vec![Vec::new(); items.len()]);
@@ -171,11 +174,12 @@ impl Forest<'_> {
         }
         let mut tips = Vec::from_iter(self.remaining().filter(|(index, _)| is_tip[*index]));
         tips.sort_by_key(|(_, tip)| Reverse(tip.used_ms));
-        // `longest` is the longest prompt among the more recent chats through each run.
+        // Chats are visited newest first. `longest[run]` is the longest prompt of any visited chat that includes `run`.
         let (mut savings, mut longest, mut age) = (vec![0.0; items.len()], vec![0_usize; items.len()], 0);
         for (index, tip) in tips {
             let (path, forks) = (Vec::from_iter(self.path(index)), tip.forks);
-            // A reply that the next turn has rewritten is a dead branch of its chat, and not another chat.
+            // If the next turn rewrote this reply, the path is a dead branch of a newer chat. Do not count it as a
+            // separate chat.
             let is_replaced = path.iter().any(|&run| {
                 let end = items[run].tokens.end;
                 end > forks.turns.system_end && end + PAGE_TOKENS > forks.repeated() && longest[run] > forks.prompt_end

@@ -48,7 +48,7 @@ pub struct StoredModel {
     pub entries: u64,
     pub tokens: u64,
     pub bytes: u64,
-    /// The time since any entry was used.
+    /// The time since the most recent use of any of the model's entries.
     pub idle_seconds: u64,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct State {
     /// The cost of unfinished files.
     pub(super) reserved: Cost,
     wear: Wear,
-    /// Counts the clears of each model, and under `None` those of all models.
+    /// How often each model's entries have been cleared. The key `None` counts clears of the whole cache.
     clears: BTreeMap<Option<Hash>, u64>,
 }
 
@@ -188,7 +188,8 @@ impl DiskCache {
         self.evict(Cost::limit(bytes), &[]);
     }
 
-    /// Deletes the entries of one model, or of all. Requests that began earlier can store no more.
+    /// Deletes the entries of one model, or of all models. Later writes from requests that began before this call are
+    /// refused.
     pub fn clear(&self, model: Option<Hash>) -> io::Result<()> {
         let (_changing, mut state) = (self.changing(), self.state());
         *state.clears.entry(model).or_default() += 1;
@@ -210,8 +211,8 @@ impl DiskCache {
         self.clear(None).map(|()| self.folder().remove_root())
     }
 
-    /// Makes room for a file of `cost` without evicting the prefix that it continues, and counts it as written. The
-    /// caller holds [`Self::changing`].
+    /// Frees space for a file of `cost` without evicting the prefix that the file continues, and charges the file to
+    /// the daily write limit. The caller holds [`Self::changing`].
     pub(super) fn admit(&self, header: &Header, cost: Cost) -> Result<(), Refusal> {
         let (room_bytes, state) = ((self.0.room)(), self.state());
         let (limit, needed) = (Cost::limit(state.budget_bytes.min(room_bytes)), cost.plus(state.reserved));
@@ -231,7 +232,7 @@ impl DiskCache {
         Ok(())
     }
 
-    /// Evicts down to `limit`. Returns false, and evicts nothing, if that would take a `pinned` entry.
+    /// Evicts down to `limit`. Returns false, and evicts nothing, if a `pinned` entry would have to be evicted.
     fn evict(&self, limit: Cost, pinned: &[u64]) -> bool {
         let state = self.state();
         let excess = state.index.cost().minus(limit);
@@ -240,7 +241,7 @@ impl DiskCache {
         }
         let items = state.index.items(pinned);
         drop(state);
-        // Free a little more, so that a full cache does not value all its entries for every write.
+        // Free a little more than needed, so that a full cache does not have to rank all its entries on every write.
         let ample = excess.plus(Cost { bytes: limit.bytes / 64, records: excess.records.min(1) * limit.records / 64 });
         let chosen = victims(&items, ample, now_ms()).or_else(|| victims(&items, excess, now_ms()));
         debug!(?excess, entries = ?chosen.as_ref().map(Vec::len), "evicting from the prompt cache");

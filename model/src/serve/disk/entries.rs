@@ -25,7 +25,7 @@ pub(in crate::serve) struct Entry {
     /// The end of the run that this entry continues. It equals `end` for a state.
     pub(in crate::serve) start: Prefix,
     pub(in crate::serve) end: Prefix,
-    /// Whether sessions resume only at states, and not at the end of every run.
+    /// Whether a session needs a state entry to resume. If false, it can resume at the end of any run.
     pub(in crate::serve) needs_state: bool,
     pub(in crate::serve) forks: Forks,
     /// The [generation](ModelCache::generation) in which the request began.
@@ -41,12 +41,12 @@ pub(crate) struct Found {
     pub(crate) bytes: usize,
 }
 
-/// A stored entry, as another node sees it.
+/// The description of a stored entry that is sent to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parcel {
     pub id: u64,
     pub layers: Range<usize>,
-    /// Empty for a state.
+    /// The token positions that the entry covers. Empty for a state entry.
     pub tokens: Range<usize>,
     pub needs_state: bool,
     pub bytes: u64,
@@ -66,7 +66,7 @@ impl DiskCache {
 }
 
 impl ModelCache {
-    /// Does no I/O.
+    /// Whether the cache is turned on. Does no I/O.
     pub fn is_enabled(&self) -> bool {
         self.budget_bytes() > 0
     }
@@ -76,7 +76,7 @@ impl ModelCache {
         self.cache.state().budget_bytes
     }
 
-    /// Counts the clears of this model's entries. Does no I/O.
+    /// The number of times that this model's entries have been cleared. Does no I/O.
     pub fn generation(&self) -> u64 {
         self.cache.state().generation(&self.model)
     }
@@ -85,7 +85,7 @@ impl ModelCache {
         Address { model: &self.model, kind, end, track }
     }
 
-    /// A record's entry, its range in that file, and its description.
+    /// Finds a record. Returns its entry's id, its byte range in the entry's file, and its description.
     fn locate(&self, address: &Address) -> Option<(u64, Range<u64>, Found)> {
         let (name, state) = (address.name(), self.cache.state());
         let (id, header, index) = state.index.find(&name)?;
@@ -93,13 +93,13 @@ impl ModelCache {
             return None;
         }
         let found = Found { start: header.tokens.start, bytes: header.records[index].bytes as usize };
-        // Callers follow `start` backwards before anything has authenticated it.
+        // Check the header's token range, because callers use `start` before the record has been authenticated.
         let fits =
             header.tokens.end == address.end.tokens() && header.tokens.is_empty() == (address.kind == Kind::State);
         fits.then(|| (id, header.offset(index)..header.offset(index + 1), found))
     }
 
-    /// Does no I/O.
+    /// Looks up a record in the index. Does no I/O.
     pub(crate) fn find(&self, kind: Kind, end: &Prefix, track: &Track) -> Option<Found> {
         self.locate(&self.address(kind, end, track)).map(|(_, _, found)| found)
     }
@@ -123,7 +123,7 @@ impl ModelCache {
         let path = self.cache.folder().entry(&self.model, id);
         let error = match File::open(&path).map(read) {
             Ok(Ok(bytes)) => return Some(bytes),
-            // For example, the process has run out of file descriptors.
+            // Keep the entry, since the error may be temporary, such as running out of file descriptors.
             Err(error) if error.kind() != ErrorKind::PermissionDenied && path.exists() => return None,
             Ok(Err(error)) | Err(error) => error,
         };
@@ -202,7 +202,7 @@ impl ModelCache {
         }
     }
 
-    /// The tag of the prefix that ends with each full page of `tokens`. Does no I/O.
+    /// One tag for each full page of `tokens`, which identifies the prefix up to the end of that page. Does no I/O.
     pub fn tags(&self, tokens: &[u32]) -> Vec<u64> {
         let tags = tokens.as_chunks::<PAGE_TOKENS>().0.iter().scan(Prefix::EMPTY, |prefix, page| {
             *prefix = prefix.then(page);
@@ -211,7 +211,7 @@ impl ModelCache {
         tags.collect()
     }
 
-    /// The entries along the prompt that has these [tags](Self::tags), parents first. Does no I/O.
+    /// The entries that store parts of the prompt with these [tags](Self::tags), parents first. Does no I/O.
     pub fn parcels(&self, tags: &[u64]) -> Vec<Parcel> {
         let mut tags = tags.to_vec();
         tags.sort_unstable();
@@ -229,7 +229,7 @@ impl ModelCache {
         parcels
     }
 
-    /// A file with an entry's records of `layers`, which stay encrypted.
+    /// Returns the file of entry `id`, reduced to the records of `layers`. The records stay encrypted.
     pub fn export(&self, id: u64, layers: Range<usize>) -> Option<Vec<u8>> {
         let whole = self.cache.state().index.entries().get(&id).filter(|it| it.model == self.model)?.header.clone();
         let wanted = || whole.records.iter().enumerate().filter(|(_, it)| layers.contains(&usize::from(it.layer)));

@@ -1,6 +1,7 @@
-//! The cache's files: a subfolder for each model, with its entries and its note, and a count of the bytes written.
+//! The cache's directory layout. The root has a counter of the bytes written today, and one subfolder per model with
+//! that model's entries and note file.
 //!
-//! Writes are not synced, since a torn file is only a miss. Other files in the cache's root are never touched.
+//! Writes are not synced, since a torn file only causes a cache miss. Other files in the root are never touched.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read, Write};
@@ -19,7 +20,7 @@ use super::keys::Hash;
 
 const NOTE: &str = "note";
 const WEAR: &str = "written";
-/// The limit on a note, with its checksum.
+/// The maximum size of a note file, including its checksum.
 const SMALL_BYTES_MAX: u64 = (1 << 20) + 32;
 
 pub(super) fn unix_ms(time: SystemTime) -> u64 {
@@ -49,7 +50,8 @@ impl Folder {
             let metadata = found.metadata().ok().filter(fs::Metadata::is_file)?;
             let header = Header::decode(&model, &mut BufReader::new(File::open(found.path()).ok()?), metadata.len())?;
             let used_ms = unix_ms(metadata.modified().ok()?);
-            // A time in the future would postpone the expiry at every start.
+            // Reset a modification time that is in the future. Otherwise every restart would postpone the entry's
+            // expiry.
             if used_ms > now_ms {
                 self.stamp(&model, header.id(), now_ms);
             }
@@ -97,7 +99,7 @@ impl Folder {
         }
     }
 
-    /// Deletes the root, unless it holds anything but the count of bytes written.
+    /// Deletes the write counter, and then the root folder if it is empty.
     pub(super) fn remove_root(&self) {
         let _ = fs::remove_file(self.0.join(WEAR));
         let _ = fs::remove_dir(&self.0);

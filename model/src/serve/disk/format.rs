@@ -1,6 +1,8 @@
-//! The file format of an entry: a checksummed header, then the encrypted records in its order.
+//! The file format of an entry: a checksummed header, then the encrypted records in the order that the header lists
+//! them.
 //!
-//! `docs/design/prompt-cache.md` has the layout. Files come from disks and peers, so decoding trusts nothing.
+//! `docs/design/prompt-cache.md` has the layout. Files come from disks and peers, so they are decoded as untrusted
+//! input.
 
 use std::io::Read;
 use std::ops::Range;
@@ -14,13 +16,13 @@ const MAGIC: [u8; 8] = *b"coel-kv\x01";
 const FIXED_BYTES: usize = 8 + 2 + 1 + 2 * 8 + 7 * 4;
 const RECORD_BYTES: usize = 32 + 8 + 2 + 4;
 const CHECKSUM_BYTES: usize = 32;
-/// Several times the layers of the deepest model.
+/// The most records in an entry. This is several times the layer count of the deepest model.
 const RECORDS_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record {
     pub(super) name: Hash,
-    /// The [`link`] to the same track's run of pages that ends where this record starts.
+    /// The [`link`] of the parent record: the run of pages on the same track that ends where this record starts.
     pub(super) parent: u64,
     pub(super) layer: u16,
     /// The length of the plaintext.
@@ -33,7 +35,7 @@ impl Record {
     }
 }
 
-/// The first 64 bits of a name. They order the index and guide eviction, but never decide a hit.
+/// The first 64 bits of a record's name, used for indexing and eviction. A cache hit always compares the full name.
 pub(super) fn link(name: &Hash) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|index| name[index]))
 }
@@ -42,7 +44,7 @@ pub(super) fn link(name: &Hash) -> u64 {
 pub(super) struct Header {
     /// The positions of a run of pages. The range of a state is empty.
     pub(super) tokens: Range<usize>,
-    /// The tags of the prefixes that end where `tokens` ends and starts.
+    /// The tag of the prefix up to `tokens.end`. `start_tag` is the tag of the prefix up to `tokens.start`.
     pub(super) tag: u64,
     pub(super) start_tag: u64,
     pub(super) needs_state: bool,
@@ -149,7 +151,8 @@ pub(super) fn checked<'a>(model: &Hash, bytes: &'a [u8]) -> Option<&'a [u8]> {
     (blake3::keyed_hash(model, content) == *checksum).then_some(content)
 }
 
-/// The fuzz target. Returns whether `bytes` start with a header, apart from the checksum, which a fuzzer cannot guess.
+/// The fuzz target. Returns whether `bytes` start with a valid header. The result ignores the checksum, which a fuzzer
+/// cannot guess.
 pub fn fuzz(bytes: &[u8]) -> bool {
     let model = [0; 32];
     let Some(header) = Header::parse(&mut &*bytes) else { return false };

@@ -1,4 +1,4 @@
-//! The headers of all stored entries, by file and by record (pure).
+//! An in-memory index of all entry headers, searchable by file id and by record name. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::keys::Hash;
 pub(super) struct Indexed {
     pub(super) model: Hash,
     pub(super) header: Header,
-    /// The time of its last use since the Unix epoch, which its file keeps as the modification time.
+    /// The Unix time of the entry's last use. It is persisted as the file's modification time.
     pub(super) used_ms: u64,
 }
 
@@ -23,7 +23,8 @@ impl Indexed {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     entries: BTreeMap<u64, Indexed>,
-    /// The [`links`] to each entry, with its id. A record is in several entries after layers have moved.
+    /// A `(link, entry id)` pair for each of an entry's [`links`]. One record can be in several entries after layers
+    /// have moved between nodes.
     links: BTreeSet<(u64, u64)>,
     cost: Cost,
 }
@@ -71,14 +72,16 @@ impl Index {
         found.min_by_key(|(_, header, _)| header.tokens.start)
     }
 
-    /// The runs that `child` continues. Each starts before it, so even forged links form no cycle.
+    /// The runs that `child` continues. A parent always starts before its child, so even forged links cannot form a
+    /// cycle.
     pub(super) fn parents(&self, child: &Header) -> Vec<u64> {
         let layers = child.layers();
         let mut runs = Vec::from_iter(self.holders(child.start_tag).filter(|(_, run)| {
             let shares_a_layer = run.records.iter().any(|record| layers.contains(&usize::from(record.layer)));
             shares_a_layer && !run.tokens.is_empty() && run.tokens.end == child.tokens.start
         }));
-        // Runs of other tracks count only if there is none of its own, as after a change of precisions.
+        // Prefer runs on the child's own tracks. If there are none, as after a change of precisions, accept runs on
+        // other tracks.
         let is_own = |id: u64| child.records.iter().any(|record| self.links.contains(&(record.parent, id)));
         if runs.iter().any(|(id, _)| is_own(*id)) {
             runs.retain(|(id, _)| is_own(*id));
@@ -86,7 +89,8 @@ impl Index {
         runs.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// The entries that a new one must not evict: its parents, and the other layers of its prefix.
+    /// The entries that must not be evicted to make space for `new`: its parents, and the entries that hold other
+    /// layers of the same prefix.
     pub(super) fn needed_by(&self, new: &Header) -> Vec<u64> {
         let (layers, beside) = (new.layers(), self.holders(new.start_tag).chain(self.holders(new.tag)));
         let others = beside.filter(|(_, it)| it.layers().end <= layers.start || it.layers().start >= layers.end);
@@ -105,9 +109,10 @@ impl Index {
         subtree
     }
 
-    /// Marks an entry and its ancestors as used. Returns those whose files need the new time.
+    /// Marks an entry and its ancestors as used. Returns the entries whose file modification time must be updated.
     pub(super) fn touch(&mut self, id: u64, now_ms: u64) -> Vec<u64> {
-        /// A restore reads every record of a chain, and must not walk the chain for each.
+        /// Entries that were touched this recently are skipped. Otherwise a restore would walk all ancestors again for
+        /// every record that it reads.
         const RESOLUTION_MS: u64 = 1_000;
         let (mut pending, mut touched) = (vec![id], Vec::new());
         while let Some(id) = pending.pop() {
@@ -121,7 +126,7 @@ impl Index {
         touched
     }
 
-    /// The input of the eviction policy. The entries in `pinned` are being continued.
+    /// Converts the entries to the eviction policy's input. `pinned` lists those that a new entry depends on.
     pub(super) fn items(&self, pinned: &[u64]) -> Vec<Item> {
         let ids = Vec::from_iter(self.entries.keys().copied());
         let items = self.entries.iter().map(|(&id, Indexed { header, used_ms, .. })| Item {

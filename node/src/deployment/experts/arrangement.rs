@@ -1,8 +1,9 @@
-//! Describes the mesh to an engine's prefix cache: the precision and kernels with which peers compute its experts, and
-//! which pages of earlier precision plans it may reuse. Does no I/O.
+//! Tells an engine's prefix cache how peers compute its experts (the *arrangement*: each expert's precision and
+//! kernels), and which pages of earlier precision plans it may reuse. Does no I/O.
 //!
-//! Hosts with equal kernels are interchangeable. The engine compares the descriptions at the start and the end of a
-//! batch. The change counter reveals what that would miss: a return to a recent arrangement, as after a short outage.
+//! Hosts with equal kernels are interchangeable. To detect a change during a batch, the engine compares the
+//! arrangements at the batch's start and end. That would miss a change that was undone in between, such as a short
+//! outage, so a counter is incremented whenever a recent arrangement returns.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -22,18 +23,18 @@ use crate::base::memo::{Memo, Version};
 use crate::budget::ModelSizes;
 use crate::config::Limits;
 
-/// More arrangements than one batch is expected to see.
+/// The number of remembered arrangements. It exceeds the number of changes expected during one batch.
 const RECENT_MAX: usize = 32;
 
 /// The advertised names of each member's kernels, by device.
 type Kernels = BTreeMap<NodeId, BTreeMap<u8, String>>;
 
-/// Caches the description for one engine, because every batch and call reads it.
+/// Caches one engine's arrangement, because every batch and expert call reads it.
 pub(super) struct KnownArrangement {
     home: NodeId,
     layers: Range<usize>,
-    /// The model's rungs when the engine started. Once they change, the log's precisions name other weights than the
-    /// engine's, so nothing is described for the short time until it is replaced.
+    /// The model's rungs when the engine started. If the rungs change, the precisions in the log no longer refer to
+    /// this engine's weights. `remote_experts` and `tolerance` then return `None` until the engine is replaced.
     rungs: String,
     known: Mutex<Known>,
     tolerance: Memo<Version<MeshState>, Option<Arc<Tolerance>>>,
@@ -56,7 +57,7 @@ impl KnownArrangement {
         Self { home, layers, rungs: rung_names(state), known: Mutex::default(), tolerance: Memo::default() }
     }
 
-    /// Sets the members' kernels and the wire precision for the following observations.
+    /// Sets the members' kernels and the wire precision that later calls to [`Self::observe`] use.
     pub fn describe(&self, kernels: Kernels, wire: WireMode) {
         let (WireMode::Fixed(coarsest) | WireMode::Auto(coarsest)) = wire;
         let rounding = (coarsest != WirePrecision::Exact).then(|| wire.to_string());
@@ -79,7 +80,8 @@ impl KnownArrangement {
                 let ready = replicas.iter().filter_map(|(node, replica)| Some((*node, replica.ready?)));
                 computed_by(ready.filter(|(node, _)| counts(*node)), &known.kernels)
             };
-            // Rows that need an expert without a live host wait for it, so it keeps the description that it will have.
+            // If an expert has no live host, describe it by its assigned replicas. Rows that need the expert wait for
+            // those replicas, so an outage does not change how the rows are computed.
             let assigned = || computed_by(replicas.iter().map(|(node, it)| (*node, precision_of(it))), &known.kernels);
             let called = among(&|node| node != self.home && from.1.contains(&node)).or_else(assigned);
             (expert, among(&|node| node == self.home).as_ref().or(called.as_ref())).hash(&mut hasher);
@@ -102,7 +104,7 @@ impl KnownArrangement {
         lock(&self.known).remote.clone()
     }
 
-    /// The terms for reusing earlier plans' pages on a node with these `limits`.
+    /// The conditions under which a node with these `limits` may reuse pages from earlier precision plans.
     pub fn tolerance(&self, state: &Arc<MeshState>, sizes: &ModelSizes, limits: &Limits) -> Option<Arc<Tolerance>> {
         let tolerance = self.tolerance.get(Version::of(state), |_| {
             (rung_names(state) == self.rungs).then(|| Arc::new(tolerance(&self.layers, state, sizes, limits)))
@@ -120,7 +122,8 @@ fn precision_of(replica: &Replica) -> Precision {
     replica.ready.unwrap_or(replica.precision)
 }
 
-/// How an expert with these replicas is computed. Only those of the highest precision are called while they are healthy.
+/// The precision and kernels that compute an expert with these replicas. Only the replicas of the highest precision
+/// count, because the others are not called while those are healthy.
 fn computed_by(replicas: impl Iterator<Item = (NodeId, Precision)> + Clone, kernels: &Kernels) -> Option<RemoteExpert> {
     let best = replicas.clone().map(|(_, precision)| precision).max()?;
     let (mut names, mut unnamed_hosts) = (BTreeSet::new(), Vec::new());
@@ -169,7 +172,8 @@ mod tests {
     const Q4: Option<Precision> = Some(Precision::Q4);
     const EXACT: Option<Precision> = Some(Precision::Exact);
 
-    /// The home is node 1. Nodes 2 and 3 have its kernels, 4 has others, and 5 names none.
+    /// A fixture whose home is node 1. Nodes 2 and 3 have the same kernels as the home, node 4 has different ones, and
+    /// node 5 advertises none.
     fn known(layers: Range<usize>) -> KnownArrangement {
         let known = KnownArrangement::new(NodeId(1), layers, &MeshState::default());
         let kernels =

@@ -42,7 +42,7 @@ pub(super) struct Local {
     pub session: Session,
     /// Registers the session with the router, if the router chose it.
     pub client: Option<StageClient>,
-    /// The session's tokens, by which other nodes can find its pages.
+    /// The tokens that the session has computed. They are recorded so that other nodes can locate this prefix.
     computed: Vec<u32>,
 }
 
@@ -82,7 +82,8 @@ impl Completion {
         let (prompt, may_store) = (Prompt { tokens, adapter }, self.may_store);
         let fits = self.node.loaded.whole().is_some_and(|model| tokens.len() <= model.engine.kv_tokens());
         let stays_home = fits && stages::stays_home(&self.node.view);
-        // The last token is always computed, and so is all of a scored prompt.
+        // The last token never comes from the cache, so leave it out of the lookup. A scored prompt needs no lookup,
+        // because it is computed in full.
         let prefix = Prompt { tokens: &tokens[..tokens.len().saturating_sub(1)], adapter };
         let seeks_prefix = self.scores.is_none() && !(stays_home && self.has_own_rows());
         let located = match stages.as_ref().filter(|_| seeks_prefix) {
@@ -129,7 +130,8 @@ impl Completion {
         })))
     }
 
-    /// Whether a local session's rows depend on this node's gate, fusion or pruning, so that no peer has the same.
+    /// Whether a local session's rows depend on this node's gate, fusion or pruning. If so, no peer has cached the same
+    /// rows.
     fn has_own_rows(&self) -> bool {
         let [_, reduction] = self.node.view.resolve_lossy(self.node.quality);
         self.gate.is_some() || self.node.gate_biased || reduction != Reduction::OFF
@@ -170,8 +172,8 @@ impl Completion {
         Ok(Some(reply.answer))
     }
 
-    /// Receives the next reply from the stages. `tokens` is the sequence length sent so far. Returns `None` if the
-    /// route is outdone, or the stages refuse the drafts in flight.
+    /// Receives the next reply from the stages. `tokens` is the sequence length sent so far. Returns `None` if a much
+    /// faster route has become available, or if the stages refuse the drafts in flight.
     pub(super) async fn receive(
         &mut self,
         staged: &mut Staged,
@@ -286,7 +288,8 @@ impl Completion {
     }
 }
 
-/// Routes a request that would stay on the `own` node, if the router then picks a peer that has more of its prefix.
+/// Routes a request that would normally stay on the `own` node. Returns its client only if the router picks a peer that
+/// has cached more of the prompt.
 fn follow_prefix(located: &Located, own: NodeId, place: impl Fn() -> Option<StageClient>) -> Option<StageClient> {
     let ahead = Some(located.ahead_of(own)).filter(|ahead| !ahead.is_empty())?;
     place().filter(|client| client.route.iter().flat_map(|route| &route.hops).any(|hop| ahead.contains(&hop.slot)))

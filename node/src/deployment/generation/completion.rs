@@ -49,9 +49,10 @@ pub(super) struct Completion {
     /// Updated before the first event.
     pub prompt: Arc<PromptUsage>,
     pub prefill: Prefill,
-    /// Set until the prompt's cache hits are recorded, if this completion records them.
+    /// The log in which to record the prompt's cache hits. Only one completion of a request has it, and only until the
+    /// hits are recorded.
     pub uncounted: Option<(SharedHitLog, Fingerprint)>,
-    /// The prompt's cache lookup, in the completion that records it.
+    /// The result of the prompt's cache lookup. It is reported only by the completion that records the hits.
     pub lookup: Lookup,
     /// Whether the prompt ends inside a reasoning block.
     pub thinking: bool,
@@ -261,7 +262,7 @@ impl Completion {
     fn count_hits(&mut self) {
         let Some((log, prompt)) = self.uncounted.take() else { return };
         let (found, cached_tokens) = (self.prefill.local_lookup().unwrap_or(self.lookup), self.usage.cached_tokens);
-        // One stage may have found more than all of them have in common.
+        // `found` has the maximum over the stages, whereas `cached_tokens` counts only what every stage had.
         let [disk_tokens, earlier_tokens] = [found.disk_tokens, found.earlier_tokens].map(|n| n.min(cached_tokens));
         self.lookup = Lookup { disk_tokens, earlier_tokens, ..found };
         let (hops, precisions) = (self.hops.clone(), self.usage.precisions.clone());

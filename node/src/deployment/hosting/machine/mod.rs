@@ -75,7 +75,8 @@ enum Step {
     Recheck,
 }
 
-/// The desired state for a pass. A change to an earlier field interrupts more kinds of action.
+/// The desired state for a pass. The fields are ordered by urgency: the earlier the field that changes, the more kinds
+/// of running action are interrupted.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Goal {
     allotment: Option<Allotment>,

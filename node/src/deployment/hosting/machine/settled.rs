@@ -2,8 +2,8 @@
 
 use super::{EngineState, Surroundings};
 
-/// The inputs of a pass besides its goal. If they have not changed since a pass began, the next one would only repeat
-/// it.
+/// The inputs of a pass besides its goal. If they have not changed since the last pass began, another pass would make
+/// the same decisions.
 #[derive(Debug)]
 pub(super) struct Settled {
     around: Surroundings,

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-/// The tags of the pages that a stage has used, latest prompt first. A page precedes its continuations, which the engine
-/// evicts before it.
+/// The tags of the pages that a stage has used, in reverse order of eviction: the latest prompt first, and within a
+/// prompt the earliest page first.
 #[derive(Debug, Default)]
 pub(super) struct RecentPages(Vec<u64>);
 

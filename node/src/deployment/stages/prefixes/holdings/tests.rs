@@ -4,8 +4,8 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const MB: u64 = 1_000_000;
 
-/// Two runs of 512 tokens, and resume points, of 1 MB per layer each. A run's id is its start, and a point's id is its
-/// position plus 1.
+/// A disk with two runs of 512 tokens, and resume points at `points`. Each file has 1 MB per layer. A run's id is its
+/// start, and a point's id is its position plus 1.
 fn disk(layers: Range<u16>, points: &[usize]) -> Holdings {
     let file = |tokens: Range<usize>| Stored {
         id: tokens.start as u64 + u64::from(tokens.is_empty()),
