@@ -401,8 +401,11 @@ async fn keep_ballast(data: PathBuf) {
     }
 }
 
-/// Deletes the log, so that the folder belongs to no mesh. The weights are kept, since they are valid in any mesh.
+/// Deletes the prompt cache and the log, so that the folder belongs to no mesh. The weights are kept, since they are
+/// valid in any mesh.
 fn forget_mesh(data: &Path) -> Result<(), RunError> {
+    // Opening the cache with a budget of 0 deletes it.
+    drop(prompt_cache::open(data.to_owned(), 0));
     let log = data.join("log");
     std::fs::remove_dir_all(&log).map_err(io(log.display().to_string()))
 }
