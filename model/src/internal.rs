@@ -30,7 +30,7 @@ pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
 /// The prefix cache's store on disk.
 pub mod disk {
-    pub use crate::serve::disk::{DiskCache, ModelCache, Parcel, Refusal, Stored, StoredModel, fuzz};
+    pub use crate::serve::disk::{EntryInfo, ModelCache, PromptCache, Refusal, Stored, StoredModel, fuzz};
 }
 
 /// A copy of `text` that uses the chat templates and EOS token of `format`. The error says why they cannot be used.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{Access, Handle, Identity, Multiaddr, PeerId, StartError};
-use coel_model::internal::disk::DiskCache;
+use coel_model::internal::disk::PromptCache;
 use coel_model::internal::set_cpu_use;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
@@ -282,7 +282,7 @@ async fn run_once(
     broker: Broker,
     identity: Identity,
     origin: Origin,
-    (kept, cache): (Option<Arc<Blobs>>, DiskCache),
+    (kept, cache): (Option<Arc<Blobs>>, PromptCache),
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {

@@ -15,9 +15,9 @@ mod format;
 mod index;
 mod keys;
 
-pub use cache::{DiskCache, Refusal, Stored, StoredModel};
+pub use cache::{PromptCache, Refusal, Stored, StoredModel};
 pub(super) use entries::{Draft, Entry};
-pub use entries::{ModelCache, Parcel};
+pub use entries::{EntryInfo, ModelCache};
 pub use format::fuzz;
 pub(crate) use keys::{Kind, Prefix, Track};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Incoming, Protocol};
-use coel_model::internal::disk::{DiskCache, Stored};
+use coel_model::internal::disk::{PromptCache, Stored};
 use coel_os::sync::lock;
 use coel_store::internal::{Reclaimable, cache_room_bytes, register_cache};
 use coel_store::{MeshId, NodeId, cbor, replace_file};
@@ -33,7 +33,7 @@ const CLEARED_FILE: &str = "cache-cleared";
 /// A member's entries, or the reason why it could not delete them.
 pub(crate) type Report = Result<Stored, String>;
 
-struct Yielding(DiskCache);
+struct Yielding(PromptCache);
 
 impl Reclaimable for Yielding {
     fn bytes(&self) -> u64 {
@@ -47,18 +47,18 @@ impl Reclaimable for Yielding {
 
 /// Opens the cache of a data folder. Until the returned [`Reclaimable`] is dropped, the cache is shrunk whenever
 /// weights or databases need its disk space.
-pub(crate) fn open(data: PathBuf, budget_bytes: u64) -> (DiskCache, Arc<dyn Reclaimable>) {
+pub(crate) fn open(data: PathBuf, budget_bytes: u64) -> (PromptCache, Arc<dyn Reclaimable>) {
     let dir = data.join("cache");
     let measured = dir.clone();
     let room = move || cache_room_bytes(if measured.is_dir() { &measured } else { &data });
-    let cache = DiskCache::open(&dir, budget_bytes, Box::new(room));
+    let cache = PromptCache::open(&dir, budget_bytes, Box::new(room));
     let yielding: Arc<dyn Reclaimable> = Arc::new(Yielding(cache.clone()));
     register_cache(&dir, &yielding);
     (cache, yielding)
 }
 
 /// Deletes the entries of a node that is no longer a member, and stops further writes.
-pub(crate) async fn abandon(cache: DiskCache) {
+pub(crate) async fn abandon(cache: PromptCache) {
     if let Err(error) = run_blocking(move || cache.turn_off()).await {
         warn!(%error, "cannot delete the prompt cache");
     }

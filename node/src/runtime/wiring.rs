@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coel_gossip::Handle;
 use coel_model::internal::Yields;
-use coel_model::internal::disk::DiskCache;
+use coel_model::internal::disk::PromptCache;
 use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::mpsc;
 
@@ -51,7 +51,7 @@ pub(super) struct Node {
     pub gossip: Handle,
     pub log: Log,
     pub blobs: Arc<Blobs>,
-    pub cache: DiskCache,
+    pub cache: PromptCache,
     pub newcomer: bool,
     pub lifecycle: Lifecycle,
 }

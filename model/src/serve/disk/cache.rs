@@ -1,4 +1,4 @@
-//! [`DiskCache`]: keeps the files of all models within one budget.
+//! [`PromptCache`]: keeps the files of all models within one budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -91,17 +91,17 @@ struct Shared {
 
 /// A node's prompt cache on disk. Cloning is cheap. The default one is turned off, and has no folder.
 #[derive(Clone)]
-pub struct DiskCache(Arc<Shared>);
+pub struct PromptCache(Arc<Shared>);
 
-impl Default for DiskCache {
+impl Default for PromptCache {
     fn default() -> Self {
         Self::new(Path::new(coel_os::file::NULL), Box::new(|| 0))
     }
 }
 
-impl fmt::Debug for DiskCache {
+impl fmt::Debug for PromptCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("DiskCache").field(self.folder()).finish()
+        f.debug_tuple("PromptCache").field(self.folder()).finish()
     }
 }
 
@@ -109,7 +109,7 @@ pub(super) fn now_ms() -> u64 {
     unix_ms(SystemTime::now())
 }
 
-impl DiskCache {
+impl PromptCache {
     fn new(dir: &Path, room: Room) -> Self {
         let (changing, state) = Default::default();
         Self(Arc::new(Shared { folder: Folder(dir.to_owned()), room, changing, state }))

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
 
 use super::budget::Cost;
-use super::cache::{DiskCache, Refusal, now_ms};
+use super::cache::{PromptCache, Refusal, now_ms};
 use super::folder::discard;
 use super::format::{Header, Record, link};
 use super::index::Indexed;
@@ -43,7 +43,7 @@ pub(crate) struct Found {
 
 /// The description of a stored entry that is sent to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parcel {
+pub struct EntryInfo {
     pub id: u64,
     pub layers: Range<usize>,
     /// The token positions that the entry covers. Empty for a state entry.
@@ -52,14 +52,14 @@ pub struct Parcel {
     pub bytes: u64,
 }
 
-/// One model's part of a [`DiskCache`]. Cloning is cheap. Methods block on the disk unless they say otherwise.
+/// One model's part of a [`PromptCache`]. Cloning is cheap. Methods block on the disk unless they say otherwise.
 #[derive(Clone, Debug)]
 pub struct ModelCache {
-    cache: DiskCache,
+    cache: PromptCache,
     model: Hash,
 }
 
-impl DiskCache {
+impl PromptCache {
     pub fn model(&self, model: Hash) -> ModelCache {
         ModelCache { cache: self.clone(), model }
     }
@@ -212,21 +212,21 @@ impl ModelCache {
     }
 
     /// The entries that store parts of the prompt with these [tags](Self::tags), parents first. Does no I/O.
-    pub fn parcels(&self, tags: &[u64]) -> Vec<Parcel> {
+    pub fn entries_of(&self, tags: &[u64]) -> Vec<EntryInfo> {
         let mut tags = tags.to_vec();
         tags.sort_unstable();
         let state = self.cache.state();
         let entries = state.index.entries().iter();
         let along = entries.filter(|(_, it)| it.model == self.model && tags.binary_search(&it.header.tag).is_ok());
-        let mut parcels = Vec::from_iter(along.map(|(&id, Indexed { header, .. })| Parcel {
+        let mut listed = Vec::from_iter(along.map(|(&id, Indexed { header, .. })| EntryInfo {
             id,
             layers: header.layers(),
             tokens: header.tokens.clone(),
             needs_state: header.needs_state,
             bytes: header.file_bytes(),
         }));
-        parcels.sort_by_key(|parcel| (parcel.tokens.end, parcel.tokens.start));
-        parcels
+        listed.sort_by_key(|info| (info.tokens.end, info.tokens.start));
+        listed
     }
 
     /// Returns the file of entry `id`, reduced to the records of `layers`. The records stay encrypted.

@@ -16,8 +16,8 @@ const TRACKS: [Track; 2] = [Track { layer: 3, identity: [1; 32] }, Track { layer
 /// The cost of each entry that [`store`] writes.
 const BLOCK: u64 = 4096;
 
-fn open(dir: &Path, blocks: u64) -> (DiskCache, ModelCache) {
-    let cache = DiskCache::open(dir, blocks * BLOCK, Box::new(|| u64::MAX));
+fn open(dir: &Path, blocks: u64) -> (PromptCache, ModelCache) {
+    let cache = PromptCache::open(dir, blocks * BLOCK, Box::new(|| u64::MAX));
     (cache.clone(), cache.model(MODEL))
 }
 
@@ -141,7 +141,7 @@ fn one_budget_covers_all_models_and_a_new_entry_never_evicts_its_own_prefix() {
 fn the_cache_shrinks_with_the_free_space() {
     let (dir, room) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(4 * BLOCK)));
     let read = room.clone();
-    let all = DiskCache::open(dir.path(), 1 << 30, Box::new(move || read.load(Ordering::Relaxed)));
+    let all = PromptCache::open(dir.path(), 1 << 30, Box::new(move || read.load(Ordering::Relaxed)));
     assert!(matches!(store(&all.model(MODEL), 1, 0..9), Err(Refusal::Full)));
     assert_eq!(all.bytes(), 4 * BLOCK);
     room.store(5 * BLOCK / 2, Ordering::Relaxed);
@@ -197,20 +197,20 @@ fn a_clear_also_stops_earlier_requests_and_spares_other_models() {
 }
 
 #[test]
-fn layers_move_one_by_one_without_tokens() {
+fn single_layers_are_exported_and_imported_while_encrypted() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [(_, from), (all, to)] = dirs.each_ref().map(|dir| open(dir.path(), 9));
     (1..3).for_each(|chat| store(&from, chat, 0..2).unwrap());
-    let parcels = from.parcels(&to.tags(&[1; 70]));
-    assert_eq!(Vec::from_iter(parcels.iter().map(|it| it.tokens.clone())), [0..32, 32..64]);
+    let listed = from.entries_of(&to.tags(&[1; 70]));
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| it.tokens.clone())), [0..32, 32..64]);
     for (layers, pages) in [(4..9, 0), (0..4, 2)] {
-        for file in parcels.iter().map(|parcel| from.export(parcel.id, layers.clone()).unwrap()) {
+        for file in listed.iter().map(|info| from.export(info.id, layers.clone()).unwrap()) {
             assert!(matches!(all.model([8; 32]).import(&file, 0), Err(Refusal::Malformed)));
             to.import(&file, 0).unwrap();
         }
         assert_eq!(restored(&to, 1), pages);
     }
-    assert_eq!(from.export(parcels[0].id, 5..9), None);
+    assert_eq!(from.export(listed[0].id, 5..9), None);
 }
 
 #[test]

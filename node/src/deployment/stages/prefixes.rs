@@ -129,12 +129,12 @@ impl Stages {
             let pages = lock(&self.0.prefixes.recent).get(&device)?.matching(&in_memory, filled);
             Some((topology::layers_of(&model), pages * PAGE_TOKENS))
         });
-        let disk = cache.parcels(tags).into_iter().map(|parcel| Stored {
-            id: parcel.id,
-            layers: parcel.layers.start as u16..parcel.layers.end as u16,
-            tokens: parcel.tokens,
-            needs_state: parcel.needs_state,
-            bytes: parcel.bytes,
+        let disk = cache.entries_of(tags).into_iter().map(|info| Stored {
+            id: info.id,
+            layers: info.layers.start as u16..info.layers.end as u16,
+            tokens: info.tokens,
+            needs_state: info.needs_state,
+            bytes: info.bytes,
         });
         Holdings { memory: memory.collect(), disk: disk.collect() }
     }

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coel_gossip::{Handle, PeerId, PeerView};
-use coel_model::internal::disk::DiskCache;
+use coel_model::internal::disk::PromptCache;
 use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
@@ -70,7 +70,7 @@ pub struct MeshView {
     kl_budget: Option<KlBudget>,
     lossy: LossySettings,
     waiters: Waiters,
-    prompt_cache: DiskCache,
+    prompt_cache: PromptCache,
     pub(super) local: Arc<Local>,
     /// Set in a [planner's view](Self::for_planner).
     pub(super) era: Option<u64>,
@@ -94,7 +94,7 @@ impl MeshView {
             kl_budget: None,
             lossy: LossySettings::default(),
             waiters: Waiters::default(),
-            prompt_cache: DiskCache::default(),
+            prompt_cache: PromptCache::default(),
             local: Arc::default(),
             era: None,
         }
@@ -110,12 +110,12 @@ impl MeshView {
         Self { lossy, ..self }
     }
 
-    pub(crate) fn with_prompt_cache(self, prompt_cache: DiskCache) -> Self {
+    pub(crate) fn with_prompt_cache(self, prompt_cache: PromptCache) -> Self {
         Self { prompt_cache, ..self }
     }
 
     /// This node's prompt cache on disk.
-    pub(crate) fn prompt_cache(&self) -> &DiskCache {
+    pub(crate) fn prompt_cache(&self) -> &PromptCache {
         &self.prompt_cache
     }
 

@@ -10,7 +10,7 @@ use super::*;
 use crate::{
     internal::memory_only,
     nn::adapter::LoadedAdapter,
-    serve::{disk::DiskCache, seeds, session::SessionOptions, verify::Verify},
+    serve::{disk::PromptCache, seeds, session::SessionOptions, verify::Verify},
 };
 
 /// One family for each kind of cache.
@@ -39,7 +39,7 @@ struct Host {
     model: Checkpoint,
     uncached: Engine,
     engines: Vec<Engine>,
-    cache: DiskCache,
+    cache: PromptCache,
     dir: tempfile::TempDir,
 }
 
@@ -53,7 +53,7 @@ impl Host {
         let whole = start_engine(&model, 0..model.spec().layers().len());
         let uncached = whole.with_sessions(SessionOptions::default().uncached());
         let name = format!("{} split at {splits:?}", path.display());
-        let mut host = Self { name, model, uncached, engines: Vec::new(), cache: DiskCache::default(), dir };
+        let mut host = Self { name, model, uncached, engines: Vec::new(), cache: PromptCache::default(), dir };
         host.crash(splits);
         host
     }
@@ -61,7 +61,7 @@ impl Host {
     /// Replaces the engines and reopens the store, without a flush.
     fn crash(&mut self, splits: &[usize]) {
         self.engines.iter().for_each(|engine| block_on(engine.shut_down()));
-        self.cache = DiskCache::open(self.dir.path(), 1 << 30, Box::new(|| u64::MAX));
+        self.cache = PromptCache::open(self.dir.path(), 1 << 30, Box::new(|| u64::MAX));
         let bounds = [&[0], splits, &[self.uncached.layers().end]].concat();
         self.engines = bounds.windows(2).map(|pair| start_engine(&self.model, pair[0]..pair[1])).collect();
         self.engines.iter().for_each(|engine| block_on(engine.set_prompt_cache(self.cache.model([0; 32]))).unwrap());
