@@ -100,6 +100,28 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
     chosen
 }
 
+/// Lowers the `chosen` trunks if the nodes' free disk `spaces` would leave some experts without a host. Nodes with ample
+/// disks go first, because the others may be unable to store another trunk.
+fn fit_to_disks(
+    sizes: &ModelSizes,
+    loss: &ExpectedLoss,
+    mut nodes: Vec<Choices>,
+    spaces: &[Option<u64>],
+    chosen: Vec<usize>,
+) -> Vec<usize> {
+    for (node, space) in nodes.iter_mut().zip(spaces) {
+        for (trunk, room) in &mut node.trunks {
+            let left = space.unwrap_or(u64::MAX).saturating_sub(sizes.disk_fixed_bytes(*trunk));
+            *room = left.min(*room);
+        }
+    }
+    let (upgrades, lowest) = (ExpertUpgrades::new(sizes, loss, &nodes), vec![0; nodes.len()]);
+    let ample_lowered = chosen.iter().zip(spaces).map(|(index, space)| space.map_or(0, |_| *index)).collect();
+    // A lone node gains nothing from a lower trunk with which it still cannot serve.
+    let otherwise = if nodes.len() == 1 { chosen.clone() } else { lowest.clone() };
+    [chosen, ample_lowered, lowest].into_iter().find(|it| upgrades.spare(&nodes, it).is_some()).unwrap_or(otherwise)
+}
+
 /// Whether every expert fits once at exact precision alongside the `chosen` trunks.
 fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> bool {
     let each = sizes.largest_expert_bytes(Precision::Exact).max(1);
@@ -211,7 +233,13 @@ impl PlanFacts {
             members = self.members_with_trunks(&trunkless);
         }
         let own = members.iter().position(|node| *node == self.node)?;
-        Some(choose(sizes, &loss, &choices(&members))[own])
+        let nodes = choices(&members);
+        let spaces = Vec::from_iter(members.iter().map(|node| self.stage_offers.get(node)?.space_bytes));
+        let mut chosen = choose_indices(sizes, &loss.for_trunks(sizes), &nodes);
+        if spaces.iter().any(Option::is_some) {
+            chosen = fit_to_disks(sizes, &loss, nodes.clone(), &spaces, chosen);
+        }
+        Some(nodes[own].trunks[chosen[own]].0)
     }
 
     pub(crate) fn offer(&self, node: NodeId) -> Option<&Offer> {

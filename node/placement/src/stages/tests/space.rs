@@ -107,6 +107,19 @@ fn a_full_disk_keeps_its_experts_but_has_no_room_to_lower_them() {
 }
 
 #[test]
+fn trunks_make_room_for_the_experts_that_a_peer_cannot_store() {
+    let sizes = GRANITE.model().sizes;
+    let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Exact) + sizes.experts_bytes(Q4) / 20 * 19;
+    let trunk = |space_bytes| {
+        let mesh = Mesh::new(GRANITE, [node(memory_bytes), holding(GRANITE, 2.0)]);
+        let mut facts = mesh.facts.with(&mesh.context);
+        Arc::make_mut(facts.stage_offers.get_mut(&NodeId(2)).unwrap()).space_bytes = space_bytes;
+        facts.own_trunk(&Limits { memory_bytes, kv_tokens: KV_TOKENS, ..limits() }, Split::Experts, &BTreeSet::new())
+    };
+    assert_eq!([None, Some(part(GRANITE, 50)), Some(0)].map(trunk), [Exact, Exact, Q4].map(Some));
+}
+
+#[test]
 fn a_restart_with_another_budget_is_not_blamed_on_traffic() {
     let mut mesh = Mesh::settled(SMALL, [holding(SMALL, 2.0)]);
     for share in [0.7, 2.0] {

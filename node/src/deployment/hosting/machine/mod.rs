@@ -90,6 +90,8 @@ struct Goal {
     /// Whether a ladder's placement is expected to change with its calibration.
     is_provisional: bool,
     space_bytes: Option<u64>,
+    /// The disk space of the members that it limits.
+    limited_spaces: Vec<u64>,
 }
 
 /// The state of hosting.
@@ -213,6 +215,7 @@ impl Machine {
             mesh: (self.around.log_changes, gone, memories.collect()),
             is_provisional: self.calibration.observe(facts, now),
             space_bytes: self.around.space_bytes,
+            limited_spaces: facts.stage_offers.values().filter_map(|offer| offer.space_bytes).collect(),
         };
         let (latest, goal) = (&self.latest, &self.goal);
         match self.running {

@@ -100,7 +100,10 @@ impl Machine {
             let (budget, trunk) = self.keep_engine(engine, &survey)?;
             survey.budgets[usize::from(engine.index)] = budget;
             if engine.role == Role::Whole {
-                survey.whole = Ok(trunk);
+                // A limited disk may have failed to store a lower trunk. Offering the loaded one again would change the
+                // offered space, and with that cause another survey.
+                let offered = self.offered.as_ref().and_then(|it| it.trunk).filter(|_| survey.space_bytes.is_some());
+                survey.whole = Ok(offered.map_or(trunk, |offered| offered.min(trunk)));
             }
         }
         if !self.grows_kv() {

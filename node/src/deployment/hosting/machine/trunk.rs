@@ -134,7 +134,10 @@ impl DeviceView<'_> {
         let suited = suited.min(machine.storable_trunk(self.model, &limits, beside));
         let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
         let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
-        let fetch = (is_whole && !machine.is_ladder()).then_some(Action::FetchTrunk(0, wanted));
+        // On a limited disk a lower trunk is offered before it is fetched. If it then does not fit, the node stops
+        // counting the present trunk as space for experts.
+        let offers_first = direction.is_lt() && machine.around.space_bytes.is_some();
+        let fetch = (is_whole && !machine.is_ladder() && !offers_first).then_some(Action::FetchTrunk(0, wanted));
         Some(fetch.into_iter().chain(machine.offer_trunk(wanted)).collect())
     }
 
