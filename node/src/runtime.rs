@@ -560,6 +560,8 @@ async fn serve(
         }
     }
     info!("stopping");
+    // If the whole mesh is shutting down, planning around the nodes that have already gone would lose the layout.
+    parts.view.hold_placement(true);
     // If the quorum depends on this node, hand over its Raft vote. During a rolling upgrade the node stays a voter
     // instead, so that the upgraded voters can reach a majority and take over.
     let is_upgrading = !parts.view.other_releases().is_empty();
