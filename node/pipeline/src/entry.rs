@@ -206,6 +206,12 @@ impl Entry {
         }
     }
 
+    pub(crate) fn prefer(&mut self, request: RequestId, slots: Vec<Slot>) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.preferred = slots;
+        }
+    }
+
     pub(crate) fn keep_off_disk(&mut self, request: RequestId) {
         self.clients.get_mut(&request).into_iter().for_each(Client::keep_off_disk);
     }

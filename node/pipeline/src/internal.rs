@@ -49,3 +49,8 @@ pub fn occupancy(host: &Host, entry: &Entry) -> BTreeMap<NodeId, Occupancy> {
 pub fn context(topology: &Topology) -> Option<usize> {
     topology.context()
 }
+
+/// Makes a new request take these stages if they are idle, whatever their predicted speed.
+pub fn prefer(entry: &mut Entry, request: RequestId, slots: Vec<Slot>) {
+    entry.prefer(request, slots);
+}

@@ -64,6 +64,7 @@ pub(super) struct Client {
     tokens: Tokens,
     /// The cached tokens of its prompt that stages reported before it was placed.
     pub held: BTreeMap<Slot, usize>,
+    pub preferred: Vec<Slot>,
     may_store: bool,
     /// The `verified` of the latest advance.
     verified: Option<usize>,
@@ -119,6 +120,7 @@ impl Client {
             capacity: capacity.min(TOKENS_MAX),
             tokens: Tokens::default(),
             held: BTreeMap::new(),
+            preferred: Vec::new(),
             may_store: true,
             verified: None,
             pending: VecDeque::new(),
@@ -166,6 +168,7 @@ impl Client {
             tokens: Some(&self.tokens),
             capacity: self.capacity,
             held: Some(&self.held),
+            preferred: &self.preferred,
             previous: &self.stages,
             warm: self.standby.warm(),
             excluded: self.refusals.keys().copied().collect(),

@@ -50,6 +50,8 @@ pub(super) struct Needs<'a> {
     pub capacity: usize,
     /// The cached tokens that stages have reported. For those stages, it replaces the record of recent prompts.
     pub held: Option<&'a BTreeMap<Slot, usize>>,
+    /// Stages that rank like warm standbys while they are idle.
+    pub preferred: &'a [Slot],
     /// The stages of its latest attempt.
     pub previous: &'a [Candidate],
     /// Its standbys.
@@ -234,9 +236,10 @@ impl Router {
         if needs.is_on(stage) {
             return -HOLDS_SESSION * self.share(stage);
         }
+        let is_preferred = needs.preferred.contains(&stage.hop.slot) && self.load(stage) == 0;
         let mut replaced = needs.previous.iter().filter(|it| overlap(&it.hop.layers, &stage.hop.layers) > 0);
         cost_if(replaced.any(|previous| !previous.has_bits_of(stage)), OTHER_BITS)
-            - cost_if(needs.warm.contains(&stage.hop.slot), IS_WARM * self.share(stage))
+            - cost_if(is_preferred || needs.warm.contains(&stage.hop.slot), IS_WARM * self.share(stage))
     }
 
     /// The number of precision levels by which the trunk, the experts and the KV cache are below their defaults. All

@@ -6,7 +6,7 @@ use coel_store::{NodeId, Precision, Slot};
 
 use super::SECOND;
 use super::world::{ENTRY, World, expected, nodes, prompt};
-use crate::internal::{context, note_computed, note_held, place};
+use crate::internal::{context, note_computed, note_held, place, prefer};
 use crate::{Candidate, Failure, RequestId};
 
 type Change = fn(&mut Candidate);
@@ -122,6 +122,18 @@ fn reported_prefixes_replace_the_entrys_own_record() {
         note_held(&mut world.entry, id, held.iter().map(|it| (Slot::new(NodeId(it.0), 0), it.1)).collect());
         assert_eq!(nodes(&place(&mut world.entry, id, &tokens, world.now).unwrap()), [node], "{held:?}");
         world.close(id);
+    }
+}
+
+#[test]
+fn a_preferred_stage_wins_unless_it_is_busy_or_less_precise() {
+    let cases: [(Change, u64); 3] = [(|_| (), PEER), (|it| it.sessions = 1, OWN), (|it| it.kv_bits = 8, OWN)];
+    for (change, node) in cases {
+        let mut world = pair(20, 80);
+        world.change(|topology| change(&mut topology.stages[1]));
+        let id = world.open();
+        prefer(&mut world.entry, id, vec![Slot::new(NodeId(PEER), 0)]);
+        assert_eq!(nodes(&place(&mut world.entry, id, &prompt(300), world.now).unwrap()), [node]);
     }
 }
 

@@ -16,7 +16,7 @@ use coel_model::serve::session::{Session, SessionOptions};
 use coel_model::serve::verify::Verify;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::Sequence;
-use coel_store::{NodeId, Slot};
+use coel_store::Slot;
 use tracing::info;
 
 use super::completion::Completion;
@@ -25,7 +25,7 @@ use super::{Counted, internal};
 use crate::base::system::run_blocking;
 use crate::deployment::experts::wait::wait;
 use crate::deployment::hosting::LoadedModel;
-use crate::deployment::stages::prefixes::{Located, Prompt};
+use crate::deployment::stages::prefixes::Prompt;
 use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
 
 /// The maximum number of times that one forward pass is retried because an expert was evicted during it.
@@ -90,8 +90,14 @@ impl Completion {
             Some(stages) => stages.locate(prefix).await,
             None => None,
         };
-        let place = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, located.as_ref()));
-        let client = if stays_home { located.as_ref().and_then(|it| follow_prefix(it, own, place)) } else { place() };
+        let ahead = located.as_ref().filter(|_| stays_home).map(|it| it.ahead_of(own)).unwrap_or_default();
+        // With remote experts, predicted decode times fluctuate with every ping, so the prefix decides where a reply
+        // starts. The reply still moves later if that peer stays much slower.
+        let preferred: &[Slot] = if self.has_emitted { &[] } else { &ahead };
+        let place = || {
+            stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, located.as_ref(), preferred))
+        };
+        let client = if stays_home { follow_prefix(&ahead, place) } else { place() };
         let route = client.as_ref().and_then(|client| client.route.as_ref());
         let is_local = route.is_none_or(|route| route.hops.iter().all(|hop| hop.slot.node == own));
         if let Some(model) = self.node.loaded.whole().filter(|_| is_local) {
@@ -288,10 +294,12 @@ impl Completion {
     }
 }
 
-/// Routes a request that would normally stay on the `own` node. Returns its client only if the router picks a peer that
-/// has cached more of the prompt.
-fn follow_prefix(located: &Located, own: NodeId, place: impl Fn() -> Option<StageClient>) -> Option<StageClient> {
-    let ahead = Some(located.ahead_of(own)).filter(|ahead| !ahead.is_empty())?;
+/// Routes a request that would normally stay on this node. Returns its client only if the router picks one of the
+/// stages that are `ahead` in caching its prompt.
+fn follow_prefix(ahead: &[Slot], place: impl Fn() -> Option<StageClient>) -> Option<StageClient> {
+    if ahead.is_empty() {
+        return None;
+    }
     place().filter(|client| client.route.iter().flat_map(|route| &route.hops).any(|hop| ahead.contains(&hop.slot)))
 }
 

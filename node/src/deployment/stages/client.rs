@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use coel_model::text::query::{Answer, Query};
 use coel_pipeline::internal::Reuse;
 use coel_pipeline::{Advance, Reply, RequestId, Route};
-use coel_store::ModelId;
+use coel_store::{ModelId, Slot};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +71,8 @@ pub(crate) struct StageReply {
 
 impl Stages {
     /// Opens a request of at most `capacity` tokens on the best route for `prompt`. If there is no route, its first
-    /// advance waits for one. With `may_store`, the stages may cache it on disk.
+    /// advance waits for one. With `may_store`, the stages may cache it on disk. Idle `preferred` stages are taken
+    /// even if others are predicted to be faster.
     pub fn open(
         &self,
         model: ModelId,
@@ -79,6 +80,7 @@ impl Stages {
         capacity: usize,
         may_store: bool,
         located: Option<&Located>,
+        preferred: &[Slot],
     ) -> StageClient {
         // The start time is the request's priority. A small clock skew only changes which request is preempted.
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
@@ -88,7 +90,7 @@ impl Stages {
             self.switchboard().keep_off_disk(id);
         }
         if let Some(held) = located.map(Located::held) {
-            self.switchboard().note_held(id, held);
+            self.switchboard().note_held(id, held, preferred);
         }
         self.refresh();
         let outdone = CancellationToken::new();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coel_pipeline::internal::{keep_off_disk, note_computed, note_held, occupancy, place, position};
+use coel_pipeline::internal::{keep_off_disk, note_computed, note_held, occupancy, place, position, prefer};
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
     RequestId, Route, Serving, SessionKey, Settings, Topology,
@@ -100,8 +100,9 @@ impl Locked<'_> {
         keep_off_disk(&mut self.board.entry, id);
     }
 
-    pub fn note_held(&mut self, id: RequestId, held: BTreeMap<Slot, usize>) {
+    pub fn note_held(&mut self, id: RequestId, held: BTreeMap<Slot, usize>, preferred: &[Slot]) {
         note_held(&mut self.board.entry, id, held);
+        prefer(&mut self.board.entry, id, preferred.to_vec());
     }
 
     pub fn position(&self, id: RequestId) -> Option<usize> {

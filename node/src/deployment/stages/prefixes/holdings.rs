@@ -118,11 +118,16 @@ impl Located {
         self.topology.stages.iter().filter_map(held).collect()
     }
 
-    /// The stages that hold clearly more than any on `node`.
-    pub fn ahead_of(&self, node: NodeId) -> BTreeSet<Slot> {
-        let held = self.held();
-        let own = held.iter().filter(|(slot, _)| slot.node == node).map(|(_, tokens)| *tokens).max().unwrap_or(0);
-        held.into_iter().filter(|(_, tokens)| *tokens >= own + GAIN_TOKENS_MIN).map(|(slot, _)| slot).collect()
+    /// The stages that have cached clearly more of the prompt than the complete copy on `node`, and would finish its
+    /// prefill no later.
+    pub fn ahead_of(&self, node: NodeId) -> Vec<Slot> {
+        let (held, stages) = (self.held(), &self.topology.stages);
+        let Some(own) = stages.iter().find(|stage| stage.hop.slot.node == node) else { return Vec::new() };
+        let missing = |stage: &Candidate| self.tokens - held.get(&stage.hop.slot).copied().unwrap_or(0);
+        let prefill = |stage: &Candidate| stage.prefill.mul_f64(missing(stage) as f64);
+        let ahead =
+            stages.iter().filter(|it| missing(it) + GAIN_TOKENS_MIN <= missing(own) && prefill(it) <= prefill(own));
+        ahead.map(|stage| stage.hop.slot).collect()
     }
 
     /// The most prefill that further answers could save on `layers`. `None` if it is not worth waiting for.

@@ -48,6 +48,8 @@ fn a_stage_holds_what_all_of_its_layers_can_continue_from() {
     located.nodes.get_mut(&B).unwrap().memory.push((0..8, 1024));
     assert_eq!((held(&located), located.at_stake(0..8)), (vec![256, 1024], None));
     assert_eq!([A, B].map(|node| located.ahead_of(node).len()), [1, 0]);
+    located.topology.stages[1].prefill *= 12;
+    assert!(located.ahead_of(A).is_empty(), "76 tokens on B take longer than 844 on A");
 }
 
 #[test]
