@@ -93,8 +93,8 @@ impl StateTable {
         self.is_ahead && position == self.position + self.journaled
     }
 
-    /// Records a successful batch that ended at `position`. Returns false if that batch has to be
-    /// [committed](StatePool::commit).
+    /// Records a successful tentative batch that ended at `position`. Returns false if the batch was not tentative, in
+    /// which case the caller must [commit](StatePool::commit) it.
     pub(super) fn end_tentative(&mut self, position: usize) -> bool {
         if self.is_tentative {
             (self.journaled, self.is_ahead) = (position - self.position, true);

@@ -127,7 +127,7 @@ async fn until_served(data: &Path, mut model: ModelInfo, gives_up: bool) -> Resu
     loop {
         let _waiter = await_model(data, &model.id).await;
         let waited = wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false).await;
-        // An update hands the name to the new version.
+        // After a model update, the same name refers to the new version, which has another id.
         let is_successor = |other: &ModelInfo| other.name == model.name && other.id != model.id;
         if waited.as_ref().ok().is_none_or(|status| status.models.iter().any(is_successor)) {
             let current = named(data, &model.name).await;
@@ -203,7 +203,8 @@ async fn find_or_add(
     register(data, wanted, gives_up).await
 }
 
-/// Pulls a model. Unless `gives_up` is set, the node runs in this process, and the pull resumes after every outage.
+/// Pulls a model. With `gives_up`, a failed pull is final. Without it, which is only for a node that runs in this
+/// process, the pull resumes after every outage.
 async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelInfo, Failure> {
     if gives_up {
         return client::pull_model(location.clone(), data, None).await;

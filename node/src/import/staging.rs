@@ -197,7 +197,8 @@ pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn:
 }
 
 /// Copies `new` to the members, and returns once it may replace `old`. The returned links pin the copied blobs, so keep
-/// them until `new` is registered. With a `slot`, `new` lists a higher rung, which goes to the holders of that old rung.
+/// them until `new` is registered. If `slot` is set, `new` lists one higher rung of a ladder, and is copied to the
+/// members that hold the rung of `old` in that slot.
 pub(super) async fn stage(
     importer: &Importer,
     old: ModelId,

@@ -5,9 +5,9 @@ use super::ledger::Judged;
 /// The spare blobs that a step may delete.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Reach {
-    /// Neither disk replicas nor a ladder's fallback rung.
+    /// Spare blobs other than disk replicas and a ladder's fallback rung.
     Surplus,
-    /// Also disk replicas, over which both the load and last copies take precedence.
+    /// Also disk replicas, which matter less than loading the model or keeping a last copy.
     Replicas,
     /// Only disk replicas and fallback rungs.
     Protected,
@@ -50,9 +50,9 @@ pub(crate) const ORDER: [(Victim, Reach); 8] = [
 /// The situation before a step of [`ORDER`].
 pub(crate) struct Shortage {
     pub is_ladder: bool,
-    /// Whether only the file system is full.
+    /// Whether the weights fit `--disk`, so that the shortage comes from a full file system.
     pub fits_budget: bool,
-    /// Whether the space is only for higher precisions.
+    /// Whether the space is needed only to raise precisions.
     pub only_raises: bool,
     pub spares_last_copies: bool,
 }
@@ -61,7 +61,7 @@ impl Shortage {
     pub fn allows(&self, victim: Victim, reach: Reach) -> bool {
         match reach {
             Reach::Surplus => victim != Victim::Own || self.is_ladder || self.fits_budget,
-            // A higher rung is not worth losing a copy of the lowest one.
+            // Do not delete a copy of the lowest rung just to make room for a higher rung.
             _ if self.is_ladder && self.fits_budget && self.only_raises => false,
             _ => reach != Reach::All || !self.spares_last_copies,
         }

@@ -48,7 +48,8 @@ impl Layouts<'_> {
         self.with_running(self.assigned_to(node, trunks), node)
     }
 
-    /// The parts that either layout gives `node`. In a layout without stages, it has the whole trunk at `trunks`.
+    /// The parts that the current or the pending layout gives `node`. In a layout without stages, the node gets the
+    /// whole trunk at each precision in `trunks`.
     pub fn assigned_to(&self, node: NodeId, trunks: &[Precision]) -> DiskShare {
         let (mut share, pending) =
             (DiskShare::files(self.manifest), self.deployment.pending.as_ref().map(|it| &it.layout));

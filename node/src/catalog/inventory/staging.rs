@@ -68,7 +68,7 @@ pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool
     (stager, share.into_values().cloned().collect())
 }
 
-/// `manifest` with one rung's `blobs` as its only weights.
+/// A copy of `manifest` without slices, in which one rung's `blobs` replace the exact weights.
 pub(crate) fn with_weights<'a>(manifest: &Manifest, blobs: impl Iterator<Item = &'a BlobEntry>) -> Manifest {
     let mut rung = manifest.source();
     rung.slices_mut().zip(blobs).for_each(|(slices, blob)| slices.exact.clone_from(blob));

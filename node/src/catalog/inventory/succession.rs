@@ -23,7 +23,8 @@ pub struct Origin {
     pub read_by: BTreeSet<ModelId>,
     /// The models whose registered file is unchanged, and appears in this import only as an additional rung.
     pub unchanged: BTreeSet<ModelId>,
-    /// The models that an earlier release read incorrectly. Their source replaces them whatever they are called.
+    /// The models that an earlier release read incorrectly. Importing the same source again replaces such a model even
+    /// if the names do not match.
     pub misread: Vec<ModelId>,
 }
 
@@ -77,7 +78,8 @@ pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
     found.min_by_key(|(_, record)| record.registration.name != origin.called).map(|(id, _)| *id)
 }
 
-/// Refuses a version that is being removed. It has a placeholder name, under which it would be registered again.
+/// Refuses to import a version that is still being removed. The log lists that version under a placeholder name, and
+/// the import would register it under that name.
 pub fn check_importable(state: &MeshState, id: ModelId) -> Result<(), String> {
     if state.record(id).wish == Some(Wish::Remove) {
         return Err("this version of the model is still being removed; repeat the command in a moment".into());

@@ -28,8 +28,8 @@ pub(super) async fn catch_up(view: &MeshView) -> bool {
     is_alone || (!view.is_local() && matches!(timeout(SYNC_TIMEOUT, view.update(Update::Sync)).await, Ok(Ok(()))))
 }
 
-/// Reserves the complete files that belong to no registered model, and returns a notice if there are any. With a stale
-/// log, they may be the only copy of a model that this node helped to pull.
+/// Protects the complete files that belong to no known model from deletion, and returns a notice if there are any. If
+/// this node's log is stale, they may be the only copy of a newer model that it helped to pull.
 pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut Ledger<'_>) -> Option<String> {
     let mut known = UsedBlobs::default();
     known.ids.extend(ledger.tenants.iter().flat_map(|it| it.manifest.blobs()).map(|blob| blob.id));
@@ -53,8 +53,8 @@ pub(crate) fn leftover_notice(bytes: u64) -> Option<String> {
     (bytes > 0).then(|| format!("{} on this disk belongs to no model; `coel weights gc` frees it", Size(bytes)))
 }
 
-/// Has the live members free their leftovers, since a pull spreads over their disks. Returns a sentence for each that
-/// had any or failed.
+/// Asks each live member to delete its files that belong to no model, because a pull stores files on several nodes.
+/// Returns a message for each member that had such files or failed.
 pub(super) async fn sweep_members(view: &MeshView, dry_run: bool) -> Vec<String> {
     let (did, verb) = if dry_run { (Did::WouldDrop, "would go") } else { (Did::Dropped, "dropped") };
     let asked = Vec::from_iter(view.members_there().into_iter().map(|(peer, name)| async move {
@@ -73,7 +73,7 @@ pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result
     // Check before reading the log: an import that has ended by then has registered its model.
     let is_importing = node.imports.is_running() || view.has_unlisted_blobs() || !view.unregistered_ids().is_empty();
     let (is_stale, log) = (!catch_up(&view).await, view.mesh());
-    // Slices are listed only in the attached manifest, which may not have arrived.
+    // Only a model's full manifest lists its slices. Until that has arrived, they would look like leftovers.
     let lacks_manifest = log.models.iter().any(|(id, it)| node.registry.get_with(*id, it.details.attached).is_none());
     if is_stale || is_importing || lacks_manifest || node.imports.is_running() {
         return Err(if is_stale { "it cannot sync with its peers" } else { "an import is not finished" }.into());
@@ -81,8 +81,8 @@ pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result
     run(node.blobs.clone(), log, false, false, Task::Gc { keep_bytes: 0, dry_run }, talk).await
 }
 
-/// Runs a task on the files outside the models of `log`. Only `gc` succeeds. It keeps every model whose manifest is on
-/// the disk, because the log may have been lost.
+/// Runs `gc` on the files that belong to no model in `log`; any other task fails. A model whose manifest is on the disk
+/// is kept even if `log` lacks it, because the log may have been lost.
 pub(super) async fn run(
     blobs: Arc<Blobs>,
     log: Arc<MeshState>,

@@ -287,7 +287,8 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<st
     };
     if let Some(model) = node.view.mesh().default.filter(|model| waits && node.view.lacks_slices(*model)) {
         talk.progress("waiting until the model is sliced", 0, 0);
-        // Unless the task asks for a precision, it runs even if slicing has failed, since it may find or fix the cause.
+        // A slicing error fails only a task that asks for a precision. Other tasks run, since they may find or fix its
+        // cause.
         node.view.until_sliced(model).await.or_else(|why| if is_required { Err(why) } else { Ok(()) })?;
         node.view.until_applied_everywhere().await;
     }

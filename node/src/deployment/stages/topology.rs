@@ -27,7 +27,8 @@ pub(super) fn layers_of(model: &LoadedModel) -> Range<u16> {
     layers.start as u16..layers.end as u16
 }
 
-/// Whether this node serves a request that fits on its own copy of the model, unless a peer has its prefix.
+/// Whether this node prefers its own copy of the model for any request that fits it. Such a request leaves the node
+/// only if a peer has cached more of its prompt.
 pub(crate) fn stays_home(view: &MeshView) -> bool {
     let state = view.mesh();
     state.members.len() == 1 || state.settings.split == Split::Experts

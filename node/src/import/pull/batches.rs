@@ -30,8 +30,8 @@ pub(super) fn batch_bytes(total_bytes: u64, open_bytes: u64, nodes: usize) -> u6
     (open_bytes.clamp(total_bytes / 32, total_bytes / 8) / nodes.max(1) as u64).min(WINDOW_BYTES) / LANES as u64
 }
 
-/// Shortens a batch that starts beside few `running` ones. Equal batches that start together stay in step, and leave the
-/// link idle whenever they all wait for a response or for the disk.
+/// Scales a batch's size by the number of batches already `running`, so that batches which start together end at
+/// different times. Equal batches would all wait for a response or for the disk at once, and leave the link idle.
 pub(super) fn staggered(bytes: u64, running: usize) -> u64 {
     bytes * (running as u64 + 2) / (LANES as u64 + 1)
 }

@@ -81,7 +81,8 @@ struct Node {
     running: usize,
     running_bytes: u64,
     failures: usize,
-    /// Whether the cloud has been unavailable since its last complete batch. For a member, a retry notice shows that.
+    /// Whether the node has found the cloud unavailable since it last completed a batch. A member reports this by
+    /// sending a retry notice.
     has_outage: bool,
     /// Whether it has dropped out, so that its parts must be pulled again.
     is_lost: bool,

@@ -1,7 +1,8 @@
-//! What the nodes hold of one prompt, and which of their files a stage should copy. Pure.
+//! Tracks how much of one prompt each node has cached (its *holdings*), and chooses the files that a stage should copy.
+//! Pure.
 //!
-//! Holdings are matched by tokens alone, so they are hints. A wrong one costs time and never changes a result, because
-//! an engine restores only the records that its own keys open.
+//! Holdings are matched by tokens alone, so they are only hints. A wrong hint costs time but never changes a result,
+//! because an engine restores only the records that it can decrypt with its own keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,9 +16,10 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 mod tests;
 
-/// Fewer tokens than this are worth neither a query nor a copy.
+/// The minimum number of prefill tokens that a query or a copy must be able to save.
 pub(super) const GAIN_TOKENS_MIN: usize = 128;
-/// A copy this short is always made. Predicted prefill leaves out attention, which dominates on a small model.
+/// A copy that takes less than this is made even if prefill is predicted to be faster. That prediction leaves out
+/// attention, which dominates on a small model.
 const COPY_TIME_FREE: Duration = Duration::from_secs(1);
 
 /// The part of one cache file that belongs to the prompt.
@@ -40,12 +42,12 @@ pub(super) struct Holdings {
     pub disk: Vec<Stored>,
 }
 
-/// The positions at which one layer can continue.
+/// The positions from which one layer can resume, using memory or disk.
 struct Reach {
     memory: usize,
     /// The length of the gapless prefix on disk.
     pages: usize,
-    /// `None` if every page boundary will do.
+    /// The positions of the resume points on disk. `None` if the layer can resume at any page boundary.
     points: Option<BTreeSet<usize>>,
 }
 
@@ -90,7 +92,7 @@ pub(super) struct Piece {
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub point: usize,
-    /// In the order of their positions, so that a transfer that breaks off leaves a prefix.
+    /// Ordered by token position, so that an interrupted transfer still leaves a gapless prefix.
     pub pieces: Vec<Piece>,
     /// The predicted time of the prefill that they save.
     pub saves: Duration,
@@ -130,13 +132,15 @@ impl Located {
         ahead.map(|stage| stage.hop.slot).collect()
     }
 
-    /// The most prefill that further answers could save on `layers`. `None` if it is not worth waiting for.
+    /// The most prefill time on `layers` that answers from more peers could save. `None` if too few tokens are missing
+    /// to justify a wait.
     pub(super) fn at_stake(&self, layers: Range<u16>) -> Option<Duration> {
         let missing = self.tokens - self.point(layers, &Vec::from_iter(self.nodes.values()));
         (missing >= GAIN_TOKENS_MIN).then(|| self.pace().mul_f64(missing as f64))
     }
 
-    /// The prefill time per token of the fastest route. Stages overlap, so its slowest one decides.
+    /// The prefill time per token of the fastest route. A route's stages work concurrently, so its slowest stage sets
+    /// the pace.
     fn pace(&self) -> Duration {
         let fastest = |layer: u16| {
             let stages = self.topology.stages.iter().filter(|it| it.is_usable && it.hop.layers.contains(&layer));
@@ -145,10 +149,11 @@ impl Located {
         (0..self.topology.layers).filter_map(fastest).max().unwrap_or_default()
     }
 
-    /// Whether `stage` may be able to use the files of `node`, judging by the stages that it runs now.
+    /// Estimates whether `stage` can use the cache files of `node`, by comparing its kernels and precisions with those
+    /// of the stages that `node` runs now.
     fn may_share(&self, stage: &Candidate, node: NodeId) -> bool {
         let known = || self.topology.stages.iter().filter(|it| it.hop.slot.node == node && !it.class.is_empty());
-        // This approximates the rule for pages of other precision plans.
+        // This approximates the engine's rule that pages from another precision plan may have 1.25 times the loss.
         let loss_max = stage.expert_loss.saturating_add(stage.expert_loss / 4);
         let is_alike = |other: &Candidate| {
             (kernels_name(&other.class) == kernels_name(&stage.class) && other.kv_bits == stage.kv_bits)
@@ -158,11 +163,12 @@ impl Located {
         known().next().is_none() || known().any(is_alike)
     }
 
-    /// What the stage on `slot` should copy, if that is faster than computing it. `copy_time` predicts the time for some
-    /// bytes from a node.
+    /// The files that the stage on `slot` should copy. `None` if prefill would be faster. `copy_time` predicts the time
+    /// to fetch a number of bytes from a node.
     ///
-    /// A stage has no saved output rows for a new boundary, so it cannot help the next one to catch up. Every stage
-    /// therefore aims at the last point that all of the model's layers have.
+    /// After a stage boundary has moved, the earlier stage has no saved output rows with which the next one could catch
+    /// up. All stages must therefore resume at the same position: the last one that every layer of the model has
+    /// cached.
     pub(super) fn transfer(&self, slot: Slot, copy_time: impl Fn(NodeId, u64) -> Duration) -> Option<Transfer> {
         let stage = self.topology.stages.iter().find(|stage| stage.hop.slot == slot)?;
         let layers = &stage.hop.layers;
