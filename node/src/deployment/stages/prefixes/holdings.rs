@@ -60,7 +60,8 @@ impl Reach {
         Self {
             memory: memory.map(|(_, tokens)| *tokens).max().unwrap_or(0),
             pages: files.iter().fold(0, |end, it| if it.tokens.start <= end { it.tokens.end.max(end) } else { end }),
-            points: files.iter().any(|file| file.needs_state).then(|| points.collect()),
+            // A file needs state if any of its layers does, so one file that needs none settles it for this layer.
+            points: files.iter().all(|file| file.needs_state).then(|| points.collect()),
         }
     }
 

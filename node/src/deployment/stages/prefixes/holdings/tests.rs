@@ -77,3 +77,11 @@ fn stages_that_become_complete_copies_share_files_within_a_kernel_class() {
     located.topology.stages[1].class = "cuda".into();
     assert_eq!(copied(&located, A, 10 * MB), []);
 }
+
+#[test]
+fn layers_with_full_attention_need_no_point_although_their_former_stage_did() {
+    let mut later = disk(4..8, &[]);
+    later.disk.push(Stored { id: 9, layers: 0..8, tokens: 0..512, needs_state: true, bytes: 8 * MB });
+    let located = located([0..8, 0..8], [disk(0..4, &[1024]), later]);
+    assert_eq!(copied(&located, B, 10 * MB), [(512, 0..4), (1025, 0..4)]);
+}
