@@ -4,9 +4,9 @@
 //! [`Retention`] remembers recent *chats*: the pages of each one's latest request, and the positions at which its next
 //! prompt is likely to diverge. A request that continues a chat replaces it, so a tool loop of any length counts once.
 //!
-//! A prompt resumes from the last [`Point`] before it diverges. Evicting a point therefore costs the tokens back to the
-//! previous point, times the chance that a prompt needs it. A store evicts the point with the least such cost for the
-//! memory that it frees.
+//! A prompt resumes from the last [`Point`] before it diverges. The cost of evicting a point is therefore the number of
+//! tokens since the previous point, times the chance that a prompt would resume from it. A store evicts the point with
+//! the lowest cost per unit of memory freed.
 
 use super::requests::Turns;
 
@@ -20,8 +20,8 @@ const PROMPT_MARGIN: usize = 16;
 const CHATS_MAX: usize = 128;
 
 // The weights here and in `Outlook::likely_forks` are estimates, checked on the traces in `admission`'s tests.
-/// The weight of a divergence at an arbitrary position. It applies to each of two distributions: a uniform one, and one
-/// concentrated near the prompt's end.
+/// The relative likelihood that a prompt diverges somewhere other than at a likely fork. Such positions are modelled as
+/// a uniform distribution plus one that peaks at the prompt's end, each with this weight.
 const ANYWHERE: f64 = 0.1;
 /// A chat's weight falls to a quarter once this many others are more recent.
 const RECENT_CHATS: f64 = 2.0;
@@ -106,7 +106,7 @@ impl Outlook {
         ]
     }
 
-    /// The cumulative weight of arbitrary divergences up to `position`, plus a constant.
+    /// The cumulative distribution of [`ANYWHERE`] at `position`. It has a constant offset, so use only differences.
     fn anywhere_before(&self, position: usize) -> f64 {
         let end = self.forks.prompt_end;
         let length = end.max(self.end);
@@ -114,7 +114,8 @@ impl Outlook {
         ANYWHERE * (position.min(length) as f64 / length as f64 + near_end)
     }
 
-    /// The weighted tokens that each of the chat's points saves. `positions` ascend.
+    /// The expected prefill tokens that each of the chat's points saves, weighted by the chat's recency. `positions`
+    /// ascend.
     pub(super) fn savings(self, age: usize, positions: &[usize]) -> impl Iterator<Item = f64> {
         let forks = self.likely_forks();
         positions.iter().enumerate().map(move |(index, &position)| {
@@ -238,8 +239,8 @@ impl Retention {
         forks.map(|(position, _)| position - position % self.page_tokens)
     }
 
-    /// The point to evict, with the weighted tokens that it saves per unit of memory. `points` lists all of a store's
-    /// points in order, each with the memory that its eviction frees, or `None` if it cannot be evicted.
+    /// The point to evict, with its expected savings per unit of memory. `points` lists all of a store's points in
+    /// order, each with the memory that its eviction frees, or `None` if it cannot be evicted.
     pub(super) fn cheapest(&self, points: &[(Point, Option<usize>)]) -> Option<(Point, f64)> {
         let (mut savings, page_tokens) = (vec![0.0_f64; points.len()], self.page_tokens);
         for (age, chat) in self.chats.iter().enumerate() {

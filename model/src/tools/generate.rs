@@ -66,8 +66,8 @@ impl LocalModel {
         Ok(self.complete(&mut session, sequence, None, Speculation::off(), show)?.0)
     }
 
-    /// Runs `sequence` to its end. `session` must be empty, unless `prefilled` has the logits of a prompt that it
-    /// already holds.
+    /// Runs `sequence` to its end. If `prefilled` is set, it is the prompt's logits and `session` must already hold the
+    /// prompt. Otherwise `session` must be empty.
     pub(crate) fn complete(
         &self,
         session: &mut Session,

@@ -39,8 +39,8 @@ pub(crate) fn start(
     spawn("prefixes", calls.serve(stages::prefixes::PROTOCOL, Access::Members, serve));
     spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
     let all = deployments.clone();
-    // The leader may ask about a model that this node does not know yet. It still needs the round trips, so the
-    // placeholder replies.
+    // The leader may ask about a model that this node does not know yet. The placeholder deployment then replies,
+    // because the leader still needs this node's round-trip times.
     let find = move |id: Option<ModelId>| {
         let known = id.map_or_else(|| Some(all.default()), |id| all.get(id));
         known.as_ref().unwrap_or(all.placeholder()).measurements()

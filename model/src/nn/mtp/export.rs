@@ -1,5 +1,5 @@
-//! Exports and imports the MTP layer's part of the model's pages: its keys and values, and each page's last final
-//! hidden state.
+//! Exports and imports the MTP layer's part of the model's pages: its keys and values, and the model's final hidden
+//! state for the last token of each page.
 
 use coel_kernels::DynKernels;
 
@@ -44,8 +44,8 @@ impl Mtp {
         Ok(bytes)
     }
 
-    /// Overwrites `pages` with as many exported pages. If `bytes` has another length, as when the exporter had no MTP
-    /// layer, the pages are zeroed.
+    /// Overwrites `pages` with the exported pages in `bytes`. If the length does not match, as when the exporter had no
+    /// MTP layer, the pages are zeroed.
     pub(crate) fn import(&mut self, kernels: &dyn DynKernels, pages: &[u32], bytes: &[u8]) -> Result<(), ExportError> {
         let (kv_bytes, page_bytes) = self.page_sizes(pages)?;
         if bytes.len() != pages.len() * page_bytes {

@@ -58,8 +58,8 @@ impl Recent {
         let key = key_of(&layers.fingerprints);
         layers.has_rows |= self.remove(key).is_some_and(|(_, known)| known.has_rows);
         if self.0.len() >= KEYS_MAX {
-            // Prefer to evict the oldest key without rows. Spare the newest keys, whose rows may still be being
-            // computed.
+            // Prefer to evict the oldest key without rows. Spare the newest keys, whose first batch may still be
+            // running.
             let passing = self.0.iter().rposition(|(_, known)| !known.has_rows).filter(|age| *age >= KEYS_MAX / 8);
             self.0.remove(passing.unwrap_or(KEYS_MAX - 1));
         }
@@ -67,7 +67,7 @@ impl Recent {
         key
     }
 
-    /// Returns the key of the blend of `keys`, and fingerprints each of them as recently used.
+    /// Returns the key of the blend of `keys`, and marks each of them as recently used.
     fn blend(&mut self, keys: &[u64]) -> Option<u64> {
         let mut all = self.get(*keys.first()?)?.clone();
         for key in keys {

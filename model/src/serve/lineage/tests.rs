@@ -73,7 +73,7 @@ impl Setting {
         )
     }
 
-    /// A new engine's keys, and its present one.
+    /// Creates the [`Keys`] of a new engine. Also returns the key of its current plan.
     fn start(&self, layers: Range<usize>) -> (Keys, u64) {
         let keys = Keys::new(layers);
         let key = keys.join([self.usable(&keys)[0]]).unwrap();
@@ -85,7 +85,7 @@ impl Setting {
         self.usable(&keys).contains(&key)
     }
 
-    /// The same setting on the stage after one with these `keys`, which sends rows of `key`.
+    /// This setting for the next stage. The previous stage has `keys`, and computed its output rows under `key`.
     fn after(&self, keys: &Keys, key: u64) -> Self {
         let sent = keys.provenance(Lineage(key), None).unwrap().encode();
         self.with(|it| it.input = Input::rows(Lineage(key), Provenance::decode(&sent)))

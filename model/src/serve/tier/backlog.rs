@@ -12,7 +12,8 @@ use crate::serve::pools::PageChain;
 
 /// A chat counts as paused after this long without a request.
 const PAUSE: Duration = Duration::from_secs(60);
-/// A chat is written completely once it has been paused for this long. A flush days later would renew its expiry.
+/// A chat is written completely once it has been paused for this long. Writing it only at a flush, perhaps days later,
+/// would postpone its expiry.
 const DEFERRAL_MAX: Duration = Duration::from_secs(3600);
 /// The most chats in the backlog: twice a node's limit on concurrent requests.
 const CHATS_MAX: usize = 64;
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
     use crate::serve::retention::Forks;
 
-    /// A prompt on pages of one token, and a reply that no later prompt repeats.
+    /// The page chain of `prompt` and a unique reply, with one token per page.
     fn chain(prompt: std::ops::Range<u32>) -> PageChain {
         let forks = Forks { prompt_end: prompt.len(), ..Forks::default() };
         let tokens = Vec::from_iter(prompt.chain([9999]));

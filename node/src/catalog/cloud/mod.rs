@@ -263,8 +263,8 @@ fn origin_key(manifest: &Manifest) -> blake3::Hash {
 }
 
 impl CloudModel {
-    /// Maps each blob to the file or part that it is read from. The blobs are those of `manifest` or, if `rung` is an
-    /// additional rung, the ranges of that rung that have been hashed.
+    /// Maps each blob to the file or part that it is read from. For a `rung` other than the registered one, the blobs
+    /// are the ranges hashed so far. Otherwise they are the blobs of `manifest`.
     fn new(client: Arc<Client>, location: Location, manifest: &Manifest, rung: Option<&Rung>) -> Self {
         let rung = rung.filter(|rung| !rung.is_registered);
         let files = manifest.files.iter().filter(|_| rung.is_none());

@@ -1,7 +1,7 @@
 //! `coel weights gc`: deletes weights that the placement does not need on this node.
 //!
-//! The [ledger](crate::catalog::inventory::ledger) chooses the files. A copy is deleted only after as many other nodes
-//! as `coel model replicas` specifies have verified theirs.
+//! The [ledger](crate::catalog::inventory::ledger) chooses the files. A copy is deleted only after enough other nodes
+//! have verified theirs. `coel model replicas` sets that number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use crate::config::KV_TOKENS;
 use crate::deployment::hosting::KvHold;
 use crate::deployment::stages;
 
-/// The longest that a prompt waits for a copy of the model with a larger context to load. A download could take hours.
+/// The longest wait for a larger route to finish loading. It is bounded because a download could take hours.
 const LOAD_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The time that a peer's advert may take to show that the peer is loading, or to show its new KV pool.
 const ADVERT_DELAY: Duration = Duration::from_secs(2);

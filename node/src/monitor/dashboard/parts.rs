@@ -3,11 +3,11 @@
 //! | part | contents |
 //! |---|---|
 //! | `health` | this node, the leader, readiness, the replica and precision settings |
-//! | `words` | the names of model, rungs, machines and devices, warnings, the reason for not being ready, `moves` with names; requires the API key |
+//! | `words` | names (model, rungs, machines, devices), warnings, readiness text, named `moves`; needs the API key |
 //! | `models` | every model with its state, and the progress of imports, loads and background work; requires the API key |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens per second, round-trip times |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
-//! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
+//! | `layer/N` | one string per machine, with one [`mark`] per expert of the layer |
 //! | `use/N` | how often each expert is chosen, in tenths of the layer's average |
 //! | `event/N` | an entry of the history |
 //! | `moves` | the latest placement changes with their causes, with node ids instead of names |

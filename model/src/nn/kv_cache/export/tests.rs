@@ -39,7 +39,7 @@ fn vulkan() -> Option<Box<dyn DynKernels>> {
     Some(device::open(Device::Vulkan(0), 1).unwrap())
 }
 
-/// A cache, and where a sequence is in it.
+/// A cache, with the pages and state slot of one sequence.
 struct Placed {
     cache: KvCache,
     /// The sequence's page table in every pool.
