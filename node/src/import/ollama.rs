@@ -14,7 +14,7 @@ use serde::Deserialize;
 /// The stores used if `OLLAMA_MODELS` is unset: the user's, and that of the Linux service.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
 const REGISTRY: &str = "registry.ollama.ai";
-/// The folders of manifests in order of precedence, each with its name for Ollama's registry.
+/// Pairs of a manifest folder and the host name under which it stores Ollama's own registry, in order of precedence.
 const TREES: [(&str, &str); 2] = [("manifests-v2", "ollama.com"), ("manifests", REGISTRY)];
 /// A manifest has about 200 bytes per layer.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
@@ -128,7 +128,7 @@ fn read_manifest(manifest: &Path) -> Result<Manifest, String> {
     json::parse(&bytes).map_err(|error| format!("{}: {error}", manifest.display()))
 }
 
-/// The GGUF file of a manifest. For a manifest list, that of the first usable entry, since Ollama downloads only the
+/// The GGUF file of a manifest. A manifest list resolves to its first usable entry, since Ollama downloads only the
 /// entries that it runs.
 fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
     let Manifest { layers, manifests, .. } = read_manifest(manifest)?;

@@ -1,7 +1,7 @@
 //! Opens this node's prompt cache on disk, and lists and clears those of all members.
 //!
 //! Clears are numbered. Each node stores and advertises the highest number that it has carried out, and clears when it
-//! sees a higher one. So a clear needs no quorum, and reaches an absent member through any other.
+//! sees a higher one. So a clear needs no quorum, and a member that was offline learns of it from any peer.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@ use std::fmt;
 use blake3::Hasher;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-/// The nonce and the authentication tag that follow a record's ciphertext.
+/// The authentication tag and the nonce that follow a record's ciphertext.
 pub(super) const TRAILER_BYTES: usize = NONCE_LEN + 16;
 
 pub(super) type Hash = [u8; 32];
@@ -56,7 +56,7 @@ pub(super) fn short(hasher: &Hasher) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Track {
     pub(crate) layer: u16,
-    /// A hash of everything besides the model and the tokens that the data depends on.
+    /// A hash of everything that the data depends on, except the model and the tokens.
     pub(crate) identity: Hash,
 }
 

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
     use crate::serve::retention::Forks;
 
-    /// The page chain of `prompt` and a unique reply, with one token per page.
+    /// A page chain with one token per page: `prompt`, then a reply that no later prompt repeats.
     fn chain(prompt: std::ops::Range<u32>) -> PageChain {
         let forks = Forks { prompt_end: prompt.len(), ..Forks::default() };
         let tokens = Vec::from_iter(prompt.chain([9999]));

@@ -35,7 +35,8 @@ impl Layouts<'_> {
         share
     }
 
-    /// The blobs that `node` has loaded, and therefore keeps.
+    /// The blobs that `node` has loaded, and therefore keeps. An expert counts only if it is loaded at its assigned
+    /// precision.
     pub fn served_by(&self, node: NodeId) -> BTreeSet<BlobId> {
         let mut share = self.with_running(DiskShare::files(self.manifest), node);
         let placed = self.placement.into_iter().flat_map(|it| it.of(node));

@@ -73,8 +73,8 @@ use coel_transfer::fetch::{FetchError, Fetcher};
 
 /// The interval at which download progress is counted.
 const COUNT_PERIOD: Duration = Duration::from_millis(500);
-/// The number of experts that are dropped or paged together. The engine handles this many jobs between two layers, and
-/// a layer takes long during prefill.
+/// The number of experts that are dropped or paged together. The engine takes up to this many jobs after each layer.
+/// Sent one at a time, each job would wait for a whole layer, which is slow during prefill.
 const ENGINE_JOBS: usize = 16;
 
 /// The node handles that hosting uses.

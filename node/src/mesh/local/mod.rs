@@ -118,8 +118,8 @@ impl MeshView {
         })
     }
 
-    /// The residency planner's inputs, without a member's offer to a model if that member has lost the files of one of
-    /// the model's parts, for example because a checkpoint was moved.
+    /// The residency planner's inputs, without the offers of damaged copies. A member's copy of a model is damaged if
+    /// the files of any part are lost, for example because a checkpoint was moved.
     fn intact_inputs(&self) -> ResidencyFacts {
         let mut facts = self.model_inputs();
         for (id, manifest) in &facts.manifests {

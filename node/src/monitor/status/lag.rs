@@ -37,7 +37,7 @@ pub(super) fn lagging(view: &MeshView, state: &MeshState) -> Vec<String> {
             let (mesh, id, progress) = log_of(peer)?;
             // A member that has just joined or restarted gets time to catch up.
             let uptime = Duration::from_millis(now_ms().saturating_sub(peer.started_ms));
-            // In a large mesh, only voters gossip every change of their log position, so that of other members may be
+            // In a large mesh, only voters gossip every change of their log position. A non-voter's position may be
             // stale.
             let is_current =
                 peer.liveness != Liveness::Down && (voters.contains(node) || state.members.len() <= FULL_MAX);

@@ -187,8 +187,8 @@ impl Machine {
         })
     }
 
-    /// For burn, whose scratch memory grows with the context: the budget for the longest context that can still be
-    /// reserved after subtracting that scratch memory, or else `budget`. `with` builds the budget for a context length.
+    /// Raises `budget` to the longest context that fits together with its scratch memory. This matters for burn, whose
+    /// scratch memory grows with the context. `with` builds the budget for a context length.
     fn with_reserved_scratch(&self, budget: Budget, with: impl Fn(usize) -> Budget) -> Budget {
         let reserved = |beside: &Budget| {
             let limits = Limits { kv_tokens: budget.granted.kv_tokens, ..beside.net() };
@@ -214,8 +214,8 @@ impl Machine {
             0 => explain(short),
             bytes => format!("{}. Another {} of {flag} is set aside for scratch memory", explain(short), Size(bytes)),
         })?;
-        // Prefer the previous load's trunk precision, because the retained placement was planned for it, unless other
-        // models may have taken its disk space since.
+        // Prefer the previous load's trunk precision, because the retained placement was planned for it. Choose again
+        // if other models may have taken the trunk's disk space since then.
         let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
             *shares == self.allotment.shares
                 && kv_tokens == limits.kv_tokens

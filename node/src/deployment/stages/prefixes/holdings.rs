@@ -34,7 +34,7 @@ pub(super) struct Stored {
     pub bytes: u64,
 }
 
-/// What one node holds of the prompt.
+/// The parts of the prompt that one node has cached.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Holdings {
     /// The layers of each stage, and the number of tokens in its memory.
@@ -60,7 +60,8 @@ impl Reach {
         Self {
             memory: memory.map(|(_, tokens)| *tokens).max().unwrap_or(0),
             pages: files.iter().fold(0, |end, it| if it.tokens.start <= end { it.tokens.end.max(end) } else { end }),
-            // A file needs state if any of its layers does, so one file that needs none settles it for this layer.
+            // `needs_state` is set if any layer of a file needs state. A single file without it therefore proves that
+            // this layer needs none.
             points: files.iter().all(|file| file.needs_state).then(|| points.collect()),
         }
     }
@@ -167,8 +168,8 @@ impl Located {
     /// The files that the stage on `slot` should copy. `None` if prefill would be faster. `copy_time` predicts the time
     /// to fetch a number of bytes from a node.
     ///
-    /// After a stage boundary has moved, the earlier stage has no saved output rows with which the next one could catch
-    /// up. All stages must therefore resume at the same position: the last one that every layer of the model has
+    /// A stage normally catches up from the previous stage's saved output rows, but none exist at a boundary that has
+    /// moved. All stages must therefore resume at the same position: the last one that every layer of the model has
     /// cached.
     pub(super) fn transfer(&self, slot: Slot, copy_time: impl Fn(NodeId, u64) -> Duration) -> Option<Transfer> {
         let stage = self.topology.stages.iter().find(|stage| stage.hop.slot == slot)?;
