@@ -113,7 +113,9 @@ pub(super) async fn run(
             Vec::from_iter([NO_MODEL.to_owned()].into_iter().chain(leftover_notice(unused)).chain(outcome)).join(". ")
         );
     };
-    for one in enough(&judged, (unused + kept).saturating_sub(keep_bytes)) {
+    // Without a target, empty drafts go too.
+    let excess = if keep_bytes == 0 { u64::MAX } else { (unused + kept).saturating_sub(keep_bytes) };
+    for one in enough(&judged, excess) {
         let step =
             Step { did: Did::WouldDrop, part: one.file.id.to_string(), slice: None, bytes: one.file.bytes, note: None };
         talk.did(if dry_run { step } else { delete(&blobs, one.file.id, step).await? }).await;
