@@ -1,4 +1,4 @@
-//! Identifies everything besides the tokens that cached rows depend on. Does no I/O.
+//! Identifies everything that cached rows depend on, except their tokens. Does no I/O.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -24,7 +24,7 @@ pub(crate) use keys::Keys;
 pub(crate) use plan::{Plan, Sources, TrunkIdentity};
 pub use plan::{RemoteExpert, RemoteExperts, Tolerance, kernels_name};
 
-/// A hash of everything besides the tokens that a stage's output rows depend on: its layers, kernel class, precisions,
+/// A hash of everything that a stage's output rows depend on, except the tokens: its layers, kernel class, precisions,
 /// arrangement of experts and adapter, and the lineage of its input. Equal tokens with an equal lineage have equal
 /// rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -52,7 +52,7 @@ pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// 64 bits of a [`digest`], other than [`Lineage::UNCACHEABLE`] and [`Lineage::TOKENS`].
+/// A 64-bit [`digest`]. It never equals [`Lineage::UNCACHEABLE`] or [`Lineage::TOKENS`].
 fn handle(parts: &[&[u8]]) -> u64 {
     let digest = digest(parts);
     u64::from_le_bytes(std::array::from_fn(|index| digest[index])).max(2)

@@ -91,7 +91,8 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
     Err(error)
 }
 
-/// Sends `messages` in a frame's payload and their annexes in its header, in as few frames as the header allows.
+/// Sends `messages` in a frame's payload, and their annexes in the frame's header. Uses several frames only if the
+/// annexes do not fit one header.
 async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -> Result<(), String> {
     for messages in messages.chunks(ANNEXES_MAX) {
         let (mut header, mut payload) = (Vec::new(), Vec::new());
