@@ -1,11 +1,12 @@
 //! [`ModelCache`]: finds, reads, writes and copies the entries of one model.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
 
 use coel_common::PAGE_TOKENS;
+use coel_os::durable::rename;
 use coel_os::file::FileExt;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
@@ -275,7 +276,7 @@ impl Unfinished {
         let (ModelCache { cache, model }, id) = (&self.owner, self.header.id());
         let _changing = cache.changing();
         cache.state().accepts(model, self.generation)?;
-        fs::rename(&self.path, cache.folder().entry(model, id))?;
+        rename(&self.path, cache.folder().entry(model, id))?;
         cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms: now_ms() });
         let parents = cache.state().index.parents(&self.header);
         parents.into_iter().for_each(|parent| self.owner.mark_used(parent));

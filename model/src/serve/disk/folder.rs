@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coel_os::access::{Open, create_private_folder, open_private};
-use coel_os::durable::sync_folder;
+use coel_os::durable::{rename, sync_folder};
 use data_encoding::HEXLOWER;
 use tracing::{debug, warn};
 
@@ -112,7 +112,7 @@ impl Folder {
     pub(super) fn set_note(&self, model: &Hash, note: &[u8]) -> io::Result<()> {
         let (mut file, path) = self.draft(model)?;
         let written = file.write_all(&with_checksum(model, note.to_vec()));
-        written.and_then(|()| fs::rename(&path, self.of(model).join(NOTE))).inspect_err(|_| discard(&path))
+        written.and_then(|()| rename(&path, self.of(model).join(NOTE))).inspect_err(|_| discard(&path))
     }
 
     pub(super) fn wear(&self) -> Option<Wear> {
