@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use coel_placement::internal::Sources;
 use coel_store::{Layout, ModelId, Pending, Precision, Update};
+use coel_transfer::internal::unpaced;
 use coel_transfer::sources::Priority;
 use futures::{StreamExt, stream};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::blobs::{WantedPart, trunk_parts};
+use super::machine::short_members;
 use super::roles::Role;
 use super::{HostingError, HostingHandles, RETRY};
 use crate::catalog::registry::ModelMeta;
@@ -21,6 +23,9 @@ use crate::config::Size;
 
 /// The interval at which a starting node checks whether it knows the model and its devices.
 pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);
+/// The time for which a layout's downloads give way to requests: half of the leader's shortest wait for them.
+const PACED_MAX: Duration = Duration::from_secs(300);
+const URGENCY_PERIOD: Duration = Duration::from_secs(1);
 
 impl HostingHandles {
     /// Follows the pending layouts until the node stops.
@@ -34,8 +39,30 @@ impl HostingHandles {
             tokio::select! {
                 _ = self.until(|due| due.is_none_or(|due| due.revision != pending.revision)) => {}
                 () = fetch => {}
+                () = self.hurry() => {}
             }
         }
+    }
+
+    /// Suspends the pacing of downloads once something waits for the next layout, or time runs short. Never returns.
+    async fn hurry(&self) {
+        let awaited = async {
+            while !self.is_layout_awaited() {
+                sleep(URGENCY_PERIOD).await;
+            }
+        };
+        let _ = timeout(PACED_MAX, awaited).await;
+        let _unpaced = unpaced(&self.fetcher);
+        std::future::pending().await
+    }
+
+    /// Whether a member is leaving or short of memory, or a request waits for a model that may need this one's share.
+    fn is_layout_awaited(&self) -> bool {
+        let state = self.view.unscoped().mesh();
+        let mut members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
+        members.any(|member| member.requests_waiting > 0)
+            || state.members.values().any(|member| member.leaving)
+            || !short_members(&self.view.plan_facts()).is_empty()
     }
 
     /// Waits until `is_met` accepts the pending layout, and returns that layout. A layout that this node has already
@@ -138,7 +165,7 @@ impl HostingHandles {
         let (parts, bytes) = within(missing, room);
         debug!(size = %Size(bytes), of = %Size(all), "fetching the weights of the next layout");
         let state = self.view.mesh();
-        let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Placed)).collect();
+        let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Finer)).collect();
         let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
         fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)?;
         info!(size = %Size(bytes), postponed = %Size(all - bytes), "fetched the weights of the next layout");
