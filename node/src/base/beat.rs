@@ -33,8 +33,8 @@ pub(crate) fn expect_reply() {
     HAS_CALLED.store(true, Relaxed);
 }
 
-/// Called when the mesh's worker thread parks. If the node is idle and has just sent Raft RPCs, sleeps for [`GATHER`],
-/// so that the thread wakes once for all replies instead of once for each.
+/// Called when the mesh's worker thread parks. Sleeps for [`GATHER`] if the node is idle and has just sent Raft RPCs.
+/// The thread then wakes once for all replies, instead of once for each.
 pub(super) fn gather_replies() {
     if IS_IDLE_BEAT.swap(false, Relaxed) & HAS_CALLED.swap(false, Relaxed) {
         std::thread::sleep(GATHER);

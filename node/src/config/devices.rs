@@ -41,7 +41,8 @@ pub(crate) fn check_vram(vram_bytes: Option<u64>) -> Result<(), String> {
     }
 }
 
-/// Reads `device` of `coel.toml`, a string or a list of strings, as the text that the flag would have.
+/// Reads the `device` key of `coel.toml`, which is a string or a list of strings. Returns it in the syntax of
+/// `--device`.
 pub(crate) fn text_or_list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let name = |name: &str| match name.parse::<f64>() {
         Ok(_) => Err(r#"expected a device such as "cuda:0", or a list such as ["cuda:0", "cuda:1"]"#),

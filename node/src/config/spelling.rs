@@ -101,7 +101,7 @@ pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, Stri
     }
     humantime::parse_duration(&bare).map_err(|error| match error {
         _ if Decimal::split(&bare) == Err(BadNumber::Negative) => refuse(BadNumber::Negative),
-        // humantime also reports `NumberOverflow` for a fraction that it cannot represent, which is not too large.
+        // Exclude fractions: humantime also reports `NumberOverflow` when it cannot represent one, however small.
         humantime::DurationError::NumberOverflow if !bare.contains('.') => refuse(BadNumber::TooLarge),
         _ => refuse(BadNumber::Malformed),
     })

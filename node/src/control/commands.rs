@@ -458,8 +458,8 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     if let Some(model) = view.plan_facts().model {
         model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
     }
-    // If the model is unloaded or shares its nodes with other models, check against the memory that it could get, not
-    // against its current share.
+    // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
+    // against the memory that the model could get.
     match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
         Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
         None => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
@@ -467,8 +467,8 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     propose(view, Command::Precisions { bounds, preference }).await
 }
 
-/// Proposes a node's removal, and retries on [`Refusal::Needed`], which may be temporary: a new member may soon replace
-/// the node as a voter, and a new leader soon learns which members are up.
+/// Proposes a node's removal. Retries on [`Refusal::Needed`], because that refusal may be temporary. A new member may
+/// soon replace the node as a voter, and a new leader soon learns which members are up.
 pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     loop {

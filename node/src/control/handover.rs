@@ -25,7 +25,7 @@ impl Handover<'_> {
     }
 
     /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Having no assignment is not
-    /// enough to leave: a new layout unassigns the leaving node at once, when it may still have the only copy of a
+    /// enough to leave. A new layout unassigns the leaving node at once, even if that node still has the only copy of a
     /// part.
     pub fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
         let is_other = |node: &NodeId| *node != self.node && !down.contains(node);

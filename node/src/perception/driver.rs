@@ -21,7 +21,7 @@ use crate::config::{Limits, Size};
 use crate::deployment::{Deployment, Deployments};
 use crate::placement::{Allowance, Governor};
 
-/// After training is evicted, the time that it gets to free its memory before serving has to release memory too.
+/// How long an evicted training run gets to free its memory. After that, serving has to release memory too.
 const EVICTION_TIME: Duration = Duration::from_secs(1);
 
 /// Interval at which an idle node queries free GPU memory. The GPU driver may block, so the query runs on another

@@ -15,9 +15,9 @@ use super::readings::{Gpu, Memory, Readings, Usage};
 pub const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// The machine counts as thrashing if tasks stall on memory for at least the fraction `STALLED` of the time in
-/// `STALLED_SAMPLES` consecutive samples, while less than a quarter of the memory is available. If more memory is
-/// available, stalls come from compaction or from reading large files.
+/// The machine counts as thrashing under two conditions. First, tasks stall on memory for at least the fraction
+/// `STALLED` of the time, in `STALLED_SAMPLES` consecutive samples. Second, less than a quarter of the memory is
+/// available. With more memory available, stalls come from compaction or from reading large files.
 const STALLED: f64 = 0.2;
 const STALLED_SAMPLES: usize = 10;
 /// The memory byte is the median of this many samples.
@@ -126,8 +126,8 @@ impl Estimator {
         each.fold(Usable::unlimited(usage.host_budget_bytes), Usable::tighter)
     }
 
-    /// The usable memory of all GPUs together. The node has one allowance, which is divided among its GPUs in
-    /// proportion to their budgets, so the GPU with the smallest usable fraction determines the total.
+    /// The usable memory of all GPUs together. The node's single allowance is divided among its GPUs in proportion to
+    /// their budgets. The GPU with the smallest usable fraction therefore determines the total.
     fn usable_on_gpus(&mut self, gpus: &[Gpu], budget_bytes: u64) -> Usable {
         self.gpus.resize(gpus.len(), None);
         let each = gpus.iter().zip(&mut self.gpus).map(|(gpu, last)| {

@@ -4,7 +4,7 @@
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Readings {
-    /// System memory: the machine's, and that of each cgroup with a limit. The tightest one counts.
+    /// One reading of system memory for the machine, and one for each cgroup with a limit. The tightest one counts.
     pub memory: Vec<Memory>,
     /// This process's resident anonymous memory, if known. It excludes mapped files, whose pages count as available.
     pub anonymous_bytes: Option<u64>,

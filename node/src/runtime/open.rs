@@ -67,8 +67,8 @@ pub(super) async fn open_log(
             let noted = std::fs::read(joining_path(data)).ok();
             let noted: Option<Readmitted> = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok());
             let resumes = own.is_none() && noted.is_some_and(|noted| noted.mesh == invite.mesh);
-            // A node that is marked as an orphan has a diverged log, so it starts with an empty log even if it gets its
-            // old id. The old log is set aside only after the admission has succeeded.
+            // An orphan's log has diverged. The node therefore starts with an empty log, even if it gets its old id
+            // back. The old log is set aside only after the admission has succeeded.
             let is_orphan = orphan::is_marked(data);
             let anew = is_orphan || !resumes && own.is_none_or(|(_, mesh)| mesh != invite.mesh);
             let me = Newcomer {

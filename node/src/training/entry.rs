@@ -41,8 +41,8 @@ pub(crate) enum Ask {
     Model,
     /// Like `Model`, for the model with this name, id or alias.
     NamedModel(String),
-    /// The replies have the type `Result<TrainingPlan, String>`: any number of `Err`s that say why the node is still
-    /// waiting, and then one `Ok` with the [`TrainingPlan`].
+    /// Each reply is a `Result<TrainingPlan, String>`. While the node waits, it sends `Err`s with the reason. The last
+    /// reply is an `Ok` with the [`TrainingPlan`].
     Plan(Job),
     /// Requests one part of the trunk. The first reply lists the lengths of the part's blobs. The blobs' verified bytes
     /// follow in any number of messages.
@@ -220,8 +220,8 @@ impl ModelTraining<'_> {
         if is_whole { Ok(capacity) } else { Err(Fault::invalid("wrong number of layers")) }
     }
 
-    /// Fails unless the model is loaded with all its experts. Training needs that, because by default it uses each
-    /// weight at the precision at which it is served.
+    /// Fails unless the model is loaded with all its experts. By default, training uses each weight's serving
+    /// precision, so every weight must be served.
     async fn check_loaded(&self) -> Result<(), Fault> {
         let (view, model) = (self.node.view.clone(), self.model);
         match self.deployment.state() {

@@ -28,8 +28,8 @@ pub(crate) struct Lookup {
 }
 
 impl ModelTraining<'_> {
-    /// The parts that lookups need: for each layer that takes token ids as input, its trunk and the shards of its
-    /// n-gram table.
+    /// The parts that lookups need. Each layer that takes token ids as input contributes its trunk and the shards of
+    /// its n-gram table.
     fn table_parts<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<WantedPart<'a>>, Fault> {
         let mut wanted = Vec::new();
         for (layer, mut parts) in self.parts_by_layer(meta, job)?.into_iter().enumerate() {

@@ -283,8 +283,8 @@ impl Meter<'_> {
     }
 }
 
-/// Fetches one part. `is_first_read` is set if [`download_pending`] has just downloaded it, so that it is reported as
-/// fetched.
+/// Fetches one part. Set `is_first_read` if [`download_pending`] has just downloaded the part. The part is then
+/// reported as fetched.
 async fn get(
     stock: &Stock,
     running: &Running,

@@ -402,8 +402,8 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {
         precision_named(&stock.rung_names(), precision.name())?;
     }
-    // Rehash changed files first, except for `verify`, which hashes everything, and for `ls` on a running node, which
-    // rehashes them in the background.
+    // Rehash changed files first. `verify` skips this, because it hashes everything anyway. So does `ls` on a running
+    // node, because the node rehashes changed files in the background.
     if !matches!(task, Task::Verify { .. }) && (stock.running.is_none() || !matches!(task, Task::Ls { .. })) {
         for (stock, _) in &stocks.models {
             stock.rehash_changed().await;

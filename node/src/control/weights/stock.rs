@@ -111,7 +111,8 @@ impl Stock {
         }
     }
 
-    /// The ranges that a node may delete even if no other node has them, given the share that it `needs`.
+    /// The ladder ranges that a node may delete even without another copy. `needs` lists the parts that the node must
+    /// keep.
     pub(super) fn disposable(&self, needs: &DiskShare) -> BTreeSet<BlobId> {
         disposable(&self.manifest, self.ladder(), needs)
     }

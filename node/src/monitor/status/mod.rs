@@ -223,8 +223,8 @@ pub struct NodeStatus {
     /// The member that relays traffic between the reporting node and this member, while there is no direct path.
     #[serde(default)]
     pub relay: Option<String>,
-    /// Fraction of its memory budget that it can use now: allocated memory plus the memory that it could still
-    /// allocate.
+    /// The fraction of the node's memory budget that is usable now. This counts both allocated memory and memory that
+    /// could still be allocated.
     pub memory_headroom: Option<f64>,
     /// Fraction of its threads' CPU time that other programs leave it.
     pub compute_headroom: Option<f64>,

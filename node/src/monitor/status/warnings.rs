@@ -10,8 +10,8 @@ use crate::mesh::Quorum;
 use crate::mesh::consensus::divergence::A_PERSON_DECIDES;
 use coel_transfer::watch::Distrusted;
 
-/// Warnings about a mesh in `state`, the most urgent first. `copied` are the members that run as two processes, and
-/// `diverged` those whose log has diverged from this node's.
+/// Warnings about a mesh in `state`, the most urgent first. `copied` lists the members that run as two processes.
+/// `diverged` lists the members whose log has diverged from this node's log.
 pub(super) fn warnings(
     state: &MeshState,
     quorum: &Quorum,
