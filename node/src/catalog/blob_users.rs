@@ -45,10 +45,12 @@ impl UsedBlobs {
         used
     }
 
-    /// A ladder range whose hash is not in the log yet is recognized only by its length, so a leftover of the same
-    /// length counts as used. This replaces those lengths by the ids of the ranges that this node has downloaded.
-    /// `state` must list every model. The lengths stay while a local rung is being hashed, or if a record cannot be
-    /// read.
+    /// Replaces the lengths in `pending` with the ids of the ladder ranges that this node has downloaded. `state` must
+    /// list every model.
+    ///
+    /// Otherwise a range whose hash is not in the log yet is recognized only by its length, and an unrelated file of
+    /// that length counts as used. The lengths are kept while a local rung is being hashed, or if a manifest or
+    /// download record cannot be read.
     pub(crate) fn resolve_pending(&mut self, state: &MeshState, blobs: &Blobs) {
         for (model, record) in &state.models {
             let Some(ladder) = record.details.ladder.as_deref() else { continue };

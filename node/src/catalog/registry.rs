@@ -301,7 +301,7 @@ impl ModelRegistry {
         self.publish(Arc::new(meta), Basis::of(details), details)
     }
 
-    /// The ladder in the log, or that of `details` for a model that is not registered yet.
+    /// The model's ladder from the log. If the model is not registered yet, the ladder comes from `details`.
     fn latest_ladder(&self, id: ModelId, details: &ModelDetails) -> Option<Arc<Ladder>> {
         let logged = self.state.get().and_then(|state| Some(state.borrow().models.get(&id)?.details.ladder.clone()));
         logged.unwrap_or_else(|| details.ladder.clone())

@@ -10,7 +10,7 @@ use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// The rate is averaged over a span of between one and two such windows, so that it follows changes in network or CPU
+/// The rate is averaged over the last one to two windows of this length, so that it follows changes in network or CPU
 /// load.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
 /// A rate over a shorter span is too noisy to use.
@@ -38,8 +38,8 @@ pub(crate) enum Purpose {
     Help(String),
     /// Loading a registered model into memory.
     Load(ModelId),
-    /// Work that no request waits for. [Prefills](Step::is_prefill) use it too, because older releases cannot decode an
-    /// advert with another purpose.
+    /// Work that no request waits for. [Prefills](Step::is_prefill) also use this variant, because older releases could
+    /// not decode an advert with a new one.
     Background(ModelId),
 }
 

@@ -27,7 +27,8 @@ const REPORT_BYTES_MAX: usize = 64 << 10;
 /// Enough to delete thousands of files.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
-/// The mesh and the number of the last clear. It is outside the cache's folder, which `--cache-disk 0` deletes.
+/// The file that stores the mesh id and the number of the last clear. It is outside the cache's folder, because
+/// `--cache-disk 0` deletes that folder.
 const CLEARED_FILE: &str = "cache-cleared";
 
 /// A member's entries, or the reason why it could not delete them.
@@ -89,7 +90,8 @@ impl Caches {
 
     /// Carries out clear `number`, unless this node has already done so.
     async fn catch_up(&self, number: u64) -> Report {
-        /// A clear arrives both by request and by gossip. Repeating it would delete newer entries.
+        /// Makes each clear run once, although it arrives both by request and by gossip. A second run would delete
+        /// newer entries.
         static CLEARING: Mutex<()> = Mutex::new(());
         let Self { view, data } = self.clone();
         run_blocking(move || -> Report {
@@ -115,8 +117,8 @@ impl Caches {
 
     /// Like [`Self::list`], after deleting all entries.
     pub(crate) async fn clear(&self) -> BTreeMap<NodeId, Report> {
-        // Use at least the current time as the number, so that it also exceeds the numbers of earlier clears that this
-        // node has not heard of, for example during a partition.
+        // This node may have missed earlier clears, for example during a partition. Using the current time as a lower
+        // bound gives this clear a higher number than those.
         self.ask(self.latest_clear().saturating_add(1).max(now_ms())).await
     }
 

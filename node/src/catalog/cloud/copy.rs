@@ -1,7 +1,7 @@
 //! Downloads a GGUF model from a web server or a bucket, for commands that run without a node.
 //!
-//! A file is renamed into place once it is complete, and an interrupted download resumes. The local copy is downloaded
-//! again if the server reports a different version of the model, or does not report a version.
+//! A file is renamed into place once it is complete, and an interrupted download resumes. A local copy is reused only
+//! if the server reports the same version of the model.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -141,7 +141,7 @@ impl CloudModels {
         opened.await.cloned()
     }
 
-    /// Reads the headers of the same revision again, because those of `stale` may be damaged.
+    /// Opens the same revision again, because the headers that `stale` has read may be damaged.
     pub(crate) async fn reopen(&self, stale: &Arc<CloudCheckpoint>) -> Result<Arc<CloudCheckpoint>, CloudError> {
         self.opened().retain(|_, cell| cell.get().is_none_or(|opened| !Arc::ptr_eq(opened, stale)));
         self.read_headers(stale.repository().clone(), HeaderRead::Ahead).await

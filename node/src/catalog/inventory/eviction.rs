@@ -1,4 +1,5 @@
-//! Orders what a node deletes when a model needs disk space, from the cheapest loss to the most costly.
+//! The order in which a node deletes blobs when a model needs disk space. The blobs that are easiest to replace go
+//! first.
 
 use super::ledger::Judged;
 
@@ -7,7 +8,7 @@ use super::ledger::Judged;
 pub(crate) enum Reach {
     /// Spare blobs other than disk replicas and a ladder's fallback rung.
     Surplus,
-    /// Also disk replicas, which matter less than loading the model or keeping a last copy.
+    /// Like `Surplus`, plus disk replicas. Loading the model and keeping last copies both take priority over replicas.
     Replicas,
     /// Only disk replicas and fallback rungs.
     Protected,
@@ -29,7 +30,8 @@ impl Reach {
 /// Whose blobs a step deletes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Victim {
-    /// Leftovers, and the model's blobs that peers serve. Only `--disk` triggers this.
+    /// Files that no model uses, and this model's blobs that peers serve. They are deleted only to stay within
+    /// `--disk`.
     Served,
     /// The model's blobs that peers promise to keep.
     Own,

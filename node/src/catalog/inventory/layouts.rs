@@ -10,7 +10,8 @@ use super::parts::{ModelPart, PartName};
 use super::share::DiskShare;
 use super::spare::Verdict;
 
-/// One model's layouts. For a ladder, they tell what a node needs, but not which rungs are on its disk.
+/// One model's current and pending layouts. For a ladder, the layouts give the rungs that a node needs, which may
+/// differ from the rungs on its disk.
 pub(crate) struct Layouts<'a> {
     pub manifest: &'a Manifest,
     /// `None` on a stopped node that cannot read the model's configuration.

@@ -147,7 +147,7 @@ impl Ledger<'_> {
     }
 }
 
-/// The first deletable files whose sizes add up to at least `bytes`, or all deletable files if their total is less.
+/// Takes deletable files in order until their sizes add up to `bytes`, or until none is left.
 pub fn enough(judged: &[Judged], mut bytes: u64) -> Vec<Judged> {
     let is_wanted = |it: &&Judged| {
         let is_short = bytes > 0;

@@ -1,8 +1,10 @@
 //! Plans disk replication, so that every part of a model is on several disks. Pure.
 //!
 //! Every node computes this plan from the same adverts and fetches its own share. An offline disk's copies count, but
-//! it is assigned no new ones. Disks are ranked as copy targets, and receiving blobs only improves a disk's rank, so a
-//! plan stays the same while it is carried out. For a ladder, only the lowest rung is counted and copied.
+//! it is assigned no new ones. For a ladder, only the lowest rung is counted and copied.
+//!
+//! Disks are ranked as copy targets. Receiving blobs only improves a disk's rank, so a plan stays the same while it is
+//! carried out.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -238,7 +240,8 @@ impl<'a> Table<'a> {
         let mut ranked: Vec<_> = others.map(|disk| (disk, lacks(disk))).collect();
         ranked.sort_by_key(|&(disk, lacks)| {
             let member = self.disks[disk];
-            // Rank the node's own complete copy last, so that it is the surplus one and `gc` frees space where it runs.
+            // Among complete copies, rank this node's last. If there are too many, `gc` then frees space on the node
+            // where the user ran it.
             let is_surplus = lacks == 0 && own == Some(disk);
             (lacks > 0, is_surplus, !member.is_store_only, lacks > total / 2, Reverse(member.memory_bytes), lacks)
         });

@@ -1,7 +1,7 @@
 //! Decides which blobs of a model's new version each member must store before the old version is replaced. Pure.
 //!
 //! Invariant: when the new version is registered, each of its parts is on every live member that had the corresponding
-//! old part. If some member cannot store a part, that part is on at least as many disks as the replica target.
+//! old part. If some member cannot store a part, the other copies of that part must meet the replica target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,15 +44,16 @@ impl Stager {
     }
 }
 
-/// Computes the blobs of `new` that a member must store: the metadata files, and the counterpart of each blob of `old`
-/// that is on its disk. Also returns the member's initial progress.
+/// Computes the blobs of `new` that a member must store, and the member's initial progress. Every member stores the
+/// metadata files. It also stores the new version of each blob that it has from `old`.
 pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool) -> (Stager, Vec<BlobEntry>) {
     let mut share: BTreeMap<_, _> = new.files.iter().map(|file| (file.blob.id, &file.blob)).collect();
     let [old, new] = [old, new].map(|manifest| ModelPart::all(manifest).split_off(manifest.files.len()));
     let by_name: BTreeMap<_, _> = old.iter().map(|part| (&part.name, part)).collect();
     let mut stager = Stager::default();
     for (index, part) in new.iter().enumerate() {
-        // An added layer or expert goes to the holders of the part at the same relative position.
+        // A new layer or expert has no counterpart in `old`. Use the old part at the same relative position in the list
+        // instead.
         let before = by_name.get(&part.name).copied().or(old.get(index * old.len() / new.len()));
         let had = before.iter().flat_map(|it| &it.blobs).filter(|(_, blob)| has(blob));
         let mut blobs: Vec<_> = had.map(|(slice, _)| part.blob(*slice).unwrap_or(part.exact())).collect();
@@ -75,7 +76,7 @@ pub(crate) fn with_weights<'a>(manifest: &Manifest, blobs: impl Iterator<Item = 
     rung
 }
 
-/// The live members that would lack the room for their share if all weights of `old` changed.
+/// The live members whose disks cannot hold both versions, assuming that the update changes every weight of `old`.
 pub(crate) fn small_disks(facts: &DiskFacts, old: ModelId) -> Vec<NodeId> {
     let manifest = facts.models.iter().find(|model| model.id == old).map(|model| &model.manifest);
     let parts = manifest.map(|it| ModelPart::all(it).split_off(it.files.len())).unwrap_or_default();

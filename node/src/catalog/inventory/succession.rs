@@ -35,8 +35,10 @@ pub(crate) fn revision(location: &Location) -> Option<String> {
     (revision != "main").then(|| revision.to_owned())
 }
 
-/// Whether a model that was pulled from `place` tracks the same Hub revision as `asked`. Earlier releases recorded only
-/// the commit, and not whether the user had pinned it, so their Hub models are updated only if the user gives `--name`.
+/// Whether a model that was pulled from `place` tracks the same Hub revision as `asked`.
+///
+/// Earlier releases recorded only the commit, and not whether the user had pinned it. A Hub model from such a release
+/// therefore matches only if the user gives `--name` and no revision.
 fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
     match place {
         Some(place) => place.parse().is_ok_and(|place| revision(&place) == revision(asked)),

@@ -35,8 +35,8 @@ const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The mean delay between those attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The time for which only TCP is dialled. This first connection stays in use after the join, and TCP is better for it
-/// than QUIC: TCP reports a killed peer process at once, and the kernel handles its ACKs without waking the process.
+/// The time for which only TCP is dialled. The first connection stays in use after the join, so TCP is preferred over
+/// QUIC. TCP reports a killed peer process at once, and the kernel handles its ACKs without waking the process.
 const TCP_HEAD_START: Duration = Duration::from_millis(500);
 
 /// Minimum interval between warnings about refused peers, so that repeated attempts cannot fill the disk.

@@ -86,7 +86,7 @@ impl Activity {
         demand
     }
 
-    /// Whether this differs from the advertised state `said` in a way that a load or an eviction may be waiting for.
+    /// Whether something has changed since the advert `said` that could unblock a load or an eviction.
     pub fn is_urgent_after(&self, said: &Self) -> bool {
         let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes, it.space_bytes.0);
         key(self) != key(said)
@@ -94,8 +94,8 @@ impl Activity {
 
     /// When the next advert is due, given that `said` was advertised at `said_at`. `None` if nothing has changed.
     ///
-    /// The start and end of use are advertised promptly if the model `may_be_evicted` for another one. Otherwise only a
-    /// start after an idle period is.
+    /// The first request after an idle period is always advertised promptly. If the model `may_be_evicted` for another
+    /// one, every change between busy and idle is advertised promptly too.
     pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
         let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + IDLE_PERIOD);
         let at_once =

@@ -21,8 +21,8 @@ use crate::mesh::rpc::fan_out;
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/advert/1", FACTS_BYTES_MAX as u32 + 64);
 /// Timeout for a direct advert. By then, gossip has delivered it anyway.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// In a mesh of at most this many nodes, an advert with a changed offer goes to every node, because each node uses the
-/// offers to route requests. All other direct adverts go only to the leader.
+/// In a mesh of at most this many nodes, a changed offer is sent directly to every node. Nodes need the offers to route
+/// requests. All other direct adverts go only to the leader.
 const ALL_NODES_MAX: usize = 16;
 const IN_FLIGHT_MAX: usize = 64;
 

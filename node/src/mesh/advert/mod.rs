@@ -39,8 +39,8 @@ pub use publisher::publish;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Advert {
     pub(crate) offer: Offer,
-    /// The member's mesh, node id and log progress. The field is serialized as `log2`, because older releases send a
-    /// different kind of digest as `log`, and each side would mistake the other's digest for a divergence.
+    /// The member's mesh, node id and log progress. It is serialized as `log2`, because older releases send a different
+    /// kind of digest as `log`. With a shared name, each release would mistake the other's digest for a divergence.
     #[serde(default, rename = "log2")]
     log: Option<(MeshId, NodeId, Progress)>,
     /// Its log was lost or rolled back, so it may not vote. Absent from older releases.

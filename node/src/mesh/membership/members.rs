@@ -71,8 +71,8 @@ fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward:
     // Put port 443 first within each rank, because it passes the most firewalls and invites list only the first few
     // addresses.
     direct.sort_by_key(|address| (address_rank(address, outward), !address.to_string().ends_with("/tcp/443")));
-    // Omit `::1` if there is any other address. On a peer without IPv6, dialling it would look like a fault of that
-    // peer's own network.
+    // Omit `::1` unless it is the only address. A peer without IPv6 would fail to dial it, and would blame its own
+    // network.
     let is_loopback = |address: &Multiaddr| address.to_string().starts_with("/ip6/::1/");
     if !direct.iter().all(is_loopback) {
         direct.retain(|address| !is_loopback(address));

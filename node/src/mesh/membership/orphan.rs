@@ -1,5 +1,5 @@
-//! Detects that this node is an orphan: its admission is in a part of the log that the mesh lost when other members
-//! were restored from a backup.
+//! Detects that this node is an *orphan*: the mesh has no record of its admission. That happens when the other members
+//! are restored from a backup that predates the admission.
 //!
 //! An orphan cannot be readmitted automatically, because only members may write to the log. It needs a new invite.
 //! Detection never stops the node. It only reports the problem, and writes a marker that makes the next `coel join`

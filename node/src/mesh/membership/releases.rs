@@ -1,8 +1,8 @@
 //! Detects members that run another release of coel.
 //!
 //! Such a member can neither vote nor serve together with this node, so [`Releases`] lists it as down wherever work is
-//! routed. It is also listed separately from the members that are really down, so that it is not replaced and the
-//! operator is not told to recover the mesh.
+//! routed. A separate list distinguishes it from members that are really down. The mesh therefore does not replace it,
+//! and does not advise the operator to run a recovery.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};

@@ -192,8 +192,8 @@ impl MeshView {
         self.quorum_of(voters)
     }
 
-    /// Of the quorums that a commit needs, the one that tolerates the fewest failures. During a change of voters, that
-    /// may be the quorum of the old configuration.
+    /// The quorum that tolerates the fewest further failures. During a change of voters, a commit also needs a quorum
+    /// of the old voters, which may be the weaker one.
     pub fn weakest_quorum(&self) -> Quorum {
         let (all, old) = (self.quorum(), self.quorum_of(self.log.settled_voters()));
         if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
@@ -322,8 +322,8 @@ impl MeshView {
         voters.len() == 1 && voters.contains(&self.node())
     }
 
-    /// The explanation and remedy if a member rejects this node, either because the mesh was recovered without this
-    /// node or because that member no longer has a record of it.
+    /// The explanation and remedy if a member rejects this node. Either the mesh was recovered without this node, or
+    /// that member has lost its record of this node.
     pub fn exclusion(&self) -> Option<String> {
         self.exclusion.borrow().clone()
     }
@@ -435,7 +435,7 @@ impl MeshView {
         self.kl_budget.map_or(mode, |budget| self.wire_costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
     }
 
-    /// The fusion and pruning that apply on every link, and those that apply on slow ones.
+    /// The fusion and pruning settings, as `[on any link, on a slow link]`.
     pub(crate) fn resolve_lossy(&self, mode: WireMode) -> [Reduction; 2] {
         let wire = self.kl_budget.map_or(mode.into(), Into::into);
         let calibration = || {

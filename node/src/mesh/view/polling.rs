@@ -67,8 +67,8 @@ impl Quiet {
         Self { since: now, polled: now }
     }
 
-    /// Whether to poll now. The pause is an eighth of the time since the last change, so a caller's timer that started
-    /// at that change fires late by at most an eighth of its duration.
+    /// Whether to poll now. The pause is an eighth of the time since the last change. A timer that started at that
+    /// change therefore fires late by at most an eighth of its duration.
     fn is_due(&mut self, has_news: bool, now: Instant) -> bool {
         if has_news {
             *self = Self::new(now);

@@ -96,7 +96,8 @@ impl MeshView {
         if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
     }
 
-    /// The latest census, and if anything has changed since, a new one without a plan.
+    /// Returns the latest census. If its inputs have changed, also returns an updated census, whose plan has yet to be
+    /// computed.
     fn census_changes(&self) -> (Arc<Census>, Option<Census>) {
         let latest = self.heard().census().borrow().clone();
         let mut remembered = latest.remembered.clone();

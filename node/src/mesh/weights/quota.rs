@@ -317,8 +317,8 @@ impl Disk {
             let files = Vec::from_iter(files.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: true }));
             let spare = |keeps_assigned: bool| {
                 let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
-                // Set `is_importing` so that files which are not parts are not mistaken for leftovers. All of them are
-                // in use.
+                // Every file here is in use. Setting `is_importing` keeps the ledger from treating files other than
+                // model parts as leftovers.
                 let mut spare =
                     Ledger { tenants, claims: held.clone(), is_importing: true, ..Ledger::default() }.evictable(&files);
                 spare.retain(|blob| !disk.blobs.is_pinned(&blob.file.id) && !disk.blobs.is_promised(&blob.file.id));

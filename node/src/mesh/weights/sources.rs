@@ -38,8 +38,8 @@ impl MeshView {
         sources
     }
 
-    /// Like [`Self::blob_sources`], for a slice of a part. If the model is split by layers, only the nodes whose stages
-    /// need a trunk part have that part, and only they take turns downloading it from the cloud.
+    /// Like [`Self::blob_sources`], for a slice of a part. If the model is split by layers, a trunk part is stored only
+    /// by the nodes whose stages need it. Only those nodes take turns downloading it from the cloud.
     pub(crate) fn part_sources(
         &self,
         state: &MeshState,
