@@ -110,8 +110,8 @@ pub enum HostFailure {
     /// The host's reply is malformed or does not match the call.
     #[error("sent an invalid reply: {0}")]
     InvalidReply(#[from] WireError),
-    /// The host's `NotHeld` reply names none of the requested experts, or the host asked for unquantized rows although
-    /// it was sent them.
+    /// The reply contradicts the call: `NotHeld` names none of the requested experts, or `RowsWanted` answers a call
+    /// whose rows were already unquantized.
     #[error(
         "sent an invalid reply: it names only experts that it was not asked for, or asks for rows that it already has"
     )]

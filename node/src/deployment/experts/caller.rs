@@ -63,7 +63,7 @@ pub struct Caller {
     /// fail all others.
     hosts: Arc<Mutex<HostTable>>,
     arrangement: Arc<KnownArrangement>,
-    /// The live hosts. Adverts are read only along with them, which keeps that off the path of a token.
+    /// Caches the live hosts. The members' adverts are read only when this cache is refreshed, not for every token.
     live: Memo<(Version<MeshState>, PeersVersion), Vec<NodeId>>,
     runtime: tokio::runtime::Handle,
 }

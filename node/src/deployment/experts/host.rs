@@ -93,8 +93,8 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
         Ok(adapters) => adapters,
         Err(error) => {
             warn!(%peer, %error, "an expert call needs an adapter that cannot be loaded");
-            // The home fails over after either reply. If there is no other replica, the request waits after `NotHeld`
-            // and fails after `Refused`.
+            // Both replies make the home try another replica. If there is none, `NotHeld` makes the request wait, and
+            // `Refused` fails it.
             return encode_reply(&match error {
                 AdapterError::Unavailable(_) => ReplyHeader::NotHeld(asked.into_iter().collect()),
                 error => ReplyHeader::Refused(error.to_string()),

@@ -91,8 +91,9 @@ impl Completion {
             None => None,
         };
         let ahead = located.as_ref().filter(|_| stays_home).map(|it| it.ahead_of(own)).unwrap_or_default();
-        // With remote experts, predicted decode times fluctuate with every ping, so the prefix decides where a reply
-        // starts. The reply still moves later if that peer stays much slower.
+        // Start a reply on the stages that have cached more of its prompt. Predicted decode times are a poor guide
+        // here, because with remote experts they change with every ping. The reply can still move later if those stages
+        // stay much slower.
         let preferred: &[Slot] = if self.has_emitted { &[] } else { &ahead };
         let place = || {
             stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, located.as_ref(), preferred))

@@ -28,7 +28,7 @@ pub(crate) struct CacheHits {
     pub last_miss: Option<Miss>,
 }
 
-/// A prompt of which a long part was computed.
+/// A long cache miss: at least [`LONG_MISS_TOKENS`] of a prompt's tokens had to be computed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Miss {
     /// A [`MissReason::name`].
@@ -116,8 +116,8 @@ impl HitLog {
         }
     }
 
-    /// The reason, and the tokens that `new` shares with the most similar recent prompt. `None` if it computed little,
-    /// or only what it appended to that prompt.
+    /// Returns why `new` missed the cache, and how many tokens it shares with the most similar recent prompt. Returns
+    /// `None` if few tokens were computed, or if `new` only extends that prompt.
     fn why_missed(&self, new: &Prefilled) -> Option<(MissReason, usize)> {
         let (cached, obstacle) = (new.cached_tokens, new.lookup.obstacle);
         if new.prompt.tokens - cached < LONG_MISS_TOKENS {

@@ -184,7 +184,7 @@ impl Requests {
         adapters.into_iter().map(|(name, versions)| AdapterInfo::new(model.to_string(), name, versions)).collect()
     }
 
-    /// The context length, for prompt and completion together, once the model is known here.
+    /// The context length, for prompt and completion together. `None` until this node has the model's metadata.
     pub fn max_model_len(&self, model: &str) -> Option<usize> {
         let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
         // Clients read this value only once, so it must not depend on whether the model is loaded.

@@ -12,7 +12,7 @@ const WAITING_MAX: usize = 64;
 /// Each running or queued completion holds one permit.
 pub(super) struct Permits {
     plain: Arc<Semaphore>,
-    /// Requests that score their prompt have their own, because they queue for longer.
+    /// Separate permits for requests that score their prompt, because those requests queue for longer.
     scoring: Arc<Semaphore>,
 }
 

@@ -18,7 +18,7 @@ use crate::catalog::work::{BEFORE_PREFILL, PREFILLING, Purpose, Task, Work};
 /// The polling interval. A shorter prefill is never shown.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Returns the positions that all stages hold, once they have reported that.
+/// Returns the number of positions that every stage holds, or `None` until the stages have reported it.
 type StageProbe = Arc<dyn Fn() -> Option<usize> + Send + Sync>;
 
 #[derive(Clone)]
@@ -87,7 +87,8 @@ impl Prefill {
             task.take_if(|_| now.is_none());
             prompt.set_progress(now.map(|(what, done, total)| {
                 let task = task.get_or_insert_with(|| work.begin(Purpose::Background(model)));
-                // A batch can take many seconds. Samples from within it would understate the rate.
+                // Report only changes. The position stands still during a batch, which can take many seconds, so
+                // repeating it would understate the prefill rate.
                 if is_news {
                     task.set(what, done, total);
                 }

@@ -288,8 +288,8 @@ impl PartStore {
         self.claims(exact).read_owned().await
     }
 
-    /// Locks exact weights that are here only temporarily, until they are discarded. Returns `None` if they belong on
-    /// this disk or are being fetched to be kept, in which case they must not be discarded.
+    /// Locks an exact blob that the caller will use temporarily and then discard. Returns `None` if this node keeps the
+    /// blob, or if another task has locked it. The caller must then not discard it.
     pub async fn borrow(&self, exact: &BlobId) -> Option<OwnedRwLockWriteGuard<()>> {
         let alone = self.claims(exact).try_write_owned().ok()?;
         let (fetcher, exact) = (self.fetcher.clone(), *exact);

@@ -40,8 +40,8 @@ impl HostingHandles {
         self.blobs.usage().room_bytes().is_some_and(|room| room < bytes * FETCHES_UNDER_QUOTA_MAX as u64)
     }
 
-    /// Frees space for `bytes` more, as far as blobs may be discarded. With 0 bytes, it only trims a disk that exceeds
-    /// its budget, as after the budget was lowered.
+    /// Tries to free space for another `bytes`, by deleting blobs that may be discarded. With 0 bytes, it only trims a
+    /// disk that exceeds its budget, for example after the budget was lowered.
     pub(super) async fn make_disk_room(&self, meta: &ModelMeta, bytes: u64) {
         self.discard_weights(meta, bytes, false).await;
         let usage = self.blobs.usage();
@@ -155,7 +155,7 @@ impl HostingHandles {
                     self.view.until_level_with_peers().await;
                     is_level = true;
                 }
-                // Ask only peers that have the whole model to promise to keep their copies. Other peers keep a blob
+                // Request a promise to keep a copy only from peers that have the whole model. Other peers keep a blob
                 // while they serve it, and must be free to delete it when the part is reassigned.
                 Ok(Some(going)) => self.disk().confirm(&mut checks, &going, |node| complete.contains(&node)).await,
                 Ok(None) => return,

@@ -48,7 +48,7 @@ impl KvHolds {
         KvHold { id, holds: self.0.clone() }
     }
 
-    /// The part of a pool's `tokens` that a new request may have.
+    /// Caps a pool size of `tokens` at the ceiling for new requests.
     pub fn limit(&self, tokens: usize) -> usize {
         self.0.borrow().limit(tokens)
     }
@@ -81,7 +81,7 @@ impl KvHolds {
 }
 
 impl KvHold {
-    /// The part of a pool's `tokens` that this request may have.
+    /// Caps a pool size of `tokens` at this request's hold.
     pub fn limit(&self, tokens: usize) -> usize {
         self.holds.borrow().tokens.get(&self.id).map_or(tokens, |held| tokens.min(*held))
     }

@@ -23,7 +23,8 @@ use crate::config::Size;
 
 /// The interval at which a starting node checks whether it knows the model and its devices.
 pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);
-/// The time for which a layout's downloads give way to requests: half of the leader's shortest wait for them.
+/// How long a layout's downloads are throttled in favor of requests. It is half of the leader's shortest timeout for
+/// those downloads.
 const PACED_MAX: Duration = Duration::from_secs(300);
 const URGENCY_PERIOD: Duration = Duration::from_secs(1);
 
@@ -44,7 +45,8 @@ impl HostingHandles {
         }
     }
 
-    /// Suspends the pacing of downloads once something waits for the next layout, or time runs short. Never returns.
+    /// Stops throttling downloads once the next layout [is awaited](Self::is_layout_awaited), or after [`PACED_MAX`].
+    /// Never returns.
     async fn hurry(&self) {
         let awaited = async {
             while !self.is_layout_awaited() {
@@ -56,7 +58,8 @@ impl HostingHandles {
         std::future::pending().await
     }
 
-    /// Whether a member is leaving or short of memory, or a request waits for a model that may need this one's share.
+    /// Whether the next layout is urgent: a member is leaving or short of memory, or a request is waiting for any model
+    /// to load. That model may need memory that the new layout frees.
     fn is_layout_awaited(&self) -> bool {
         let state = self.view.unscoped().mesh();
         let mut members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());

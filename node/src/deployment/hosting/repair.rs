@@ -73,8 +73,8 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
 }
 
 impl RepairHandles {
-    /// Repairs a blob from the sources of any registered model that has it. Returns `false` if the repair must be
-    /// retried.
+    /// Repairs a blob, trying the sources of each registered model whose manifest lists it. Returns `false` if the
+    /// repair must be retried.
     async fn repair_in_any(&self, blob: BlobId) -> bool {
         let mut is_done = true;
         for model in self.view.mesh().models.keys() {

@@ -30,7 +30,7 @@ const VERDICT_AGE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct Admitter(Arc<Inner>);
 
 struct Inner {
-    /// `None` if nothing supervises the deployment, and so no request waits.
+    /// `None` for a deployment without a supervisor. Its requests fail instead of waiting for a load.
     model: Option<ModelId>,
     readiness: ReadinessView,
     whole_mesh: MeshView,
@@ -47,7 +47,7 @@ pub(super) struct State {
     /// The model was removed. This stays set even if the model is registered again.
     pub is_retired: bool,
     pub is_removing: bool,
-    /// The number of the model load that was ready when last checked.
+    /// The sequence number of the model's load, if the model was ready at the last check.
     ready: Option<u64>,
 }
 

@@ -71,8 +71,8 @@ pub(crate) struct StageReply {
 
 impl Stages {
     /// Opens a request of at most `capacity` tokens on the best route for `prompt`. If there is no route, its first
-    /// advance waits for one. With `may_store`, the stages may cache it on disk. Idle `preferred` stages are taken
-    /// even if others are predicted to be faster.
+    /// advance waits for one. With `may_store`, the stages may cache the prompt on disk. The router picks `preferred`
+    /// stages if they are idle, even if it predicts others to be faster.
     pub fn open(
         &self,
         model: ModelId,
@@ -105,7 +105,7 @@ impl StageClient {
         self.stages.switchboard().note_computed(self.id, position, tokens);
     }
 
-    /// Returns a function that reads how many positions every stage has computed or found.
+    /// Returns a function that reports how many positions every stage has computed or found in its cache.
     pub fn position_probe(&self) -> Box<dyn Fn() -> Option<usize> + Send + Sync> {
         let (stages, id) = (self.stages.clone(), self.id);
         Box::new(move || stages.switchboard().position(id))

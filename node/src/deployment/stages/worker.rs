@@ -210,7 +210,7 @@ impl Work {
         let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
         kv.set(capacity);
         self.kv = Some(kv);
-        // A standby's capacity grows from one attempt to the next.
+        // Reuse the session only if it is large enough. A standby asks for more capacity with each attempt.
         let session = match self.session.take().filter(|session| session.capacity() >= capacity) {
             Some(session) => session,
             None => {

@@ -138,7 +138,7 @@ impl Adapters {
         self.0.node.send_replace(Arc::downgrade(node));
     }
 
-    /// Unloads adapters that no request holds until at most `bytes_max` are left.
+    /// Unloads unused adapters until the loaded ones take at most `bytes_max` bytes.
     pub(super) fn evict_unused(&self, bytes_max: u64) {
         let mut cache = self.cache();
         let before = cache.bytes();

@@ -142,7 +142,7 @@ impl Registry {
         reference.split_once('@').map_or((reference, None), |(name, version)| (name, Some(version)))
     }
 
-    /// The version that is `asked` for among the `versions` of `name`, or the current one.
+    /// Finds the version `asked` among the `versions` of the adapter `name`. `None` selects the current version.
     fn choose(&self, name: &str, versions: &[AdapterVersion], asked: Option<&str>) -> Result<AdapterVersion, String> {
         self.info(name, versions.to_vec()).version(asked).ok_or_else(|| match asked {
             Some(asked) if !versions.is_empty() => {

@@ -28,8 +28,8 @@ use crate::catalog::registry::ModelMeta;
 use crate::mesh::view::polling::Pace;
 use crate::placement::Allowance;
 
-/// The interval for polling the state machine's inputs that have no notification: time, liveness, adverts and stopped
-/// compute threads.
+/// The polling interval for inputs that change without a notification: time, liveness, adverts and stopped compute
+/// threads.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The resources of one model's hosting.

@@ -69,7 +69,7 @@ impl Driver {
         let (node, held, Ok(meta)) = (&self.node, self.node.loaded.held(), self.meta()) else {
             return Count::default();
         };
-        // The manifest and the model's files must already be here, since `meta` exists.
+        // Count the manifest and the model's files as present, since `meta` was built from them.
         let files = meta.manifest_bytes + meta.manifest.files.iter().map(|file| file.blob.bytes).sum::<u64>();
         let loaded = files + self.trunk_bytes_read.load(Ordering::Relaxed);
         let mut count = Count { all: files, here: files, loaded, ..Count::default() };

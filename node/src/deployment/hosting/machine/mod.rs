@@ -90,7 +90,7 @@ struct Goal {
     /// Whether a ladder's placement is expected to change with its calibration.
     is_provisional: bool,
     space_bytes: Option<u64>,
-    /// The disk space of the members that it limits.
+    /// The offered disk space of each member that advertises a limit.
     limited_spaces: Vec<u64>,
 }
 
@@ -116,7 +116,7 @@ pub struct Machine {
     is_raising: bool,
     /// Why the present pass could not raise a rung.
     stall: Option<String>,
-    /// The latest allotment that the memory lease was large enough for.
+    /// The allotment in use. A new one is adopted only once the memory lease covers it.
     allotment: Allotment,
     survey: Option<Survey>,
     offered: Option<Offering>,
@@ -129,7 +129,7 @@ pub struct Machine {
     gpu_bytes_max: BTreeMap<u8, u64>,
     /// Whether the node has fallen back from the GPU to the CPU.
     is_on_cpu: bool,
-    /// Why the model cannot run here, within which allotment, and since when.
+    /// Set if the model cannot run here: the reason, the allotment that was tried, and the time of the failure.
     given_up: Option<(String, Allotment, Instant)>,
     /// The time at which the node was last seen shedding load.
     shed_at: Option<Instant>,

@@ -57,8 +57,8 @@ impl DeviceView<'_> {
         // A GPU that has run out of memory has none for a cache either.
         let can_begin =
             self.expert_room() >= self.paging_bytes_min() && !self.machine.gpu_bytes_max.contains_key(&self.index);
-        // If memory pressure has already paged some experts, paging may continue even where it could not begin, because
-        // the experts still exceed the budget after the pressure ends.
+        // Experts that were paged under memory pressure may still exceed the budget after the pressure ends. So keep
+        // paging them, even if `can_begin` is false.
         let can_page = can_begin || !paged.is_empty();
         let is_planned = self.pages_all() && !self.machine.is_shrinking();
         (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)

@@ -57,7 +57,8 @@ impl Machine {
 }
 
 impl DeviceView<'_> {
-    /// Whether the device serves all that it is assigned, and its placement leaves room for the target trunk.
+    /// Whether a ladder may be raised now: its plan is final, this pass has loaded the assigned weights, and the target
+    /// trunk fits beside the experts.
     fn may_raise(&self) -> bool {
         let room = || self.engine.sizes.expert_room(&self.limits, self.wanted_trunk());
         self.machine.is_ladder()

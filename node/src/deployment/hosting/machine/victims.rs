@@ -41,8 +41,8 @@ pub(super) fn to_page(mut experts: Vec<Assigned>, room: u64, cache_bytes: u64) -
 }
 
 /// Whether to empty the KV pool to free the prefix cache. `allowed_pages` is the pool size that the memory limit
-/// allows. A flush makes running requests recompute their KV cache, so it is done only if they use far fewer pages than
-/// the prefix cache does.
+/// allows. Running requests must then restore or recompute their KV cache, so the pool is emptied only if they use far
+/// fewer pages than the prefix cache does.
 pub(super) fn flushes_prefix_cache(pool: &Activity, allowed_pages: usize, critical: bool) -> bool {
     let tolerated = if critical { allowed_pages / 8 } else { allowed_pages };
     pool.pages_cached > 2 * pool.pages_used && pool.pages_cached + pool.pages_used > tolerated

@@ -134,8 +134,8 @@ impl Located {
         ahead.map(|stage| stage.hop.slot).collect()
     }
 
-    /// The most prefill time on `layers` that answers from more peers could save. `None` if too few tokens are missing
-    /// to justify a wait.
+    /// An upper bound on the prefill time that further answers from peers could save on `layers`. `None` if too few
+    /// tokens are missing to justify a wait.
     pub(super) fn at_stake(&self, layers: Range<u16>) -> Option<Duration> {
         let missing = self.tokens - self.point(layers, &Vec::from_iter(self.nodes.values()));
         (missing >= GAIN_TOKENS_MIN).then(|| self.pace().mul_f64(missing as f64))
