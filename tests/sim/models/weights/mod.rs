@@ -156,12 +156,16 @@ impl Run {
         Ok(())
     }
 
+    fn any_homes(&mut self, machines: usize, count: usize) -> Vec<Home> {
+        let rng = &mut self.world.rng;
+        let sources = Source::ALL.choose_multiple(rng, count);
+        sources.map(|&source| Home { source, machine: rng.random_range(0..machines) }).collect()
+    }
+
     /// Forms a mesh of two to four nodes, and imports one or two sources.
     async fn form_with_disks(&mut self) -> Result<Vec<Home>, String> {
         let (machines, count) = (self.pick(&[2, 2, 2, 3, 3, 3, 4]), self.pick(&[1, 1, 2]));
-        let rng = &mut self.world.rng;
-        let sources = Source::ALL.choose_multiple(rng, count);
-        let homes = Vec::from_iter(sources.map(|&source| Home { source, machine: rng.random_range(0..machines) }));
+        let homes = self.any_homes(machines, count);
         self.install(machines, &homes);
         for machine in 0..machines {
             let budget_mib = self.pick(&[120, 200, 350, 600, 1200]);
@@ -170,16 +174,22 @@ impl Run {
             }
             self.add_machine(budget_mib).await?;
         }
+        self.import_all(&homes, &[Split::Auto, Split::Auto, Split::Auto, Split::Experts, Split::Layers]).await?;
+        Ok(homes)
+    }
+
+    /// Chooses the settings of a new mesh, and imports its models.
+    async fn import_all(&mut self, homes: &[Home], splits: &[Split]) -> Result<(), String> {
         self.sleep(2000).await?;
-        let split = self.pick(&[Split::Auto, Split::Auto, Split::Auto, Split::Experts, Split::Layers]);
+        let split = self.pick(splits);
         let settings = vec![Update::Split(split), Update::Replicas(self.pick(&[1, 2, 2, 2]))];
         self.note(format!("{settings:?}"));
         self.driver(0).expect("nothing has disturbed it").operate(settings);
-        for &home in &homes {
+        for &home in homes {
             self.import_from(home);
             self.sleep(2000).await?;
         }
-        Ok(homes)
+        Ok(())
     }
 
     /// Runs one random command, edit or fault.
@@ -258,6 +268,32 @@ fn history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
         }
         run.rest_with_disks(&homes).await
     })
+}
+
+/// A short history in which the nodes with much memory have nearly full disks, and the others barely hold a model.
+fn crowded_history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
+    play(seed, bug, async |run| {
+        let (machines, count) = (run.pick(&[2, 2, 3]), run.pick(&[1, 2]));
+        let homes = run.any_homes(machines, count);
+        run.install(machines, &homes);
+        run.add_machine(200).await?;
+        for machine in 1..machines {
+            run.fill_disk(machine);
+            let budget_mib = run.pick(&[120, 200, 350, 600]);
+            run.add_machine(budget_mib).await?;
+        }
+        run.import_all(&homes, &[Split::Auto, Split::Experts, Split::Layers]).await?;
+        if run.world.rng.random() {
+            run.leave_free(1, Some(0));
+            run.step(&homes).await;
+        }
+        run.serves_all().await.map(drop)
+    })
+}
+
+#[test]
+fn models_are_served_on_crowded_disks() {
+    assert_no_violation(crowded_history, crate::number("COEL_CROWDED_HISTORIES", 40), &["served beside a full disk"]);
 }
 
 #[test]

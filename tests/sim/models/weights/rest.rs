@@ -37,7 +37,8 @@ impl Run {
         self.can_serve(model, nodes) && !catalog::registered(model).blobs().any(|blob| is_destroyed(&blob.id))
     }
 
-    pub(super) async fn rest_with_disks(&mut self, homes: &[Home]) -> Result<(), String> {
+    /// Ends the faults, and checks that every servable model is served. Returns the last one.
+    pub(super) async fn serves_all(&mut self) -> Result<Option<ModelId>, String> {
         self.note("rest");
         self.world.heal();
         self.scene.truth().is_cloud_up = true;
@@ -55,7 +56,11 @@ impl Run {
                 served = Some(model);
             }
         }
-        if let Some(model) = served {
+        Ok(served)
+    }
+
+    pub(super) async fn rest_with_disks(&mut self, homes: &[Home]) -> Result<(), String> {
+        if let Some(model) = self.serves_all().await? {
             self.update_served(model, homes).await?;
         }
         self.free_leftovers().await?;
