@@ -147,8 +147,8 @@ fn take_if(words: &mut VecDeque<OsString>, is_wanted: impl FnOnce(&OsString) -> 
     words.front().is_some_and(is_wanted).then(|| words.pop_front())?
 }
 
-/// Whether `text`, which stands between a flag and an invite, looks like something that was pasted along with the
-/// invite, such as `>`, `coel join` or `Invite:`.
+/// Whether the `text` between a flag and an invite looks like part of the paste. Examples are `>`, `coel join` and
+/// `Invite:`.
 fn introduces_invite(text: &str) -> bool {
     let is_prose = |word: &str| word == "join" || word.ends_with([':', ',', '!']);
     invite::is_in(text) || !text.contains(char::is_alphanumeric) || text.split_whitespace().any(is_prose)

@@ -89,8 +89,8 @@ fn threads(text: &str) -> Result<usize, String> {
 }
 
 impl LocalArgs {
-    /// Resolves a Hub name to its cache directory, downloading it if necessary, and adjusts the precisions to those
-    /// that a quantized model supports. Call this before opening the model.
+    /// Resolves a Hub name to its cache directory, downloading it if necessary. For a quantized model, also limits the
+    /// precisions to the supported ones. Call this before opening the model.
     pub fn fetch(&mut self) -> Result<(), Failure> {
         self.device()?;
         self.model = model_dir(&self.model)?;

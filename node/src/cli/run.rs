@@ -18,8 +18,8 @@ use crate::monitor::q8_gain::Q8Gain;
 
 /// The file in the data folder that lists the models for which Q8 has been suggested.
 const HINTS_FILE: &str = "q8-hints";
-/// The suggested flags. They use the range `..q8` instead of `q8`, because a node remembers its flags and its other
-/// models may have or need a lower precision.
+/// The suggested flags. They use the range `..q8` instead of `q8`. A node remembers its flags, and its other models may
+/// have or need a lower precision.
 const Q8_FLAGS: &str = "--precision ..q8 --trunk ..q8";
 
 /// `coel run`.

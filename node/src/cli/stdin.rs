@@ -1,8 +1,8 @@
 //! Reads text that is piped to a command in addition to its prompt.
 //!
-//! Stdin is often open without being meant for this command: a script reads it in a loop, or ssh or a scheduler holds
-//! it open and never writes. Invariants: the command neither consumes such input nor waits long for it, and prints a
-//! notice whenever it skips input.
+//! Stdin is often open without being meant for this command. A script may read it in a loop. Or ssh or a scheduler may
+//! hold it open and never write. Invariants: the command neither consumes such input nor waits long for it, and prints
+//! a notice whenever it skips input.
 
 use std::io::{self, BufRead, IsTerminal, Read, Seek};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};

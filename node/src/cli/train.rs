@@ -139,8 +139,8 @@ impl Train {
         self.data.dir.join("training").join(name)
     }
 
-    /// Loads the adapter of `--from`, and returns it with the path of its work folder, which exists only if the adapter
-    /// was trained on this machine. An adapter in the mesh takes precedence over a folder of the same name.
+    /// Loads the adapter of `--from`, and returns it with the path of its work folder. That folder exists only if the
+    /// adapter was trained on this machine. An adapter in the mesh takes precedence over a folder of the same name.
     fn adapter_to_continue(&self, from: &str, target: &Target) -> Result<(Adapter, PathBuf), Failure> {
         let (name, path) = (from.split_once('@').map_or(from, |(name, _version)| name), clean(from)?);
         let is_name = coel_adapters::check_name(name).is_ok();

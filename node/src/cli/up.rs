@@ -23,8 +23,8 @@ use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Origin, RunError, Shutdown};
 
-/// A failure within this period counts as a failed start, because budgets are checked against the model only after the
-/// node has begun to listen.
+/// A failure within this period counts as a failed start. Budgets are checked against the model only after the node has
+/// begun to listen.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 /// Time to wait for another process that holds the data folder but does not accept commands yet.
 const OTHER_START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -184,7 +184,7 @@ impl ImportContext {
 }
 
 /// Checks that the model fits the members with all other models unloaded. A shortage is only a warning if more memory
-/// can be expected: a member is down, or the mesh cannot serve any model yet and nodes may still join.
+/// can be expected. That is the case while a member is down, or while the mesh cannot serve any model yet.
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
     let mesh = importer.view.model_inputs();
     let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());

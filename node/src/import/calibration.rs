@@ -85,8 +85,8 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
     measured.map_err(|error| error.to_string())
 }
 
-/// Verifies a trunk part. An n-gram table can be 100 GB, and calibration reads only a few of its rows, so it is
-/// rehashed only if its file has changed.
+/// Verifies a trunk part. An n-gram table can be 100 GB, and calibration reads only a few of its rows. The table is
+/// therefore rehashed only if its file has changed.
 fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), String> {
     let verified = match table_layer(name) {
         Some(_) => verify_if_changed(blobs, &slices.exact),

@@ -138,8 +138,8 @@ impl<'a> Cut<'a> {
             (done, left) = (done + self.parts[index].data_bytes(), left - 1);
             if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS || left == 0 {
                 let (indices, parts): (Vec<usize>, Vec<_>) = batch.drain(..).unzip();
-                // The store records the stamps of the files that are at these paths now, so check that they are still
-                // the files that were hashed.
+                // The store records the stamps of the files now at these paths. Check that they are still the files
+                // that were hashed.
                 if let Some((path, _)) = stamps.iter().find(|(path, stamp)| FileStamp::of(path) != *stamp) {
                     return Err(CutError::from(SourceError::Changed { path: path.to_path_buf() }));
                 }

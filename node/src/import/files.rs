@@ -62,7 +62,7 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
 }
 
 /// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
-/// user can fix it. Any other model can be given a template once it is registered.
+/// user can fix it. A model from another source can be given a template once it is registered.
 pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, String> {
     let text = lenient_text_model(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {

@@ -11,7 +11,7 @@ use std::{fs, io};
 use coel_model::weights::input::{fault, json, path::clean};
 use serde::Deserialize;
 
-/// The stores used if `OLLAMA_MODELS` is unset: the user's, and that of the Linux service.
+/// The stores used if `OLLAMA_MODELS` is unset: the user's and the Linux service's.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
 const REGISTRY: &str = "registry.ollama.ai";
 /// Pairs of a manifest folder and the host name under which it stores Ollama's own registry, in order of precedence.
@@ -55,7 +55,7 @@ impl OllamaModel {
         }
     }
 
-    /// The model whose manifest is at `path`; `None` for any other path.
+    /// The model whose manifest is at `path`; `None` if `path` is not an Ollama manifest.
     pub fn at(path: &Path) -> Result<Option<Self>, String> {
         let tree = path.ancestors().nth(4).filter(|dir| TREES.iter().any(|(tree, _)| dir.ends_with(tree)));
         let store = tree.and_then(Path::parent).filter(|store| path.is_file() && store.join("blobs").is_dir());
@@ -92,7 +92,8 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
         [host, namespace, model] => [host, namespace, model, tag],
         _ => return Ok(None),
     };
-    // Report an unreadable store only for a `MODEL:TAG` name. Any other form may be a mistyped path or a Hub name.
+    // Report an unreadable store only for a `MODEL:TAG` name. A name without that form may be a mistyped path or a Hub
+    // name.
     let is_ollamas_form = name.contains(':') && !name.contains('/');
     let mut result = Ok(None);
     let is_ollamas_host = TREES.iter().any(|(_, host)| host.eq_ignore_ascii_case(parts[0]));

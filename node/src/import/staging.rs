@@ -176,8 +176,8 @@ async fn poll(importer: &Importer, node: NodeId, greeting: &Frame, link: &mut Op
     };
     match reply {
         Ok(now) => (stager.missing_bytes, stager.fault) = (now.missing_bytes, now.fault),
-        // Reconnect after a short outage. If that fails, record a fault instead of ignoring the member as down, because
-        // it may be this node that has lost its network.
+        // Reconnect after a short outage. If that fails, record a fault instead of ignoring the member as down. This
+        // node may have lost its own network.
         Err(why) => match sleep(GREETING_RETRY).then(|()| greet(importer, node, greeting)).await {
             Ok(again @ (Some(_), _)) => (*link, *stager) = again,
             _ => stager.lose(why),
@@ -197,8 +197,8 @@ pub(super) async fn warn_of_small_disks(importer: &Importer, old: ModelId, turn:
 }
 
 /// Copies `new` to the members, and returns once it may replace `old`. The returned links pin the copied blobs, so keep
-/// them until `new` is registered. If `slot` is set, `new` lists one higher rung of a ladder, and is copied to the
-/// members that hold the rung of `old` in that slot.
+/// them until `new` is registered. If `slot` is set, `new` lists one higher rung of a ladder. That rung is copied to
+/// the members that hold the rung of `old` in that slot.
 pub(super) async fn stage(
     importer: &Importer,
     old: ModelId,
@@ -213,7 +213,7 @@ pub(super) async fn stage(
     let (mut _earlier, mut told) = (Vec::new(), BTreeSet::new());
     loop {
         let (state, down) = (importer.view.mesh(), importer.view.down());
-        // Forget members that were down when greeted and still are, so that they are greeted again if they return.
+        // Forget members that have been down since their greeting. They are then greeted again if they return.
         links.retain(|node, link| link.is_some() || !down.contains(node));
         members.retain(|node, _| links.contains_key(node));
         let unasked = Vec::from_iter(state.members.keys().filter(|it| !down.contains(it) && !members.contains_key(it)));

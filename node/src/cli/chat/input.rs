@@ -39,7 +39,7 @@ impl LineEditor {
             Config::builder().max_history_size(HISTORY_LINES)?.history_ignore_space(true).auto_add_history(true);
         let mut editor = DefaultEditor::with_config(config.behavior(behavior).build())?;
         let history = data.join(HISTORY_FILE);
-        // Create the file here. If rustyline created it, it would change the process-wide umask, which would affect a
+        // Create the file here. To create the file, rustyline would change the process-wide umask. That would affect a
         // node running in this process. The chat works without a history, so errors are ignored.
         let _ = open_private(&history, Open::Append);
         let _ = editor.load_history(&history);

@@ -134,8 +134,8 @@ pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
 }
 
 /// Reports a GPU that `coel doctor` would select, although the running node uses the CPU. The check passes, because
-/// there are harmless causes: the model may not fit the GPU, or an integrated GPU may have beaten the CPU only because
-/// the node is keeping the CPU busy.
+/// there are harmless causes. The model may not fit the GPU. An integrated GPU may have beaten the CPU only because the
+/// node is keeping the CPU busy.
 pub fn idle_gpu(device: Device) -> Finding {
     passed(device.to_string(), "works, but the running node chose the CPU; its log says why")
 }
@@ -205,7 +205,7 @@ pub fn model(model: &ModelSummary) -> Finding {
     }
 }
 
-/// Compares this machine's clock with those of the peers that replied.
+/// Compares this machine's clock with the clock of each peer that replied.
 pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<Finding> {
     let off = |(node, &offset): (&NodeId, &i64)| {
         let ahead = Duration::from_secs(offset.unsigned_abs() / 1000);

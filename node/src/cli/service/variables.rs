@@ -19,7 +19,7 @@ const NAMES: [&str; 8] = [
     "RUST_LOG",
     "RUST_BACKTRACE",
 ];
-/// Variables that are not inherited: the unit names the data folder, a member needs no invite, and the system sets the
+/// Variables that are not inherited. The unit names the data folder, a member needs no invite, and the system sets the
 /// home folder of the service's user.
 const LEFT_OUT: [&str; 3] = ["COEL_DATA", "COEL_INVITE", coel_os::folders::HOME];
 /// A variable whose name contains one of these words is a secret, unless its value is a path.

@@ -108,7 +108,7 @@ impl Which {
 mod tests {
     use super::*;
 
-    /// The parts that these flags select in a model of three layers, of which the last two have three experts each.
+    /// The parts that these flags select in a model of three layers. The last two layers have three experts each.
     fn select(layer: &[&str], expert: &[&str]) -> Result<String, String> {
         let which = Which {
             layer: layer.iter().map(|text| layers(text)).collect::<Result<_, _>>()?,

@@ -232,7 +232,7 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
             loads = Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
         }
     }
-    // Also count a command that waits for a model as a load: even once the model is ready, the command may be waiting
+    // A command that waits for a model also counts as a load. Even once the model is ready, the command may be waiting
     // for replicas or for the next plan.
     (loads.or(view.waiters().has_command().then_some(0)), has_requests)
 }

@@ -76,7 +76,7 @@ pub(super) struct Sample {
     group: Group,
 }
 
-/// Whether the part is an n-gram table. Tables are left out of samples and error estimates: they have far more weights
+/// Whether the part is an n-gram table. Tables are left out of samples and error estimates. They have far more weights
 /// than the rest of the trunk, but a token reads only a few of their rows.
 fn is_table(part: &Part) -> bool {
     table_layer(&part.kind.to_string()).is_some()

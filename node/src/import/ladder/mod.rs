@@ -144,8 +144,8 @@ async fn add(
     Ok(model)
 }
 
-/// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file,
-/// so the rung is listed anew under the other spelling of its location. That also reloads the model.
+/// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.
+/// The rung is therefore listed again under the other spelling of its location. That also reloads the model.
 async fn replace_hashes(
     importer: &Importer,
     model: ModelId,

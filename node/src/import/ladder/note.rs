@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::catalog::imports::rungs_path;
 
-/// Size limit of the file. It equals that of a log entry, which holds the same rungs.
+/// Size limit of the file. A log entry holds the same rungs and has the same limit.
 const BYTES_MAX: usize = 4 << 20;
 
 /// A local GGUF file, and its state at the time it was compared with the other rungs.

@@ -286,7 +286,7 @@ impl Lanes {
         (room.saturating_sub(trunk + expert) / 3 * 2).saturating_sub(self.nodes[0].running_bytes)
     }
 
-    /// Gives a node its next batch: parts that it had before, or else ones that no node has.
+    /// Gives a node its next batch. Parts that the node had before come first, then parts that no node has.
     fn assign(&mut self, number: usize, sizes: &[u64]) -> Option<(Lane, Vec<usize>)> {
         let node = &self.nodes[number];
         if !node.is_active() || node.idle.is_empty() || !batches::may_start(node.running, node.running_bytes) {

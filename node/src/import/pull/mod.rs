@@ -252,8 +252,8 @@ pub(super) async fn recheck(
     let source = state.record(id).registration.source.as_ref().and_then(|source| source.parse::<Location>().ok());
     let source = source.filter(|source| source.without_revision() == opened.location().without_revision());
     let Some(source) = source else { return Ok(info) };
-    // Parts that differ from the manifest mean a misread file only if the source is pinned, or if the model lacks the
-    // last layer, which an earlier release left out. Otherwise the source may simply have a new version.
+    // Parts may differ from the manifest simply because the source has a new version. They indicate a misread file only
+    // if the source is pinned or the model lacks its last layer. An earlier release left that layer out.
     let is_same_file = source.is_pinned() || lacks_last_layer(model.meta.sizes.spec(), opened.headers().spec());
     let is_misread = is_same_file && source == *opened.location() && !are_parts_of(manifest, opened.parts());
     if !is_misread && provenance.is_some_and(|it| it.is_checked) {

@@ -176,8 +176,8 @@ impl Check<'_> {
         Ok(hash.finish())
     }
 
-    /// Waits until the part `first` has arrived. The node that holds it then hashes spans from the front of `spans`,
-    /// until it reaches [`TURN_BYTES`] or a span that it does not hold.
+    /// Waits until the part `first` has arrived. The node that holds it then hashes spans from the front of `spans`. It
+    /// stops after [`TURN_BYTES`], or at a span that it does not hold.
     async fn turn(
         &self,
         hash: Sha256,
