@@ -100,8 +100,9 @@ impl Machine {
             let (budget, trunk) = self.keep_engine(engine, &survey)?;
             survey.budgets[usize::from(engine.index)] = budget;
             if engine.role == Role::Whole {
-                // A limited disk may have failed to store a lower trunk. Offering the loaded one again would change the
-                // offered space, and with that cause another survey.
+                // If disk space is limited, the offered trunk precision may be lower than the loaded one, because its
+                // files did not fit. Keep that offer: raising it would change the offered space, which would trigger
+                // another survey.
                 let offered = self.offered.as_ref().and_then(|it| it.trunk).filter(|_| survey.space_bytes.is_some());
                 survey.whole = Ok(offered.map_or(trunk, |offered| offered.min(trunk)));
             }
@@ -136,9 +137,9 @@ impl Machine {
             let old = self.survey.as_ref()?;
             let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
             if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
-                // Restart if the reserved context grows beyond the KV pool, because the pool cannot grow. Also restart
-                // if it shrinks after covering the whole pool, because the planner will assign the difference to
-                // experts.
+                // This engine cannot resize its KV pool, so restart it if the reserved context outgrows the pool. Also
+                // restart if the reservation equalled the pool and is now smaller, because the planner will assign the
+                // difference to experts.
                 let before = std::mem::replace(&mut reserved, sizes.kv_tokens(survey.kv_tokens));
                 if reserved != before && (reserved > *pool || before == *pool) {
                     return None;

@@ -134,14 +134,15 @@ impl DeviceView<'_> {
         let suited = suited.min(machine.storable_trunk(self.model, &limits, beside));
         let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
         let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
-        // On a limited disk a lower trunk is offered before it is fetched. If it then does not fit, the node stops
-        // counting the present trunk as space for experts.
+        // If disk space is limited, offer a lower trunk precision before fetching it. Should its files not fit, the
+        // node stops counting the loaded trunk's files as space that experts could use.
         let offers_first = direction.is_lt() && machine.around.space_bytes.is_some();
         let fetch = (is_whole && !machine.is_ladder() && !offers_first).then_some(Action::FetchTrunk(0, wanted));
         Some(fetch.into_iter().chain(machine.offer_trunk(wanted)).collect())
     }
 
-    /// Swaps in the trunk that the mesh plans with, if it differs and fits. Reloads one that a failed swap has freed.
+    /// Loads the trunk at its planned precision, if that differs from the loaded one and fits. Also reloads the trunk
+    /// if a failed swap has left the engine without one.
     pub fn swap_trunk(&self) -> Vec<Action> {
         let (engine, index, planned) = (self.engine, self.index, self.wanted_trunk());
         let wanted = match self.machine.is_ladder() {
