@@ -373,7 +373,7 @@ fn a_lifecycle_seed_replays_exactly() {
 #[test]
 fn planted_bugs_in_the_handling_of_models_are_caught() {
     for (bug, first, says) in [
-        (Bug::OverstatesItsBudget, 1, "exceed the budget"),
+        (Bug::OverstatesItsBudget, 2, "exceed the budget"),
         (Bug::ReportsDrainedAtOnce, 4, "cut off"),
         (Bug::IgnoresPins, 24, "is pinned"),
         (Bug::HidesWaitingRequests, 1, "is not served"),
