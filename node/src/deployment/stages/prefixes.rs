@@ -27,9 +27,10 @@ use tracing::{debug, info};
 use super::{StageHandles, Stages, topology};
 use crate::base::ids;
 use crate::base::system::run_blocking;
+use crate::mesh::now_ms;
 use crate::mesh::rpc::fan_out::{self, model_header, model_of};
 pub(crate) use holdings::Located;
-use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer};
+use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer, will_overrun};
 use recent::RecentPages;
 
 /// The header names the model, and the payload is a [`Question`] in CBOR. An empty reply is a refusal. A frame must hold
@@ -46,8 +47,9 @@ const WAIT_MIN: Duration = Duration::from_millis(500);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Peers within this round trip are asked however little is at stake.
 const NEARBY: Duration = Duration::from_millis(20);
-/// Assumed for a link that has not been measured: slow Wi-Fi.
-const BYTES_S_UNKNOWN: f64 = 5e6;
+/// For this long after either end has started, a link's measurements are not trusted: they are few, and were taken
+/// while the nodes were loading.
+const WARM_UP: Duration = Duration::from_secs(60);
 /// A transfer is abandoned once it has taken this much longer than the prefill would have.
 const TRANSFER_SLACK: Duration = Duration::from_secs(5);
 
@@ -68,12 +70,18 @@ pub fn is_prefix_message(bytes: &[u8]) -> bool {
 }
 
 /// One model's state on this node.
-#[derive(Default)]
 pub(super) struct Prefixes {
+    created: Instant,
     /// By device.
     recent: Mutex<BTreeMap<u8, RecentPages>>,
     /// Held during a transfer, so that requests with a common prefix copy it once.
     transferring: tokio::sync::Mutex<()>,
+}
+
+impl Default for Prefixes {
+    fn default() -> Self {
+        Self { created: Instant::now(), recent: Mutex::default(), transferring: tokio::sync::Mutex::new(()) }
+    }
 }
 
 /// A request's tokens, and the adapter that they are computed with.
@@ -162,6 +170,13 @@ impl Stages {
         Some((id, view.peers().get(&id).filter(|peer| peer.liveness == Liveness::Up)?.clone()))
     }
 
+    /// The round trip to `peer`, once the link's measurements can be trusted.
+    fn round_trip(&self, peer: &PeerView) -> Option<Duration> {
+        let peer_uptime = Duration::from_millis(now_ms().saturating_sub(peer.started_ms));
+        let is_warm = peer_uptime.min(self.0.prefixes.created.elapsed()) >= WARM_UP;
+        peer.rtt.filter(|_| is_warm).map(|rtt| rtt.least)
+    }
+
     async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, String> {
         let (view, (peer, _)) = (&self.0.node.view, self.live_peer(node).ok_or("the node is not responding")?);
         let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
@@ -198,7 +213,10 @@ impl Stages {
         let question = &Question::Holdings { tags: cache.tags(prompt.tokens), adapter: prompt.adapter };
         let (began, mut replies) = (Instant::now(), FuturesUnordered::new());
         for &node in view.mesh().members.keys() {
-            if self.live_peer(node).is_some_and(|(_, peer)| peer.rtt.is_none_or(|rtt| rtt.least <= round_trip_max)) {
+            if self
+                .live_peer(node)
+                .is_some_and(|(_, peer)| self.round_trip(&peer).is_none_or(|rtt| rtt <= round_trip_max))
+            {
                 replies.push(async move { (node, self.ask(node, question, WAIT_MAX).await) });
             }
         }
@@ -231,7 +249,14 @@ impl Stages {
             let _alone = self.0.prefixes.transferring.lock().await;
             located.nodes.insert(slot.node, self.holdings(&cache.tags(prompt.tokens), prompt.adapter));
             let mut sources = BTreeSet::new();
-            for piece in plan(&located).map(|transfer| transfer.pieces).unwrap_or_default() {
+            let pieces = plan(&located).map(|transfer| transfer.pieces).unwrap_or_default();
+            let total_bytes = pieces.iter().map(|piece| piece.bytes).fold(0, u64::saturating_add);
+            let (copying_since, mut done_bytes) = (Instant::now(), 0u64);
+            for piece in pieces {
+                if will_overrun(done_bytes, total_bytes, copying_since.elapsed(), deadline) {
+                    return Err("it would be slower than prefill".to_owned());
+                }
+                done_bytes = done_bytes.saturating_add(piece.bytes);
                 if sources.insert(piece.from) {
                     self.learn_plans(device, piece.from, deadline).await?;
                 }
@@ -245,11 +270,13 @@ impl Stages {
         }
     }
 
+    /// Zero for a link without trusted measurements. The copy then starts, and its own speed decides whether it goes on.
     fn copy_time(&self, from: NodeId, bytes: u64) -> Duration {
         let Some((_, peer)) = self.live_peer(from) else { return Duration::MAX };
-        let round_trip_s = peer.rtt.map_or(NEARBY, |rtt| rtt.least).as_secs_f64();
-        let sending_s = bytes as f64 / peer.throughput_bytes_s.unwrap_or(BYTES_S_UNKNOWN);
-        Duration::try_from_secs_f64(round_trip_s + sending_s).unwrap_or(Duration::MAX)
+        let Some((round_trip, bytes_s)) = self.round_trip(&peer).zip(peer.throughput_bytes_s) else {
+            return Duration::ZERO;
+        };
+        Duration::try_from_secs_f64(round_trip.as_secs_f64() + bytes as f64 / bytes_s).unwrap_or(Duration::MAX)
     }
 
     /// Lets the engine find a peer's files although the new layout has other precisions.

@@ -58,7 +58,7 @@ impl Script {
         Ok(Self { prompts, text, context_tokens, reply_token, earlier: Vec::new(), turns: Vec::new() })
     }
 
-    /// A coding agent's day. Its longest prompt has about 13,000 tokens.
+    /// A coding agent's day. Its longest prompt has up to about 20,000 tokens.
     pub fn day(&mut self, seed: u64) -> Result<Vec<(Phase, Vec<Turn>)>> {
         let (rng, mut phases) = (&mut StdRng::seed_from_u64(seed), Vec::new());
         let mut main = self.agent(rng.random_range(4000..5000));

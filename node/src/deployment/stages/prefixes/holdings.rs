@@ -190,6 +190,11 @@ impl Located {
     }
 }
 
+/// Whether a copy would take longer than `limit`, at the speed that it has had so far.
+pub(super) fn will_overrun(done_bytes: u64, total_bytes: u64, elapsed: Duration, limit: Duration) -> bool {
+    elapsed > COPY_TIME_FREE && elapsed.as_secs_f64() * total_bytes as f64 > limit.as_secs_f64() * done_bytes as f64
+}
+
 /// The pieces of other nodes' files that `own` needs to continue `layers` at `point`.
 fn missing_pieces(files: &[(NodeId, &Stored)], own: NodeId, layers: Range<u16>, point: usize) -> Vec<Piece> {
     let mut pieces = BTreeMap::new();

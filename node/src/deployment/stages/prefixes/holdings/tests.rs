@@ -85,3 +85,9 @@ fn layers_with_full_attention_need_no_point_although_their_former_stage_did() {
     let located = located([0..8, 0..8], [disk(0..4, &[1024]), later]);
     assert_eq!(copied(&located, B, 10 * MB), [(512, 0..4), (1025, 0..4)]);
 }
+
+#[test]
+fn a_copy_is_judged_by_its_own_speed_after_a_second() {
+    let overruns = |done, ms| will_overrun(done, 100, Duration::from_millis(ms), Duration::from_secs(10));
+    assert_eq!([overruns(1, 900), overruns(19, 2000), overruns(21, 2000)], [false, true, false]);
+}
