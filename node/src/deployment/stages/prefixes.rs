@@ -238,7 +238,11 @@ impl Stages {
         let (slot, generation, has_asked) = (Slot::new(view.node(), device), cache.generation(), located.is_some());
         let lacks = |it: &Located| it.held().get(&slot).is_some_and(|held| held + GAIN_TOKENS_MIN <= it.tokens);
         let located = cache.is_enabled().then(|| located.or_else(|| self.locate_here(prompt))).flatten();
-        let Some(mut located) = located.filter(lacks) else { return };
+        let Some(mut located) = located else { return };
+        located.discount_memory(slot.node);
+        if !lacks(&located) {
+            return;
+        }
         if !has_asked {
             self.ask_peers(&mut located, prompt).await;
         }
@@ -248,6 +252,7 @@ impl Stages {
         let copy = async {
             let _alone = self.0.prefixes.transferring.lock().await;
             located.nodes.insert(slot.node, self.holdings(&cache.tags(prompt.tokens), prompt.adapter));
+            located.discount_memory(slot.node);
             let mut sources = BTreeSet::new();
             let pieces = plan(&located).map(|transfer| transfer.pieces).unwrap_or_default();
             let total_bytes = pieces.iter().map(|piece| piece.bytes).fold(0, u64::saturating_add);

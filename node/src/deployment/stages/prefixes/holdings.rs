@@ -122,6 +122,14 @@ impl Located {
         self.topology.stages.iter().filter_map(held).collect()
     }
 
+    /// Ignores the pages in the memory of `node` if its layers need a resume point. A chat that has moved there brought
+    /// all its pages but only its last point, so a prompt that diverges earlier still needs a point from the old host.
+    pub(super) fn discount_memory(&mut self, node: NodeId) {
+        if let Some(held) = self.nodes.get_mut(&node).filter(|held| held.disk.iter().any(|file| file.needs_state)) {
+            held.memory.clear();
+        }
+    }
+
     /// The stages that have cached clearly more of the prompt than the complete copy on `node`, and would finish its
     /// prefill no later.
     pub fn ahead_of(&self, node: NodeId) -> Vec<Slot> {

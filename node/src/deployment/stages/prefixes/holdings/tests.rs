@@ -91,3 +91,13 @@ fn a_copy_is_judged_by_its_own_speed_after_a_second() {
     let overruns = |done, ms| will_overrun(done, 100, Duration::from_millis(ms), Duration::from_secs(10));
     assert_eq!([overruns(1, 900), overruns(19, 2000), overruns(21, 2000)], [false, true, false]);
 }
+
+#[test]
+fn a_new_chat_copies_the_point_of_its_system_prompt_although_the_pages_are_in_memory() {
+    let mut moved = disk(0..8, &[1024]);
+    moved.disk.pop();
+    moved.memory.push((0..8, 1024));
+    let mut located = located([0..8, 0..8], [moved, disk(0..8, &[1024])]);
+    located.discount_memory(A);
+    assert_eq!(copied(&located, A, 10 * MB), [(1025, 0..8)]);
+}
