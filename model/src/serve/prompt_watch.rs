@@ -1,4 +1,4 @@
-//! What an engine reports about a prompt while it runs: the result of its cache lookup, and how far it is computed.
+//! Reports on a running prompt: the result of its cache lookup, and its prefill progress.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,8 +15,8 @@ pub struct Lookup {
     pub obstacle: Obstacle,
 }
 
-/// What kept a lookup from finding more, as far as the engine knows. The numbers are sent between stages, which report
-/// the highest.
+/// The reason that a lookup did not find a longer prefix, if the engine knows one. Stages exchange the numeric codes,
+/// and report the highest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Obstacle {
     #[default]

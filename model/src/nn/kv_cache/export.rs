@@ -1,7 +1,7 @@
 //! Exports pages and slots of recurrent state as bytes, one layer at a time, and imports them bit for bit.
 //!
-//! An exported page has the rows of each of the layer's caches that use the page's pool. Its size and contents do not
-//! depend on the size of the pool or on the other layers. Only kernels of the same class can import it.
+//! A layer may have several caches in one pool, and an exported page concatenates their rows. Its size and contents do
+//! not depend on the size of the pool or on the other layers. Only kernels of the same class can import it.
 
 use coel_kernels::{DynKernels, internal::GroupPages, kv::CacheShape};
 
@@ -40,7 +40,8 @@ struct Part {
     /// The layer's index in the group.
     slot: usize,
     bytes: usize,
-    /// Set if pages do not hold whole groups of positions. The device cache then has a page for each row.
+    /// The number of positions per group, if a page does not hold a whole number of groups. The device cache then has a
+    /// page for each row.
     uneven_ratio: Option<usize>,
 }
 
@@ -51,8 +52,8 @@ impl Part {
         pages.iter().flat_map(|page| page * each..(page + 1) * each).collect()
     }
 
-    /// The leading bytes that a sequence has written in its `index`-th page. The rest belong to an earlier user of the
-    /// page.
+    /// The number of bytes that a sequence has written at the start of its `index`-th page. The remaining bytes are
+    /// stale data from the page's previous user.
     fn written(self, index: usize, page_tokens: usize) -> usize {
         self.uneven_ratio.map_or(self.bytes, |ratio| {
             let groups = (index + 1) * page_tokens / ratio - index * page_tokens / ratio;
@@ -102,8 +103,8 @@ impl KvCache {
         self.plan.page_bytes(layer, pool)
     }
 
-    /// The contents of `pages`, one after the other. They must be full, and be consecutive pages of one sequence, of
-    /// which `first` is the index of the first.
+    /// The concatenated contents of `pages`, which must be full and consecutive pages of one sequence. `first` is the
+    /// index of `pages[0]` in that sequence's page table.
     pub(crate) fn export(
         &self,
         kernels: &dyn DynKernels,
@@ -131,7 +132,7 @@ impl KvCache {
         Ok(bytes)
     }
 
-    /// Overwrites `pages` with as many [exported](Self::export) pages.
+    /// Overwrites `pages` with the [exported](Self::export) pages in `bytes`.
     pub(crate) fn import(
         &mut self,
         kernels: &dyn DynKernels,

@@ -81,8 +81,8 @@ pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result
     run(node.blobs.clone(), log, false, false, Task::Gc { keep_bytes: 0, dry_run }, talk).await
 }
 
-/// Runs `gc` on the files that belong to no model in `log`; any other task fails. A model whose manifest is on the disk
-/// is kept even if `log` lacks it, because the log may have been lost.
+/// Runs `gc` on the files that belong to no model in `log`. Tasks other than `gc` fail. A model whose manifest is on
+/// the disk is kept even if `log` lacks it, because the log may have been lost.
 pub(super) async fn run(
     blobs: Arc<Blobs>,
     log: Arc<MeshState>,

@@ -100,7 +100,8 @@ impl HitLog {
         if let Some((reason, shared)) = self.why_missed(&new) {
             metrics.note_miss(reason);
             let mut message = explain(reason, shared);
-            // A restart empties `recent`, so a prompt that was never stored then looks new.
+            // A restart empties `recent`, so a repeated prompt can look new. Mention that the disk was not used, since
+            // that may be the real cause.
             if reason == MissReason::New && new.lookup.obstacle == Obstacle::MemoryOnly {
                 message += "; the disk cache is off or the request opted out";
             }

@@ -22,7 +22,7 @@ impl Permits {
         Self { plain, scoring }
     }
 
-    /// `None` if too few are left.
+    /// Takes one permit per completion. Returns `None` if too few are left.
     pub fn take(&self, completions: usize, scores_prompt: bool) -> Option<OwnedSemaphorePermit> {
         let permits = if scores_prompt { &self.scoring } else { &self.plain };
         permits.clone().try_acquire_many_owned(completions as u32).ok()
