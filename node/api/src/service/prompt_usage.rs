@@ -7,12 +7,19 @@ use serde::{Deserialize, Serialize};
 
 /// The progress of a running prefill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PrefillProgress {
     /// Tokens that are cached or computed.
     pub done: u64,
     pub total: u64,
     /// `None` until there is a rate, and while nothing advances.
     pub seconds_left: Option<u64>,
+}
+
+impl PrefillProgress {
+    pub fn new(done: u64, total: u64, seconds_left: Option<u64>) -> Self {
+        Self { done, total, seconds_left }
+    }
 }
 
 /// A prompt's token counts. Both are final once the first event has been received, and are 0 if the service does not

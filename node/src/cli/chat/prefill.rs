@@ -19,7 +19,7 @@ pub struct PrefillLine {
 }
 
 impl PrefillLine {
-    pub fn show(&mut self, PrefillProgress { done, total, seconds_left }: PrefillProgress) {
+    pub fn show(&mut self, PrefillProgress { done, total, seconds_left, .. }: PrefillProgress) {
         let left = seconds_left.map(|seconds| format!(", {}", time_left(Duration::from_secs(seconds))));
         let text = format!("Prefilling: {done} of {total} tokens{}", left.unwrap_or_default());
         if io::stderr().is_terminal() {

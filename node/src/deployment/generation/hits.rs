@@ -157,6 +157,7 @@ fn explain(reason: MissReason, shared: usize) -> String {
         MissReason::NotStored => "its prefix left memory, and the disk cache is off or the request opted out",
         MissReason::Evicted => "its prefix was evicted or cleared, or the model's settings changed",
         MissReason::Damaged => "its entry on disk was damaged",
+        _ => reason.name(),
     };
     text.to_owned()
 }

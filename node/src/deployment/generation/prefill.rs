@@ -92,7 +92,7 @@ impl Prefill {
                 if is_news {
                     task.set(what, done, total);
                 }
-                PrefillProgress { done, total, seconds_left: task.left().map(|left| left.as_secs_f64().ceil() as u64) }
+                PrefillProgress::new(done, total, task.left().map(|left| left.as_secs_f64().ceil() as u64))
             }));
         }
     }
