@@ -153,7 +153,7 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> RunError {
     move |source| RunError::Io { what, source }
 }
 
-/// Shutdown triggers other than SIGTERM.
+/// The events that stop the node, in addition to SIGTERM.
 pub(crate) struct Shutdown {
     /// Whether SIGINT stops the node.
     pub on_interrupt: bool,

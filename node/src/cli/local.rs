@@ -76,7 +76,7 @@ pub struct LocalArgs {
     /// exists, and learns as it runs.
     #[arg(long, value_name = "PREDICTOR", env = "COEL_PREDICTOR", default_value = "lookahead")]
     predictor: PredictorChoice,
-    /// Whether weights that were quantized already are sliced.
+    /// Whether an already quantized checkpoint is quantized again.
     #[arg(skip)]
     is_requantized: bool,
 }

@@ -63,7 +63,7 @@ const PEER_PORT: u16 = 4600;
 /// Maximum size of the CPU kernels' thread pool.
 const THREADS_MAX: usize = 256;
 
-/// `--data DIR`, which every command takes that runs or talks to a node.
+/// The `--data DIR` flag of every command that runs a node or talks to one.
 #[derive(Debug, Clone, Args)]
 pub struct DataArgs {
     /// Data folder of the node; required if neither XDG_DATA_HOME nor HOME is set.
@@ -327,8 +327,8 @@ impl NodeConfig {
         self.executor
     }
 
-    /// The KL budget of `--wire auto`. It is stored separately, because `quality` holds only the wire mode that this
-    /// budget selects for the bundled model.
+    /// The KL budget of `--wire auto`. The wire mode that meets it depends on the model, and `quality` holds only the
+    /// mode for the bundled model.
     pub fn kl_budget(&self) -> Option<KlBudget> {
         self.kl_budget
     }

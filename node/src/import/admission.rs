@@ -26,7 +26,7 @@ const NEW_MODEL: ModelId = ModelId([0; 32]);
 /// A registered model.
 #[derive(Clone)]
 pub(super) struct KnownModel {
-    /// For a ladder, only the registered file.
+    /// The model's metadata. For a ladder, it describes only the rung that was registered.
     pub meta: Arc<ModelMeta>,
     pub name: String,
 }
@@ -188,7 +188,7 @@ impl ImportContext {
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
     let mesh = importer.view.model_inputs();
     let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());
-    // More nodes would not help a sole member that cannot hold even one layer.
+    // If the only member cannot hold even one layer, it could not run a stage after other nodes join either.
     let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
     if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {
         sizes.check_memory(name, &importer.limits).map_err(|short| sizes.explain(&short))?;

@@ -12,7 +12,7 @@ pub(crate) enum Reach {
     Replicas,
     /// Only disk replicas and fallback rungs.
     Protected,
-    /// Also last copies that can be downloaded or derived again.
+    /// All spare blobs, including last copies that can be downloaded or derived again.
     All,
 }
 

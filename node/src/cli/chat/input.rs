@@ -1,6 +1,7 @@
 //! Reads the chat's messages from a line editor on a terminal.
 //!
-//! Reads block, so each runs on its own thread. Invariant: if a read is cancelled, the terminal's mode is restored.
+//! Each read runs on its own thread, because it blocks. Invariant: if a read is cancelled, the terminal's mode is
+//! restored.
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -39,8 +40,8 @@ impl LineEditor {
             Config::builder().max_history_size(HISTORY_LINES)?.history_ignore_space(true).auto_add_history(true);
         let mut editor = DefaultEditor::with_config(config.behavior(behavior).build())?;
         let history = data.join(HISTORY_FILE);
-        // Create the file here. To create the file, rustyline would change the process-wide umask. That would affect a
-        // node running in this process. The chat works without a history, so errors are ignored.
+        // Create the file before rustyline does, because it would change the umask and so affect a node running in this
+        // process. The chat works without a history, so errors are ignored.
         let _ = open_private(&history, Open::Append);
         let _ = editor.load_history(&history);
         Ok(Self { editor: Arc::new(Mutex::new(editor)), history })

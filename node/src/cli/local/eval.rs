@@ -20,7 +20,7 @@ use crate::cli::policies::{self, Comparison};
 use crate::cli::{Failure, Output, print};
 use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};
 
-/// `coel eval`: one of the three, or policies compared on texts and, if wanted, questions.
+/// The arguments of `coel eval`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("remote").multiple(true)))]
 pub struct Eval {

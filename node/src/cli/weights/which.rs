@@ -74,7 +74,8 @@ impl Which {
     }
 
     /// Expands the ranges without knowing the model; the node later checks that the parts exist. Returns `None` if a
-    /// range spans layers of experts or reaches [`EXPANDED_MAX`], since expanding it needs the model's [`Extent`].
+    /// range of experts spans several layers, or if any range reaches [`EXPANDED_MAX`]. Those need the model's
+    /// [`Extent`].
     pub fn expand(&self) -> Option<Selection> {
         let small = |number: u64| (number < EXPANDED_MAX).then_some(number as u16);
         let (mut experts, mut layers) = (BTreeSet::new(), BTreeSet::new());

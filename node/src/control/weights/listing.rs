@@ -19,7 +19,7 @@ use crate::monitor::status::SingleCopy;
 pub struct Listing {
     /// The model's id.
     pub model: String,
-    /// The name of the queried node.
+    /// The name of the node that made this listing.
     pub node: String,
     /// One row per slice, in manifest order.
     pub slices: Vec<SliceRow>,
@@ -28,7 +28,7 @@ pub struct Listing {
 /// One slice of a part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceRow {
-    /// `config.json`, `layer.3`, `3.17`.
+    /// The part's name, such as `config.json`, `layer.3` or `3.17`.
     pub part: String,
     /// `exact`, `base` or `refine`; `file` for a file.
     pub slice: String,
@@ -36,7 +36,7 @@ pub struct SliceRow {
     pub bytes: u64,
     /// The blob's hash.
     pub blob: BlobId,
-    /// Whether the placement assigns it to the queried node.
+    /// Whether the placement assigns it to the node that made the listing.
     pub wanted: bool,
     /// Whether it is on that node's disk.
     pub here: bool,

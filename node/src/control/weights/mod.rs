@@ -3,8 +3,8 @@
 //! A [`Task`] is the request, a [`Stock`] the weights that it operates on, and a [`Talk`] its progress channel. The
 //! pure decision logic is in [`crate::catalog::inventory`].
 //!
-//! Invariants: an interrupted task leaves a consistent state, and resumes when it is repeated; a report without a fault
-//! means that all requested blobs are on disk and verified.
+//! Invariants: an interrupted task leaves a consistent state, and resumes when it is repeated; if a fetch reports no
+//! fault, all requested blobs are on disk and verified.
 //!
 //! | module | task |
 //! |---|---|
@@ -106,7 +106,7 @@ pub enum Task {
 }
 
 impl Task {
-    /// Whether it covers every model unless one is named.
+    /// Whether the task applies to all models by default.
     fn covers_disk(&self) -> bool {
         matches!(self, Self::Verify { .. } | Self::Gc { .. })
     }

@@ -24,7 +24,7 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// The shares in the mesh of `stock`. A stopped node uses `logged`, the deployment in its log.
+    /// Reads the deployment of `stock`'s model. A stopped node uses `logged`, the deployment in its log.
     pub async fn of(stock: &Stock, logged: Deployment) -> Self {
         let Some(running) = &stock.running else {
             let (config, blobs) = (stock.manifest.file("config.json").cloned(), stock.blobs.clone());

@@ -1,9 +1,9 @@
 //! The state machine for one layer's expert call.
 //!
-//! [`LayerCall`] tracks the pending pairs and the attempts in flight. It decides on hosts, deadlines, failover, when to
-//! give up, and which nodes the error names. A driver passes each event to [`LayerCall::handle`] as a [`CallInput`] and
-//! executes the resulting [`CallEffect`]s. Time, randomness and the home's [`HostTable`] are arguments, so every
-//! failure can be replayed.
+//! [`LayerCall`] tracks the pending (row, expert) pairs and the attempts in flight. It decides on hosts, deadlines,
+//! failover, when to give up, and which nodes the error names. A driver passes each event to [`LayerCall::handle`] as a
+//! [`CallInput`] and executes the resulting [`CallEffect`]s. Time, randomness and the home's [`HostTable`] are
+//! arguments, so every failure can be replayed.
 //!
 //! If a host fails, times out or no longer holds an expert, its pairs are reassigned to other replicas at once. If no
 //! replica is left, the failed hosts are retried after a pause (a *second chance*), since only the connection may have

@@ -33,7 +33,7 @@ use crate::import::{ImportError, Importer};
 const RESUMES: &str = "Fix that and pull again; the pull resumes";
 /// After this many failed batches, a node is assigned no more.
 const FAILURES_MAX: usize = 3;
-/// Timeout and retry delay for a member to come back before its parts are downloaded again. Covers a Wi-Fi reconnect.
+/// Time to wait for a lost member before its parts are downloaded again. It is long enough for Wi-Fi to reconnect.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const REJOIN_RETRY: Duration = Duration::from_secs(1);
 /// Retry delays that one member reports within this time are shown once.
@@ -41,7 +41,8 @@ const SAME_WAIT: Duration = Duration::from_secs(1);
 /// Time to wait for members before the pull starts, since they may have parts from an earlier pull. Slower members join
 /// later.
 const START_DELAY_MAX: Duration = Duration::from_secs(10);
-/// Progress is reported once per period or step. A report for every packet would cost as much CPU as storing it.
+/// Progress is reported at this interval, and after each `1 / REPORT_STEPS` of the download. A report for every packet
+/// would cost as much CPU as storing it.
 const REPORT_PERIOD_MS: u128 = 100;
 const REPORT_STEPS: u64 = 200;
 

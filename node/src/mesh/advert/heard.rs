@@ -66,7 +66,7 @@ impl Heard {
         read(member)
     }
 
-    /// The number of the last clear of its prompt cache that `node` has advertised, or 0.
+    /// The sequence number of `node`'s latest prompt cache clear, or 0 if it has advertised none.
     pub fn cache_clear(&self, node: NodeId, view: &PeerView) -> u64 {
         self.read(node, view, |member| member.gossiped.as_ref()?.cache_clear).unwrap_or(0)
     }

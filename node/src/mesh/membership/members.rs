@@ -1,4 +1,4 @@
-//! Keeps gossip's member list in sync with the log, and this node's own log entry up to date.
+//! Keeps gossip's member list in sync with the log, and keeps this node's member record up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -95,7 +95,7 @@ fn address_rank(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
 /// The state from which gossip's member list is derived.
 #[derive(Default)]
 struct AdmissionCache {
-    /// Members of the log, and removed nodes that still vote or are in their grace period.
+    /// The members that the log lists, and removed nodes that still vote or are in their grace period.
     members: BTreeMap<NodeId, (PeerId, Vec<Multiaddr>)>,
     /// End of each removed node's grace period.
     grace_deadlines: BTreeMap<NodeId, Instant>,

@@ -12,7 +12,7 @@ use crate::placement::Flips;
 /// Refresh interval, so that old flips expire.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Tracks every placement until the node stops.
+/// Tracks changes to the default model's placement until the node stops.
 pub async fn follow(view: MeshView, metrics: Arc<Metrics>) {
     let (mut state, mut flips) = (view.watch_mesh(), Flips::default());
     loop {

@@ -119,7 +119,7 @@ impl MeshView {
         &self.prompt_cache
     }
 
-    /// Enables foreground work.
+    /// Tracks the work that a local user is waiting for, so that it can run at foreground priority.
     pub(crate) fn with_waiters(self) -> Self {
         Self { waiters: Waiters::new(ids::peer_key(self.gossip.local_peer_id()), self.unscoped().watch_mesh()), ..self }
     }
@@ -226,7 +226,7 @@ impl MeshView {
         peer.and_then(|peer| self.peers().get(&peer).map(advert::has_lost_log)).unwrap_or(false)
     }
 
-    /// If nothing can be committed until voters return, the explanation and remedy.
+    /// Explains a lost quorum and how to restore it. `None` unless the quorum is lost.
     pub fn quorum_lost(&self) -> Option<String> {
         let lost = || {
             let lost = self.quorum().why_lost(&self.mesh().labels());
