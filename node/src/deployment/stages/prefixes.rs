@@ -36,16 +36,17 @@ use recent::RecentPages;
 /// The header names the model, and the payload is a [`Question`] in CBOR. An empty reply is a refusal. A frame must hold
 /// one layer of a file.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/prefix/1", 64 << 20);
-/// The limit for every message but a file. The tags of the longest request take 9 bytes a page.
+/// The size limit of every message except a file. It fits the tags of the longest request, at 9 bytes per page.
 const MESSAGE_BYTES_MAX: usize = 16 * TOKENS_MAX / PAGE_TOKENS;
 /// Files are fetched in groups of layers of about this size, which bounds the memory on both nodes.
 const FETCH_BYTES: u64 = 4 << 20;
-/// The fraction of the prefill at stake that a query may take.
+/// The timeout of a query, as a fraction of the prefill time that the answers could save.
 const WAIT_FRACTION: f64 = 0.05;
-/// Bounds on that wait. It is used up only on a peer that has gone silent, until gossip suspects it.
+/// Bounds on that timeout. It normally expires only for a peer that has gone silent and that gossip does not suspect
+/// yet.
 const WAIT_MIN: Duration = Duration::from_millis(500);
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Peers within this round trip are asked however little is at stake.
+/// Peers within this round trip are always asked, even if their answer could save little time.
 const NEARBY: Duration = Duration::from_millis(20);
 /// For this long after either end has started, a link's measurements are not trusted: they are few, and were taken
 /// while the nodes were loading.
@@ -72,7 +73,7 @@ pub fn is_prefix_message(bytes: &[u8]) -> bool {
 /// One model's state on this node.
 pub(super) struct Prefixes {
     created: Instant,
-    /// By device.
+    /// For each device, an estimate of the pages that its engine has in memory.
     recent: Mutex<BTreeMap<u8, RecentPages>>,
     /// Held during a transfer, so that requests with a common prefix copy it once.
     transferring: tokio::sync::Mutex<()>,
@@ -91,7 +92,7 @@ pub(crate) struct Prompt<'a> {
     pub adapter: Option<AdapterVersion>,
 }
 
-/// Makes the tags of different adapters differ.
+/// Mixes the adapter into the tags, so that the same tokens have different tags under different adapters.
 fn adapted(tags: &[u64], adapter: Option<AdapterVersion>) -> Vec<u64> {
     let salt = adapter.and_then(|version| version.first_chunk().copied()).map_or(0, u64::from_le_bytes);
     tags.iter().map(|tag| tag ^ salt).collect()
@@ -184,7 +185,8 @@ impl Stages {
         reply.map(|frame| frame.payload).map_err(|error| error.to_string())
     }
 
-    /// Finds out who holds a new request's prefix. `None` if that cannot affect where it runs.
+    /// Finds the nodes that have cached a new request's prefix. Returns `None` if the result could not affect the
+    /// request's route.
     pub async fn locate(&self, prompt: Prompt<'_>) -> Option<Located> {
         let mut located = self.locate_here(prompt)?;
         let usable = located.topology.stages.iter().filter(|stage| stage.is_usable);
@@ -195,7 +197,7 @@ impl Stages {
         Some(located)
     }
 
-    /// This node's holdings. `None` for a short prompt, or without peers.
+    /// Looks the prompt up on this node only. Returns `None` if the prompt is short or the node has no peers.
     fn locate_here(&self, Prompt { tokens, adapter }: Prompt<'_>) -> Option<Located> {
         let StageHandles { view, loaded, .. } = &self.0.node;
         (tokens.len() >= GAIN_TOKENS_MIN && view.mesh().members.len() > 1).then(|| Located {
@@ -205,7 +207,7 @@ impl Stages {
         })
     }
 
-    /// Asks all peers at once, and waits for as long as their answers could pay off.
+    /// Asks all peers concurrently. The timeout depends on the prefill time that their answers could save.
     async fn ask_peers(&self, located: &mut Located, prompt: Prompt<'_>) {
         let (view, cache) = (&self.0.node.view, self.cache());
         let wait = |it: &Located| Some(it.at_stake(0..it.topology.layers)?.mul_f64(WAIT_FRACTION));
@@ -231,8 +233,8 @@ impl Stages {
         debug!(held = ?located.held(), unanswered = replies.len(), took = ?began.elapsed(), "located a prefix");
     }
 
-    /// Copies the cache files of `prompt` that the stage of `device` lacks from peers' disks, if that is faster than
-    /// computing them. Peers are asked first, unless the prefix is already `located`.
+    /// Copies from peers' disks the cache files of `prompt` that the stage of `device` lacks, if that is faster than
+    /// prefill. Unless `located` is given, it first asks the peers which files they have.
     pub async fn gather(&self, device: u8, prompt: Prompt<'_>, located: Option<Located>) {
         let (view, cache) = (&self.0.node.view, self.cache());
         let (slot, generation, has_asked) = (Slot::new(view.node(), device), cache.generation(), located.is_some());
@@ -284,7 +286,8 @@ impl Stages {
         Duration::try_from_secs_f64(round_trip.as_secs_f64() + bytes as f64 / bytes_s).unwrap_or(Duration::MAX)
     }
 
-    /// Lets the engine find a peer's files although the new layout has other precisions.
+    /// Fetches the precision plans under which a peer wrote its files. The engine needs them to look those files up if
+    /// the new layout has different precisions.
     async fn learn_plans(&self, device: u8, from: NodeId, deadline: Duration) -> Result<(), String> {
         let (note, cache) = (self.ask(from, &Question::Plans, deadline).await?, self.cache());
         if note.len() > MESSAGE_BYTES_MAX {
