@@ -238,6 +238,14 @@ impl MeshView {
     /// Commits a user's import, load, unload, pin or alias. Without a quorum, it takes effect on this node alone, if
     /// possible.
     pub(crate) async fn update_or_local(&self, update: Update) -> Result<(), String> {
+        // Local mode lasts a moment longer than the voters' absence. A load, unload or pin that is applied locally in
+        // that moment would be discarded with the fork at once, so wait for the log.
+        if matches!(update, Update::Wish { .. } | Update::Pin { .. }) {
+            tokio::select! {
+                _ = timeout(PROPOSE_DEADLINE, self.until_fork(|fork| fork.lost_at.is_none())) => {}
+                _ = self.until_quorum_lost() => {}
+            }
+        }
         loop {
             if !self.is_local() {
                 let updated = tokio::select! {
