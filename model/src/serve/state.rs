@@ -139,7 +139,7 @@ struct Locked {
     gate_bias: Option<Arc<GateBias>>,
     /// The id of the arrangement, as last read.
     arrangement: u64,
-    /// What that id was derived from. `None` after a change of the trunk or the gate bias.
+    /// The inputs of that id. `None` after a change of the trunk or the gate bias.
     sources: Option<Sources>,
     /// The expert source's change counter, as of the last time that the source was needed.
     source_changes: u64,
