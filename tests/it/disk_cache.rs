@@ -218,6 +218,8 @@ impl Rig {
 
     async fn check(mut self) {
         let mut chat = self.new_chat().await;
+        // A node whose folder looks copied refuses calls for 3 s, so the next request finds it still starting.
+        fs::write(self.mesh.nodes()[0].data().join("fingerprint"), "another disk").unwrap();
         self.restart().await;
         self.assert_resumes(self.mesh.nodes().len() - 1, &mut chat, "after a restart, through the last node").await;
 

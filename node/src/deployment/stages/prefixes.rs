@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, Incoming, Liveness, PeerId, PeerView, Protocol};
+use coel_gossip::{Frame, Incoming, Liveness, OpenError, PeerId, PeerView, Protocol, RequestError};
 use coel_model::internal::disk::ModelCache;
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_os::sync::lock;
@@ -21,7 +21,7 @@ use coel_store::{ModelId, NodeId, Slot, cbor};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info};
 
 use super::{StageHandles, Stages, topology};
@@ -51,6 +51,10 @@ const NEARBY: Duration = Duration::from_millis(20);
 /// For this long after either end has started, a link's measurements are not trusted: they are few, and were taken
 /// while the nodes were loading.
 const WARM_UP: Duration = Duration::from_secs(60);
+/// The time for which a query waits for a peer that has just started. Gossip reports such a peer as up while it still
+/// checks its identity and refuses all calls, which can take 3 s.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const STARTUP_RETRY: Duration = Duration::from_millis(50);
 /// A transfer is abandoned once it has taken this much longer than the prefill would have.
 const TRANSFER_SLACK: Duration = Duration::from_secs(5);
 
@@ -96,6 +100,11 @@ pub(crate) struct Prompt<'a> {
 fn adapted(tags: &[u64], adapter: Option<AdapterVersion>) -> Vec<u64> {
     let salt = adapter.and_then(|version| version.first_chunk().copied()).map_or(0, u64::from_le_bytes);
     tags.iter().map(|tag| tag ^ salt).collect()
+}
+
+/// Whether the peer's process started within [`WARM_UP`], or its start time is not known yet.
+fn is_new(peer: &PeerView) -> bool {
+    peer.started_ms == 0 || Duration::from_millis(now_ms().saturating_sub(peer.started_ms)) < WARM_UP
 }
 
 /// Answers members' questions until the swarm stops. `find` returns the stages of a model, loaded or not.
@@ -173,16 +182,22 @@ impl Stages {
 
     /// The round trip to `peer`, once the link's measurements can be trusted.
     fn round_trip(&self, peer: &PeerView) -> Option<Duration> {
-        let peer_uptime = Duration::from_millis(now_ms().saturating_sub(peer.started_ms));
-        let is_warm = peer_uptime.min(self.0.prefixes.created.elapsed()) >= WARM_UP;
+        let is_warm = !is_new(peer) && self.0.prefixes.created.elapsed() >= WARM_UP;
         peer.rtt.filter(|_| is_warm).map(|rtt| rtt.least)
     }
 
+    /// Repeats the question while the peer is still starting.
     async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, String> {
-        let (view, (peer, _)) = (&self.0.node.view, self.live_peer(node).ok_or("the node is not responding")?);
+        let (view, began) = (&self.0.node.view, Instant::now());
         let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
-        let reply = view.gossip().request(peer, PROTOCOL, frame, deadline).await;
-        reply.map(|frame| frame.payload).map_err(|error| error.to_string())
+        loop {
+            let (id, peer) = self.live_peer(node).ok_or("the node is not responding")?;
+            let may_be_starting = is_new(&peer) && began.elapsed() < STARTUP_TIMEOUT;
+            match view.gossip().request(id, PROTOCOL, frame.clone(), deadline).await {
+                Err(RequestError::Open(OpenError::Unsupported { .. })) if may_be_starting => sleep(STARTUP_RETRY).await,
+                reply => return reply.map(|frame| frame.payload).map_err(|error| error.to_string()),
+            }
+        }
     }
 
     /// Finds the nodes that have cached a new request's prefix. Returns `None` if the result could not affect the
@@ -213,17 +228,17 @@ impl Stages {
         let wait = |it: &Located| Some(it.at_stake(0..it.topology.layers)?.mul_f64(WAIT_FRACTION));
         let Some(round_trip_max) = wait(located).map(|wait| wait.max(NEARBY)) else { return };
         let question = &Question::Holdings { tags: cache.tags(prompt.tokens), adapter: prompt.adapter };
-        let (began, mut replies) = (Instant::now(), FuturesUnordered::new());
+        let (began, mut replies, mut wait_min) = (Instant::now(), FuturesUnordered::new(), WAIT_MIN);
         for &node in view.mesh().members.keys() {
-            if self
-                .live_peer(node)
-                .is_some_and(|(_, peer)| self.round_trip(&peer).is_none_or(|rtt| rtt <= round_trip_max))
+            if let Some((_, peer)) = self.live_peer(node)
+                && self.round_trip(&peer).is_none_or(|rtt| rtt <= round_trip_max)
             {
+                wait_min = if is_new(&peer) { STARTUP_TIMEOUT } else { wait_min };
                 replies.push(async move { (node, self.ask(node, question, WAIT_MAX).await) });
             }
         }
         while let Some(wait) = wait(located)
-            && let Ok(Some((node, reply))) = timeout_at(began + wait.max(WAIT_MIN), replies.next()).await
+            && let Ok(Some((node, reply))) = timeout_at(began + wait.max(wait_min), replies.next()).await
         {
             match reply.and_then(|bytes| cbor::from_slice(&bytes, MESSAGE_BYTES_MAX).map_err(|it| it.to_string())) {
                 Ok(holdings) => _ = located.nodes.insert(node, holdings),
