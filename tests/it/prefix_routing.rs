@@ -84,6 +84,12 @@ async fn in_the_expert_split_a_request_goes_to_the_peer_that_has_the_prefix() {
     let (cold_a, cold_b) = (ask(&mesh, 0, &on_a).await, ask(&mesh, 1, &on_b).await);
     assert!(resume(&mut mesh, 1, &on_a, &cold_a, "in memory").await.uses("a"));
 
+    // A request that opts out sends no hashes to b, so a does not learn that b has its prefix.
+    let opted_out = json!({"model": MODEL, "prompt": prompts.take(300), "max_tokens": 1, "cache_disk": false});
+    for node in [1, 0] {
+        assert_eq!(client(&mesh, node).complete(opted_out.clone()).await.unwrap().cached_tokens(), 0);
+    }
+
     assert!(mesh.node(1).stop().await);
     mesh.node(1).start(&Start::Again).await.unwrap();
     stages::wait_for(&mut mesh, Goal::SERVING).await.unwrap();

@@ -83,9 +83,9 @@ impl Completion {
         let fits = self.node.loaded.whole().is_some_and(|model| tokens.len() <= model.engine.kv_tokens());
         let stays_home = fits && stages::stays_home(&self.node.view);
         // The last token never comes from the cache, so leave it out of the lookup. A scored prompt needs no lookup,
-        // because it is computed in full.
+        // because it is computed in full. A prompt that opts out of the disk cache is not announced to other members.
         let prefix = Prompt { tokens: &tokens[..tokens.len().saturating_sub(1)], adapter };
-        let seeks_prefix = self.scores.is_none() && !(stays_home && self.has_own_rows());
+        let seeks_prefix = may_store && self.scores.is_none() && !(stays_home && self.has_own_rows());
         let located = match stages.as_ref().filter(|_| seeks_prefix) {
             Some(stages) => stages.locate(prefix).await,
             None => None,
@@ -104,7 +104,7 @@ impl Completion {
         if let Some(model) = self.node.loaded.whole().filter(|_| is_local) {
             // A node's stages do not overlap, so the one that runs all layers is its only stage.
             let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
-            if let Some(stages) = stages.as_ref().filter(|_| seeks_prefix && may_store) {
+            if let Some(stages) = stages.as_ref().filter(|_| seeks_prefix) {
                 stages.gather(device, prefix, located.clone()).await;
             }
             let options = match &self.adapter {
