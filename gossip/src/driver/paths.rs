@@ -449,8 +449,8 @@ impl Paths {
 fn surplus(connections: &[Connection]) -> Vec<ConnectionId> {
     let is_relayed = |connection: &&Connection| connection.end.is_relayed();
     let direct = connections.iter().filter(|connection| !is_relayed(connection));
-    // A direct connection counts only if it has answered since the relayed one opened, which may have been because the
-    // direct one went silent.
+    // A direct connection counts only if it has answered since the relayed one opened. The relayed one may have been
+    // dialled because the direct one went silent.
     let proven = direct.filter_map(|connection| connection.answered).max();
     let answering = connections.iter().filter(|connection| connection.answered.is_some());
     let latest = answering.filter(is_relayed).map(|connection| connection.since).max();

@@ -256,8 +256,8 @@ impl Driver {
         self.take_heard(peer);
         // The detector handles only monitored members.
         self.feed_state(state::Input::Used(peer));
-        // Redial only up to two TCP connections. Otherwise each doubt about a slow member would add one, until the
-        // limit closed a connection that is in use.
+        // Redial only while the peer has fewer than two direct TCP connections. Otherwise each doubt about a slow
+        // member would add one, until the limit closed a connection that is in use.
         if self.connections.direct_tcp(&peer) < 2 {
             self.feed_detector(liveness::Input::Doubted(peer));
         } else {

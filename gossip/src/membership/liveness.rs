@@ -203,7 +203,7 @@ impl Detector {
         verdicts.chain(self.watched.values().map(|watched| watched.dial_at)).flatten().min()
     }
 
-    /// Brings forward to now every redial that is due `within` this time.
+    /// Makes the redials of down members due now, if they are scheduled at most `within` from now.
     pub(crate) fn advance_dials(&mut self, within: Duration, now: Instant) {
         for watched in self.watched.values_mut().filter(|it| it.liveness == Liveness::Down && !it.connected) {
             if watched.dial_at.is_some_and(|at| at <= now + within) {

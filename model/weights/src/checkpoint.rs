@@ -59,7 +59,7 @@ pub struct Checkpoint {
     tensors: Tensors,
     /// The MTP layer, if there is a usable one.
     pub(crate) mtp: Option<Tensors>,
-    /// A tensor that is left out although it is not known to be optional.
+    /// The name of a tensor that the model does not use and that is not known to be optional.
     stray: Option<String>,
     /// The output head, if the checkpoint stores it although it is tied to the embeddings.
     copied_head: Option<TensorView>,

@@ -150,7 +150,7 @@ fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
         hasher.update(&chunk);
     }
     for (file, bytes) in [(&mut file, hasher.bytes()), (&mut chunks, hasher.chunks().len() as u64 * 32)] {
-        // ext4 writes a file back when it is closed if it was truncated to nothing.
+        // Avoid a needless truncation: after truncation to zero length, ext4 flushes the file on close.
         if file.metadata()?.len() != bytes {
             file.set_len(bytes)?;
         }
@@ -186,7 +186,7 @@ fn note_key(key: &PartKey) -> Vec<u8> {
     [[NOTE_PREFIX].as_slice(), key].concat()
 }
 
-/// The blobs of a previously imported part, whatever has become of their files.
+/// The blobs of a previously imported part. Does not check that their files still exist.
 pub fn import_note(blobs: &Blobs, key: &PartKey) -> Result<Option<Slices>, BlobError> {
     Ok(blobs.0.index.get(&note_key(key))?.map(|bytes| cbor::from_slice(&bytes, NOTE_BYTES_MAX)).transpose()?)
 }

@@ -21,7 +21,8 @@ impl Promises {
         self.0.insert(*id, (now + Blobs::PROMISE, is_firm));
     }
 
-    /// Ends the promise of a deleted blob. No peer relies on a copy that is downloaded later.
+    /// Ends the promise of a deleted blob. A copy that is downloaded later does not inherit it, since no peer relies on
+    /// that copy.
     pub fn end(&mut self, id: &BlobId) {
         self.0.remove(id);
     }

@@ -1,7 +1,8 @@
 //! Detects changes to the files that blobs are read from in place.
 //!
-//! Each hashing of a reference records its result with the stamps that the files had beforehand. The result holds for
-//! as long as the stamps do. Results are saved in batches, and one that is lost in a crash costs another hashing.
+//! When a reference is hashed, the result is recorded with its files' stamps (size, mtime and inode), taken before
+//! hashing. It stays valid until a stamp changes. Results are saved in batches; if a crash loses one, the blob is
+//! hashed again.
 
 use std::path::{Path, PathBuf};
 
@@ -134,7 +135,8 @@ impl Blobs {
         InPlace { place, files, hashed }
     }
 
-    /// Runs `hash` and, if `segments` are a reference, records its result. An I/O error leaves the last result.
+    /// Runs `hash` and, if `segments` are a reference, records its result. After an I/O error, the previous result is
+    /// kept.
     pub(super) fn stamped(
         &self,
         id: &BlobId,

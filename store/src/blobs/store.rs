@@ -39,7 +39,7 @@ pub struct Blobs(pub(super) Arc<Inner>);
 pub(super) struct Inner {
     pub index: Disk,
     pub outlines: Mutex<Outlines>,
-    /// The results of hashing references that the index does not have yet.
+    /// Verification results of references, not yet written to the index.
     pub unsaved: Mutex<BTreeMap<BlobId, stamps::Results>>,
     files: PathBuf,
     pub partial: PathBuf,
@@ -313,8 +313,8 @@ impl Blobs {
         self.record(id).is_ok_and(|record| matches!(record.keep, Keep::File)) && self.has(id)
     }
 
-    /// Whether the blob is indexed, its files are long enough, and those that it refers to have not changed since it
-    /// was hashed. The content is not verified.
+    /// Whether the blob is indexed, its files are long enough, and no referenced file has changed since the blob was
+    /// hashed. The content is not verified.
     pub fn has(&self, id: &BlobId) -> bool {
         stamps::standing(self, id).counts()
     }

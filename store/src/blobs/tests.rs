@@ -385,7 +385,7 @@ fn a_keyed_draft_resumes_after_its_last_good_chunk() {
     drop(draft);
     blobs.discard_drafts().unwrap();
     assert_eq!((fs::read_dir(dir.path().join("partial")).unwrap().count(), used(&blobs)), (0, whole.len() as u64));
-    // Eviction deletes the draft but leaves its hash file, which the next open removes.
+    // A hash file whose draft is gone is removed at the next open.
     drop((begun(&blobs, 0), fs::remove_file(&file)));
     drop(blobs);
     drop(Blobs::open(dir.path()).unwrap());

@@ -54,7 +54,7 @@ impl Blobs {
             hashed => hashed.map(|()| true)?,
         };
         match self.note_checked(&[(*id, is_whole)]) {
-            // A full disk still holds a valid copy.
+            // The result is valid even if the disk is too full to record it.
             Err(error) if !error.is_full_disk() => Err(error),
             _ => Ok(is_whole),
         }

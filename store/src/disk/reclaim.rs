@@ -1,7 +1,7 @@
 //! Lets caches use free disk space until weights or a database need it.
 //!
-//! A registered cache's bytes count as free in every reading of its file system, and a write that needs them deletes
-//! them first. The register is per process, because so is the competition for a file system.
+//! A registered cache's bytes count as free space on its file system, and a write that needs the space shrinks the
+//! cache first. The registry is process-wide, because all of a process's writers compete for the same space.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
