@@ -67,7 +67,7 @@ pub(crate) fn stem(name: &str) -> &str {
     split(name).map(|(stem, _)| stem).or_else(|| without_extension(name)).unwrap_or(name)
 }
 
-/// All files of the model that `name` is a file of, in order.
+/// The names of all shards of the model that `name` belongs to, in order.
 pub(crate) fn shards(name: &str) -> Vec<String> {
     let Some((stem, count)) = split(name) else { return vec![name.to_owned()] };
     let extension = &name[name.len() - EXTENSION.len()..];

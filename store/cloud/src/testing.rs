@@ -490,7 +490,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
 pub(crate) mod controls {
     use super::{Duration, Hub, files_below, io, sha256};
 
-    /// Lists the SHA-256 that each file has now in the repository's description. Blocks.
+    /// Hashes each file now, and publishes its SHA-256 in the repository's description. Blocks.
     pub fn list_hashes(hub: &Hub) -> io::Result<()> {
         for name in files_below(&hub.shared.folder).into_keys() {
             let hash = sha256(&hub.shared.folder.join(&name))?;

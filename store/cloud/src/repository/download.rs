@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 
 /// Files that are downloaded at once.
 const FILES_AT_ONCE: usize = 4;
-/// Downloads of a file before a wrong hash is blamed on its source.
+/// Number of times a file is downloaded before a hash mismatch is an error.
 pub(super) const ATTEMPTS: u32 = 2;
 const BUFFER_BYTES: usize = 1 << 20;
 /// Polling interval for a lock that another process holds.

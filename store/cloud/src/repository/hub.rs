@@ -1,7 +1,7 @@
 //! Repositories on the Hugging Face Hub: pinning a revision, and finding files in the local cache.
 //!
-//! A cached file is used if it belongs to the commit, or has the content's hash, and has the expected size. In offline
-//! mode no request is made.
+//! A cached file is used if it has the expected size and is either in the commit's snapshot or stored under the
+//! expected hash. In offline mode no request is made.
 
 use super::{Cloud, Repository, Source};
 use crate::cache::{Cache, is_hash, usable};
