@@ -85,14 +85,14 @@ impl Prefill {
             let now = self.phase();
             let is_news = std::mem::replace(&mut reported, now) != now;
             task.take_if(|_| now.is_none());
-            prompt.set_progress(now.map(|(what, done, total)| {
+            prompt.set_progress(now.and_then(|(what, done, total)| {
                 let task = task.get_or_insert_with(|| work.begin(Purpose::Background(model)));
                 // Report only changes. The position stands still during a batch, which can take many seconds, so
                 // repeating it would understate the prefill rate.
                 if is_news {
                     task.set(what, done, total);
                 }
-                PrefillProgress::new(done, total, task.left().map(|left| left.as_secs_f64().ceil() as u64))
+                client_progress(done, total, task.left())
             }));
         }
     }
@@ -104,6 +104,12 @@ fn phase(position: Option<usize>, tokens: usize) -> Option<(&'static str, u64, u
     (done + PAGE_TOKENS < tokens).then_some((what, done as u64, tokens as u64))
 }
 
+/// The progress to send to the client. `None` while no token is done, because the request may only be waiting: for the
+/// model, for admission, or behind another prompt on a stage.
+fn client_progress(done: u64, total: u64, left: Option<Duration>) -> Option<PrefillProgress> {
+    (done > 0).then(|| PrefillProgress::new(done, total, left.map(|left| left.as_secs_f64().ceil() as u64)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,5 +119,11 @@ mod tests {
         assert_eq!(phase(None, 1000), Some((BEFORE_PREFILL, 0, 1000)));
         assert_eq!(phase(Some(256), 1000), Some((PREFILLING, 256, 1000)));
         assert_eq!([phase(Some(999), 1000), phase(Some(1008), 1000), phase(None, 20)], [None; 3]);
+    }
+
+    #[test]
+    fn a_waiting_request_shows_its_client_no_prefill() {
+        let shown = |position| phase(position, 1000).and_then(|(_, done, total)| client_progress(done, total, None));
+        assert_eq!([None, Some(0), Some(256)].map(shown), [None, None, Some(PrefillProgress::new(256, 1000, None))]);
     }
 }
