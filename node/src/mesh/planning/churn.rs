@@ -1,8 +1,11 @@
 //! Maintains the metric of experts whose placement flips back and forth.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId};
 use tokio::time::timeout;
 
 use crate::base::metrics::Metrics;
@@ -12,17 +15,46 @@ use crate::placement::Flips;
 /// Refresh interval, so that old flips expire.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Tracks changes to the default model's placement until the node stops.
+/// Tracks changes to the placements of all models until the node stops.
 pub async fn follow(view: MeshView, metrics: Arc<Metrics>) {
-    let (mut state, mut flips) = (view.watch_mesh(), Flips::default());
+    let (mut state, mut flips) = (view.watch_mesh(), BTreeMap::new());
     loop {
         let agreed = state.borrow_and_update().clone();
-        if let Some(placement) = agreed.placement() {
-            flips.note(placement, &view.down(), Instant::now());
-        }
-        metrics.flips.set(flips.in_last_hour(Instant::now()) as i64);
+        metrics.flips.set(count(&mut flips, &agreed, &view.down(), Instant::now()) as i64);
         if let Ok(Err(_)) = timeout(PERIOD, state.changed()).await {
             return;
         }
+    }
+}
+
+/// Records each model's placement, and returns the sum of their flips in the last hour.
+fn count(flips: &mut BTreeMap<ModelId, Flips>, state: &MeshState, down: &BTreeSet<NodeId>, now: Instant) -> usize {
+    flips.retain(|model, _| state.models.contains_key(model));
+    for placement in state.models.keys().filter_map(|model| state.placement_of(*model)) {
+        flips.entry(placement.model).or_default().note(placement, down, now);
+    }
+    flips.values_mut().map(|one| one.in_last_hour(now)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::internal::ModelRecord;
+    use coel_store::{Epoch, ExpertId, Placement, Precision, Replica};
+
+    use super::*;
+
+    #[test]
+    fn the_flips_of_every_model_count() {
+        let (mut flips, now) = (BTreeMap::new(), Instant::now());
+        let mut state = MeshState { default: Some(ModelId([1; 32])), ..MeshState::default() };
+        let mut place = |model: u8, epoch: u64, node: u64| {
+            let (model, replica) = (ModelId([model; 32]), Replica::wanted(Precision::Exact));
+            let replicas = [(ExpertId::new(0, 0), [(NodeId(node), replica)].into())].into();
+            let placement = Some(Placement { epoch: Epoch(epoch), model, replicas, trunk_ready: BTreeSet::new() });
+            state.models.insert(model, Arc::new(ModelRecord { placement, ..ModelRecord::default() }));
+            count(&mut flips, &state, &BTreeSet::new(), now)
+        };
+        assert_eq!([place(1, 1, 1), place(1, 2, 2), place(1, 3, 1)], [0, 0, 1]);
+        assert_eq!([place(2, 1, 1), place(2, 2, 2), place(2, 3, 1)], [1, 1, 2]);
     }
 }
