@@ -4,9 +4,11 @@
 
 mod fork;
 mod registration;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coel_placement::internal::{PlanFacts, Prospects, ResidencyFacts};
 use coel_store::internal::{MeshState, Nesting, mesh_state, show_fork};
@@ -19,6 +21,9 @@ pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
 use super::consensus::updates::UpdateError;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 use crate::base::system::run_blocking;
+
+/// How long a command waits for the voters to elect a leader. Elections take up to 3 s.
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// The local-mode state, shared by all views of a node.
 #[derive(Default)]
@@ -238,14 +243,6 @@ impl MeshView {
     /// Commits a user's import, load, unload, pin or alias. Without a quorum, it takes effect on this node alone, if
     /// possible.
     pub(crate) async fn update_or_local(&self, update: Update) -> Result<(), String> {
-        // Local mode lasts a moment longer than the voters' absence. A load, unload or pin that is applied locally in
-        // that moment would be discarded with the fork at once, so wait for the log.
-        if matches!(update, Update::Wish { .. } | Update::Pin { .. }) {
-            tokio::select! {
-                _ = timeout(PROPOSE_DEADLINE, self.until_fork(|fork| fork.lost_at.is_none())) => {}
-                _ = self.until_quorum_lost() => {}
-            }
-        }
         loop {
             if !self.is_local() {
                 let updated = tokio::select! {
@@ -258,12 +255,29 @@ impl MeshView {
                 }
             }
             if let Update::Wish { model, wish: Wish::Load } | Update::Pin { model, .. } = update {
-                self.until_inventoried(model).await;
+                tokio::select! {
+                    () = self.until_inventoried(model) => {}
+                    () = self.until_fork(|fork| fork.lost_at.is_none()), if self.is_local() => {}
+                }
+            }
+            if matches!(update, Update::Wish { .. } | Update::Pin { .. }) {
+                self.until_rejoined_or_lost().await;
             }
             let _turn = self.local.turn.lock().await;
             if self.is_local() || self.quorum_lost().is_some() {
                 return self.update_locally(update).await;
             }
+        }
+    }
+
+    /// Waits for local mode to end, unless the quorum is lost. Local mode outlasts the voters' absence by an election,
+    /// and a load, unload or pin that is applied locally in that time would be discarded with the fork at once.
+    async fn until_rejoined_or_lost(&self) {
+        // While a member is down, local mode may be due to a lasting lack of a leader.
+        let limit = if self.down().is_empty() { PROPOSE_DEADLINE } else { ELECTION_WAIT };
+        tokio::select! {
+            _ = timeout(limit, self.until_fork(|fork| fork.lost_at.is_none())) => {}
+            _ = self.until_quorum_lost() => {}
         }
     }
 
