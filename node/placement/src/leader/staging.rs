@@ -160,12 +160,17 @@ impl Staging {
             }
             let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
             input.incumbents.extend(former.cloned());
-            // Outside load moves layers only if they no longer fit under it, and they move back when it ends.
+            // Memory pressure moves layers only if they no longer fit under it, and they move back when it ends.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
                 let unloaded = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
                 change.is_some() && unloaded.change_to(&goal, &facts.state).is_none()
             });
-            input.gain_min = if change.is_some() && (!is_by_load || self.is_displaced) { GAIN_MIN } else { seen.1 };
+            // CPU load counts as a measurement.
+            let is_by_speed = self.target.as_ref().is_some_and(|target| {
+                change.is_none() || (is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes)
+            });
+            let is_urgent = change.is_some() && !is_by_speed && (!is_by_load || self.is_displaced);
+            input.gain_min = if is_urgent { GAIN_MIN } else { seen.1 };
             // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
             input.is_held = input.gain_min.is_infinite() && self.target.is_some();
             let is_pinged = |node: NodeId| node == facts.node || facts.round_trips_us.contains_key(&node);
@@ -176,7 +181,6 @@ impl Staging {
                 return RolloutStep::Wait;
             }
             let decision = input.decide_under(&goal.pressure);
-            let is_by_speed = self.target.is_some() && change.is_none();
             let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
             if is_by_speed && moves_layers {
                 self.moved.push(now);

@@ -37,7 +37,11 @@ impl StageInput<'_> {
         if short.is_empty() && !plan.stages.keys().any(|slot| pressure.busy.contains(&slot.node)) {
             return Ok(decision);
         }
-        let loaded = self.under(pressure);
+        let mut loaded = self.under(pressure);
+        // A shortage of memory cannot wait. CPU load only changes speeds, so the hysteresis applies to it.
+        if !short.is_empty() {
+            (loaded.gain_min, loaded.is_held) = (GAIN_MIN, false);
+        }
         let planner = Planner::new(&loaded);
         let may_page = short
             .iter()
@@ -72,7 +76,7 @@ impl StageInput<'_> {
     /// The input with the devices limited by outside load. A node's devices share its allowance in proportion to their
     /// memory.
     fn under(&self, pressure: &Pressure) -> Self {
-        let mut loaded = Self { gain_min: GAIN_MIN, is_held: false, ..self.clone() };
+        let mut loaded = self.clone();
         for (device, speed) in loaded.devices.iter_mut().zip(&mut loaded.speeds) {
             let node = device.slot.node;
             if let Some(&allowed) = pressure.memory_bytes.get(&node) {

@@ -173,6 +173,23 @@ fn measurements_move_layers_only_for_a_lasting_gain() {
 }
 
 #[test]
+fn cpu_load_moves_layers_no_sooner_than_measurements_do() {
+    let make_busy = |mesh: &mut Mesh, id: u64| {
+        mesh.context.allowances = [(NodeId(id), Allowance { busy: true, ..Allowance::default() })].into();
+        mesh.settle();
+    };
+    let mut mesh = Mesh::new(GRANITE, vec![node(8 * GB); 2]).with(Split::Layers, 2);
+    for id in [2, 1, 2] {
+        let before = mesh.stages();
+        make_busy(&mut mesh, id);
+        mesh.after(14);
+        assert_eq!(mesh.stages(), before, "layers have only just moved");
+        mesh.after(600);
+        assert_ne!(mesh.stages(), before, "lasting load on node {id} moves layers");
+    }
+}
+
+#[test]
 fn memory_pressure_moves_layers_or_pages_and_is_undone_when_it_ends() {
     let press = |mesh: &mut Mesh, share: Option<f64>| {
         let memory_bytes = share.map(|share| holding(SMALL, share).devices[0]);
