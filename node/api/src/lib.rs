@@ -8,3 +8,9 @@
 
 pub mod http;
 pub mod service;
+
+/// Items that other crates of this workspace need. They are unsupported and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::service::prompt_usage::PrefillProgress;
+}

@@ -7,3 +7,9 @@ pub mod metrics;
 pub mod signals;
 pub mod system;
 pub mod text;
+
+/// Items that other crates of this workspace need. They are unsupported and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::metrics::prompts::{MissReason, PromptMetrics};
+}

@@ -1,7 +1,7 @@
 //! A node's metrics, for `/metrics` and `coel status`.
 
 mod models;
-mod prompts;
+pub(crate) mod prompts;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,8 +19,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 pub use models::ModelFigures;
 use models::ModelMetrics;
-#[doc(hidden)]
-pub use prompts::{MissReason, PromptMetrics};
+use prompts::PromptMetrics;
 
 /// Precision as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]

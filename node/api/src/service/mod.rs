@@ -9,7 +9,7 @@ mod adapters;
 mod details;
 mod overview;
 mod prefill;
-mod prompt_usage;
+pub(crate) mod prompt_usage;
 mod pull;
 mod route;
 
@@ -33,8 +33,7 @@ pub use adapters::{AdapterInfo, AdapterUsage, Selected};
 pub use details::{ModelDetails, ModelState};
 pub use overview::{Audience, Overview};
 pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
-#[doc(hidden)]
-pub use prompt_usage::PrefillProgress;
+pub(crate) use prompt_usage::PrefillProgress;
 pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};

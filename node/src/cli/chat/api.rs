@@ -6,7 +6,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coel_api::service::{PrefillProgress, RouteUsage};
+use coel_api::internal::PrefillProgress;
+use coel_api::service::RouteUsage;
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
 use tokio::time::timeout;

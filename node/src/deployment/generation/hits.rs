@@ -7,12 +7,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
+use coel_base::internal::{MissReason, PromptMetrics};
 use coel_model::internal::{LONG_MISS_TOKENS, Lookup, Obstacle};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_store::{BlobId, Precision, Slot};
 use serde::{Deserialize, Serialize};
-
-use crate::base::metrics::{MissReason, PromptMetrics};
 
 /// The number of remembered prompts. At 128K tokens each, their hashes take 2 MiB.
 const RECENT_MAX: usize = 64;

@@ -7,7 +7,8 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coel_api::service::{PrefillProgress, PromptUsage};
+use coel_api::internal::PrefillProgress;
+use coel_api::service::PromptUsage;
 use coel_model::internal::{Lookup, PromptWatch, with_watch};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::session::SessionOptions;
