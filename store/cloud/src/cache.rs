@@ -67,7 +67,7 @@ impl Cache {
             && (has(SINGLE) || shards().is_some_and(|shards| shards.iter().all(|shard| has(shard))))
     }
 
-    /// Makes a blob the file `name` of a snapshot.
+    /// Links a blob into a snapshot as the file `name`.
     pub(crate) fn link(&self, commit: &str, name: &str, hash: &str) -> io::Result<()> {
         let link = self.snapshot(commit).join(name);
         fs::create_dir_all(link.parent().unwrap_or(&link))?;
