@@ -27,7 +27,7 @@ pub fn keep_off_disk(entry: &mut Entry, request: RequestId) {
     entry.keep_off_disk(request);
 }
 
-/// The positions of a request that every stage has computed or found. `None` until that is known.
+/// The positions of a request that every stage has computed or found in its cache. `None` until that is known.
 pub fn position(entry: &Entry, request: RequestId) -> Option<usize> {
     entry.position(request)
 }

@@ -86,7 +86,8 @@ pub struct Downloads {
     schedule: Schedule,
     pub(super) pacer: Arc<Pacer>,
     pub(super) has_requests: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The result of `has_requests` at the last tick, or when the first of the present jobs began.
+    /// The cached result of `has_requests`. It is refreshed at each tick, and when an order arrives while there are no
+    /// jobs.
     had_requests: bool,
     jobs: BTreeMap<BlobId, Job>,
     /// Fully written blobs, collected for the next batched sync.

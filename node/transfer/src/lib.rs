@@ -33,7 +33,8 @@ mod tests;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    /// Like [`verified_by`](crate::fetch::Fetcher::verified_by), but the peer's promise to keep the blobs is optional.
+    /// Like [`verified_by`](crate::fetch::Fetcher::verified_by), but asks the peer to promise to keep the blobs only if
+    /// `is_promised`.
     pub async fn checked_by(
         fetcher: &crate::fetch::Fetcher,
         peer: coel_gossip::PeerId,
@@ -45,7 +46,8 @@ pub mod internal {
 
     use crate::{downloads::Downloads, uploads::Uploads};
 
-    /// Paces downloads of the lowest priority while this node serves calls or stages, or the mesh `has_requests`.
+    /// Paces downloads of the lowest priority while this node serves calls or stages, or while `has_requests` reports
+    /// requests in the mesh.
     pub fn paced(
         mut downloads: Downloads,
         uploads: Uploads,

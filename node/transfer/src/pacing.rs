@@ -14,8 +14,8 @@ use tokio::sync::Mutex;
 pub(super) const PIECE_BYTES: usize = 32 << 10;
 /// The piece size doubles while a piece's latency is within this margin of the lowest latency seen.
 const EXCESS_MAX: Duration = Duration::from_millis(2);
-/// A rest is at least these multiples of a piece's latency, and of its excess over the least latency. The excess
-/// approximates the time for which a large piece occupies the link.
+/// Multipliers for a piece's latency and for its excess over the lowest latency. The rest after the piece is the larger
+/// product, capped by `REST_MAX`. The excess approximates the time for which a large piece occupies the link.
 const REST_FACTORS: (u32, u32) = (6, 19);
 /// The longest rest per `PIECE_BYTES`, so that a distant source completes a chunk before the schedule gives up on it.
 const REST_MAX: Duration = Duration::from_millis(100);

@@ -121,11 +121,12 @@ async fn answer(
             Ok(Ask::Verify { blob }) => {
                 let blobs = handles.blobs.clone();
                 handles.uploads.give_way().await;
-                // A request with a payload asks only for the check. If two nodes want to drop the same blob, the one
-                // with the lower peer id keeps it.
+                // An empty payload also asks for a promise to keep the blob. If two nodes want to drop the same blob,
+                // the one with the lower peer id keeps it.
                 let (promises, is_firm) = (frame.payload.is_empty(), handles.fetcher.peer() < peer);
                 let verified = run_blocking(move || {
-                    // A promise for an absent blob would keep a later download of it from being deleted.
+                    // Never promise an absent blob: the promise would block the eviction of a copy that is downloaded
+                    // later.
                     blobs.bytes(&blob)?;
                     // Promise first, so that the blob is not deleted between the check and the reply.
                     if promises {

@@ -39,7 +39,8 @@ pub enum Ask {
     Damaged { blob: BlobId, chunk: u32 },
     /// Queries the status of the blobs whose ids are in the payload.
     Held,
-    /// Asks the peer to hash the whole blob and confirm that it is intact.
+    /// Asks the peer to hash the whole blob and confirm that it is intact. If the payload is empty, the peer also
+    /// promises to keep the blob.
     Verify { blob: BlobId },
 }
 

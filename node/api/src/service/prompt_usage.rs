@@ -12,7 +12,7 @@ pub struct PrefillProgress {
     /// Tokens that are cached or computed.
     pub done: u64,
     pub total: u64,
-    /// `None` until there is a rate, and while nothing advances.
+    /// `None` until the prefill rate is known, and while the prefill is stalled.
     pub seconds_left: Option<u64>,
 }
 

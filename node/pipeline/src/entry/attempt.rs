@@ -116,7 +116,7 @@ impl Attempt {
         self.held.iter().copied().min().unwrap_or(0)
     }
 
-    /// The positions that every stage has computed or found. `None` until that is known.
+    /// The positions that every stage has computed or found in its cache. `None` until that is known.
     pub fn position(&self) -> Option<usize> {
         (!self.held.is_empty()).then(|| self.in_flight.front().map_or(self.held_by_all(), |chunk| chunk.start))
     }

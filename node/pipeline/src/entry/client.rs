@@ -62,7 +62,7 @@ pub(super) struct Client {
     adapter: Option<AdapterVersion>,
     capacity: usize,
     tokens: Tokens,
-    /// The cached tokens of its prompt that stages reported before it was placed.
+    /// The length of the prompt's cached prefix on each stage, as reported before the request was placed.
     pub held: BTreeMap<Slot, usize>,
     pub preferred: Vec<Slot>,
     may_store: bool,
@@ -463,7 +463,7 @@ impl Client {
 
     /// Penalizes the stage or link that failed an attempt, and retries. An idle request retries at its next advance.
     fn recover(&mut self, broken: Break, cx: &mut Context<'_>) {
-        // Only a wrong draft may need the experts that are away, so drafts never wait for them.
+        // Drafts never wait for unavailable experts, because the draft that needs them may be rejected anyway.
         if self.has_drafts() && matches!(broken, Break::Fault(_, Fault::RefusesDrafts | Fault::ExpertsAway(_))) {
             return self.fail(Failure::DraftsRefused, cx);
         }

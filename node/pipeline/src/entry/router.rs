@@ -48,7 +48,7 @@ const RECENT_MAX: usize = 256;
 pub(super) struct Needs<'a> {
     pub tokens: Option<&'a Tokens>,
     pub capacity: usize,
-    /// The cached tokens that stages have reported. For those stages, it replaces the record of recent prompts.
+    /// The cached prefix lengths that stages have reported. A report overrides the estimate from recent prompts.
     pub held: Option<&'a BTreeMap<Slot, usize>>,
     /// Stages that rank like warm standbys while they are idle.
     pub preferred: &'a [Slot],
@@ -325,7 +325,8 @@ impl Router {
         self.lengths().map_while(|len| tokens.digest(len)).collect()
     }
 
-    /// For each slot, the length of the request's prefix that it has reported, or else has computed for this entry.
+    /// The length of the request's cached prefix on each slot: as reported by the stage, or else estimated from the
+    /// prompts that it recently computed for this entry.
     fn cached(&self, needs: &Needs<'_>) -> BTreeMap<Slot, usize> {
         let (digests, mut cached) =
             (needs.tokens.map(|tokens| self.digests(tokens)).unwrap_or_default(), BTreeMap::new());

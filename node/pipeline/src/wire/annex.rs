@@ -10,7 +10,7 @@
 use super::{Reader, WireError, Writer};
 use crate::message::{Body, Done, Message, Reuse};
 
-/// The most annexes, of up to 256 bytes each, that always fit a frame's header.
+/// Maximum annexes per frame. Each has at most 256 bytes, so this many always fit in the header.
 pub const ANNEXES_MAX: usize = 255;
 /// A longer provenance is not sent.
 const PROVENANCE_BYTES_MAX: usize = 192;
@@ -33,7 +33,7 @@ pub fn write_annex(message: &Message, header: &mut Vec<u8>) {
     header.extend(annex);
 }
 
-/// Takes the annex of `message` from the front of `header`, unless that is empty.
+/// Takes the annex of `message` from the front of `header`. An empty header leaves the message unchanged.
 pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireError> {
     let Some(&len) = header.split_off_first().filter(|len| **len > 0) else { return Ok(()) };
     let mut input = Reader(header.split_off(..usize::from(len)).ok_or(WireError::Truncated)?);

@@ -212,8 +212,8 @@ impl ExpectedLoss {
     }
 }
 
-/// The predicted KL divergence that each part of a model adds at each precision, in units of 10^-12 of that of all
-/// experts at the lowest precision. The unit does not change with the calibration or the amount of traffic.
+/// The predicted KL divergence that each part of a model adds at each precision. It is scaled so that all experts at
+/// the lowest precision add up to 10^12. The scale does not change with the calibration or the amount of traffic.
 #[derive(Debug, Clone)]
 pub struct LossShares {
     pub experts: BTreeMap<ExpertId, [u64; 3]>,
@@ -225,7 +225,7 @@ impl LossShares {
     pub fn new(record: &ModelRecord, sizes: &ModelSizes) -> Self {
         let loss = ExpectedLoss::of_record(record).preferring(BTreeMap::new());
         let (total, trunk) = if sizes.experts().is_empty() {
-            // A dense model's unit is its trunk.
+            // A dense model has no experts, so its trunk sets the scale.
             let trunk = loss.rungs.map_or([DEFAULT_LOSS.q4, DEFAULT_LOSS.q8, 0.0].map(f64::from), |rungs| rungs.trunk);
             (trunk[0], trunk)
         } else {

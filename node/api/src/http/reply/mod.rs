@@ -262,7 +262,7 @@ impl Answer {
         self.blocks.iter().filter_map(|block| if let Block::Call(call) = block { Some(call) } else { None })
     }
 
-    /// The generated tokens that were reasoning, with its markers.
+    /// The number of generated reasoning tokens, including the markers around them.
     fn reasoning_tokens(&self) -> usize {
         self.reasoning.tokens()
     }

@@ -6,7 +6,7 @@ use super::*;
 use crate::budget::space::{SpaceOffer, SpaceReading, trunk_in_space};
 use crate::models::NodeBudget;
 
-/// This many percent of the exact weights.
+/// The bytes in `percent` percent of the model's exact weights.
 fn part(shape: Shape, percent: u64) -> u64 {
     let sizes = shape.model().sizes;
     (sizes.disk_fixed_bytes(Exact) + sizes.experts_bytes(Exact)) / 100 * percent
