@@ -20,8 +20,8 @@
 //! | [`stages`] | The stage protocol, in a separate simulator |
 //!
 //! `COEL_SEED` sets the first seed, and `COEL_HISTORIES` the number of histories. `COEL_SLOW_HISTORIES` sets the number
-//! under each slow condition, `COEL_STAGE_HISTORIES` for the stage protocol, and `COEL_LIFECYCLE_HISTORIES` for
-//! [`models`], or `COEL_DISK_HISTORIES` with disks and updates. `COEL_TRACE=1` prints every step.
+//! under each slow condition, `COEL_STAGE_HISTORIES` for the stage protocol, `COEL_LIFECYCLE_HISTORIES` for [`models`],
+//! and `COEL_DISK_HISTORIES` for its histories with disks and updates. `COEL_TRACE=1` prints every step.
 
 mod answers;
 mod checker;

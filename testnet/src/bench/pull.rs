@@ -30,7 +30,7 @@ const CLOUD_BYTES_S: u64 = 25_000_000;
 /// 1 Gbit/s between nodes.
 const LAN: &str = "125MB/s";
 
-/// The line of the comparison with `curl`: 1 Gbit/s, and the delay of every response.
+/// The bandwidth (1 Gbit/s) and the response delay of the hub in the comparison with `curl`.
 const LINE_BYTES_S: u64 = 125_000_000;
 const LINE_DELAY: Duration = Duration::from_millis(100);
 

@@ -27,7 +27,7 @@ pub const MESH_BYTES: u64 = 1100 << 20;
 pub const LADDER: ModelId = ModelId([4; 32]);
 pub const MODELS: [ModelId; 5] = [ModelId([0; 32]), ModelId([1; 32]), ModelId([2; 32]), ModelId([3; 32]), LADDER];
 
-/// The number of versions of each source. The one after the last is the first again.
+/// The number of versions of each source. Updates wrap around from the last to the first.
 pub const VERSIONS: u8 = 3;
 /// The number of model ids.
 pub const COUNT: usize = MODELS.len() + Kind::ALL.len() * VERSIONS as usize;
@@ -130,7 +130,7 @@ pub fn nesting(id: ModelId) -> Nesting {
     if id == LADDER || matches!(Kind::of(id), Some((Kind::Ladder, _))) { Nesting::Separate } else { Nesting::Nested }
 }
 
-/// The blob from which one of a model's blobs can be made, and whether the cloud has it.
+/// The exact blob that `id` is derived from (on a ladder, `id` itself), and whether the cloud has it.
 pub fn origin(model: ModelId, id: &BlobId) -> (BlobId, bool) {
     if !nesting(model).derives() {
         return (*id, !entry(model).in_files.contains(id));

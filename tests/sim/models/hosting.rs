@@ -159,7 +159,8 @@ impl Driver {
             Some((&facts.manifest.experts[expert], sources.first_expert(*expert, *hosts.get(&node)?)))
         }));
         if self.with(model, |it| it.disk.space_bytes.is_some()) {
-            // A limited disk fetches what fits beside the present layout, and the rest after the change.
+            // With limited disk space, fetch only what fits beside the current layout. The rest follows after the
+            // switch.
             let cost = |&(part, at): &(&Slices, Precision)| -> u64 {
                 let blobs = catalog::nesting(model).blobs(part, at).unwrap();
                 self.disk(|disk| blobs.iter().filter(|it| !disk.has(&it.1.id)).map(|it| it.1.bytes).sum())

@@ -13,7 +13,7 @@ use crate::laboratory::report::table;
 pub(super) struct Cost {
     pub phase: &'static str,
     pub prompt_tokens: u64,
-    /// The least that any cache could compute.
+    /// The tokens that must be computed even with a perfect cache.
     pub new_tokens: u64,
     pub computed_tokens: u64,
     /// The time to the first token.
@@ -44,7 +44,7 @@ pub(super) struct Speeds {
     pub decode: Samples,
 }
 
-/// A part that did not run is empty.
+/// The measurements of all parts of the benchmark. Those of a part that did not run are empty.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Results {
     /// The last phase follows a restart.

@@ -1,4 +1,4 @@
-//! The scripted chats that the servers get, and the least that any cache could compute for them.
+//! The scripted chats that the servers get, and the number of their tokens that even a perfect cache must compute.
 //!
 //! The assistant's messages are part of the script, so no prompt depends on a server's replies.
 
@@ -16,7 +16,7 @@ use crate::cluster::stages::MODEL;
 
 const REPLY_TOKENS: usize = 40;
 
-/// A group of requests, named after the work or after the event before it.
+/// A group of requests, named after its task or after the event that precedes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Work(&'static str),
