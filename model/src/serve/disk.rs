@@ -15,6 +15,7 @@ mod format;
 mod index;
 mod keys;
 
+pub(super) use cache::now_ms;
 pub use cache::{PromptCache, Refusal, Stored, StoredModel};
 pub(super) use entries::{Draft, Entry};
 pub use entries::{EntryInfo, ModelCache};

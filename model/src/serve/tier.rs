@@ -24,7 +24,7 @@ use self::{
 pub(super) use self::{catalog::Hit, restore::Outcome};
 use super::{
     admission::{Admission, Query},
-    disk::{ModelCache, Prefix},
+    disk::{ModelCache, Prefix, now_ms},
     executor::Executor,
     ids::SessionId,
     pools::Targets,
@@ -161,7 +161,7 @@ impl Tier {
     /// The time until which admission should pause, because new sessions could evict pages that are not written yet.
     /// `None` if it need not pause.
     pub(super) fn hold(&mut self, admission: &mut Admission, now: Instant) -> Option<Instant> {
-        self.backlog.extend(admission.take_chains(), now);
+        self.backlog.extend(admission.take_chains(), now, now_ms());
         let unwritten = self.backlog.pages_at_risk() + self.writer.as_ref().map_or(0, Writer::pages);
         let wanted = if unwritten > 0 { admission.pages_wanted() } else { 0 };
         if wanted == 0 || wanted + unwritten <= admission.pages().available() {
@@ -182,17 +182,17 @@ impl Tier {
         now: Instant,
     ) -> bool {
         self.restores.iter_mut().for_each(|restore| restore.request(&mut self.io));
-        self.backlog.extend(admission.take_chains(), now);
+        self.backlog.extend(admission.take_chains(), now, now_ms());
         if self.checkpoint_at.take_if(|at| *at <= now).is_some() || (flushes && self.flush_until.is_none()) {
-            self.backlog.extend(admission.running_chains(), now);
+            self.backlog.extend(admission.running_chains(), now, now_ms());
         }
         self.flush_until = flushes.then(|| self.flush_until.unwrap_or(now + FLUSH_MAX));
         // Write one chat at a time, so that each chat's plan can skip the entries that earlier chats have stored.
         if self.writer.is_none() {
-            self.writer = self.backlog.serve(flushes, now, |chain, urgency| {
+            self.writer = self.backlog.serve(flushes, now, |chain, urgency, used_ms| {
                 let plan = plan::plan(chain, urgency, &self.catalog, admission.pools(), memory.saved_rows.as_deref());
                 let has_deferred = plan.has_deferred;
-                (Writer::new(chain, plan, self.generation), has_deferred)
+                (Writer::new(chain, plan, self.generation, used_ms), has_deferred)
             });
         }
         while self.io.has_space()

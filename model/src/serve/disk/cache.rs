@@ -105,7 +105,7 @@ impl fmt::Debug for PromptCache {
     }
 }
 
-pub(super) fn now_ms() -> u64 {
+pub(in crate::serve) fn now_ms() -> u64 {
     unix_ms(SystemTime::now())
 }
 

@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 
 use super::budget::Cost;
 use super::cache::{PromptCache, Refusal, now_ms};
-use super::folder::discard;
+use super::folder::{discard, set_used};
 use super::format::{Header, Record, link};
 use super::index::Indexed;
 use super::keys::{Address, Hash, Kind, Prefix, Track};
@@ -31,6 +31,8 @@ pub(in crate::serve) struct Entry {
     pub(in crate::serve) forks: Forks,
     /// The [generation](ModelCache::generation) in which the request began.
     pub(in crate::serve) generation: u64,
+    /// The Unix time of the chat's last use, which may be long before the write.
+    pub(in crate::serve) used_ms: u64,
 }
 
 /// A stored record.
@@ -114,7 +116,7 @@ impl ModelCache {
             file.read_exact_at(&mut record, range.start)?;
             address.open(found.start, record).ok_or_else(|| io::Error::other("authentication failed"))
         })?;
-        self.mark_used(id);
+        self.mark_used(id, now_ms());
         Some(plain)
     }
 
@@ -141,18 +143,17 @@ impl ModelCache {
         None
     }
 
-    /// Marks a record's entry and its ancestors as used.
-    pub(crate) fn touch(&self, kind: Kind, end: &Prefix, track: &Track) {
+    /// Marks a record's entry and its ancestors as used at `used_ms`.
+    pub(crate) fn touch(&self, kind: Kind, end: &Prefix, track: &Track, used_ms: u64) {
         if let Some((id, ..)) = self.locate(&self.address(kind, end, track)) {
-            self.mark_used(id);
+            self.mark_used(id, used_ms);
         }
     }
 
-    fn mark_used(&self, id: u64) {
-        let now_ms = now_ms();
-        let touched = self.cache.state().index.touch(id, now_ms);
+    fn mark_used(&self, id: u64, used_ms: u64) {
+        let touched = self.cache.state().index.touch(id, used_ms);
         for id in touched {
-            self.cache.folder().stamp(&self.model, id, now_ms);
+            self.cache.folder().stamp(&self.model, id, used_ms);
         }
     }
 
@@ -257,7 +258,7 @@ impl ModelCache {
         }
         let unfinished = self.create(header, 0, generation)?;
         unfinished.file.write_all_at(file, 0)?;
-        unfinished.finish()
+        unfinished.finish(now_ms())
     }
 }
 
@@ -272,14 +273,16 @@ struct Unfinished {
 }
 
 impl Unfinished {
-    fn finish(self) -> Result<(), Refusal> {
+    fn finish(self, used_ms: u64) -> Result<(), Refusal> {
+        // If this fails, the entry counts as used at the time of the write after a restart.
+        let _ = set_used(&self.file, used_ms);
         let (ModelCache { cache, model }, id) = (&self.owner, self.header.id());
         let _changing = cache.changing();
         cache.state().accepts(model, self.generation)?;
         rename(&self.path, cache.folder().entry(model, id))?;
-        cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms: now_ms() });
+        cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms });
         let parents = cache.state().index.parents(&self.header);
-        parents.into_iter().for_each(|parent| self.owner.mark_used(parent));
+        parents.into_iter().for_each(|parent| self.owner.mark_used(parent, used_ms));
         Ok(())
     }
 }
@@ -323,6 +326,6 @@ impl Draft {
         }
         let Unfinished { owner, file, header, .. } = &self.file;
         file.write_all_at(&header.encode(&owner.model), 0)?;
-        self.file.finish()
+        self.file.finish(self.entry.used_ms)
     }
 }

@@ -27,6 +27,11 @@ pub(super) fn unix_ms(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
+/// Records an entry's last use in its file.
+pub(super) fn set_used(file: &File, used_ms: u64) -> io::Result<()> {
+    file.set_modified(UNIX_EPOCH + Duration::from_millis(used_ms))
+}
+
 #[derive(Debug)]
 pub(super) struct Folder(pub(super) PathBuf);
 
@@ -77,7 +82,7 @@ impl Folder {
 
     pub(super) fn stamp(&self, model: &Hash, id: u64, used_ms: u64) {
         let file = File::options().write(true).open(self.entry(model, id));
-        if let Err(error) = file.and_then(|file| file.set_modified(UNIX_EPOCH + Duration::from_millis(used_ms))) {
+        if let Err(error) = file.and_then(|file| set_used(&file, used_ms)) {
             debug!(%error, "cannot mark an entry of the prompt cache as used");
         }
     }

@@ -109,16 +109,17 @@ impl Index {
         subtree
     }
 
-    /// Marks an entry and its ancestors as used. Returns the entries whose file modification time must be updated.
-    pub(super) fn touch(&mut self, id: u64, now_ms: u64) -> Vec<u64> {
+    /// Marks an entry and its ancestors as used at `used_ms`, unless they were used later. Returns the entries whose
+    /// file modification time must be updated.
+    pub(super) fn touch(&mut self, id: u64, used_ms: u64) -> Vec<u64> {
         /// Entries that were touched this recently are skipped. Otherwise a restore would walk all ancestors again for
         /// every record that it reads.
         const RESOLUTION_MS: u64 = 1_000;
         let (mut pending, mut touched) = (vec![id], Vec::new());
         while let Some(id) = pending.pop() {
             let Some(entry) = self.entries.get_mut(&id) else { continue };
-            if entry.used_ms.abs_diff(now_ms) >= RESOLUTION_MS {
-                entry.used_ms = now_ms;
+            if used_ms.saturating_sub(entry.used_ms) >= RESOLUTION_MS {
+                entry.used_ms = used_ms;
                 touched.push(id);
                 pending.extend(self.parents(&self.entries[&id].header));
             }

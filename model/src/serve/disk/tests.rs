@@ -29,7 +29,15 @@ fn prefix(chat: u32, pages: usize) -> Prefix {
 fn entry(cache: &ModelCache, chat: u32, page: usize) -> Entry {
     let (start, end) = (prefix(chat, page), prefix(chat, page + 1));
     let forks = Forks { prompt_end: end.tokens(), ..Forks::default() };
-    Entry { kind: Kind::Pages, start, end, needs_state: false, forks, generation: cache.generation() }
+    Entry {
+        kind: Kind::Pages,
+        start,
+        end,
+        needs_state: false,
+        forks,
+        generation: cache.generation(),
+        used_ms: now_ms(),
+    }
 }
 
 fn rows(track: &Track) -> Vec<u8> {
@@ -160,10 +168,31 @@ fn entries_expire_a_week_after_their_last_use() {
         open(dir.path(), 9).1
     };
     (1..3).for_each(|chat| store(&age(0), chat, 0..2).unwrap());
-    age(6).touch(Kind::Pages, &prefix(1, 2), &TRACKS[0]);
+    age(6).touch(Kind::Pages, &prefix(1, 2), &TRACKS[0], now_ms());
     assert_eq!(files(dir.path()).len(), 4);
     let cache = age(1);
     assert_eq!((restored(&cache, 1), restored(&cache, 2), files(dir.path()).len()), (2, 0, 2));
+}
+
+#[test]
+fn a_late_write_keeps_the_time_of_its_chats_last_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let (all, cache) = open(dir.path(), 9);
+    let today_ms = now_ms() / 10_000 * 10_000;
+    let days_ago = |days: u64| today_ms - days * DAY_MS;
+    for (page, days) in [(0, 3), (1, 1), (2, 2)] {
+        let late = Entry { used_ms: days_ago(days), ..entry(&cache, 1, page) };
+        let mut draft = cache.begin(late, &TRACKS[..1], 100).unwrap();
+        draft.push(&mut rows(&TRACKS[0])).unwrap();
+        draft.commit().unwrap();
+    }
+    cache.touch(Kind::Pages, &prefix(1, 3), &TRACKS[0], days_ago(4));
+    for all in [all, open(dir.path(), 9).0] {
+        let mut uses =
+            Vec::from_iter(all.state().index.entries().values().map(|it| (it.header.tokens.start, it.used_ms)));
+        uses.sort_unstable();
+        assert_eq!(uses, [(0, days_ago(1)), (32, days_ago(1)), (64, days_ago(2))]);
+    }
 }
 
 #[test]

@@ -12,8 +12,7 @@ use crate::serve::pools::PageChain;
 
 /// A chat counts as paused after this long without a request.
 const PAUSE: Duration = Duration::from_secs(60);
-/// A chat is written completely once it has been paused for this long. Writing it only at a flush, perhaps days later,
-/// would postpone its expiry.
+/// A chat is written completely once it has been paused for this long, so that a later crash loses nothing of it.
 const DEFERRAL_MAX: Duration = Duration::from_secs(3600);
 /// The most chats in the backlog: twice a node's limit on concurrent requests.
 const CHATS_MAX: usize = 64;
@@ -41,6 +40,8 @@ impl Urgency {
 
 struct Chat {
     chain: PageChain,
+    /// The Unix time of its last use. An `Instant` may not advance while the machine sleeps.
+    used_ms: u64,
     pauses_at: Instant,
     /// The urgency with which it was last written.
     served: Option<Urgency>,
@@ -84,12 +85,19 @@ impl Backlog {
         self.chats.clear();
     }
 
-    pub(super) fn extend(&mut self, chains: Vec<PageChain>, now: Instant) {
+    pub(super) fn extend(&mut self, chains: Vec<PageChain>, now: Instant, used_ms: u64) {
         for chain in chains {
             self.chats.retain(|chat| !chat.is_replaced_by(&chain, self.page_tokens));
             self.chats.truncate(CHATS_MAX - 1);
             let pauses_at = now + PAUSE;
-            self.chats.push_front(Chat { chain, pauses_at, served: None, is_hastened: false, is_continued: false });
+            self.chats.push_front(Chat {
+                chain,
+                used_ms,
+                pauses_at,
+                served: None,
+                is_hastened: false,
+                is_continued: false,
+            });
         }
     }
 
@@ -110,13 +118,13 @@ impl Backlog {
         self.chats.iter_mut().filter(|chat| chat.is_at_risk()).for_each(|chat| chat.is_hastened = true);
     }
 
-    /// Calls `write` with the most recent chat that is due. The chat stays in the backlog if `write` reports that it
-    /// deferred a resume point.
+    /// Calls `write` with the most recent chat that is due, and the time of its last use. The chat stays in the backlog
+    /// if `write` reports that it deferred a resume point.
     pub(super) fn serve<T>(
         &mut self,
         flushes: bool,
         now: Instant,
-        write: impl FnOnce(&PageChain, Urgency) -> (T, bool),
+        write: impl FnOnce(&PageChain, Urgency, u64) -> (T, bool),
     ) -> Option<T> {
         let urgency = |chat: &Chat| match (
             flushes || chat.pauses_at + DEFERRAL_MAX <= now,
@@ -129,7 +137,7 @@ impl Backlog {
         let index = self.chats.iter().position(|chat| chat.served < Some(urgency(chat)))?;
         let urgency = urgency(&self.chats[index]);
         self.chats[index].served = Some(urgency);
-        let (written, has_deferred) = write(&self.chats[index].chain, urgency);
+        let (written, has_deferred) = write(&self.chats[index].chain, urgency, self.chats[index].used_ms);
         if !has_deferred || urgency == Urgency::Last {
             self.chats.remove(index);
         }
@@ -161,7 +169,7 @@ mod tests {
     }
 
     fn due(backlog: &mut Backlog, flushes: bool, now: Instant) -> Vec<(usize, Urgency)> {
-        let defer = |chain: &PageChain, urgency| ((chain.forks.prompt_end, urgency), true);
+        let defer = |chain: &PageChain, urgency, _: u64| ((chain.forks.prompt_end, urgency), true);
         std::iter::from_fn(|| backlog.serve(flushes, now, defer)).collect()
     }
 
@@ -169,7 +177,7 @@ mod tests {
     fn only_the_last_turn_of_a_chat_has_its_deferred_points_written() {
         let (mut backlog, now) = (Backlog::new(1), Instant::now());
         for prompt in [0..100, 500..550, 0..200] {
-            backlog.extend(vec![chain(prompt.clone())], now);
+            backlog.extend(vec![chain(prompt.clone())], now, 0);
             assert_eq!(due(&mut backlog, false, now), [(prompt.len(), Urgency::Routine)]);
         }
         backlog.note_prompt(&chain(0..300).tokens);
@@ -181,8 +189,17 @@ mod tests {
         let idle_at = now + PAUSE + DEFERRAL_MAX;
         assert_eq!(backlog.deadline(), Some(idle_at));
         assert_eq!(due(&mut backlog, false, idle_at), [(200, Urgency::Last), (50, Urgency::Last)]);
-        backlog.extend(vec![chain(700..730)], idle_at);
+        backlog.extend(vec![chain(700..730)], idle_at, 0);
         assert_eq!(due(&mut backlog, true, idle_at), [(30, Urgency::Last)]);
         assert_eq!(backlog.deadline(), None);
+    }
+
+    #[test]
+    fn a_flush_reports_each_chats_own_last_use() {
+        let (mut backlog, now) = (Backlog::new(1), Instant::now());
+        backlog.extend(vec![chain(0..100)], now, 1_000);
+        backlog.extend(vec![chain(500..550)], now + PAUSE, 61_000);
+        let flushed = std::iter::from_fn(|| backlog.serve(true, now + DEFERRAL_MAX, |_, _, used_ms| (used_ms, false)));
+        assert_eq!(Vec::from_iter(flushed), [61_000, 1_000]);
     }
 }

@@ -42,7 +42,10 @@ pub(super) enum Command {
         restore: u64,
         source: Source,
     },
-    Touch(Vec<(Kind, Prefix, Track)>),
+    Touch {
+        records: Vec<(Kind, Prefix, Track)>,
+        used_ms: u64,
+    },
     /// Starts a new entry, and drops the previous one if it is incomplete.
     Begin(Box<NewEntry>),
     /// The next track's record. The last one commits the entry.
@@ -168,8 +171,8 @@ impl Files {
                 (self.open, self.noted_key, self.is_refused) = (None, None, false);
                 return Reply::Ended;
             }
-            Command::Touch(used) => {
-                used.iter().for_each(|(kind, end, track)| self.cache.touch(*kind, end, track));
+            Command::Touch { records, used_ms } => {
+                records.iter().for_each(|(kind, end, track)| self.cache.touch(*kind, end, track, used_ms));
                 Ok(())
             }
             _ if self.is_refused => Ok(()),

@@ -33,13 +33,15 @@ pub(super) struct Writer {
     numbers: Vec<u64>,
     forks: Forks,
     generation: u64,
+    used_ms: u64,
     open: Option<Open>,
     has_ended: bool,
 }
 
 impl Writer {
-    pub(super) fn new(chain: &PageChain, plan: Plan, generation: u64) -> Self {
-        Self { plan, numbers: chain.numbers.clone(), forks: chain.forks, generation, open: None, has_ended: false }
+    pub(super) fn new(chain: &PageChain, plan: Plan, generation: u64, used_ms: u64) -> Self {
+        let (numbers, forks) = (chain.numbers.clone(), chain.forks);
+        Self { plan, numbers, forks, generation, used_ms, open: None, has_ended: false }
     }
 
     /// The chat's page count, or 0 once all its records are exported.
@@ -59,9 +61,9 @@ impl Writer {
         pools: &Pools,
         memory: &mut Memory<'_>,
     ) -> Option<Command> {
-        // Mark the chat's stored records as used first, so that the writes below do not evict them.
+        // Mark the chat's stored records as used first, since the writes below may evict by that time.
         if !self.plan.used.is_empty() {
-            return Some(Command::Touch(mem::take(&mut self.plan.used)));
+            return Some(Command::Touch { records: mem::take(&mut self.plan.used), used_ms: self.used_ms });
         }
         if let Some(record) = self.next_record(pools, memory) {
             return Some(Command::Push(record));
@@ -83,7 +85,7 @@ impl Writer {
         let (start, end) = (self.plan.prefixes[pages.start], self.plan.prefixes[pages.end]);
         let (needs_state, forks, generation) = (catalog.needs_points(), self.forks, self.generation);
         let entry = NewEntry {
-            entry: Entry { kind, start, end, needs_state, forks, generation },
+            entry: Entry { kind, start, end, needs_state, forks, generation, used_ms: self.used_ms },
             key: tracks.key,
             tracks: tracks.layers.iter().copied().chain(extra.is_some().then_some(tracks.extra)).collect(),
             bytes: catalog.bytes(&parts) + extra.as_ref().map_or(0, Vec::len),
