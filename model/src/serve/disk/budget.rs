@@ -24,7 +24,10 @@ const BLOCK_BYTES: u64 = 4096;
 /// again.
 const ROUND_PARTS: usize = 32;
 
-/// The resources that entries use: disk space, and index records. An index record takes about 80 bytes of memory.
+/// The memory that an entry takes besides its records, in the index and while it is ranked for eviction, in records.
+const ENTRY_RECORDS: u64 = 4;
+
+/// The resources that entries use: disk space, and index records. An index record takes up to 128 bytes of memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) bytes: u64,
@@ -35,7 +38,7 @@ impl Cost {
     /// The cost of a file with `header`, once its records have grown by `further_bytes`.
     pub(super) fn of(header: &Header, further_bytes: u64) -> Self {
         let blocks = header.file_bytes().saturating_add(further_bytes).div_ceil(BLOCK_BYTES);
-        Self { bytes: blocks.saturating_mul(BLOCK_BYTES), records: header.records.len() as u64 }
+        Self { bytes: blocks.saturating_mul(BLOCK_BYTES), records: header.records.len() as u64 + ENTRY_RECORDS }
     }
 
     /// The limits for a cache of `bytes`. A real model's records average more than 64 KiB, so only tiny models reach

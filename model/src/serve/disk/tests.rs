@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use super::budget::{Cost, DAY_MS, Item, Wear, victims};
 use super::cache::now_ms;
+use super::format::Record;
+use super::index::Indexed;
 use super::*;
 use crate::serve::requests::Turns;
 use crate::serve::retention::Forks;
@@ -193,6 +195,19 @@ fn a_late_write_keeps_the_time_of_its_chats_last_use() {
         uses.sort_unstable();
         assert_eq!(uses, [(0, days_ago(1)), (32, days_ago(1)), (64, days_ago(2))]);
     }
+}
+
+#[test]
+fn the_index_of_the_default_budget_fits_8_mib_with_one_record_per_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let (all, cache) = open(dir.path(), 9);
+    let mut draft = cache.begin(entry(&cache, 1, 0), &TRACKS[..1], 100).unwrap();
+    draft.push(&mut rows(&TRACKS[0])).unwrap();
+    draft.commit().unwrap();
+    let entries = Cost::limit(4 << 30).records / all.state().index.cost().records;
+    // The nodes of a B-tree are about half full at worst.
+    let in_trees = 2 * (size_of::<(u64, Indexed)>() + 2 * size_of::<(u64, u64)>());
+    assert!(entries as usize * (in_trees + size_of::<Record>() + size_of::<Item>()) <= 8 << 20);
 }
 
 #[test]

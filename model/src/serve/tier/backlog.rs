@@ -16,6 +16,9 @@ const PAUSE: Duration = Duration::from_secs(60);
 const DEFERRAL_MAX: Duration = Duration::from_secs(3600);
 /// The most chats in the backlog: twice a node's limit on concurrent requests.
 const CHATS_MAX: usize = 64;
+/// The most tokens in the backlog, which take 9 MiB outside the memory budget. It allows for `CHATS_MAX` contexts of the
+/// default size.
+const TOKENS_MAX: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
@@ -89,6 +92,11 @@ impl Backlog {
         for chain in chains {
             self.chats.retain(|chat| !chat.is_replaced_by(&chain, self.page_tokens));
             self.chats.truncate(CHATS_MAX - 1);
+            let mut tokens = chain.tokens.len();
+            self.chats.retain(|chat| {
+                tokens += chat.chain.tokens.len();
+                tokens <= TOKENS_MAX
+            });
             let pauses_at = now + PAUSE;
             self.chats.push_front(Chat {
                 chain,
@@ -192,6 +200,15 @@ mod tests {
         backlog.extend(vec![chain(700..730)], idle_at, 0);
         assert_eq!(due(&mut backlog, true, idle_at), [(30, Urgency::Last)]);
         assert_eq!(backlog.deadline(), None);
+    }
+
+    #[test]
+    fn long_chats_displace_the_oldest_ones() {
+        let (mut backlog, now) = (Backlog::new(1), Instant::now());
+        for first in 0..3 {
+            backlog.extend(vec![chain(first..TOKENS_MAX as u32 / 2 - 1)], now, first.into());
+        }
+        assert_eq!(Vec::from_iter(backlog.chats.iter().map(|chat| chat.used_ms)), [2, 1]);
     }
 
     #[test]

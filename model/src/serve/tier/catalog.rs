@@ -19,9 +19,18 @@ use crate::{
 /// that diverges inside a run can use none of it.
 const RUN_PAGES: usize = 8;
 
+/// The most output rows in a run, unless one page has more. Records are held in memory whole, outside the budget, and
+/// with several residual streams a page's rows take 2 MiB.
+const ROWS_BYTES_MAX: usize = 4 << 20;
+
 /// The furthest page boundary at which a run that contains `page` can end.
-pub(super) fn run_end(page: usize) -> usize {
+fn run_end(page: usize) -> usize {
     (page + 1).next_multiple_of(RUN_PAGES)
+}
+
+/// Like [`run_end`], for a new run that starts at `page` and has `rows_bytes` of output rows per page.
+pub(super) fn new_run_end(page: usize, rows_bytes: usize) -> usize {
+    run_end(page).min(page + (ROWS_BYTES_MAX / rows_bytes.max(1)).max(1))
 }
 
 /// The tracks that store the pages computed under one page key.
@@ -67,7 +76,7 @@ pub(super) struct Catalog {
     layers: Range<usize>,
     has_head: bool,
     /// The size of a page's output rows.
-    rows_bytes: usize,
+    pub(super) rows_bytes: usize,
 }
 
 impl Catalog {
@@ -188,5 +197,16 @@ impl Catalog {
         spans.retain(|span| span.pages.start < end);
         spans.last_mut()?.pages.end = end;
         Some(Hit { pages: query.pages.start..end, spans, point })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_output_rows_shorten_runs() {
+        let ends = |rows_bytes| [0, 7].map(|page| new_run_end(page, rows_bytes));
+        assert_eq!([0, 256 << 10, 2 << 20, 5 << 20].map(ends), [[8, 8], [8, 8], [2, 8], [1, 8]]);
     }
 }
