@@ -20,7 +20,7 @@ pub use cache::{PromptCache, Refusal, Stored, StoredModel};
 pub(super) use entries::{Draft, Entry};
 pub use entries::{EntryInfo, ModelCache};
 pub use format::fuzz;
-pub(crate) use keys::{Kind, Prefix, Track};
+pub(crate) use keys::{Kind, Prefix, TRAILER_BYTES, Track};
 
 #[cfg(test)]
 mod tests;

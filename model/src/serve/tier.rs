@@ -182,6 +182,8 @@ impl Tier {
         now: Instant,
     ) -> bool {
         self.restores.iter_mut().for_each(|restore| restore.request(&mut self.io));
+        // A request waits for these reads, so start them before copying records.
+        self.io.submit();
         self.backlog.extend(admission.take_chains(), now, now_ms());
         if self.checkpoint_at.take_if(|at| *at <= now).is_some() || (flushes && self.flush_until.is_none()) {
             self.backlog.extend(admission.running_chains(), now, now_ms());
@@ -200,8 +202,9 @@ impl Tier {
             && let Some(command) = writer.next_command(&self.catalog, admission.pools(), memory)
         {
             let bytes = if let Command::Push(bytes) = &command { bytes.len() } else { 0 };
-            self.io.send(command, bytes);
+            self.io.queue(command, bytes);
         }
+        self.io.submit();
         let has_ended = self.flush_until.take_if(|until| self.writer.is_none() || *until <= now).is_some();
         if has_ended && self.writer.is_some() {
             tracing::warn!("the prompt cache was not fully written within {FLUSH_MAX:?}");

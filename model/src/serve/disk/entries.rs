@@ -186,7 +186,7 @@ impl ModelCache {
         let (file, path) = self.cache.folder().draft(&self.model)?;
         let mut state = self.cache.state();
         state.reserved = state.reserved.plus(cost);
-        Ok(Unfinished { owner: self.clone(), file, path, header, cost, generation })
+        Ok(Unfinished { owner: self.clone(), file, path, header, cost, generation, is_renamed: false })
     }
 
     /// The bytes last given to [`Self::set_note`]; empty if they are lost.
@@ -270,16 +270,18 @@ struct Unfinished {
     header: Header,
     cost: Cost,
     generation: u64,
+    is_renamed: bool,
 }
 
 impl Unfinished {
-    fn finish(self, used_ms: u64) -> Result<(), Refusal> {
+    fn finish(mut self, used_ms: u64) -> Result<(), Refusal> {
         // If this fails, the entry counts as used at the time of the write after a restart.
         let _ = set_used(&self.file, used_ms);
         let (ModelCache { cache, model }, id) = (&self.owner, self.header.id());
         let _changing = cache.changing();
         cache.state().accepts(model, self.generation)?;
         rename(&self.path, cache.folder().entry(model, id))?;
+        self.is_renamed = true;
         cache.state().index.insert(Indexed { model: *model, header: self.header.clone(), used_ms });
         let parents = cache.state().index.parents(&self.header);
         parents.into_iter().for_each(|parent| self.owner.mark_used(parent, used_ms));
@@ -289,7 +291,9 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        discard(&self.path);
+        if !self.is_renamed {
+            discard(&self.path);
+        }
         let mut state = self.owner.cache.state();
         state.reserved = state.reserved.minus(self.cost);
     }
@@ -304,18 +308,19 @@ pub(in crate::serve) struct Draft {
 }
 
 impl Draft {
-    /// Encrypts the next track's record in place, and writes it.
-    pub(in crate::serve) fn push(&mut self, plain: &mut [u8]) -> Result<(), Refusal> {
+    /// Encrypts the next track's record in place, and writes it. `record` should have spare capacity for
+    /// [`TRAILER_BYTES`](super::TRAILER_BYTES).
+    pub(in crate::serve) fn push(&mut self, mut record: Vec<u8>) -> Result<(), Refusal> {
         let Unfinished { owner, file, header, cost, .. } = &mut self.file;
         let track = self.tracks.get(self.pushed).ok_or(Refusal::Malformed)?;
-        header.records[self.pushed].bytes = plain.len().try_into().map_err(|_| Refusal::Malformed)?;
+        header.records[self.pushed].bytes = record.len().try_into().map_err(|_| Refusal::Malformed)?;
         if header.file_bytes() > cost.bytes {
             return Err(Refusal::Malformed);
         }
         let (address, offset) = (owner.address(self.entry.kind, &self.entry.end, track), header.offset(self.pushed));
-        let trailer = address.seal(header.tokens.start, rand::random(), plain).ok_or(Refusal::Malformed)?;
-        file.write_all_at(plain, offset)?;
-        file.write_all_at(&trailer, offset + plain.len() as u64)?;
+        let trailer = address.seal(header.tokens.start, rand::random(), &mut record).ok_or(Refusal::Malformed)?;
+        record.extend_from_slice(&trailer);
+        file.write_all_at(&record, offset)?;
         self.pushed += 1;
         Ok(())
     }

@@ -89,10 +89,13 @@ impl Folder {
 
     /// Creates a temporary file, which the next scan deletes.
     pub(super) fn draft(&self, model: &Hash) -> io::Result<(File, PathBuf)> {
-        create_private_folder(&self.0)?;
-        create_private_folder(&self.of(model))?;
         let path = self.of(model).join(format!("{:016x}.tmp", rand::random::<u64>()));
-        Ok((open_private(&path, Open::New)?, path))
+        let file = open_private(&path, Open::New).or_else(|_| {
+            create_private_folder(&self.0)?;
+            create_private_folder(&self.of(model))?;
+            open_private(&path, Open::New)
+        })?;
+        Ok((file, path))
     }
 
     /// Durably deletes all of a model's files.
@@ -135,7 +138,7 @@ impl Folder {
             open_private(&path, Open::New)
         })?;
         file.write_all(&bytes)?;
-        file.set_len(bytes.len() as u64)
+        if file.metadata()?.len() > bytes.len() as u64 { file.set_len(bytes.len() as u64) } else { Ok(()) }
     }
 }
 

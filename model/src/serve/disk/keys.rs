@@ -8,7 +8,7 @@ use blake3::Hasher;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 /// The authentication tag and the nonce that follow a record's ciphertext.
-pub(super) const TRAILER_BYTES: usize = NONCE_LEN + 16;
+pub(crate) const TRAILER_BYTES: usize = NONCE_LEN + 16;
 
 pub(super) type Hash = [u8; 32];
 

@@ -49,7 +49,7 @@ fn rows(track: &Track) -> Vec<u8> {
 fn store(cache: &ModelCache, chat: u32, mut pages: Range<usize>) -> Result<(), Refusal> {
     pages.try_for_each(|page| {
         let mut draft = cache.begin(entry(cache, chat, page), &TRACKS, 100)?;
-        TRACKS.iter().try_for_each(|track| draft.push(&mut rows(track)))?;
+        TRACKS.iter().try_for_each(|track| draft.push(rows(track)))?;
         draft.commit()
     })
 }
@@ -185,7 +185,7 @@ fn a_late_write_keeps_the_time_of_its_chats_last_use() {
     for (page, days) in [(0, 3), (1, 1), (2, 2)] {
         let late = Entry { used_ms: days_ago(days), ..entry(&cache, 1, page) };
         let mut draft = cache.begin(late, &TRACKS[..1], 100).unwrap();
-        draft.push(&mut rows(&TRACKS[0])).unwrap();
+        draft.push(rows(&TRACKS[0])).unwrap();
         draft.commit().unwrap();
     }
     cache.touch(Kind::Pages, &prefix(1, 3), &TRACKS[0], days_ago(4));
@@ -202,7 +202,7 @@ fn the_index_of_the_default_budget_fits_8_mib_with_one_record_per_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (all, cache) = open(dir.path(), 9);
     let mut draft = cache.begin(entry(&cache, 1, 0), &TRACKS[..1], 100).unwrap();
-    draft.push(&mut rows(&TRACKS[0])).unwrap();
+    draft.push(rows(&TRACKS[0])).unwrap();
     draft.commit().unwrap();
     let entries = Cost::limit(4 << 30).records / all.state().index.cost().records;
     // The nodes of a B-tree are about half full at worst.
@@ -232,7 +232,7 @@ fn a_clear_also_stops_earlier_requests_and_spares_other_models() {
     cache.set_note(b"plans");
     assert_eq!(open(dir.path(), 9).1.note(), b"plans");
     let mut draft = cache.begin(earlier, &TRACKS[..1], 1).unwrap();
-    draft.push(&mut [0]).unwrap();
+    draft.push(vec![0]).unwrap();
     all.clear(Some(MODEL)).unwrap();
     assert!(matches!(draft.commit(), Err(Refusal::Cleared)));
     assert!(matches!(cache.begin(earlier, &TRACKS, 1), Err(Refusal::Cleared)));

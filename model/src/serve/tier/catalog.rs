@@ -149,11 +149,17 @@ impl Catalog {
     /// The longest stored span that starts at `page`, and whose records end within `prefixes`.
     pub(super) fn span(&self, prefixes: &[Prefix], page: usize, tracks: &Tracks) -> Option<Span> {
         let ends = prefixes.get(page + 1..prefixes.len().min(run_end(page) + 1))?;
-        let longest = |track: &Track| {
-            let mut sources = ends.iter().rev().filter_map(|end| self.source(Kind::Pages, end, track));
-            sources.find(|source| source.pages.start <= page)
+        // Layers are usually stored together, so try the previous layer's end first. A later one would not extend the span.
+        let mut likely: Option<Prefix> = None;
+        let mut find = |track: &Track| {
+            let candidates = likely.into_iter().chain(ends.iter().rev().copied());
+            let mut sources = candidates.filter_map(|end| self.source(Kind::Pages, &end, track));
+            let found = sources.find(|source| source.pages.start <= page)?;
+            likely = Some(found.end);
+            Some(found)
         };
-        let (layers, extra) = (tracks.layers.iter().map(longest).collect::<Option<Vec<_>>>()?, longest(&tracks.extra));
+        let layers = tracks.layers.iter().map(&mut find).collect::<Option<Vec<_>>>()?;
+        let extra = find(&tracks.extra);
         let end = layers.iter().chain(&extra).map(|source| source.pages.end).min()?;
         Some(Span { key: tracks.key, pages: page..end, layers, extra })
     }

@@ -2,9 +2,13 @@
 //!
 //! It runs commands in order and replies to each. A record counts towards the queue's size limit until the compute
 //! thread has taken its reply.
+//!
+//! Commands and the replies to writes are passed in batches. If the two threads share a core, every message costs two
+//! context switches.
 
 use std::{
     collections::VecDeque,
+    mem,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::mpsc::{Sender, channel},
     task::{Context, Poll},
@@ -16,7 +20,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::catalog::Source;
 use crate::serve::{
-    disk::{Draft, Entry, Kind, ModelCache, Prefix, Refusal, Track},
+    disk::{Draft, Entry, Kind, ModelCache, Prefix, Refusal, TRAILER_BYTES, Track},
     lineage::Keys,
     results::Origin,
 };
@@ -91,55 +95,71 @@ impl Record {
 
 /// The compute thread's end of the queue. Dropping it ends the I/O thread.
 pub(super) struct Io {
-    commands: Sender<Command>,
-    replies: UnboundedReceiver<Reply>,
-    arrived: Option<Reply>,
+    queued: Vec<Command>,
+    commands: Sender<Vec<Command>>,
+    /// Its batches are never empty.
+    replies: UnboundedReceiver<VecDeque<Reply>>,
+    arrived: VecDeque<Reply>,
     /// The size of each unanswered command's record.
     sizes: VecDeque<usize>,
 }
 
 impl Io {
     pub(super) fn start(cache: ModelCache, keys: Keys) -> std::io::Result<Self> {
-        let ((commands, queue), (answers, replies)) = (channel(), unbounded_channel());
+        let ((commands, queue), (answers, replies)) =
+            (channel::<Vec<Command>>(), unbounded_channel::<VecDeque<Reply>>());
         let mut files = Files { cache, keys, open: None, noted_key: None, is_refused: false, has_warned: false };
         thread::Builder::new().name("coel-cache".into()).spawn(move || {
-            for command in queue {
-                // Requests wait for replies, so even a panic must yield one.
-                let failed = match &command {
-                    Command::Read { restore, .. } => Reply::Read { restore: *restore, record: None },
-                    Command::End => Reply::Ended,
-                    _ => Reply::Refused,
-                };
-                if answers.send(catch_unwind(AssertUnwindSafe(|| files.run(command))).unwrap_or(failed)).is_err() {
-                    return;
+            let mut unsent = VecDeque::new();
+            for batch in queue {
+                let count = batch.len();
+                for (index, command) in batch.into_iter().enumerate() {
+                    if answers.is_closed() {
+                        return;
+                    }
+                    // A record is imported while the next one is read.
+                    let sends = index + 1 == count || matches!(command, Command::Read { .. });
+                    unsent.push_back(files.guarded(command));
+                    if sends {
+                        let _ = answers.send(mem::take(&mut unsent));
+                    }
                 }
             }
         })?;
-        Ok(Self { commands, replies, arrived: None, sizes: VecDeque::new() })
+        Ok(Self { queued: Vec::new(), commands, replies, arrived: VecDeque::new(), sizes: VecDeque::new() })
     }
 
     pub(super) fn has_space(&self) -> bool {
         self.sizes.len() < QUEUE_COMMANDS && self.sizes.iter().sum::<usize>() < QUEUE_BYTES
     }
 
-    pub(super) fn send(&mut self, command: Command, bytes: usize) {
+    /// Queues a command for the next [`Self::submit`].
+    pub(super) fn queue(&mut self, command: Command, bytes: usize) {
         self.sizes.push_back(bytes);
-        let _ = self.commands.send(command); // The thread outlives `self`.
+        self.queued.push(command);
+    }
+
+    pub(super) fn submit(&mut self) {
+        if !self.queued.is_empty() {
+            let _ = self.commands.send(mem::take(&mut self.queued)); // The thread outlives `self`.
+        }
     }
 
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if self.arrived.is_none()
-            && let Poll::Ready(reply) = self.replies.poll_recv(context)
+        if self.arrived.is_empty()
+            && let Poll::Ready(Some(replies)) = self.replies.poll_recv(context)
         {
-            self.arrived = reply;
+            self.arrived = replies;
         }
-        if self.arrived.is_some() { Poll::Ready(()) } else { Poll::Pending }
+        if self.arrived.is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     pub(super) fn take_reply(&mut self) -> Option<Reply> {
-        let reply = self.arrived.take().or_else(|| self.replies.try_recv().ok())?;
+        if self.arrived.is_empty() {
+            self.arrived = self.replies.try_recv().ok()?;
+        }
         self.sizes.pop_front();
-        Some(reply)
+        self.arrived.pop_front()
     }
 }
 
@@ -160,6 +180,16 @@ struct Files {
 }
 
 impl Files {
+    /// Requests wait for replies, so even a panic must yield one.
+    fn guarded(&mut self, command: Command) -> Reply {
+        let failed = match &command {
+            Command::Read { restore, .. } => Reply::Read { restore: *restore, record: None },
+            Command::End => Reply::Ended,
+            _ => Reply::Refused,
+        };
+        catch_unwind(AssertUnwindSafe(|| self.run(command))).unwrap_or(failed)
+    }
+
     fn run(&mut self, command: Command) -> Reply {
         // No other entry depends on a resume point, so the chat's writes can continue if the store refuses one.
         let is_optional = matches!(&command, Command::Begin(new) if new.entry.kind == Kind::State);
@@ -181,7 +211,7 @@ impl Files {
         };
         let Err(refusal) = written else { return Reply::Done };
         tracing::debug!(%refusal, "an entry was not written to the disk cache");
-        if matches!(refusal, Refusal::Io(_) | Refusal::DailyCap) && !std::mem::replace(&mut self.has_warned, true) {
+        if matches!(refusal, Refusal::Io(_) | Refusal::DailyCap) && !mem::replace(&mut self.has_warned, true) {
             tracing::warn!(%refusal, "cannot write prompts to the disk cache");
         }
         self.is_refused = !is_optional;
@@ -203,14 +233,28 @@ impl Files {
 
     fn push(&mut self, mut bytes: Vec<u8>) -> Result<(), Refusal> {
         let Some(mut open) = self.open.take() else { return Ok(()) };
-        bytes.reserve_exact(open.trailer.len());
+        bytes.reserve_exact(open.trailer.len() + TRAILER_BYTES);
         bytes.extend_from_slice(&open.trailer);
-        open.draft.push(&mut bytes)?;
+        open.draft.push(bytes)?;
         open.records_left -= 1;
         if open.records_left == 0 {
             return open.draft.commit();
         }
         self.open = Some(open);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::serve::disk::PromptCache;
+
+    #[test]
+    fn a_batch_of_writes_wakes_the_compute_thread_once() {
+        let mut io = Io::start(PromptCache::default().model([0; 32]), Keys::new(0..1)).unwrap();
+        (0..3).for_each(|_| io.queue(Command::Push(Vec::new()), 0));
+        io.submit();
+        assert_eq!(io.replies.blocking_recv().map(|replies| replies.len()), Some(3));
     }
 }

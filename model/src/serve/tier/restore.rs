@@ -58,7 +58,7 @@ impl Restore {
         while io.has_space()
             && let Some((_, source)) = self.reads.get(self.requested)
         {
-            io.send(Command::Read { restore: self.id, source: source.clone() }, source.bytes);
+            io.queue(Command::Read { restore: self.id, source: source.clone() }, source.bytes);
             self.requested += 1;
         }
     }
