@@ -26,6 +26,8 @@ use coel_base::metrics::Metrics;
 
 /// Interval between checks for stalled sources and cancelled callers.
 const TICK: Duration = Duration::from_millis(100);
+/// Interval between checks for requests while a background download runs at full speed.
+const REQUEST_POLL: Duration = Duration::from_millis(25);
 /// Time that a download continues without a waiter, because the next placement may request it again.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Idle time after which a link is closed, to free its stream slots at the source.
@@ -86,8 +88,7 @@ pub struct Downloads {
     schedule: Schedule,
     pub(super) pacer: Arc<Pacer>,
     pub(super) has_requests: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The cached result of `has_requests`. It is refreshed at each tick, and when an order arrives while there are no
-    /// jobs.
+    /// The cached result of `has_requests`. It is refreshed periodically, and when the first job begins.
     had_requests: bool,
     jobs: BTreeMap<BlobId, Job>,
     /// Fully written blobs, collected for the next batched sync.
@@ -137,15 +138,18 @@ impl Downloads {
 
     /// Runs until the node stops.
     pub async fn run(mut self) {
-        let mut tick = interval(TICK);
+        let (mut tick, mut poll) = (interval(TICK), interval(REQUEST_POLL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let is_idle = self.jobs.is_empty() && self.links.is_empty();
+            let may_start_pacing = self.schedule.is_background && !self.had_requests;
             tokio::select! {
                 Some(order) = self.orders.recv() => self.accept_order(order),
                 Some(answer) = self.answers.1.recv() => self.handle_link_event(answer),
                 Some(done) = self.disk.1.recv() => done.into_iter().for_each(|result| self.handle_disk_result(result)),
                 _ = tick.tick(), if !is_idle => self.sweep(),
+                _ = poll.tick(), if may_start_pacing => self.had_requests = (self.has_requests)(),
             }
             while let Ok(order) = self.orders.try_recv() {
                 self.accept_order(order);
@@ -343,9 +347,11 @@ impl Downloads {
     /// Steps the schedule and executes its effects.
     fn step(&mut self) {
         // An urgent download shares its links with the others, so it suspends the pacing of all.
-        self.schedule.is_background =
-            !self.pacer.has_command() && self.jobs.values().all(|job| job.priority == Priority::Finer);
+        self.schedule.is_background = !self.jobs.is_empty()
+            && !self.pacer.has_command()
+            && self.jobs.values().all(|job| job.priority == Priority::Finer);
         let is_paced = self.schedule.is_background && self.had_requests;
+        self.schedule.is_paced = is_paced;
         if is_paced != self.pacer.is_on() {
             debug!(is_paced, has_requests = self.had_requests, "the pacing of downloads has changed");
             self.pacer.set(is_paced);

@@ -28,9 +28,11 @@ const SOURCE_BYTES_MAX: u64 = 24 << 20;
 const BYTES_MAX: u64 = 48 << 20;
 /// Minimum expected wait that justifies a duplicate request.
 const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
-/// Window of background downloads from a peer, in seconds of transfer. The first request after a pause waits behind
-/// this data, because pacing has not begun yet.
+/// Window of background downloads from a peer, in seconds of transfer. It bounds the queue ahead of the first request
+/// after a pause, and the data that is discarded when pacing begins.
 const BACKGROUND_WINDOW_S: f64 = 0.15;
+/// When pacing begins, a peer's outstanding chunks are cancelled if they take longer than this many seconds.
+const DRAIN_S_MAX: f64 = 0.05;
 /// Per-chunk decay factor of the throughput estimate.
 const RATE_DECAY: f64 = 0.8;
 /// Age at which a background download discards the throughput estimate of an idle source.
@@ -75,7 +77,7 @@ pub struct Want {
 pub enum Effect {
     /// Request a chunk.
     Ask { source: Source, blob: BlobId, chunk: u32 },
-    /// Close the link: none of its outstanding requests is needed.
+    /// Close the link, which cancels its outstanding requests.
     HangUp { source: Source },
     /// Every chunk is written. The blob has left the schedule.
     Complete { blob: BlobId },
@@ -98,6 +100,8 @@ pub struct Schedule {
     effects: Vec<Effect>,
     /// Set by the driver while no load or command waits for any of the blobs.
     pub(super) is_background: bool,
+    /// Set by the driver while chunks from peers are fetched in pieces, with rests.
+    pub(super) is_paced: bool,
 }
 
 #[derive(Debug)]
@@ -132,6 +136,8 @@ struct InFlight {
     chunk: u32,
     bytes: u64,
     asked: Instant,
+    /// Whether the link was paced at that time.
+    is_paced: bool,
 }
 
 /// Outstanding requests and statistics of one source.
@@ -150,6 +156,7 @@ struct Link {
     failures: u32,
     retry_at: Instant,
     distrusted_until: Option<Instant>,
+    is_paced: bool,
 }
 
 impl Link {
@@ -163,6 +170,7 @@ impl Link {
             failures: 0,
             retry_at: now,
             distrusted_until: None,
+            is_paced: false,
         }
     }
 
@@ -423,6 +431,7 @@ impl Schedule {
 
     /// Returns the pending effects. Call it after every event, and a few times a second unless the schedule is idle.
     pub fn step(&mut self, now: Instant) -> Vec<Effect> {
+        self.follow_pacing();
         self.handle_late_sources(now);
         // Assign one chunk per source per round, so that all sources start at once.
         loop {
@@ -442,6 +451,22 @@ impl Schedule {
         }
         self.fail_sourceless();
         std::mem::take(&mut self.effects)
+    }
+
+    /// Cancels whole chunks that would occupy a paced link for long. A chunk that was requested under pacing is never
+    /// cancelled while it is the link's oldest, so a download advances however often pacing starts and stops.
+    fn follow_pacing(&mut self) {
+        let mut cancelled = Vec::<InFlight>::new();
+        for (source, link) in &mut self.links {
+            link.is_paced = self.is_paced && matches!(source, Source::Peer(_));
+            let is_long = link.bytes_per_s().is_some_and(|rate| link.in_flight_bytes() as f64 > rate * DRAIN_S_MAX);
+            if link.is_paced && is_long && link.in_flight.front().is_some_and(|request| !request.is_paced) {
+                cancelled.extend(link.in_flight.drain(..));
+                link.is_reopened = false;
+                self.effects.push(Effect::HangUp { source: *source });
+            }
+        }
+        self.reopen(&cancelled);
     }
 
     /// Reopens the chunks of late sources, and abandons sources that have timed out.
@@ -556,7 +581,8 @@ impl Schedule {
     fn ask(&mut self, now: Instant, source: Source, blob: BlobId, chunk: u32) {
         let (Some(wanted), Some(link)) = (self.blobs.get_mut(&blob), self.links.get_mut(&source)) else { return };
         wanted.open.remove(&chunk);
-        link.in_flight.push_back(InFlight { blob, chunk, bytes: wanted.chunk_bytes(chunk), asked: now });
+        let (bytes, is_paced) = (wanted.chunk_bytes(chunk), link.is_paced);
+        link.in_flight.push_back(InFlight { blob, chunk, bytes, asked: now, is_paced });
         self.effects.push(Effect::Ask { source, blob, chunk });
     }
 

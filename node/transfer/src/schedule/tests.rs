@@ -493,3 +493,39 @@ fn a_background_download_ignores_a_stale_throughput_estimate() {
         assert_eq!(schedule.step(loaded + pause).len(), expected, "{pause:?}");
     }
 }
+
+/// A background download from `peers` sources, each of which took `chunk_ms` for its first chunk. Also returns the
+/// current time.
+fn background(peers: usize, chunk_ms: u32) -> (Schedule, Instant) {
+    let (mut schedule, start) = (Schedule { is_background: true, ..Schedule::default() }, Instant::now());
+    let sources = Vec::from_iter((0..peers).map(|_| (Source::Peer(PeerId::random()), Likelihood::Serves)));
+    let (missing, now) = (Vec::from_iter(0..256), start + chunk_ms * MS);
+    schedule.want(start, blob(1), Want { bytes: 256 * CHUNK, missing, sources, priority: Priority::Finer });
+    for effect in schedule.step(start) {
+        let Effect::Ask { source, blob, chunk } = effect else { panic!("{effect:?}") };
+        assert!(schedule.arrived(now, source, blob, chunk));
+        schedule.stored(blob, chunk);
+    }
+    (schedule, now)
+}
+
+#[test]
+fn pacing_cancels_a_whole_chunk_on_a_slow_link_but_only_once() {
+    let (mut schedule, now) = background(1, 180);
+    let asked = schedule.step(now);
+    let [Effect::Ask { source, .. }] = asked[..] else { panic!("{asked:?}") };
+    schedule.is_paced = true;
+    assert_eq!(schedule.step(now), [Effect::HangUp { source }, asked[0].clone()]);
+    for is_paced in [false, true] {
+        schedule.is_paced = is_paced;
+        assert!(schedule.step(now).is_empty());
+    }
+}
+
+#[test]
+fn pacing_lets_the_chunks_of_a_fast_link_arrive() {
+    let (mut schedule, now) = background(1, 2);
+    assert_eq!(schedule.step(now).len(), 8);
+    schedule.is_paced = true;
+    assert!(schedule.step(now).is_empty());
+}
