@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
-
 /// The size of the first and smallest piece: 5 ms at 50 Mbit/s.
 pub(super) const PIECE_BYTES: usize = 32 << 10;
 /// The piece size doubles while a piece's latency is within this margin of the lowest latency seen.
@@ -24,8 +22,6 @@ const REST_MAX: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
     is_on: AtomicBool,
-    /// Serializes the rests, so that further sources do not multiply the rate.
-    resting: Mutex<()>,
     /// Cloned by each command that waits for low-priority downloads, so a reference count above 1 suspends pacing.
     pub commands: Arc<()>,
 }
@@ -44,7 +40,6 @@ impl Pacer {
     }
 
     pub async fn rest(&self, duration: Duration) {
-        let _turn = self.resting.lock().await;
         if self.is_on() {
             tokio::time::sleep(duration).await;
         }

@@ -206,8 +206,11 @@ impl Link {
             .map_or(Duration::ZERO, |request| now.saturating_duration_since(self.heard.max(request.asked)))
     }
 
-    /// The silence after which the source is late.
+    /// The silence after which the source is late. A paced chunk takes seconds, whatever the source's rate.
     fn late_after(&self) -> Duration {
+        if self.is_paced {
+            return LATE_BOUNDS.1;
+        }
         self.expected(0)
             .map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE_BOUNDS.0, LATE_BOUNDS.1))
     }
@@ -492,7 +495,11 @@ impl Schedule {
         let in_flight: u64 = self.links.values().filter(|link| !link.is_late(now)).map(Link::in_flight_bytes).sum();
         let background_bytes = (link.bytes_per_s().unwrap_or(0.0) * BACKGROUND_WINDOW_S) as u64;
         let is_short = link.in_flight_bytes() < background_bytes.max(CHUNK_BYTES as u64 / 2);
+        // Paced sources take turns, so that further ones do not multiply the rate.
+        let has_turn = |other: &Link| other.is_paced && !other.in_flight.is_empty() && !other.is_late(now);
+        let is_free = !link.is_paced || !self.links.values().any(has_turn);
         now >= link.retry_at
+            && is_free
             && (is_short || !self.is_background || matches!(source, Source::Cloud(_)))
             && !link.is_late(now)
             && link.in_flight_bytes() + storing(Some(source)) < link.window_bytes()

@@ -529,3 +529,14 @@ fn pacing_lets_the_chunks_of_a_fast_link_arrive() {
     schedule.is_paced = true;
     assert!(schedule.step(now).is_empty());
 }
+
+#[test]
+fn paced_sources_take_turns_and_only_a_stalled_one_is_replaced() {
+    let (mut schedule, now) = background(40, 180);
+    schedule.is_paced = true;
+    let asked = schedule.step(now);
+    let [Effect::Ask { source: first, chunk: stalled, .. }] = asked[..] else { panic!("{asked:?}") };
+    assert!(schedule.step(now + LATE_BOUNDS.1).is_empty());
+    let asked = schedule.step(now + LATE_BOUNDS.1 + MS);
+    assert!(matches!(asked[..], [Effect::Ask { source, chunk, .. }] if source != first && chunk == stalled));
+}
