@@ -5,8 +5,10 @@
 //! the download's share of the link, without an estimate of the bandwidth.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 /// The size of the first and smallest piece: 5 ms at 50 Mbit/s.
 pub(super) const PIECE_BYTES: usize = 32 << 10;
@@ -21,28 +23,28 @@ const REST_MAX: Duration = Duration::from_millis(100);
 /// The pacing state that all links of a node share.
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    is_on: AtomicBool,
+    is_on: watch::Sender<bool>,
     /// Cloned by each command that waits for low-priority downloads, so a reference count above 1 suspends pacing.
     pub commands: Arc<()>,
 }
 
 impl Pacer {
     pub fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Relaxed)
+        *self.is_on.borrow()
     }
 
     pub fn set(&self, is_on: bool) {
-        self.is_on.store(is_on, Ordering::Relaxed);
+        self.is_on.send_replace(is_on);
     }
 
     pub fn has_command(&self) -> bool {
         Arc::strong_count(&self.commands) > 1
     }
 
+    /// Waits for `duration`, or until pacing ends: an urgent download may be queued on the same stream.
     pub async fn rest(&self, duration: Duration) {
-        if self.is_on() {
-            tokio::time::sleep(duration).await;
-        }
+        let mut changes = self.is_on.subscribe();
+        let _ = timeout(duration, changes.wait_for(|is_on| !*is_on)).await;
     }
 }
 
@@ -71,6 +73,16 @@ mod tests {
             let share = sent as f64 / bytes_per_s / passed.as_secs_f64();
             assert!((0.03..0.07).contains(&share), "{share} of {bytes_per_s}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_rest_ends_when_pacing_does() {
+        let pacer = Pacer::default();
+        pacer.set(true);
+        let mut rest = Box::pin(pacer.rest(Duration::from_secs(3600)));
+        assert!(futures::poll!(&mut rest).is_pending());
+        pacer.set(false);
+        assert!(futures::poll!(&mut rest).is_ready());
     }
 
     #[test]
