@@ -110,7 +110,10 @@ async fn answer(
                 let _turn = handles.uploads.turn(chunk.payload.len()).await;
                 handles.metrics.bytes_sent.inc_by(chunk.payload.len() as u64);
                 send(&mut stream, &chunk, stream_timeout).await?;
-                sent.send_replace(());
+                // Only a paced request has a payload. A rest follows it, which must not trigger a trim during decode.
+                if frame.payload.is_empty() {
+                    sent.send_replace(());
+                }
             }
             Ok(Ask::Held) => {
                 let (blobs, fetcher) = (handles.blobs.clone(), handles.fetcher.clone());
