@@ -22,6 +22,7 @@ use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tracing::{debug, info, warn};
 
+use super::corruption::{CorruptBlobs, is_corrupt};
 use super::roles::Role;
 use super::slicing::make;
 use super::{Hosted, HostingError, HostingHandles};
@@ -30,6 +31,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use coel_transfer::exact::{mapped_tensors, verify_if_changed};
 use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::internal::damaged_ids;
 use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 
 /// A part of the model at a precision.
@@ -197,7 +199,10 @@ impl HostingHandles {
         priority: Priority,
     ) -> Result<(), HostingError> {
         let rung = wanted.blobs()?.pop().filter(|_| !wanted.nesting.derives());
+        // Background work may hold the part's lock throughout a paced download.
+        let unpaced = (priority != Priority::Finer).then(|| coel_transfer::internal::unpaced(&self.fetcher));
         let _claim = self.parts.claim(&rung.map_or(wanted.slices.exact.id, |(_, blob)| blob.id)).await;
+        drop(unpaced);
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for (slice, entry) in wanted.blobs()? {
             if !self.parts.has(entry).await {
@@ -244,6 +249,7 @@ pub struct PartStore {
     /// One lock per part, keyed by its exact blob. It is read-locked while the part is fetched for this node to keep,
     /// and write-locked while the exact blob is on this disk only temporarily.
     claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,
+    corrupt: CorruptBlobs,
 }
 
 /// The peers to ask for a slice of a part.
@@ -261,7 +267,21 @@ impl PartStore {
     /// A store over `blobs`, which downloads missing ones with `fetcher`.
     pub fn new(blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
         let (slicing, storing, recording, claims) = Default::default();
-        Self { blobs, fetcher, slicing, storing, recording, claims }
+        Self { blobs, fetcher, slicing, storing, recording, claims, corrupt: CorruptBlobs::default() }
+    }
+
+    pub(crate) fn corrupt(&self) -> &CorruptBlobs {
+        &self.corrupt
+    }
+
+    /// Adds a blob to the [corrupt](Self::corrupt) ones, if the fetcher has found wrong bytes in it.
+    pub(super) async fn note_corruption(&self, entry: &BlobEntry) {
+        if damaged_ids(&self.fetcher).contains(&entry.id) {
+            let (blobs, owned) = (self.blobs.clone(), entry.clone());
+            if run_blocking(move || is_corrupt(&blobs, &owned)).await {
+                self.corrupt.insert(entry.id);
+            }
+        }
     }
 
     /// Waits for the part that is being sliced. Slicing continues even if its task is cancelled.
@@ -308,6 +328,21 @@ impl PartStore {
         sources: SourcesOf<'_>,
         priority: Priority,
     ) -> Result<(), FetchError> {
+        for (_, entry) in missing {
+            self.note_corruption(entry).await;
+        }
+        self.make_or_fetch(wanted, missing, sources, priority).await?;
+        missing.iter().for_each(|(_, entry)| self.corrupt.remove(&entry.id));
+        Ok(())
+    }
+
+    async fn make_or_fetch(
+        &self,
+        wanted: &WantedPart<'_>,
+        missing: &[(Slice, &BlobEntry)],
+        sources: SourcesOf<'_>,
+        priority: Priority,
+    ) -> Result<(), FetchError> {
         if wanted.nesting.derives() && self.has(&wanted.slices.exact).await && self.make(wanted, missing).await {
             return Ok(());
         }
@@ -339,8 +374,13 @@ impl PartStore {
         if self.blobs.bytes(&entry.id).is_err() {
             return false;
         }
-        let (fetcher, entry) = (self.fetcher.clone(), entry.clone());
-        run_blocking(move || fetcher.has(&entry)).await
+        let (fetcher, owned) = (self.fetcher.clone(), entry.clone());
+        let has = run_blocking(move || fetcher.has(&owned)).await;
+        // The user may have restored a checkpoint.
+        if has {
+            self.corrupt.remove(&entry.id);
+        }
+        has
     }
 
     async fn fetch(
