@@ -447,6 +447,10 @@ impl Schedule {
                 self.ask(now, source, blob, chunk);
                 self.turn = self.turn.wrapping_add(1);
                 asked = true;
+                // It has taken the turn of the other paced sources.
+                if self.links[&source].is_paced {
+                    break;
+                }
             }
             if !asked {
                 break;
