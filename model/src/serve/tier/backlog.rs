@@ -16,8 +16,8 @@ const PAUSE: Duration = Duration::from_secs(60);
 const DEFERRAL_MAX: Duration = Duration::from_secs(3600);
 /// The most chats in the backlog: twice a node's limit on concurrent requests.
 const CHATS_MAX: usize = 64;
-/// The most tokens in the backlog, which take 9 MiB outside the memory budget. It allows for `CHATS_MAX` contexts of the
-/// default size.
+/// The most tokens in the backlog, which take 9 MiB outside the memory budget. It allows for `CHATS_MAX` contexts of
+/// the default size.
 const TOKENS_MAX: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

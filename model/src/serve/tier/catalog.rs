@@ -149,7 +149,8 @@ impl Catalog {
     /// The longest stored span that starts at `page`, and whose records end within `prefixes`.
     pub(super) fn span(&self, prefixes: &[Prefix], page: usize, tracks: &Tracks) -> Option<Span> {
         let ends = prefixes.get(page + 1..prefixes.len().min(run_end(page) + 1))?;
-        // Layers are usually stored together, so try the previous layer's end first. A later one would not extend the span.
+        // Layers are usually stored together, so try the previous layer's end first. A later end would not
+        // extend the span.
         let mut likely: Option<Prefix> = None;
         let mut find = |track: &Track| {
             let candidates = likely.into_iter().chain(ends.iter().rev().copied());
