@@ -437,6 +437,8 @@ async fn serve(
     let (socket, mut control) = bind_control(&data)?;
     let (parts, api_url) = (wire_up(&node, address), format!("http://{address}"));
     let deployments = parts.deployments;
+    // Subscribe before any task can find a corrupt blob. A node that only stores weights has not computed with them.
+    let corrupt = (!node.config.store_only).then(|| parts.commands.parts.corrupt().subscribe());
     let Node { config, limits, gossip, log, blobs, lifecycle, .. } = node;
     let mut tasks = JoinSet::new();
     let mut task = |name: &'static str, task: BoxTask| {
@@ -476,7 +478,7 @@ async fn serve(
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
     task("census", Box::pin(mesh::weights::census::follow(parts.view.clone(), data.clone())));
     let caches = Caches { view: parts.view.clone(), data: data.clone() };
-    task("cache", Box::pin(caches.clone().follow()));
+    task("cache", Box::pin(caches.clone().follow(corrupt)));
     task("caches", calls.serve(prompt_cache::PROTOCOL, Access::Members, |calls| caches.serve(calls)));
     task("purge", Box::pin(purge::follow(parts.purge)));
     let store = parts.commands.parts.clone();

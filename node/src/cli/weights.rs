@@ -357,11 +357,6 @@ impl Screen {
                     let slices = if tally.blobs == 1 { "slice" } else { "slices" };
                     writeln!(std::io::stdout(), "{} {slices} {}, {}", tally.blobs, did.words(), Size(tally.bytes))?;
                 }
-                if report.blobs(Did::Damaged) > 0 {
-                    note(format_args!(
-                        "If the damage occurred while the model was loaded, run `coel cache clear` too."
-                    ));
-                }
                 if let Some(outcome) = &report.outcome {
                     writeln!(super::console::stdout(), "{outcome}")?;
                 }

@@ -3,7 +3,7 @@
 //! Clears are numbered. Each node stores and advertises the highest number that it has carried out, and clears when it
 //! sees a higher one. So a clear needs no quorum, and a member that was offline learns of it from any peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use coel_gossip::{Incoming, Protocol};
 use coel_model::internal::disk::{PromptCache, Stored};
 use coel_os::sync::lock;
 use coel_store::internal::{Reclaimable, cache_room_bytes, register_cache};
-use coel_store::{MeshId, NodeId, cbor, replace_file};
+use coel_store::{BlobId, MeshId, NodeId, cbor, replace_file};
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::rpc::fan_out;
@@ -27,6 +28,8 @@ const REPORT_BYTES_MAX: usize = 64 << 10;
 /// Enough to delete thousands of files.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
+/// The least time between two clears for corrupt weights, since a repair may replace thousands of blobs.
+const CORRUPTION_PAUSE: Duration = Duration::from_secs(10);
 /// The file that stores the mesh id and the number of the last clear. It is outside the cache's folder, because
 /// `--cache-disk 0` deletes that folder.
 const CLEARED_FILE: &str = "cache-cleared";
@@ -71,6 +74,20 @@ pub(crate) fn last_clear(data: &Path, mesh: MeshId) -> u64 {
     cbor::from_slice::<(MeshId, u64)>(&bytes, 1024).ok().filter(|(of, _)| *of == mesh).map_or(0, |(_, number)| number)
 }
 
+fn record_clear(data: &Path, mesh: MeshId, number: u64) {
+    let record = cbor::to_vec(&(mesh, number)).expect("plain data");
+    if let Err(error) = replace_file(&data.join(CLEARED_FILE), &record) {
+        warn!(%error, "cannot record that the prompt cache was cleared; the next start may repeat it");
+    }
+}
+
+/// Clears the cache of a stopped node. The other members clear theirs once it starts.
+pub(crate) fn clear_stopped(data: &Path, mesh: MeshId) {
+    // Opening the cache with a budget of 0 deletes it.
+    drop(open(data.to_owned(), 0));
+    record_clear(data, mesh, last_clear(data, mesh).saturating_add(1).max(now_ms()));
+}
+
 /// The caches of all members.
 #[derive(Clone)]
 pub(crate) struct Caches {
@@ -98,10 +115,7 @@ impl Caches {
             let _clearing = lock(&CLEARING);
             if number > view.offer().cache_clear() {
                 view.prompt_cache().clear(None).map_err(|error| format!("cannot delete {error}"))?;
-                let record = cbor::to_vec(&(view.log().mesh_id(), number)).expect("plain data");
-                if let Err(error) = replace_file(&data.join(CLEARED_FILE), &record) {
-                    warn!(%error, "cannot record that the prompt cache was cleared; the next start may repeat it");
-                }
+                record_clear(&data, view.log().mesh_id(), number);
                 view.offer().set_cache_clear(number);
                 info!("cleared the prompt cache");
             }
@@ -145,9 +159,20 @@ impl Caches {
         fan_out::serve(incoming, answer).await;
     }
 
-    /// Carries out the clears that this node has missed, and expires entries, until the node stops.
-    pub(crate) async fn follow(self) {
-        tokio::join!(self.follow_clears(), self.maintain());
+    /// Carries out the clears that this node has missed, clears whenever its `corrupt` blobs change, and expires
+    /// entries, until the node stops.
+    pub(crate) async fn follow(self, corrupt: Option<watch::Receiver<BTreeSet<BlobId>>>) {
+        tokio::join!(self.follow_clears(), self.follow_corruption(corrupt), self.maintain());
+    }
+
+    /// Clears on all members, since later stages and the callers of this node's experts store what it computed.
+    async fn follow_corruption(&self, corrupt: Option<watch::Receiver<BTreeSet<BlobId>>>) {
+        let Some(mut corrupt) = corrupt else { return };
+        while corrupt.changed().await.is_ok() {
+            info!("clearing the prompt cache, which may have been computed from damaged weights");
+            self.clear().await;
+            beat::sleep(CORRUPTION_PAUSE).await;
+        }
     }
 
     async fn follow_clears(&self) {
@@ -173,5 +198,20 @@ impl Caches {
             }
             beat::sleep(MAINTENANCE_PERIOD).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_node_deletes_its_entries_and_records_a_newer_clear() {
+        let (data, mesh) = (tempfile::tempdir().unwrap(), MeshId([1; 16]));
+        let entries = data.path().join("cache").join("07".repeat(32));
+        std::fs::create_dir_all(&entries).unwrap();
+        record_clear(data.path(), mesh, u64::MAX - 1);
+        clear_stopped(data.path(), mesh);
+        assert_eq!((entries.exists(), last_clear(data.path(), mesh)), (false, u64::MAX));
     }
 }

@@ -10,8 +10,10 @@ use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, S
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Stocks, Talk, count};
 use crate::base::system::run_blocking;
-use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::deployment::hosting::corruption::is_corrupt;
 use crate::deployment::hosting::make_slices;
+use crate::mesh::prompt_cache::clear_stopped;
 
 /// Verification results that are recorded in one write.
 const RESULTS_PER_WRITE: usize = 64;
@@ -48,7 +50,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
     let mut held = held.map_err(|error| error.to_string())?;
     held.retain(|(id, _)| uses.contains_key(id) || !others.has(id));
     let (mut done, total) = (0, held.iter().map(|(_, bytes)| bytes).sum());
-    let (mut notes, mut first) = (Vec::new(), None);
+    let (mut notes, mut first, mut has_cleared) = (Vec::new(), None, false);
     for (id, bytes) in held {
         talk.progress("verifying", done, total);
         let known = uses.get(&id).copied();
@@ -70,6 +72,9 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
             None => talk.did(step(Did::Verified)).await,
             Some(fault) => {
                 talk.did(step(Did::Damaged).because(&fault)).await;
+                if !has_cleared && let Some((_, BlobRole::Part(part, _, entry))) = known {
+                    has_cleared = !matches!(part.name, PartName::File(_)) && clear_prompts(stock, entry).await;
+                }
                 if let Some(running) = stock.running.as_ref().filter(|_| !repair) {
                     // Queues a background repair, as when a peer reports damage. If the queue is full, the next check
                     // reports it again.
@@ -132,6 +137,21 @@ async fn check(stock: &Stock, id: BlobId, bytes: u64, entry: Option<BlobEntry>) 
         None => check_name(&blobs, id, bytes),
     });
     checked.await.err()
+}
+
+/// Clears the mesh's prompt caches if damaged weights have wrong bytes. Returns whether they have.
+async fn clear_prompts(stock: &Stock, entry: &BlobEntry) -> bool {
+    let (blobs, owned) = (stock.blobs.clone(), entry.clone());
+    if !run_blocking(move || is_corrupt(&blobs, &owned)).await {
+        return false;
+    }
+    if let Some(running) = &stock.running {
+        running.parts.corrupt().insert(entry.id);
+    } else {
+        let (data, mesh) = (stock.data.clone(), stock.state.mesh);
+        run_blocking(move || clear_stopped(&data, mesh)).await;
+    }
+    true
 }
 
 /// Verifies a blob of which only the id is known.

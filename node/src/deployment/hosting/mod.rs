@@ -16,6 +16,7 @@ pub(crate) mod broker;
 pub(crate) mod budget;
 pub mod claims;
 mod copying;
+pub(crate) mod corruption;
 pub(crate) mod coverage;
 mod disk_room;
 mod driver;

@@ -122,6 +122,7 @@ impl RepairHandles {
         let state = view.mesh();
         let ladder = state.record(meta.id).details.ladder.as_deref();
         if ladder.is_some() && disposable(&meta.manifest, ladder, &view.assigned_share(&state, meta)).contains(&blob) {
+            self.parts.note_corruption(entry).await;
             let dropped = self.fetcher.held(&what, entry, |blobs, entry| blobs.discard(&entry.id)).await;
             return dropped.inspect(|_| self.fetcher.forget(&blob)).is_ok();
         }
