@@ -126,7 +126,8 @@ pub(super) async fn answer(
 
 /// Runs the checks that do not need the service, and resolves the model.
 ///
-/// # Errors 400, 404, or 503 while the model is being imported.
+/// # Errors
+/// 400, 404, or 503 while the model is being imported.
 pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Asked) -> Result<Target, ApiError> {
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
