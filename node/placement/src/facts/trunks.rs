@@ -100,8 +100,8 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
     chosen
 }
 
-/// Lowers the `chosen` trunks if the nodes' free disk `spaces` would leave some experts without a host. Nodes with ample
-/// disks go first, because the others may be unable to store another trunk.
+/// Lowers the `chosen` trunks if the nodes' free disk `spaces` would leave some experts without a host. Nodes with
+/// ample disks are lowered first, because the others may be unable to store another trunk.
 fn fit_to_disks(
     sizes: &ModelSizes,
     loss: &ExpectedLoss,
@@ -117,7 +117,7 @@ fn fit_to_disks(
     }
     let (upgrades, lowest) = (ExpertUpgrades::new(sizes, loss, &nodes), vec![0; nodes.len()]);
     let ample_lowered = chosen.iter().zip(spaces).map(|(index, space)| space.map_or(0, |_| *index)).collect();
-    // A lone node gains nothing from a lower trunk with which it still cannot serve.
+    // A lone node keeps its trunk if a lower one would not let it serve either.
     let otherwise = if nodes.len() == 1 { chosen.clone() } else { lowest.clone() };
     [chosen, ample_lowered, lowest].into_iter().find(|it| upgrades.spare(&nodes, it).is_some()).unwrap_or(otherwise)
 }

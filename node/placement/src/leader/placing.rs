@@ -73,8 +73,8 @@ impl Leader {
             Some(placed) if !inputs.awaited.is_empty() => {
                 let popularity = Popularity::new(registered.popularity.clone());
                 let replicas = restore_coverage(placed, &loads.limit(candidates), &absent, experts, &popularity);
-                // Cover the remaining experts within the full budgets. A node whose allowance this exceeds pages the
-                // excess.
+                // Cover the remaining experts within the full budgets. If that exceeds a node's allowance, the node
+                // pages the excess.
                 let mut covered = placed.clone();
                 for (expert, nodes) in &mut covered.replicas {
                     for (&node, &precision) in &replicas[expert] {

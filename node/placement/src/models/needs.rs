@@ -1,8 +1,8 @@
 //! Checks whether given shares of some nodes hold one model, and at which precision.
 //!
 //! [`Needs::holds`] takes microseconds, so shares can be found by bisection. It is conservative: it accepts only
-//! layouts that the model's own planner finds whatever speeds and latencies it measures. [`Needs::is_servable`] runs
-//! that planner.
+//! layouts that the model's own planner would find regardless of the measured speeds and latencies.
+//! [`Needs::is_servable`] runs that planner.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ impl Room {
     }
 }
 
-/// Selects a model's limit on a node's file system: with the other models loaded, with them unloaded, or none.
+/// Which disk space limit applies to a model: the one with the other models loaded, the one without them, or no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Space {
     BesideLoaded,

@@ -268,7 +268,7 @@ impl Planner<'_> {
         entries.iter().all(|node| new.tokens_s[node] >= (1.0 - lost) * old.tokens_s[node])
     }
 
-    /// Drops the multi-node layouts that do not decode enough faster than the best single-node one, and the new ones
+    /// Drops the multi-node layouts whose decode speedup over the best single-node one is too small, and the new ones
     /// that are noticeably slower than the fastest layout. Faster prefill or more replicas do not justify either.
     fn keep_independent_or_fast(&self, all: &mut Vec<Contender>) {
         let is_settled = self.entries.len() > 1 && all.iter().any(|one| one.is_incumbent && self.is_on_one_node(one));

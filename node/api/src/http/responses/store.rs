@@ -205,7 +205,7 @@ pub(super) fn not_found(what: &str, id: &str, param: Option<&str>) -> ApiError {
 /// Stores one response when it ends. The default stores nothing.
 #[derive(Debug, Default)]
 pub(in crate::http) struct Keeper {
-    /// With the response's input, until it is stored.
+    /// The store and the response's input. `None` once the response is stored, or if it is not to be stored.
     pending: RefCell<Option<(Store, Vec<Item>)>>,
     /// Reserves memory for the request data that the reply keeps.
     _memory: Option<OwnedSemaphorePermit>,
