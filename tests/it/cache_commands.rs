@@ -1,4 +1,4 @@
-//! Listing and deleting the prompt cache on disk, opting out of it, and its deference to weights.
+//! Listing and deleting the prompt cache on disk, opting out of it, and how it gives up disk space for weights.
 
 use std::fs;
 use std::path::PathBuf;

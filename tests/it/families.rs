@@ -131,7 +131,7 @@ async fn a_chat_resumes_after_its_system_prompt_and_its_last_user_message() {
         let (whole, split) = (alone.complete(body.clone()).await.unwrap(), staged.complete(body).await.unwrap());
         assert_same(&split, &whole);
         assert_eq!(whole.cached_tokens(), cached);
-        // A stage does not cut a chunk that began one page earlier.
+        // Stages may resume one page earlier, because they do not split a chunk after its first page.
         assert!(split.cached_tokens() + 32 >= cached, "{}", split.usage);
     }
 }

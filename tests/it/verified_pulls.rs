@@ -51,7 +51,7 @@ async fn pulling_again_checks_an_unchecked_model_and_repairs_it() {
         let hub = hub().await;
         let mesh = mesh(&hub, &["a", "b"]).await;
         let data = mesh.nodes()[0].data();
-        // A spot check would see the same damage.
+        // Damage every download, so that fetching a sample again cannot reveal it.
         damage(&hub, WEIGHTS, OFFSET, if is_damaged { u32::MAX } else { 0 });
         let first = coel_at(&data, ["model", "pull", REPOSITORY, "--name", "mine"]).await;
         assert!(first.stderr.contains("model.safetensors is unchecked"), "{first:?}");
@@ -127,7 +127,7 @@ async fn a_node_keeps_serving_through_an_outage_and_resumes_its_pull() {
     let (first, other) = (hub().await, Copy::new());
     let mut mesh = mesh(&first, &["a"]).await;
     let data = mesh.nodes()[0].data();
-    // Under this name, it could be the wanted model.
+    // Use another name, so that the name alone does not tell the node whether this is the model that it must pull.
     coel_at(&data, ["pull", REPOSITORY, "--name", "mine"]).await.printed();
     mesh.node(0).stop().await;
     other.edit_weights(|_, data| data.fill(0));

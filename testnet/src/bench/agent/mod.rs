@@ -29,7 +29,7 @@ use crate::system::process::Launcher;
 const CONTEXT_TOKENS: usize = 32_768;
 /// The prompt and the decode steps of a speed sample.
 const SAMPLE_TOKENS: [usize; 2] = [512, 64];
-/// Samples between restarts. They follow without a pause, so that each overlaps the writes for the one before.
+/// Samples between restarts. They run back to back, so that each overlaps the previous one's disk cache writes.
 const SAMPLES_PER_START: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

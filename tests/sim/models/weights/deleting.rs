@@ -56,7 +56,7 @@ impl Driver {
         if self.whole().models.keys().all(|model| Some(*model) == spared) {
             return Vec::new();
         }
-        // An eviction leaves the files of no model to `gc`.
+        // Files that belong to no model are not evicted. Only `gc` deletes them.
         let ledger = Ledger { is_importing: true, ..self.ledger(spared, keeps_assigned) };
         let (mut spare, guards) = (ledger.evictable(&self.disk(|disk| disk.files())), self.guards());
         spare.retain(|it| !guards.is_pinned(&it.file.id) && !guards.promised.has(&it.file.id, self.now()));

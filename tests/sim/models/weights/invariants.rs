@@ -84,7 +84,8 @@ impl Truth {
         Err(format!("{} is registered without a valid copy", name(model)))
     }
 
-    /// Checks that each part of `new` is wherever the old version's is `held`, or else on enough `live` machines.
+    /// Checks that each machine that `held` a part of the old version has that part of `new`, unless enough `live`
+    /// machines have it.
     pub fn check_staged(&self, held: &Copies, live: &BTreeSet<usize>, new: ModelId, since: u64) -> Result<(), String> {
         let parts = Vec::from_iter(catalog::parts(new));
         let is_short = |&&(machine, part): &&(usize, usize)| {

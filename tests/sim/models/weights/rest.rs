@@ -27,8 +27,8 @@ impl Run {
         .await
     }
 
-    /// Whether the model can be served. Once weights have been destroyed, a node asks for them instead of silently
-    /// lowering the precision, except in a ladder.
+    /// Whether the model can be served. It cannot if a registered blob has been destroyed, because a node then asks for
+    /// that blob instead of silently lowering the precision, except in a ladder.
     fn is_servable(&self, model: ModelId, nodes: &[Driver]) -> bool {
         let is_destroyed = |id| {
             nodes.iter().any(|node| node.disk(|disk| disk.lists(id)))
