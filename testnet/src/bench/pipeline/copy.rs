@@ -8,40 +8,81 @@ use super::machines::Machines;
 use super::{DECODE_TOKENS, SHORT_PROMPT_TOKENS};
 use crate::bench::rig::Link;
 use crate::bench::samples::{Figure, Samples};
+use crate::cluster::client::Client;
+use crate::cluster::layout::Route;
+use crate::cluster::stages::{self, Goal};
 
 const SENT: &str = "coel_weights_sent_bytes_total";
+const LINK: Link = Link { rtt_ms: 12.0, mbit_s: 50.0 };
+/// A copy that sends this much in two seconds is not paced.
+const UNPACED_BYTES: f64 = 2e6;
+const REPEATS_MAX: usize = 8;
 
 /// The copy is switched on and off four times, because a machine's speed drifts. Each time, it is running at full speed
 /// when the first request arrives.
 pub(super) async fn measure(mut machines: Machines, json: bool) -> Result<String> {
-    let client = machines.prepare(Some(Link { rtt_ms: 12.0, mbit_s: 50.0 })).await?;
+    let client = machines.prepare(Some(LINK)).await?;
     let (mut alone, mut copying, mut copy_bytes_s) = <(Samples, Samples, Samples)>::default();
+    let (mut routes, mut repeats) = (Vec::<String>::new(), 0);
     for (copies, replicas, replies) in [(false, "1", 4), (true, "2", 5)].into_iter().cycle().take(9) {
-        let (mesh, begun) = (&machines.two.mesh, Instant::now());
-        mesh.launcher().coel(["model", "replicas", replicas, "--data"]).arg(mesh.nodes()[0].data()).output()?;
-        loop {
-            let before = client.metrics().await?.get(SENT)?;
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            if (client.metrics().await?.get(SENT)? > before) == copies {
-                break;
-            }
-            ensure!(begun.elapsed().as_secs() < 90, "copying did not follow `coel model replicas {replicas}`");
-        }
-        for _ in 0..replies {
-            let before = client.metrics().await?.get(SENT)?;
+        machines.two.mesh.nodes()[0].run(&["model", "replicas", replicas]).await?;
+        until_copy_is(copies, &mut machines).await?;
+        let samples = if copies { &mut copying } else { &mut alone };
+        let wanted = samples.0.len() + replies;
+        while samples.0.len() < wanted {
+            let before = sent_bytes(&client).await?;
             let reply = client.complete(machines.request(SHORT_PROMPT_TOKENS, DECODE_TOKENS)).await?;
-            let sent = client.metrics().await?.get(SENT)? - before;
-            ensure!((sent > 0.0) == copies, "the copy must last for exactly its replies; use a --model of over 1 GB");
+            let sent = sent_bytes(&client).await? - before;
+            // A change of layout interrupts the copy, and has downloads of its own.
+            if (sent > 0.0) != copies {
+                repeats += 1;
+                ensure!(repeats <= REPEATS_MAX, "weights keep moving without a copy, or the copy keeps stopping");
+                until_copy_is(copies, &mut machines).await?;
+                continue;
+            }
             copy_bytes_s.0.extend(copies.then_some(sent / reply.last_token_s()));
-            let samples = if copies { &mut copying } else { &mut alone };
             samples.push((DECODE_TOKENS - 1) as f64 / (reply.last_token_s() - reply.first_token_s()));
+            routes.push(Route::of_usage(&reply.usage).to_string());
         }
     }
+    routes.dedup();
     let (usual, median) = alone.median().zip(copying.median()).context("no replies")?;
-    let worst = copying.0.iter().copied().fold(median, f64::min);
+    let [worst, worst_alone] = [&copying, &alone].map(|it| it.0.iter().copied().fold(f64::INFINITY, f64::min));
     let figures = [("median", median, 0.95), ("worst", worst, 0.85)].map(|(name, speed, goal)| {
         Figure::new(format!("decode during a copy over decode without, {name}"), speed / usual, goal, goal, false)
     });
-    let all = serde_json::json!({"figures": figures, "alone": alone, "copying": copying, "copy_bytes_s": copy_bytes_s});
-    Ok(if json { all.to_string() } else { Figure::table(figures.into()) })
+    if json {
+        let all = serde_json::json!({
+            "figures": figures, "alone": alone, "copying": copying, "copy_bytes_s": copy_bytes_s,
+            "worst_alone": worst_alone / usual, "routes": routes, "repeats": repeats,
+        });
+        return Ok(all.to_string());
+    }
+    Ok(format!(
+        "{}\nworst reply without a copy: {:.2} of the median\nroute changes: {}\nrepeated replies: {repeats}",
+        Figure::table(figures.into()),
+        worst_alone / usual,
+        routes.len() - 1
+    ))
+}
+
+async fn sent_bytes(client: &Client) -> Result<f64> {
+    client.metrics().await?.get(SENT)
+}
+
+/// Waits until the layout is stable, and the copy runs at full speed or has stopped. A changed setting makes the leader
+/// plan again, which may move layers.
+async fn until_copy_is(is_running: bool, machines: &mut Machines) -> Result<()> {
+    stages::wait_for(&mut machines.two.mesh, Goal::SERVING).await?;
+    let (client, begun) = (machines.prepare(Some(LINK)).await?, Instant::now());
+    loop {
+        let before = sent_bytes(&client).await?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let sent = sent_bytes(&client).await? - before;
+        let is_reached = if is_running { sent >= UNPACED_BYTES } else { sent < 1.0 };
+        if is_reached {
+            return Ok(());
+        }
+        ensure!(begun.elapsed().as_secs() < 90, "copying did not follow the setting; use a --model of over 1 GB");
+    }
 }
