@@ -32,8 +32,11 @@ async fn download_resumes_after_a_kill() {
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
-    let before =
-        until(&mut mesh, 1, "part of the model has arrived", |status| status.own.bytes_fetched > 5 << 20).await;
+    let has_begun = |status: &Status| {
+        assert!(!status.readiness.to_string().contains("0 B of 0 B"), "{:?}", status.readiness);
+        status.own.bytes_fetched > 5 << 20
+    };
+    let before = until(&mut mesh, 1, "part of the model has arrived", has_begun).await;
     mesh.node(1).kill();
     mesh.node(1).start(&Start::Again).await.unwrap();
 
