@@ -30,7 +30,7 @@ fn write(path: &Path, bytes: impl AsRef<[u8]>) {
 }
 
 /// Writes a DeepSeek-V4 file with an `extra` tensor in its last block. An MTP tensor makes an import drop the block, as
-/// earlier releases did. Another name of the same length moves no weights.
+/// earlier releases did. Names of equal length keep all weights at the same offsets.
 fn publish_v4(path: &Path, extra: &str) {
     let (mut writer, last) = announcing("deepseek-v4-fp4", "deepseek4");
     writer.add(format!("blk.{last}.{extra}"), &[8], DType::F32, vec![0; 32]);

@@ -14,7 +14,8 @@ use super::{Limits, ModelSizes};
 const MARGIN_PARTS: u64 = 64;
 /// While the model is served, drift by less than `1 / DRIFT_PARTS` does not change the offer.
 const DRIFT_PARTS: u64 = 8;
-/// After a rise was undone, freed space must last this long to be offered. The time doubles with each repetition.
+/// If the offer rose and then had to fall again, newly freed space must stay free this long before it is offered. The
+/// time doubles with each repetition.
 const HOLD_MIN: Duration = Duration::from_secs(600);
 const HOLD_MAX: Duration = Duration::from_secs(9600);
 
@@ -35,7 +36,7 @@ pub struct SpaceReading {
     pub is_changing: bool,
     /// No member serves the model or makes progress in loading it.
     pub is_needed: bool,
-    /// When these change, weights that were in the way may become useful or evictable.
+    /// When either of these two changes, stored weights that could be neither used nor evicted are counted again.
     pub members_up: usize,
     pub precisions: Bounds,
 }

@@ -89,8 +89,8 @@ fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)
     }
 }
 
-/// Shares in which one tenant takes all the memory that the others leave, and may page. Paging is too slow to be worth
-/// keeping another model loaded, so it happens only if pins leave no choice.
+/// Shares in which one tenant takes all the memory that the others leave, and may page. Evicting another model is
+/// better than paging, which is slow, so this happens only if pins leave no choice.
 fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
     let mut by_size: Vec<usize> = (0..tenants.len()).collect();
     by_size.sort_by_key(|&index| Reverse(tenants[index].needs.memory_bytes(FLOOR)));
