@@ -15,6 +15,7 @@ use coel_os::sync::lock;
 use coel_store::internal::{Reclaimable, cache_room_bytes, register_cache};
 use coel_store::{BlobId, MeshId, NodeId, cbor, replace_file};
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::rpc::fan_out;
@@ -28,8 +29,8 @@ const REPORT_BYTES_MAX: usize = 64 << 10;
 /// Enough to delete thousands of files.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
-/// The least time between two clears for corrupt weights, since a repair may replace thousands of blobs.
-const CORRUPTION_PAUSE: Duration = Duration::from_secs(10);
+/// A repair counts as finished once no blob has been found corrupt or replaced for this long.
+const REPAIR_QUIET: Duration = Duration::from_secs(60);
 /// The file that stores the mesh id and the number of the last clear. It is outside the cache's folder, because
 /// `--cache-disk 0` deletes that folder.
 const CLEARED_FILE: &str = "cache-cleared";
@@ -86,6 +87,21 @@ pub(crate) fn clear_stopped(data: &Path, mesh: MeshId) {
     // Opening the cache with a budget of 0 deletes it.
     drop(open(data.to_owned(), 0));
     record_clear(data, mesh, last_clear(data, mesh).saturating_add(1).max(now_ms()));
+}
+
+/// Calls `clear` when a blob is found corrupt, and again when the repair has finished. A repair may replace thousands
+/// of blobs in an hour, and a clear for each would make every turn of a chat start from scratch.
+async fn around_repairs<F: Future<Output = ()>>(mut corrupt: watch::Receiver<BTreeSet<BlobId>>, clear: impl Fn() -> F) {
+    while corrupt.changed().await.is_ok() {
+        clear().await;
+        let mut has_changed = false;
+        while let Ok(Ok(())) = timeout(REPAIR_QUIET, corrupt.changed()).await {
+            has_changed = true;
+        }
+        if has_changed {
+            clear().await;
+        }
+    }
 }
 
 /// The caches of all members.
@@ -159,20 +175,20 @@ impl Caches {
         fan_out::serve(incoming, answer).await;
     }
 
-    /// Carries out the clears that this node has missed, clears whenever its `corrupt` blobs change, and expires
-    /// entries, until the node stops.
+    /// Carries out the clears that this node has missed, clears before and after a repair of `corrupt` blobs, and
+    /// expires entries, until the node stops.
     pub(crate) async fn follow(self, corrupt: Option<watch::Receiver<BTreeSet<BlobId>>>) {
         tokio::join!(self.follow_clears(), self.follow_corruption(corrupt), self.maintain());
     }
 
     /// Clears on all members, since later stages and the callers of this node's experts store what it computed.
     async fn follow_corruption(&self, corrupt: Option<watch::Receiver<BTreeSet<BlobId>>>) {
-        let Some(mut corrupt) = corrupt else { return };
-        while corrupt.changed().await.is_ok() {
+        let Some(corrupt) = corrupt else { return };
+        around_repairs(corrupt, || async {
             info!("clearing the prompt cache, which may have been computed from damaged weights");
             self.clear().await;
-            beat::sleep(CORRUPTION_PAUSE).await;
-        }
+        })
+        .await;
     }
 
     async fn follow_clears(&self) {
@@ -204,6 +220,22 @@ impl Caches {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_repair_clears_twice() {
+        let ((corrupt, changes), clears) = (watch::channel(BTreeSet::new()), &std::cell::Cell::new(0));
+        let repair = async move {
+            for blob in 0..100 {
+                corrupt.send_replace([BlobId([blob; 32])].into());
+                tokio::time::sleep(REPAIR_QUIET / 2).await;
+                assert_eq!(clears.get(), 1);
+            }
+            tokio::time::sleep(REPAIR_QUIET).await;
+            assert_eq!(clears.get(), 2);
+        };
+        tokio::join!(repair, around_repairs(changes, || async { clears.set(clears.get() + 1) }));
+        assert_eq!(clears.get(), 2);
+    }
 
     #[test]
     fn a_stopped_node_deletes_its_entries_and_records_a_newer_clear() {
