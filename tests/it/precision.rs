@@ -14,8 +14,8 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::golden::Alone;
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, launcher, mesh, spec, turn,
-    until,
+    Copy, MODEL, POLL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, launcher, mesh, sized,
+    spec, turn, until,
 };
 
 /// Long enough for the mesh to carry out a command well before the completion ends.
@@ -267,4 +267,28 @@ async fn a_precision_that_needs_missing_slices_is_refused_with_a_remedy() {
     let refused = coel_at(&data, ["model", "precision", "q4"]).await;
     refused.refused(1, &["1 of the model's 144 experts", "5.23", "no slices", remedy]);
     coel_at(&data, ["model", "precision", "q4.."]).await.printed();
+}
+
+#[tokio::test]
+async fn precision_that_is_lost_to_a_restart_with_less_memory_is_blamed_on_the_budget() {
+    let _turn = turn().await;
+    let (mut before, _, _) = mesh(1, 100).await;
+    before.node(0).stop().await;
+    let mut after = Mesh::new(launcher()).unwrap();
+    let node = after.add(sized("node-1", 60)).unwrap();
+    std::fs::rename(before.nodes()[0].data(), node.data()).unwrap();
+    node.start(&Start::Again).await.unwrap();
+    let lowering = async {
+        loop {
+            let printed = coel_at(&node.data(), ["status", "--json"]).await;
+            let status: serde_json::Value = serde_json::from_str(&printed.stdout).unwrap();
+            let mut moves = status["moves"].as_array().into_iter().flatten();
+            if let Some(lowering) = moves.find(|it| it["lowered"] != 0) {
+                return lowering.clone();
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    let lowering = guarded(lowering).await;
+    assert_eq!(lowering["cause"], "budget", "{lowering}");
 }
