@@ -96,11 +96,11 @@ pub enum StreamError {
     #[error("a stream of {protocol} with {peer} failed: {cause}")]
     Io { peer: PeerId, protocol: &'static str, cause: io::Error },
     /// An inbound or outbound frame exceeds the limit, and was not delivered.
-    #[error("a frame of {bytes} bytes with {peer} exceeds the limit of {protocol}, {max}")]
+    #[error("a frame of {bytes} bytes to or from {peer} exceeds the {max}-byte limit of {protocol}")]
     FrameTooLarge { peer: PeerId, protocol: &'static str, bytes: u64, max: u32 },
     #[error("a frame header of {bytes} bytes exceeds the limit of 65535")]
     HeaderTooLarge { bytes: usize },
-    #[error("{peer} sent a malformed frame on {protocol}: its header is longer than itself")]
+    #[error("{peer} sent a malformed frame on {protocol}: the header length exceeds the frame length")]
     Malformed { peer: PeerId, protocol: &'static str },
     /// An earlier send was cancelled partway, leaving a partial frame on the stream.
     #[error("the stream of {protocol} with {peer} holds half a frame: an earlier send was abandoned")]

@@ -462,8 +462,8 @@ impl StageMetrics {
             ("stage_positions_computed", "Positions computed by this node's stages", &stage.positions_computed),
             ("stage_positions_replayed", "Positions of this node's requests sent again", &stage.positions_replayed),
             ("stage_positions_primed", "Positions of this node's requests sent to standbys", &stage.positions_primed),
-            ("stage_retries", "Attempts of this node's requests that a stage or link ended", &stage.retries),
-            ("stage_failovers", "Times that this node's requests went on after a failure", &stage.failovers),
+            ("stage_retries", "This node's request attempts that failed at a stage or link", &stage.retries),
+            ("stage_failovers", "Failovers of this node's requests to a working route", &stage.failovers),
         ] {
             registry.register(name, help, counter.clone());
         }

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_file_does_not_count_until_it_passes_a_hashing() {
+    fn a_changed_file_is_unavailable_until_its_hash_is_verified() {
         let (longer, other) = ([WEIGHTS, b"!"].concat(), WEIGHTS.to_ascii_uppercase());
         for (content, written, later_s, hashed) in [
             (&longer[..], "model", 0, Standing::Intact),

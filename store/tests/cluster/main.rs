@@ -261,7 +261,8 @@ async fn the_only_voter_hands_over_and_leaves() {
     mesh.stop("a").await;
     assert_eq!(mesh.propose("b", rename(NodeId(2), "heir")).await, Outcome::Done);
     assert_eq!(mesh.state("b").members.len(), 1);
-    mesh.reconcile_until("a is forgotten", &nobody, |m| m.state("b").members[&NodeId(2)].name == "heir").await;
+    mesh.reconcile_until("b has applied its rename", &nobody, |m| m.state("b").members[&NodeId(2)].name == "heir")
+        .await;
     mesh.close().await;
 }
 
@@ -320,7 +321,7 @@ async fn an_unresponsive_learner_is_not_promoted() {
         mesh.state("c").members.contains_key(&admitted)
     })
     .await;
-    assert_eq!(mesh.voters(), 1, "c is not steady");
+    assert_eq!(mesh.voters(), 1, "c is reported as down, so it is not promoted");
     mesh.wires.unplug("c");
     let everyone = mesh.without(&BTreeSet::new());
     for _ in 0..3 {

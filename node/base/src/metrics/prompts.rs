@@ -77,7 +77,7 @@ impl PromptMetrics {
         registry.register("prefix_cache_hit_tokens", "Prompt tokens taken from each tier", own.hit_tokens.clone());
         registry.register("prefix_cache_miss_tokens", "Prompt tokens that were computed", own.computed_tokens.clone());
         registry.register("prefix_cache_misses", "Long prompts that missed the prefix cache", own.misses.clone());
-        let help = "1 for the reason that the last long prompt missed";
+        let help = "1 for the cause of the latest cache miss on a long prompt";
         registry.register("prefix_cache_last_miss", help, own.last_miss.clone());
         // Every series starts at zero, so that `increase()` sees its first event.
         own.note_prompt(0, 0, 0);

@@ -49,7 +49,7 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
             Ok(gone)
         }
         Command::Readmit { node } => readmit(state, *node),
-        _ => unreachable!("a command about a model decodes into another change"),
+        _ => unreachable!("model commands are not decoded as membership changes"),
     }
 }
 
