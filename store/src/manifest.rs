@@ -247,8 +247,8 @@ impl BlobEntry {
         Ok(())
     }
 
-    /// The checks that an entry of format 3 passes too. Matching chunk hashes prove the blob's id only if
-    /// [`Self::check`] also passes.
+    /// Checks the length, the number of chunk hashes and the id of a blob of at most one chunk. This also applies to
+    /// format 3. Matching chunk hashes prove a longer blob's id only if [`Self::check`] also passes.
     pub(crate) fn check_shape(&self) -> Result<(), ManifestError> {
         let unsound = |why: String| ManifestError::Unsound(format!("blob {}: {why}", self.id));
         if self.bytes > BLOB_BYTES_MAX {

@@ -49,8 +49,8 @@ pub(crate) fn shards(index: &[u8]) -> Result<BTreeSet<String>, Problem> {
     Ok(index.weight_map.into_values().collect())
 }
 
-/// The sizes of a folder's readable files by relative path, recursively. Stops after the folder that exceeds
-/// [`FILES_MAX`].
+/// The sizes of a folder's readable files by relative path, recursively. Enters no more subfolders once the total
+/// exceeds [`FILES_MAX`].
 pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
