@@ -92,7 +92,10 @@ async fn a_file_that_was_overwritten_replaces_its_model_without_a_failed_request
     fs::copy(SMALL, &path).unwrap();
     coel_at(&data, import).await.refused(1, &["'mine' was not updated", "adapters (facts)"]);
     assert!(coel_at(&data, ["adapter", "ls"]).await.printed().contains("facts"));
-    assert!(coel_at(&data, &import[..3]).await.printed().starts_with("tiny "), "without its name, 'mine' is not meant");
+    assert!(
+        coel_at(&data, &import[..3]).await.printed().starts_with("tiny "),
+        "an import without --name must not update 'mine'"
+    );
 }
 
 #[tokio::test]

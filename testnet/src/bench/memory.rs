@@ -51,7 +51,7 @@ pub(crate) async fn measure_with(launcher: &Launcher, folder: &Path, layers: &[u
             before_bytes / 1_000_000
         )?;
     }
-    let [small, large] = &taken[..] else { bail!("two sizes are measured") };
+    let [small, large] = &taken[..] else { bail!("expected measurements of exactly two model sizes") };
     let grown = large.most_bytes as f64 - small.most_bytes as f64;
     let slope = grown.max(0.0) / (large.model_bytes as f64 - small.model_bytes as f64).max(1.0);
     let expected = large.most_bytes.max(small.most_bytes) as f64 + slope * (LARGE_BYTES - large.model_bytes as f64);

@@ -197,7 +197,7 @@ enum Bench {
         /// Write a picture to this file.
         #[arg(long, value_name = "FILE")]
         svg: Option<PathBuf>,
-        /// Run emulated machines, too, and measure it on a miniature of a model.
+        /// Also measure the crossover on emulated machines, with a scaled-down model.
         #[arg(long)]
         run: bool,
     },

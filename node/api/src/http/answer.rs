@@ -291,7 +291,8 @@ fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
     let results = chat.messages.iter().filter(|message| message.role == "tool").count();
     for (count, what) in [(calls, "tool calls"), (results, "tool results")] {
         if count > CALLS_MAX {
-            let message = format!("`{field}` has {count} {what}, but may have {CALLS_MAX}: leave out the oldest ones");
+            let message =
+                format!("`{field}` has {count} {what}, but may have at most {CALLS_MAX}: leave out the oldest ones");
             return Err(ApiError::field(field, message).code("context_length_exceeded"));
         }
     }

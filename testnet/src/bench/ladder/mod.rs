@@ -47,7 +47,7 @@ pub(crate) struct Ladder {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum LadderPart {
-    /// KL against memory on one node, beside the single files.
+    /// KL divergence by memory budget on one node, compared with each GGUF file alone.
     Memory,
     /// Two nodes serve, a third joins, traffic shifts to code, and the third leaves.
     Timeline,

@@ -236,8 +236,8 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
     let wanted = asked.prompts.len() * asked.answers;
     if wanted > ANSWERS_MAX {
         let message = format!(
-            "{} prompts with `n` {} ask for {wanted} completions, but a request may ask for {ANSWERS_MAX}: send \
-             several requests",
+            "{} prompts with `n` {} ask for {wanted} completions, but a request may ask for at most {ANSWERS_MAX}: \
+             send several requests",
             asked.prompts.len(),
             asked.answers
         );

@@ -49,7 +49,7 @@ fn offer_falls_when_the_part_does_not_fit_and_rises_when_space_is_freed() {
 }
 
 #[test]
-fn space_that_comes_and_goes_is_offered_once_it_lasts_or_is_needed() {
+fn fluctuating_free_space_is_offered_only_when_stable_or_needed() {
     let builds = || (0..=60).map(|minute| reading(if minute % 6 == 0 { 0 } else { 500 }, 0, 0));
     assert_eq!(offers(builds()), [Some(0), None, Some(0)]);
     assert_eq!(offers(builds().chain([reading(500, 0, 0); 11])).last(), Some(&None));
@@ -57,7 +57,7 @@ fn space_that_comes_and_goes_is_offered_once_it_lasts_or_is_needed() {
 }
 
 #[test]
-fn weights_that_cannot_make_way_stop_counting_until_the_mesh_changes() {
+fn held_weights_are_not_offered_as_space_after_a_failure_until_the_mesh_changes() {
     let before = SpaceReading { held_bytes: part(SMALL, 50), is_needed: true, ..reading(0, 10, 30) };
     let (failed, replanned) =
         (SpaceReading { is_failing: true, ..before }, SpaceReading { missing_bytes: 0, ..before });
