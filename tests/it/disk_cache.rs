@@ -1,4 +1,5 @@
-//! A chat resumes from the disk cache after its KV pages have left memory, with the bits of an uncached run.
+//! A chat resumes from the disk cache after its KV pages have left memory. Its output is bit-identical to that of an
+//! uncached run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,7 +31,7 @@ enum Damage {
     FlipBit,
     Truncate,
     ZeroHalf,
-    /// Overwrites the file with another one of the mesh.
+    /// Overwrites the file with a randomly chosen cache file from any node.
     Replace,
     Delete,
 }
@@ -165,7 +166,7 @@ impl Rig {
         }
     }
 
-    /// The entries of all nodes.
+    /// The paths of the KV cache files on all nodes.
     fn files(&self) -> BTreeSet<PathBuf> {
         let below = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let files = self.mesh.nodes().iter().flat_map(|node| below(node.data().join("cache"))).flat_map(below);
