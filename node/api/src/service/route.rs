@@ -76,7 +76,9 @@ impl RouteUsage {
     }
 
     /// Adds a completion of the same request that ended later.
-    pub fn add(&mut self, later: Self) {
+    pub fn add(&mut self, mut later: Self) {
+        self.busy_nodes.retain(|node| !later.busy_nodes.contains(node));
+        later.busy_nodes.append(&mut self.busy_nodes);
         let sum = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).reduce(u64::saturating_add);
         *self = Self {
             failovers: self.failovers.saturating_add(later.failovers),
@@ -142,5 +144,18 @@ impl NodeApi {
     /// The API of the node `name`.
     pub fn new(name: String, address: SocketAddr) -> Self {
         Self { name, address }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_lists_the_busy_nodes_of_all_its_completions() {
+        let busy = |nodes: [&str; 2]| RouteUsage { busy_nodes: nodes.map(Into::into).into(), ..RouteUsage::default() };
+        let mut usage = busy(["a", "b"]);
+        usage.add(busy(["b", "c"]));
+        assert_eq!(usage.busy_nodes, ["b", "c", "a"]);
     }
 }
