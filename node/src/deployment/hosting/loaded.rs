@@ -150,10 +150,12 @@ struct Inner {
     wire: WireMode,
     is_gate_biased: bool,
     profiles: watch::Sender<()>,
+    /// Held while engines that are no longer listed write their prefix caches.
+    flushing: tokio::sync::Mutex<()>,
 }
 
-// The released API requires `Loaded` to be unwind safe. That is sound, because the adapters' async locks guard no data
-// that a panic could leave inconsistent.
+// The released API requires `Loaded` to be unwind safe. That is sound, because its async locks guard no data that a
+// panic could leave inconsistent.
 impl std::panic::RefUnwindSafe for Inner {}
 
 /// Results that outlive the engines, so that the next load can reuse them.
@@ -347,9 +349,13 @@ impl Loaded {
         self.0.engines.borrow().values().cloned().collect()
     }
 
-    /// Writes the engines' prefix caches to disk.
+    /// Writes the engines' prefix caches to disk, and waits for the engines of an unload that are still writing theirs.
     pub(crate) async fn flush_prompt_cache(&self) {
-        let engines = Vec::from_iter(self.hosted().into_iter().map(|model| model.engine));
+        self.flush(&Vec::from_iter(self.hosted().into_iter().map(|model| model.engine))).await;
+    }
+
+    pub(super) async fn flush(&self, engines: &[Engine]) {
+        let _flushing = self.0.flushing.lock().await;
         futures::future::join_all(engines.iter().map(Engine::flush_prompt_cache)).await;
     }
 

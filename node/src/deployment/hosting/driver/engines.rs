@@ -150,7 +150,7 @@ impl Driver {
         self.waiting.send_replace(Vec::new());
         let mut started = self.started.lock().await;
         if !started.is_empty() {
-            join_all(started.iter().map(Engine::flush_prompt_cache)).await;
+            self.node.loaded.flush(&started).await;
             join_all(started.iter().map(Engine::shut_down)).await;
             started.clear();
             run_blocking(trim_heap).await;
