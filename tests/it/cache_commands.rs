@@ -35,12 +35,12 @@ async fn ask(mesh: &Mesh, token: u32, cache_disk: bool) -> u64 {
     client(mesh, 0).complete(body).await.unwrap().cached_tokens()
 }
 
-async fn stored_tokens(mesh: &Mesh) -> [u64; 2] {
+pub async fn stored_tokens(mesh: &Mesh) -> [u64; 2] {
     let listing = cache(mesh, "ls").await;
     [0, 1].map(|node| listing["nodes"][node]["models"][0]["tokens"].as_u64().unwrap_or(0))
 }
 
-async fn until(holds: impl AsyncFn() -> bool) {
+pub async fn until(holds: impl AsyncFn() -> bool) {
     guarded(async {
         while !holds().await {
             tokio::time::sleep(POLL).await;

@@ -9,6 +9,7 @@ use coel_testnet::prompts::Prompts;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::json;
 
+use crate::cache_commands::{stored_tokens, until};
 use crate::stages::{assert_same, client, mesh, shares};
 use crate::support::{fixture, turn};
 
@@ -55,6 +56,8 @@ async fn a_prefix_is_found_from_another_node_after_restarts_and_under_a_new_layo
     let (mut mesh, _) = mesh(&model, Split::Auto, nodes, Goal::SERVING).await;
     let prompt = Prompts::of(&model).unwrap().take(300);
     let cold = ask(&mesh, 1, &prompt).await;
+    // If the link looks slow, node a computes the reply itself, and can copy only what b has written by then.
+    until(async || stored_tokens(&mesh).await.iter().sum::<u64>() >= 288).await;
     resume(&mut mesh, 0, &prompt, &cold, "from another node").await;
 
     let prompt = Vec::from_iter(prompt.into_iter().rev());

@@ -16,12 +16,12 @@ use coel_gossip::{Frame, Incoming, Liveness, OpenError, PeerId, PeerView, Protoc
 use coel_model::internal::disk::ModelCache;
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_os::sync::lock;
-use coel_pipeline::{AdapterVersion, TOKENS_MAX};
+use coel_pipeline::{AdapterVersion, Candidate, TOKENS_MAX};
 use coel_store::{ModelId, NodeId, Slot, cbor};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use super::{StageHandles, Stages, topology};
@@ -81,11 +81,14 @@ pub(super) struct Prefixes {
     recent: Mutex<BTreeMap<u8, RecentPages>>,
     /// Held during a transfer, so that requests with a common prefix copy it once.
     transferring: tokio::sync::Mutex<()>,
+    /// The start times of peers that refused questions for all of [`STARTUP_TIMEOUT`], as earlier releases do.
+    refusing: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl Default for Prefixes {
     fn default() -> Self {
-        Self { created: Instant::now(), recent: Mutex::default(), transferring: tokio::sync::Mutex::new(()) }
+        let (recent, transferring, refusing) = Default::default();
+        Self { created: Instant::now(), recent, transferring, refusing }
     }
 }
 
@@ -192,11 +195,17 @@ impl Stages {
         let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
         loop {
             let (id, peer) = self.live_peer(node).ok_or("the node is not responding")?;
-            let may_be_starting = is_new(&peer) && began.elapsed() < STARTUP_TIMEOUT;
-            match view.gossip().request(id, PROTOCOL, frame.clone(), deadline).await {
-                Err(RequestError::Open(OpenError::Unsupported { .. })) if may_be_starting => sleep(STARTUP_RETRY).await,
-                reply => return reply.map(|frame| frame.payload).map_err(|error| error.to_string()),
+            let reply = view.gossip().request(id, PROTOCOL, frame.clone(), deadline).await;
+            let may_be_starting = matches!(reply, Err(RequestError::Open(OpenError::Unsupported { .. })))
+                && is_new(&peer)
+                && lock(&self.0.prefixes.refusing).get(&node) != Some(&peer.started_ms);
+            if !may_be_starting {
+                return reply.map(|frame| frame.payload).map_err(|error| error.to_string());
             }
+            if began.elapsed() >= STARTUP_TIMEOUT {
+                lock(&self.0.prefixes.refusing).insert(node, peer.started_ms);
+            }
+            sleep(STARTUP_RETRY).await;
         }
     }
 
@@ -209,7 +218,23 @@ impl Stages {
             return None;
         }
         self.ask_peers(&mut located, prompt).await;
+        _ = timeout(WAIT_MAX, self.until_advertised(&mut located)).await;
         Some(located)
+    }
+
+    /// Waits for the adverts of restarted peers that have the prefix. Their first answer can overtake the advert,
+    /// without which the router avoids their stages.
+    async fn until_advertised(&self, located: &mut Located) {
+        let StageHandles { view, loaded, .. } = &self.0.node;
+        let is_awaited = |located: &Located, stage: &Candidate| {
+            (stage.is_usable && stage.class.is_empty())
+                && self.live_peer(stage.hop.slot.node).is_some_and(|(_, peer)| is_new(&peer))
+                && located.held().get(&stage.hop.slot).is_some_and(|held| *held >= GAIN_TOKENS_MIN)
+        };
+        while located.topology.stages.iter().any(|stage| is_awaited(located, stage)) {
+            sleep(STARTUP_RETRY).await;
+            located.topology = topology::of_served_model(view, loaded);
+        }
     }
 
     /// Looks the prompt up on this node only. Returns `None` if the prompt is short or the node has no peers.
@@ -225,20 +250,21 @@ impl Stages {
     /// Asks all peers concurrently. The timeout depends on the prefill time that their answers could save.
     async fn ask_peers(&self, located: &mut Located, prompt: Prompt<'_>) {
         let (view, cache) = (&self.0.node.view, self.cache());
-        let wait = |it: &Located| Some(it.at_stake(0..it.topology.layers)?.mul_f64(WAIT_FRACTION));
-        let Some(round_trip_max) = wait(located).map(|wait| wait.max(NEARBY)) else { return };
+        let at_stake = |it: &Located| it.at_stake(0..it.topology.layers);
+        let Some(wait) = at_stake(located).map(|time| time.mul_f64(WAIT_FRACTION)) else { return };
         let question = &Question::Holdings { tags: cache.tags(prompt.tokens), adapter: prompt.adapter };
-        let (began, mut replies, mut wait_min) = (Instant::now(), FuturesUnordered::new(), WAIT_MIN);
+        let (began, mut replies) = (Instant::now(), FuturesUnordered::new());
         for &node in view.mesh().members.keys() {
             if let Some((_, peer)) = self.live_peer(node)
-                && self.round_trip(&peer).is_none_or(|rtt| rtt <= round_trip_max)
+                && self.round_trip(&peer).is_none_or(|rtt| rtt <= wait.max(NEARBY))
             {
-                wait_min = if is_new(&peer) { STARTUP_TIMEOUT } else { wait_min };
-                replies.push(async move { (node, self.ask(node, question, WAIT_MAX).await) });
+                // A peer that has just started is busy loading.
+                let deadline = if is_new(&peer) { WAIT_MAX } else { wait.clamp(WAIT_MIN, WAIT_MAX) };
+                replies.push(async move { (node, self.ask(node, question, deadline).await) });
             }
         }
-        while let Some(wait) = wait(located)
-            && let Ok(Some((node, reply))) = timeout_at(began + wait.max(wait_min), replies.next()).await
+        while at_stake(located).is_some()
+            && let Some((node, reply)) = replies.next().await
         {
             match reply.and_then(|bytes| cbor::from_slice(&bytes, MESSAGE_BYTES_MAX).map_err(|it| it.to_string())) {
                 Ok(holdings) => _ = located.nodes.insert(node, holdings),
