@@ -334,7 +334,7 @@ fn check_name(what: &str, name: &str) -> Result<(), ManifestError> {
     let is_path = name.contains(['/', '\\', '\0']) || name == "." || name == ".." || coel_os::path::is_reserved(name);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || is_path {
         let shown: String = name.chars().take(80).collect();
-        return Err(ManifestError::Unsound(format!("\"{shown}\" is not a name for a {what}")));
+        return Err(ManifestError::Unsound(format!("\"{shown}\" is not a valid {what} name")));
     }
     Ok(())
 }
