@@ -3,7 +3,7 @@
 //! The crate handles URLs, credentials, listings, range requests and retries. It is independent of models, manifests
 //! and the mesh, so callers must verify the weights that they read.
 //!
-//! | module | job | imports |
+//! | module | job | main imports |
 //! |---|---|---|
 //! | `repository` | the client, and reading a repository's files | all below |
 //! | `hugging_face` | the Hub API's repository description | http, location |
@@ -15,7 +15,8 @@
 //! | `retry` | backoff policy (pure) | error |
 //! | `error` | errors and advice | location |
 //! | `gguf` | selects a repository's GGUF files by tag (pure) | names |
-//! | `environment`, `location`, `files` | environment variables, checkpoint addresses, file listings | |
+//! | `files` | file listings | location, names |
+//! | `environment`, `location`, `text` | environment variables, checkpoint addresses, text decoding | |
 //! | `names` | the fixed file names of a checkpoint | |
 //! | [`testing`] | a local mock server, for tests and demos | |
 
