@@ -69,7 +69,7 @@ async fn a_fitted_gate_avoids_the_slow_host_and_leaves_other_sessions_alone() {
     };
     let alone = (logits(None).await, logits(fit.gate.clone()).await);
     assert_ne!(alone.0, alone.1);
-    assert_eq!(tokio::join!(logits(None), logits(fit.gate.clone())), alone, "together, and from the prefix cache");
+    assert_eq!(tokio::join!(logits(None), logits(fit.gate.clone())), alone, "unchanged when concurrent and cached");
 }
 
 #[tokio::test]

@@ -225,7 +225,7 @@ async fn a_node_with_memory_for_two_models_serves_three() {
     node.model(&["rm", "a"]).await;
     node.model(&["rm", "b"]).await;
     assert_eq!(node.post(request(Some("a"), 1)).await.0, 404);
-    assert_eq!(node.reply(None).await, c, "alone, and now the default");
+    assert_eq!(node.reply(None).await, c, "the only remaining model is the default");
 }
 
 #[tokio::test]

@@ -29,7 +29,8 @@ pub async fn mesh(hub: &Hub, names: &[&str]) -> Mesh {
     let invite = mesh.invite(names.len() as u32).await.unwrap();
     mesh.join(names[1..].iter().map(|name| on(hub, name)).collect(), &invite).await.unwrap();
     for node in 0..names.len() {
-        until(&mut mesh, node, "all are there", |status| status.nodes.len() == names.len() && are_there(status)).await;
+        until(&mut mesh, node, "all nodes are up", |status| status.nodes.len() == names.len() && are_there(status))
+            .await;
     }
     mesh
 }
@@ -85,7 +86,7 @@ async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     let request = pull();
     kill_at(&mut mesh, &request, 50).await;
     hub.limit(0);
-    until(&mut mesh, 0, "both are there", |status| status.leader.is_some() && are_there(status)).await;
+    until(&mut mesh, 0, "both nodes are up", |status| status.leader.is_some() && are_there(status)).await;
     let model: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     assert_eq!(model.name, REPOSITORY);
     // The kill loses the batches in flight, which are an eighth of the model.
@@ -110,7 +111,7 @@ async fn kill_at(mesh: &mut Mesh, request: &Request, percent: u64) {
     }
     mesh.node(0).kill();
     mesh.node(0).start(&Start::Again).await.unwrap();
-    until(mesh, 0, "it is there again", |status| status.leader.is_some()).await;
+    until(mesh, 0, "a leader is known again", |status| status.leader.is_some()).await;
 }
 
 #[tokio::test]
@@ -136,7 +137,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     // The same pull runs on two nodes at once.
     let again = coel_at(&data, ["model", "pull", REPOSITORY]);
     let other = async {
-        until(&mut mesh, 1, "it helps again", shows).await;
+        until(&mut mesh, 1, "it shows the second pull", shows).await;
         hub.limit(weights / 4);
         coel_at(&mesh.nodes()[1].data(), ["model", "pull", REPOSITORY]).await
     };

@@ -156,7 +156,7 @@ fn files_below(path: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn a_helper_is_cleaned_after_an_abandoned_pull_and_rejoins_another_after_a_restart() {
+async fn gc_clears_a_helper_after_an_abandoned_pull_and_a_restarted_helper_rejoins_the_next_pull() {
     let _turn = turn().await;
     let hub = hub().await;
     list_hashes(&hub).unwrap();

@@ -201,13 +201,13 @@ impl Hosting {
     }
 
     fn engine(&self) -> EngineState {
-        self.driver.with(self.id, |it| it.engine.clone()).expect("the machine names only started engines")
+        self.driver.with(self.id, |it| it.engine.clone()).expect("actions refer only to started engines")
     }
 
     /// Changes the engine, and checks the node's budget.
     fn change(&self, change: impl FnOnce(&mut EngineState)) {
         self.driver.with(self.id, |it| {
-            let engine = it.engine.as_mut().expect("the machine names only started engines");
+            let engine = it.engine.as_mut().expect("actions refer only to started engines");
             change(engine);
             let (sizes, resident) =
                 (&engine.sizes, engine.held.iter().filter(|(expert, _)| !engine.paged.contains(expert)));

@@ -132,14 +132,14 @@ impl World {
 fn check(world: &World, plan: &Plan) {
     for candidate in &world.nodes {
         let used = used(plan, &world.experts, candidate.node);
-        assert!(used <= capacity(candidate), "{} is over", candidate.node);
+        assert!(used <= capacity(candidate), "{} exceeds its capacity", candidate.node);
         let paged = plan.paged_bytes.get(&candidate.node).copied().unwrap_or(0);
-        assert_eq!(paged, used.saturating_sub(candidate.expert_bytes_max), "{} pages something else", candidate.node);
+        assert_eq!(paged, used.saturating_sub(candidate.expert_bytes_max), "{}: wrong paged bytes", candidate.node);
     }
     for (expert, nodes) in &plan.replicas {
         assert!(nodes.len() <= world.replicas, "{expert} has more replicas than wanted");
         for (node, precision) in nodes {
-            let accepts = world.nodes.iter().find(|c| c.node == *node).expect("placed on a node that is there").accepts;
+            let accepts = world.nodes.iter().find(|c| c.node == *node).expect("the host is a candidate").accepts;
             assert!(accepts.has(*precision), "{node} does not accept {precision}");
         }
     }
@@ -321,7 +321,7 @@ fn walk(mut world: World, order: Vec<prop::sample::Index>, plan: impl Fn(&World)
                 .current
                 .iter()
                 .filter_map(|(&e, nodes)| Some(world.bytes(e, nodes.get(&candidate.node)?.precision)));
-            prop_assert!(wanted.sum::<u64>() <= capacity(candidate), "{} is asked for too much", candidate.node);
+            prop_assert!(wanted.sum::<u64>() <= capacity(candidate), "{} is assigned too many bytes", candidate.node);
         }
         // Replicas become ready in any order.
         let mut open: Vec<_> =

@@ -37,7 +37,7 @@ fn offers(readings: impl IntoIterator<Item = SpaceReading>) -> Vec<Option<u64>> 
 fn downloads_and_drift_leave_the_offer_unchanged() {
     assert_eq!(offers((0..=40).map(|done| reading(50 - done, done, 40 - done))), [Some(43)]);
     assert_eq!(offers([50, 46, 54, 45].map(|free| reading(free, 0, 0))), [Some(43)]);
-    assert_eq!(offers([500, 0, 500, 3].map(|free| reading(free, 40, 0))), [None], "its part is stored");
+    assert_eq!(offers([500, 0, 500, 3].map(|free| reading(free, 40, 0))), [None], "no download is needed");
     assert_eq!(offers([SpaceReading { is_complete: true, ..reading(0, 0, 0) }]), [None]);
 }
 
@@ -93,7 +93,7 @@ fn experts_fit_the_disk_with_or_without_a_larger_quota() {
 }
 
 #[test]
-fn a_full_disk_keeps_its_experts_but_has_no_room_to_lower_them() {
+fn a_full_disk_keeps_its_experts_but_has_no_space_to_change_their_precision() {
     let mut mesh = Mesh::new(SMALL, [holding(SMALL, 2.0)]).with(Split::Experts, 1);
     Arc::make_mut(mesh.context.stage_offers.get_mut(&NodeId(1)).unwrap()).space_bytes = Some(0);
     let capacity = |mesh: &Mesh| {
@@ -131,7 +131,7 @@ fn a_restart_with_another_budget_is_not_blamed_on_traffic() {
 }
 
 #[test]
-fn a_node_that_loses_its_experts_to_a_full_disk_is_not_called_down() {
+fn a_node_that_loses_its_experts_to_a_full_disk_is_not_reported_as_down() {
     let mut mesh = Mesh::new(SMALL, vec![holding(SMALL, 2.0); 2]).with(Split::Experts, 2);
     mesh.moves.clear();
     mesh.start(2, Node { space_bytes: Some(0), ..holding(SMALL, 2.0) });
