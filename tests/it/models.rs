@@ -23,7 +23,7 @@ const BUSY_FOR: Duration = Duration::from_millis(200);
 /// More tokens than a connection's buffers hold.
 const LONG: u64 = 1900;
 
-/// Writes a small dense model. Each seed gives other weights of the same size.
+/// Writes a small dense model. Each seed gives different weights of the same size.
 fn write_model(folder: &Path, name: &str, seed: u64) -> PathBuf {
     let (like, dir) = (Copy::new(), folder.join(name));
     like.edit("config.json", |config| {

@@ -1,4 +1,4 @@
-//! Requests go where their prefix is, and cache files follow their layers.
+//! Requests are routed to the node that has cached their prefix, and cache files move with their layers.
 
 use coel_store::Split;
 use coel_testnet::ask::Transcript;

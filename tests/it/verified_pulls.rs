@@ -109,7 +109,8 @@ async fn a_checked_pull_survives_the_loss_of_a_helper() {
     hub.limit(bytes().0 / 4);
     let (data, request) = (mesh.nodes()[0].data(), pull());
     let mut is_killed = false;
-    // The first parts of the file are its largest, so the helper has later ones that are not hashed yet.
+    // The file is hashed in order and begins with its largest parts, so the helper is killed while it holds later parts
+    // that are not hashed yet.
     let mut kill = |_: &str, done: u64, total: u64| {
         if done > total / 4 && !std::mem::replace(&mut is_killed, true) {
             mesh.node(2).kill();

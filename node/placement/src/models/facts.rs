@@ -111,7 +111,7 @@ impl ResidencyFacts {
         Some(Disks { model, manifest, has_origin, offers })
     }
 
-    /// The memory that other programs leave each live member, where that is less than its budget.
+    /// The available memory of each live member on which other programs have reduced it below the budget.
     pub(super) fn allowed_bytes(&self) -> Shares {
         self.live().filter_map(|(node, facts)| Some((node, facts.allowance.memory_bytes?))).collect()
     }
