@@ -120,7 +120,7 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_gguf_unchanged() {
     // This node asks for Q4 slices, which would be half the size, but a quantized GGUF model has none.
     let frugal = NodeSpec { flags: vec!["--precision".into(), "q4".into()], ..published.node("b") };
     mesh.join(vec![frugal], &invite).await.unwrap();
-    until(&mut mesh, 0, "both are there", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;
+    until(&mut mesh, 0, "the peer is up", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;
     let (a, b) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
 
     let name = format!("{REPOSITORY}:Q8_0");

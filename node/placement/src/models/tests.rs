@@ -134,7 +134,7 @@ impl Mesh {
         let after = self.residency();
         for (id, resident) in before.iter().filter(|(id, _)| !after.contains_key(id)) {
             let drained = &resident.drain.as_ref().expect("it was draining").drained;
-            assert!(self.facts.live().all(|(node, _)| drained.contains(&node)), "{id} was cut off");
+            assert!(self.facts.live().all(|(node, _)| drained.contains(&node)), "{id} was not drained");
         }
         for (node, room) in
             self.facts.rooms().into_iter().filter(|_| reason.contains("loading") || reason.contains("shares"))
