@@ -24,8 +24,9 @@ const HOLD_MAX: Duration = Duration::from_secs(9600);
 pub struct SpaceReading {
     /// Bytes that can be written, including those that evicting other models' blobs would free.
     pub free_bytes: u64,
-    /// The model's weights that are stored or read in place, and whether those are all of them.
+    /// Bytes of the model's weights that are stored or read in place.
     pub held_bytes: u64,
+    /// The node has all of the model's weights.
     pub is_complete: bool,
     /// Bytes of the node's assigned weights that are on the disk, and bytes that it still has to fetch.
     pub stored_bytes: u64,
@@ -36,7 +37,8 @@ pub struct SpaceReading {
     pub is_changing: bool,
     /// No member serves the model or makes progress in loading it.
     pub is_needed: bool,
-    /// When either of these two changes, stored weights that could be neither used nor evicted are counted again.
+    /// The number of live members. If it or `precisions` changes, the offer again includes the stored weights that the
+    /// node could neither use nor evict.
     pub members_up: usize,
     pub precisions: Bounds,
 }
@@ -98,7 +100,7 @@ impl SpaceOffer {
     }
 }
 
-/// Disk space that holds any part which a node with these limits can be assigned.
+/// Disk space that suffices for any assignment to a node with these limits.
 pub fn ample_space_bytes(sizes: &ModelSizes, limits: &Limits) -> u64 {
     use Precision::{Exact, Q4};
     let whole = sizes.disk_fixed_bytes(Exact) + sizes.experts_bytes(Exact) + sizes.fallback_bytes(Q4, Exact);

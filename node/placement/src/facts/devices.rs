@@ -34,8 +34,8 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    // Add the exchange headroom that `offered_disk` will subtract. `space_bytes` needs none: it has its own margin, and
-    // on a full disk it is only just enough for the stored stage.
+    // `offered_disk` subtracts exchange headroom, so add it here to cancel that. `space_bytes` already has its own
+    // margin, and on a full disk it is only just enough for the stored stage.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
     let disk_bytes = offer.disk_bytes.filter(|_| !has_all).into_iter().chain(space_bytes).min();

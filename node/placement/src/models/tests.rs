@@ -120,7 +120,7 @@ impl Mesh {
         self.residency().into_keys().collect()
     }
 
-    /// The nodes of which `model` has a share.
+    /// The nodes on which `model` has a memory share.
     fn nodes_of(&self, model: ModelId) -> Vec<u64> {
         let members = self.facts.state.members.keys();
         members.filter(|node| self.residency()[&model].share(**node) != Some(0)).map(|node| node.0).collect()

@@ -16,7 +16,7 @@ use crate::node::PROPOSE_DEADLINE;
 
 /// The number of blobs that a member fetches per poll.
 const BLOBS_PER_POLL: usize = 8;
-/// The number of unanswered greetings that an update tolerates. By then a member that has vanished is found down.
+/// The number of times that an update retries its first call to a member. By then a dead member is marked as down.
 const GREETING_RETRIES: usize = 4;
 
 /// `coel model import` or `coel pull`.
