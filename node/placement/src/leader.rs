@@ -224,7 +224,8 @@ impl Leader {
         let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
         self.moved.retain(|at| now < *at + HOUR);
         let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORT_INTERVAL);
-        // Measurements during a load mostly reflect its own transfers, and moves for them would delay the command.
+        // While a command waits for a model to load, measurements mostly reflect the model's downloads. Moving experts
+        // because of them would delay the command.
         let is_due = is_first || is_due && self.moved.len() < MOVES_PER_HOUR && !facts.has_waiting_command;
         self.note_slowed(facts, now);
         if is_due {

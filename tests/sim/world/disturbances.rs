@@ -120,7 +120,7 @@ impl World {
         let logs: Vec<_> = self.running().into_iter().filter_map(|other| self.log_of(other)).collect();
         let may_vote = logs.iter().filter(|log| log.standing().borrow().may_vote());
         let there: BTreeSet<NodeId> = may_vote.map(|log| log.node_id()).collect();
-        // During joint consensus the old voter set needs a majority too, which a set of two loses with either voter.
+        // During joint consensus the old voter set needs a majority too, and a set of two cannot spare either voter.
         let views: Vec<BTreeSet<NodeId>> = logs.iter().flat_map(|log| log.electorates()).collect();
         let left = |voters: &BTreeSet<NodeId>| voters.intersection(&there).filter(|voter| **voter != node).count();
         let goes_on = |voters: &BTreeSet<NodeId>| left(voters) >= majority(voters.len());

@@ -44,7 +44,7 @@ pub(crate) struct Merit {
 /// A chain with its replicas, or with the peers that hold its excess experts.
 #[derive(Debug, Clone)]
 pub(super) struct Chain {
-    /// The chain, then the replicas.
+    /// The `len` stages of the chain, followed by their replicas.
     pub stages: Vec<Fitted>,
     pub len: usize,
     pub spill: Spill,
@@ -52,7 +52,7 @@ pub(super) struct Chain {
 
 #[derive(Debug, Clone)]
 pub(super) enum Design {
-    /// The whole mode, with a complete copy on each of these nodes.
+    /// No stages: each of these nodes holds a complete copy of the model.
     Copies(BTreeSet<NodeId>),
     Chain(Chain),
 }
