@@ -72,7 +72,7 @@ impl StageInput<'_> {
         self.incumbents.first().is_none_or(Stages::is_empty) || self.trunk_max.iter().all(|max| wanted <= Some(*max))
     }
 
-    /// Whether the whole mode is chosen regardless of the measured speeds.
+    /// Whether [`Mode::Whole`] is chosen regardless of the measured speeds.
     pub fn is_plainly_whole(&self) -> bool {
         match self.devices.as_slice() {
             _ if self.split == Split::Experts => true,
@@ -285,7 +285,7 @@ impl Planner<'_> {
         *all = all.iter().filter(stays).cloned().collect();
     }
 
-    /// Whether `one` is the whole mode, and an incumbent is a single stage that could run in the whole mode instead.
+    /// Whether `one` has no stages, and an incumbent is a single stage that could run as a complete copy instead.
     fn replaces_a_copy(&self, all: &[Contender], one: &Contender) -> bool {
         one.chain().is_none() && all.iter().any(|other| other.is_incumbent && self.is_copy(other))
     }
@@ -298,7 +298,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Whether `one` is a single stage that its node could also run in the whole mode.
+    /// Whether `one` is a single stage that its node could also run as a complete copy, without stages.
     fn is_copy(&self, one: &Contender) -> bool {
         let has_trunk = |device: usize| self.input.devices[device].whole_trunk.is_some();
         self.is_on_one_node(one) && one.chain().is_some_and(|it| it.len == 1 && has_trunk(it.stages[0].device))
