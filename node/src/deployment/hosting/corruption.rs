@@ -10,8 +10,13 @@ use tokio::sync::watch;
 
 /// Whether a blob that failed verification has or had wrong bytes, instead of missing ones. Blocks on file I/O.
 pub(crate) fn is_corrupt(blobs: &Blobs, entry: &BlobEntry) -> bool {
-    // A blob that was set back for a repair has no file, but unlike a deleted one it has no verification time either.
-    blobs.segments(entry).is_ok() || (blobs.bytes(&entry.id).is_ok() && blobs.verified_ms(&entry.id).is_none())
+    match blobs.segments(entry) {
+        Ok(_) => true,
+        // A moved or truncated checkpoint. An earlier failed check may have removed its verification time.
+        Err(fault) if fault.is_source_changed() => false,
+        // A blob that was set back for a repair has no file. Unlike a deleted one, it has no verification time either.
+        Err(_) => blobs.bytes(&entry.id).is_ok() && blobs.verified_ms(&entry.id).is_none(),
+    }
 }
 
 /// The corrupt blobs that await repair. Cloning is cheap.
