@@ -16,9 +16,9 @@ pub(super) const PIECE_BYTES: usize = 32 << 10;
 const EXCESS_MAX: Duration = Duration::from_millis(2);
 /// Multipliers for a piece's latency and for its excess over the lowest latency. The rest after the piece is the larger
 /// product, capped by `REST_MAX`. The excess approximates the time for which a large piece occupies the link.
-const REST_FACTORS: (u32, u32) = (6, 19);
+const REST_FACTORS: (u32, u32) = (13, 39);
 /// The longest rest per `PIECE_BYTES`, so that a distant source completes a chunk before the schedule gives up on it.
-const REST_MAX: Duration = Duration::from_millis(100);
+const REST_MAX: Duration = Duration::from_millis(200);
 
 /// The pacing state that all links of a node share.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_take_about_a_twentieth_of_a_link_and_never_occupy_it_for_long() {
+    fn pieces_take_about_a_fortieth_of_a_link_and_never_occupy_it_for_long() {
         for (round_trip_s, bytes_per_s) in [(12e-3, 6.25e6), (5e-3, 37.5e6), (0.5e-3, 125e6)] {
             let latency = |bytes: usize| Duration::from_secs_f64(round_trip_s + bytes as f64 / bytes_per_s);
             let (mut bytes, mut sent, mut passed) = (PIECE_BYTES, 0, Duration::ZERO);
@@ -71,7 +71,7 @@ mod tests {
                 (sent, passed, bytes) = (sent + bytes, passed + latency(bytes) + rest, next);
             }
             let share = sent as f64 / bytes_per_s / passed.as_secs_f64();
-            assert!((0.03..0.07).contains(&share), "{share} of {bytes_per_s}");
+            assert!((0.015..0.035).contains(&share), "{share} of {bytes_per_s}");
         }
     }
 
