@@ -90,7 +90,7 @@ fn refused(change: impl FnOnce(&mut Manifest)) -> String {
 fn invalid_manifests_give_specific_errors() {
     assert!(refused(|m| m.format = 7).contains("format 7"));
     for name in ["../config.json", "a/b", "a\\b", "..", "", "nul\0"] {
-        assert!(refused(|m| m.files[0].name = name.into()).contains("not a name"), "{name}");
+        assert!(refused(|m| m.files[0].name = name.into()).contains("not a valid file name"), "{name}");
     }
     assert!(refused(|m| m.files[1].name = "config.json".into()).contains("listed twice"));
     assert!(refused(|m| m.trunk[0].slices.exact.bytes = 2 << 20).contains("2 chunks, but 1 hashes"));
@@ -99,7 +99,7 @@ fn invalid_manifests_give_specific_errors() {
     assert!(refused(|m| m.trunk[0].slices.exact.id = BlobId([1; 32])).contains("combine to"));
     let torn = |m: &mut Manifest| m.experts.get_mut(&ExpertId::new(0, 1)).unwrap().refine = None;
     assert!(refused(torn).contains("but not both"));
-    assert!(refused(|m| m.architecture = "x".repeat(300)).contains("not a name"));
+    assert!(refused(|m| m.architecture = "x".repeat(300)).contains("not a valid architecture name"));
 }
 
 #[test]
