@@ -116,7 +116,8 @@ impl Driver {
                 };
                 let assigned = || registered.placement_of(id).map_or(0, |it| it.of(self.log.node_id()).count());
                 let is_loading = || it.engine.as_ref().is_some_and(|it| !it.is_serving || it.held.len() < assigned());
-                let is_under_way = self.has_disks && (it.is_ready || (it.problem.is_none() && is_loading()));
+                let is_serving = it.is_ready && (it.is_whole() || it.running.is_some());
+                let is_under_way = self.has_disks && (is_serving || (it.problem.is_none() && is_loading()));
                 let (offer, disk) = (Arc::new(offer), it.disk.clone());
                 advert.models.insert(id, ModelAdvert { offer, offering, allowance, disk, is_under_way });
                 advert.demand.insert(id, self.demand(it));

@@ -56,8 +56,9 @@ impl HostingHandles {
     /// Updates the space that is offered to the model.
     pub(super) async fn measure_space(&self, meta: &Arc<ModelMeta>, found: &Arc<Found>) {
         let (state, members) = (self.view.mesh(), self.view.members_of(meta.id));
-        let is_under_way =
-            members.values().any(|it| it.is_ready || (it.bytes_held < it.bytes_assigned && it.problem.is_none()));
+        // A member without weights proves nothing: the log may still list a host that can no longer load its trunk.
+        let mut hosts = members.values().filter(|it| it.bytes_assigned > 0);
+        let is_under_way = hosts.any(|it| it.is_ready || (it.bytes_held < it.bytes_assigned && it.problem.is_none()));
         let mut reading = SpaceReading {
             free_bytes: self.free_bytes(),
             is_complete: found.is_complete,

@@ -302,6 +302,12 @@ fn no_update_download_or_full_disk_costs_a_model() {
     assert_no_violation(history, count, if count < HISTORIES { &[] } else { &EXPECTED });
 }
 
+/// The only host must change its trunk on a full disk, while the log still lists the old trunk as ready.
+#[test]
+fn a_host_that_cannot_store_its_next_trunk_is_planned_around() {
+    assert_eq!(history(2046, None).0.violation, None);
+}
+
 #[test]
 fn a_seed_with_disks_replays_exactly() {
     crate::seeds(8).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
