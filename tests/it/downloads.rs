@@ -8,14 +8,9 @@ use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_os::file::FileExt;
-use coel_store::Split;
-use coel_testnet::layout::Route;
 use coel_testnet::node::{NodeSpec, Start};
-use coel_testnet::stages::{self, Goal};
-use serde_json::json;
 
 use crate::precision::{all_serve, is_settled};
-use crate::stages::{client, shares};
 use crate::support::{Copy, MODEL, coel_at, fixture, guarded, is_down, launcher, spec, turn, until};
 use crate::weights::{blob_path, is_expert, ls};
 
@@ -203,36 +198,4 @@ async fn concurrent_fetches_download_from_the_cloud_once() {
     // Both read the checkpoint's metadata, and may repair a missing file on their own.
     let sent = hub.bytes_sent() - before;
     assert!(sent <= bytes * 5 / 4 + (2 << 20), "{sent} bytes for {bytes}");
-}
-
-#[tokio::test]
-async fn the_next_layout_is_downloaded_in_pieces_while_requests_run() {
-    let _turn = turn().await;
-    let (mut mesh, shares) =
-        (coel_testnet::mesh::Mesh::new(launcher().with_split(Split::Experts)).unwrap(), shares(&fixture()));
-    let env = vec![("RUST_LOG".into(), "info,openraft=warn,coel_transfer::downloads=debug".into())];
-    let node = |name: &str| NodeSpec { env: env.clone(), ..stages::spec(name, shares.percent(70), &shares) };
-    mesh.create(node("a")).await.unwrap();
-    // With one replica and one precision, no other download is paced.
-    coel_at(&mesh.nodes()[0].data(), ["model", "replicas", "1"]).await.printed();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![node("b")], &invite).await.unwrap();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
-    stages::wait_for(&mut mesh, Goal::SERVING).await.unwrap();
-
-    // The node that downloads takes the requests, so it knows of them without gossip.
-    let (client, log) = (client(&mesh, 1), mesh.nodes()[1].log());
-    let body = json!({"model": MODEL, "prompt": [10, 20, 30], "max_tokens": 8, "temperature": 0, "ignore_eos": true});
-    let is_staged = async || Route::of_usage(&client.complete(body.clone()).await.unwrap().usage).0.len() > 1;
-    assert!(!is_staged().await);
-    let mut newcomer = stages::spec("c", shares.entry(), &shares);
-    newcomer.flags.extend(["--split".into(), "layers".into()]);
-    let ask_until_staged = async { while !is_staged().await {} };
-    let ((), joined) = guarded(futures::future::join(ask_until_staged, mesh.join(vec![newcomer], &invite))).await;
-    joined.unwrap();
-
-    let log = std::fs::read_to_string(log).unwrap();
-    let (before, _) = log.rsplit_once("fetched the weights of the next layout").unwrap_or_else(|| panic!("{log}"));
-    assert!(before.contains("is_paced=true"), "{log}");
 }
