@@ -1,0 +1,1 @@
+//! Bidirectional encoders: vision towers, embedding models and rerankers.
