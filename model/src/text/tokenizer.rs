@@ -117,13 +117,7 @@ impl Tokenizer {
         let decoded = decoded.map_err(|error| TokenizerError::Malformed(error.to_string()))?;
         let tokenizer_json = decoded.as_bytes();
         let decoder = TokenDecoder::from_tokenizer_json(tokenizer_json)?;
-        let mut encoder = tokenizers::Tokenizer::from_bytes(tokenizer_json)
-            .map_err(|error| TokenizerError::Unsupported(config::without_type_names(&error.to_string())))?;
-        // Ignore padding and truncation settings left over from training. A prompt that is too long must be refused,
-        // not silently truncated.
-        encoder.with_padding(None);
-        encoder.with_truncation(None).map_err(|error| TokenizerError::Malformed(error.to_string()))?;
-        add_declared_tokens(&mut encoder, config, vocab_size)?;
+        let encoder = encoder(tokenizer_json, config, vocab_size)?;
 
         let (bytes, ends) = token_table(&encoder, &decoder)?;
         let added = encoder.get_added_tokens_decoder();
@@ -325,6 +319,22 @@ impl Tokenizer {
         self.eos.retain(|token| (*token as usize) < vocab_size);
         Ok(self)
     }
+}
+
+/// The library's tokenizer, with those tokens of `config` whose ids are below `vocab_size`.
+pub(super) fn encoder(
+    tokenizer_json: &[u8],
+    config: &TokenizerConfig,
+    vocab_size: usize,
+) -> Result<tokenizers::Tokenizer, TokenizerError> {
+    let mut encoder = tokenizers::Tokenizer::from_bytes(tokenizer_json)
+        .map_err(|error| TokenizerError::Unsupported(config::without_type_names(&error.to_string())))?;
+    // Ignore padding and truncation settings left over from training. A prompt that is too long must be refused,
+    // not silently truncated.
+    encoder.with_padding(None);
+    encoder.with_truncation(None).map_err(|error| TokenizerError::Malformed(error.to_string()))?;
+    add_declared_tokens(&mut encoder, config, vocab_size)?;
+    Ok(encoder)
 }
 
 /// Whether an added token is a control token even if it is not declared special, like DeepSeek's roles.

@@ -1,6 +1,8 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
-pub use crate::gguf::model::check_gguf_architecture;
+pub use crate::checkpoint::stored::{gguf_paths, map_files};
+pub use crate::gguf::model::{check_gguf_architecture, gguf_tensors, gguf_tensors_where, is_embedder_gguf};
+pub use crate::gguf::tokenizer::embedder::embedder_tokenizer;
 pub use crate::layer_weights::blank::blank_expert;
 pub use crate::layer_weights::modules::{Cut, cuts, modules, rearranged_weights};
 pub use crate::layer_weights::token_experts::token_experts;
@@ -17,7 +19,9 @@ pub use coel_os::mapping::Resident;
 
 use std::path::Path;
 
-use crate::{checkpoint::Checkpoint, config::ModelSpec, error::LoadError, parts::Part, tensors::Tensors};
+use crate::{
+    checkpoint::Checkpoint, config::ModelSpec, error::LoadError, memory::WeightBytes, parts::Part, tensors::Tensors,
+};
 
 /// Reads and validates the `config.json` of a folder.
 pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
@@ -61,6 +65,16 @@ pub fn mtp_tensors(checkpoint: &Checkpoint) -> Option<&Tensors> {
 /// The MTP layer's tensors as a part.
 pub fn mtp_part(checkpoint: &Checkpoint) -> Option<Part> {
     mtp_tensors(checkpoint).map(|tensors| Part::of_all(MTP_PART, tensors))
+}
+
+/// All of `tensors` as one part.
+pub fn whole_part(name: &str, tensors: &Tensors) -> Part {
+    Part::of_all(name, tensors)
+}
+
+/// The tensors of a safetensors file that `keep` accepts. The others may have any type.
+pub fn safetensors_where(bytes: WeightBytes, source: &str, keep: &dyn Fn(&str) -> bool) -> Result<Tensors, LoadError> {
+    Tensors::parse_renamed(&[bytes], source, |name| keep(name).then(|| name.to_owned()))
 }
 
 /// The codebooks of the IQ1, IQ2 and IQ3 types.

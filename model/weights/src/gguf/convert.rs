@@ -75,7 +75,7 @@ fn architecture(spec: &ModelSpec) -> Result<&'static str, String> {
         return Err("the test converter takes no scaled RoPE, sliding windows or quantized weights".into());
     }
     Ok(match name {
-        "LlamaForCausalLM" | "MixtralForCausalLM" => "llama",
+        "LlamaForCausalLM" | "MixtralForCausalLM" | "Idefics3ForConditionalGeneration" => "llama",
         "Qwen2ForCausalLM" => "qwen2",
         "Qwen3ForCausalLM" => "qwen3",
         "Qwen2MoeForCausalLM" => "qwen2moe",

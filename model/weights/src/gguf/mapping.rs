@@ -72,6 +72,15 @@ pub(super) fn mtp_tensors(mtp: &MtpSpec, architecture: &str, table: &Table) -> R
     Ok(Some(mapper.tensors))
 }
 
+/// The tensors that `keep` accepts, under their GGUF names.
+pub(super) fn stored_tensors(table: &Table, keep: &dyn Fn(&str) -> bool) -> Result<Tensors, LoadError> {
+    let mut mapper = Mapper::new(table);
+    for (name, (_, info)) in table.tensors.iter().filter(|(name, _)| keep(name)) {
+        mapper.whole(name, TensorSpec { name: name.clone(), shape: info.shape.clone() })?;
+    }
+    Ok(mapper.tensors)
+}
+
 struct Mapper<'a> {
     table: &'a Table<'a>,
     tensors: Tensors,

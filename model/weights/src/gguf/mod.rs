@@ -20,7 +20,7 @@ mod ollama;
 mod table;
 #[cfg(test)]
 mod tests;
-mod tokenizer;
+pub(crate) mod tokenizer;
 mod types;
 mod writer;
 

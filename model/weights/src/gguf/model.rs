@@ -8,6 +8,7 @@ use super::{
 use crate::{
     config::ModelSpec,
     error::LoadError,
+    memory::WeightBytes,
     model_files::FILES,
     mtp::{self, MtpSpec},
     tensors::Tensors,
@@ -32,7 +33,12 @@ impl Model {
         let template = ollama::translate(&mut metadata, &mut table);
         let invalid = |why: String| LoadError::invalid(table.file(), why);
         let template = template.map_err(invalid)?;
-        let architecture = config::architecture(&metadata).map_err(invalid)?;
+        let architecture = config::architecture(&metadata).map_err(|why| match is_embedder_gguf(&metadata) {
+            true => {
+                invalid("it is an embedding model, which generates no text; serve it with `coel model import`".into())
+            }
+            false => invalid(why),
+        })?;
         let text = config::generate(&metadata, &table).map_err(invalid)?;
         let spec = ModelSpec::from_bytes(&text)
             .map_err(|error| invalid(format!("its metadata describes a model that coel does not run: {error}")))?;
@@ -54,11 +60,33 @@ impl Model {
     }
 }
 
-/// Fails if the start of a file shows that it is not a language model with a supported architecture.
+/// The metadata of a GGUF model, and all its tensors under their GGUF names, in place.
+pub fn gguf_tensors(shards: &[(String, WeightBytes)]) -> Result<(Metadata, Tensors), LoadError> {
+    gguf_tensors_where(shards, &|_| true)
+}
+
+/// Like [`gguf_tensors`], with only the tensors that `keep` accepts.
+pub fn gguf_tensors_where(
+    shards: &[(String, WeightBytes)],
+    keep: &dyn Fn(&str) -> bool,
+) -> Result<(Metadata, Tensors), LoadError> {
+    let (metadata, table) = Table::read(shards)?;
+    Ok((metadata, mapping::stored_tensors(&table, keep)?))
+}
+
+/// Whether the file is an embedding model or a reranker: it has a pooling type, or is a variant of BERT.
+pub fn is_embedder_gguf(metadata: &Metadata) -> bool {
+    let Ok(Some(architecture)) = metadata.string("general.architecture") else { return false };
+    architecture.contains("bert") || matches!(metadata.integer(&format!("{architecture}.pooling_type")), Ok(Some(1..)))
+}
+
+/// Fails if the start of a file shows that it is neither a supported language model nor an embedding model.
 pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), String> {
     let metadata = header::leading_metadata(prefix);
     match metadata.string("general.architecture")? {
-        Some(found) if !ollama::translates(found) => config::architecture(&metadata).map(drop),
+        Some(found) if !ollama::translates(found) && !is_embedder_gguf(&metadata) => {
+            config::architecture(&metadata).map(drop)
+        }
         _ => Ok(()),
     }
 }

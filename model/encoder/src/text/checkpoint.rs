@@ -1,0 +1,251 @@
+//! Reads an embedding model's description from `config.json` and the files of sentence-transformers.
+
+use std::collections::BTreeMap;
+
+use coel_weights::{input::json, tensors::Tensors};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use super::config::{EmbedderConfig, Family, Naming, Pooling, Positions, SIZE_MAX};
+use crate::{Activation, Spec};
+
+const CONFIG: &str = "config.json";
+const MODULES: &str = "modules.json";
+const TRANSFORMER: &str = "sentence_bert_config.json";
+const PIPELINE: &str = "config_sentence_transformers.json";
+const POOLING: &str = "1_Pooling/config.json";
+const TOKENIZER: &str = "tokenizer_config.json";
+
+/// The files of a checkpoint that are read beside its weights, if it has them.
+pub const FILES: [&str; 9] = [
+    CONFIG,
+    MODULES,
+    TRANSFORMER,
+    PIPELINE,
+    POOLING,
+    "tokenizer.json",
+    TOKENIZER,
+    "special_tokens_map.json",
+    "added_tokens.json",
+];
+
+/// The length that nomic-embed-text was trained for, which its first configurations leave out.
+const NOMIC_TRAINED: usize = 2048;
+
+/// A checkpoint's files by name.
+pub type Files<'a> = BTreeMap<&'a str, &'a [u8]>;
+
+/// Whether a checkpoint is an embedding model or a reranker, supported or not.
+pub fn is_embedder(files: &Files) -> bool {
+    let is_bert = |config: Settings| config.text(&["model_type"]).is_ok_and(|kind| kind.contains("bert"));
+    files.contains_key(MODULES) || Settings::read(files, CONFIG).is_ok_and(is_bert)
+}
+
+impl EmbedderConfig {
+    /// Describes a checkpoint, and checks the names and shapes of its tensors.
+    pub fn from_files(files: &Files, tensors: &Tensors) -> Result<Self, String> {
+        let (config, transformer) = (Settings::read(files, CONFIG)?, Settings::read(files, TRANSFORMER)?);
+        let (family, prefix) = match config.text(&["model_type"])? {
+            "bert" => (Family::Bert, "bert."),
+            "xlm-roberta" => (Family::XlmRoberta, "roberta."),
+            "nomic_bert" => (Family::NomicBert, "bert."),
+            "qwen3" => (Family::Qwen3, "model."),
+            other => {
+                return Err(format!(
+                    "unsupported embedding model {other:?}; coel runs bert, xlm-roberta, nomic_bert and qwen3"
+                ));
+            }
+        };
+        let prefix = if tensors.iter().any(|(name, _)| name.starts_with(prefix)) { prefix } else { "" };
+        let (pooling, normalize) = output(files, &config, family)?;
+        transformer.require(json!({"modality_config/message": null, "processing_kwargs": {}}))?;
+        let (positions, position_count) = positions(&config, family)?;
+        let stated = match transformer.count(&["max_seq_length"])? {
+            // A tokenizer without a limit states 10^30.
+            None => Settings::read(files, TOKENIZER)?.values["model_max_length"].as_f64().map(|limit| limit as usize),
+            stated => stated,
+        };
+        let config = Self {
+            family,
+            naming: Naming::Transformers { prefix: prefix.into() },
+            spec: spec(&config, family)?,
+            positions,
+            vocab_size: config.size(&["vocab_size"])?,
+            tokens_max: position_count.min(stated.unwrap_or(usize::MAX)),
+            pooling,
+            normalize,
+            lowercase: transformer.values["do_lower_case"] == true,
+            prompt: default_prompt(files)?,
+        };
+        config.checked(tensors)
+    }
+}
+
+fn spec(config: &Settings, family: Family) -> Result<Spec, String> {
+    config.require(match family {
+        Family::Bert | Family::XlmRoberta => json!({"position_embedding_type": "absolute", "is_decoder": false}),
+        Family::NomicBert => json!({"prenorm": false, "causal": false, "parallel_block": false, "use_rms_norm": false,
+            "moe_every_n_layers": 0, "rotary_emb_fraction": 1, "rotary_emb_interleaved": false,
+            "rotary_emb_scale_base": null}),
+        Family::Qwen3 => json!({"use_sliding_window": false, "is_causal": true, "use_bidirectional_attention": false}),
+    })?;
+    // Custom code may compute anything. That of nomic-embed-text is known.
+    if family != Family::NomicBert {
+        config.require(json!({"auto_map/AutoModel": null}))?;
+    }
+    let mut spec = family.spec(Spec::plain(
+        config.size(&["num_hidden_layers", "n_layer"])?,
+        config.size(&["hidden_size", "n_embd"])?,
+        config.size(&["num_attention_heads", "n_head"])?,
+        config.size(&["intermediate_size", "n_inner"])?,
+    ));
+    spec.kv_heads = config.count(&["num_key_value_heads"])?.unwrap_or(spec.heads);
+    spec.head_size = config.count(&["head_dim"])?.unwrap_or(spec.head_size);
+    spec.eps = config.float(&["layer_norm_eps", "layer_norm_epsilon", "rms_norm_eps"])?;
+    spec.activation = match config.text(&["hidden_act", "activation_function"])? {
+        "swiglu" if spec.gated => Activation::Silu,
+        name => Activation::from_name(name).ok_or_else(|| format!("{CONFIG}: unsupported activation {name:?}"))?,
+    };
+    Ok(spec)
+}
+
+/// The position encoding, and the number of positions that it covers.
+fn positions(config: &Settings, family: Family) -> Result<(Positions, usize), String> {
+    let mut count = config.size(&["max_position_embeddings", "n_positions"])?;
+    match family {
+        Family::Bert => return Ok((Positions::Learned { offset: 0 }, count)),
+        Family::XlmRoberta => {
+            let offset = config.size(&["pad_token_id"])? + 1;
+            return Ok((Positions::Learned { offset }, count.saturating_sub(offset)));
+        }
+        Family::NomicBert => count = count.min(config.count(&["max_trained_positions"])?.unwrap_or(NOMIC_TRAINED)),
+        Family::Qwen3 => {}
+    }
+    match config.find(&["rope_parameters/rope_type", "rope_scaling/rope_type", "rope_scaling/type"]) {
+        // Dynamic scaling only affects longer inputs.
+        Some((key, kind)) if kind != "default" && kind != "dynamic" => Err(config.unsupported(key, kind)),
+        _ => {
+            let base = config.float(&["rope_theta", "rope_parameters/rope_theta", "rotary_emb_base"])?;
+            Ok((Positions::Rotary { base }, count))
+        }
+    }
+}
+
+/// The pooling, and whether vectors are normalized.
+fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, bool), String> {
+    #[derive(Deserialize)]
+    struct Module {
+        r#type: String,
+        path: String,
+    }
+    let modules = files.get(MODULES).map_or(Ok(Vec::<Module>::new()), |bytes| json::parse(bytes));
+    let modules = modules.map_err(|error| format!("{MODULES}: {error}"))?;
+    for (index, Module { r#type: kind, path }) in modules.iter().enumerate() {
+        let class = kind.strip_prefix("sentence_transformers.").and_then(|rest| rest.rsplit('.').next());
+        match (index, class, path.as_str()) {
+            (0, Some("Transformer"), "") | (1, Some("Pooling"), "1_Pooling") | (2, Some("Normalize"), _) => {}
+            _ => {
+                return Err(format!(
+                    "{MODULES}: unsupported module {kind:?} in {path:?}; coel runs embedding models with the modules \
+                     Transformer, Pooling and Normalize"
+                ));
+            }
+        }
+    }
+    if modules.len() > 1 && files.contains_key(POOLING) {
+        return Ok((pooling(&Settings::read(files, POOLING)?)?, modules.len() > 2));
+    }
+    if !config.text(&["architectures/0"]).is_ok_and(|name| name.ends_with("ForSequenceClassification"))
+        || modules.len() > 1
+    {
+        return Err(format!(
+            "an embedding model needs {MODULES} and {POOLING}, which state its pooling; copy them from its source, or use \
+             a model published for sentence-transformers"
+        ));
+    }
+    match (family, config.values["id2label"].as_object().map_or(1, Map::len)) {
+        (Family::Bert | Family::XlmRoberta, 1) => Ok((Pooling::Classifier, false)),
+        (_, 1) => Err("only BERT and XLM-RoBERTa rerankers are supported".into()),
+        (_, labels) => Err(format!("it is a classifier with {labels} labels, but a reranker has one")),
+    }
+}
+
+fn pooling(settings: &Settings) -> Result<Pooling, String> {
+    let flags = settings.values.as_object().into_iter().flatten().filter(|(_, is_set)| **is_set == true);
+    let modes: Vec<_> = match &settings.values["pooling_mode"] {
+        Value::String(mode) => vec![mode.as_str()],
+        Value::Array(modes) => modes.iter().filter_map(Value::as_str).collect(),
+        _ => flags.filter_map(|(key, _)| key.strip_prefix("pooling_mode_")).collect(),
+    };
+    match modes[..] {
+        ["mean" | "mean_tokens"] => Ok(Pooling::Mean),
+        ["cls" | "cls_token"] => Ok(Pooling::First),
+        ["lasttoken"] => Ok(Pooling::Last),
+        _ => Err(format!("{POOLING} has the pooling modes {modes:?}; coel needs one of mean, cls and lasttoken")),
+    }
+}
+
+fn default_prompt(files: &Files) -> Result<String, String> {
+    let pipeline = Settings::read(files, PIPELINE)?;
+    pipeline.require(json!({"truncate_dim": null}))?;
+    let Some(name) = pipeline.values["default_prompt_name"].as_str() else { return Ok(String::new()) };
+    Settings::read(files, POOLING)?.require(json!({"include_prompt": true}))?;
+    pipeline.text(&[&format!("prompts/{name}")]).map(str::to_owned)
+}
+
+/// A file with a JSON object. A getter takes a key's alternative spellings, with `/` between nested keys.
+struct Settings {
+    file: &'static str,
+    values: Value,
+}
+
+impl Settings {
+    /// A missing file has no keys.
+    fn read(files: &Files, file: &'static str) -> Result<Self, String> {
+        let values = files.get(file).map_or(Ok(Map::new()), |bytes| json::parse(bytes));
+        Ok(Self { file, values: values.map_err(|error| format!("{file}: {error}"))?.into() })
+    }
+
+    fn find<'k>(&self, keys: &[&'k str]) -> Option<(&'k str, &Value)> {
+        keys.iter()
+            .find_map(|key| Some((*key, self.values.pointer(&format!("/{key}")).filter(|value| !value.is_null())?)))
+    }
+
+    fn get<'a, T>(&'a self, keys: &[&str], expected: &str, read: fn(&'a Value) -> Option<T>) -> Result<T, String> {
+        let (key, value) = self.find(keys).ok_or_else(|| format!("{} lacks {}", self.file, keys.join(" or ")))?;
+        read(value).ok_or_else(|| format!("{}: {key} is {value}; expected {expected}", self.file))
+    }
+
+    fn text(&self, keys: &[&str]) -> Result<&str, String> {
+        self.get(keys, "a string", Value::as_str)
+    }
+
+    fn float(&self, keys: &[&str]) -> Result<f32, String> {
+        self.get(keys, "a number", |value| Some(value.as_f64()? as f32))
+    }
+
+    fn size(&self, keys: &[&str]) -> Result<usize, String> {
+        self.get(keys, "an integer from 0 to 2^24", |value| {
+            value.as_u64()?.try_into().ok().filter(|size| *size <= SIZE_MAX)
+        })
+    }
+
+    fn count(&self, keys: &[&str]) -> Result<Option<usize>, String> {
+        self.find(keys).map(|_| self.size(keys)).transpose()
+    }
+
+    /// Fails if a key of the object `supported` is set to another value.
+    fn require(&self, supported: Value) -> Result<(), String> {
+        for (key, wanted) in supported.as_object().into_iter().flatten() {
+            let is_equal = |found: &Value| found == wanted || (found.is_number() && found.as_f64() == wanted.as_f64());
+            if let Some((key, found)) = self.find(&[key]).filter(|(_, found)| !is_equal(found)) {
+                return Err(self.unsupported(key, found));
+            }
+        }
+        Ok(())
+    }
+
+    fn unsupported(&self, key: &str, value: &Value) -> String {
+        format!("{}: {key} is {value}, which is not supported in embedding models", self.file)
+    }
+}
