@@ -5,6 +5,7 @@ pub use crate::catalog::inventory::leaving::last_copies;
 pub use crate::cli::print::shell_word;
 pub use crate::control::handover::Handover;
 pub use crate::control::models::await_model;
+pub use crate::deployment::encoders::wire::{encoder_calls, is_encoder_call};
 pub use crate::deployment::stages::prefixes::is_prefix_message;
 use crate::import::Until;
 pub use crate::import::ahead::decode_ahead;

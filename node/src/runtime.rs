@@ -477,6 +477,7 @@ async fn serve(
     served::start(&deployments, &calls, parts.metrics.clone(), uploads.clone(), config.announce.clone(), &mut task);
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
     task("census", Box::pin(mesh::weights::census::follow(parts.view.clone(), data.clone())));
+    task("encoder copies", Box::pin(deployments.encoders().store().clone().keep_copies(limits)));
     let caches = Caches { view: parts.view.clone(), data: data.clone() };
     task("cache", Box::pin(caches.clone().follow(corrupt)));
     task("caches", calls.serve(prompt_cache::PROTOCOL, Access::Members, |calls| caches.serve(calls)));

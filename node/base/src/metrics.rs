@@ -156,6 +156,12 @@ pub struct Metrics {
     pub load: LoadMetrics,
     #[doc(hidden)]
     pub prompts: PromptMetrics,
+    #[doc(hidden)]
+    pub images_encoded: Counter,
+    #[doc(hidden)]
+    pub embedding_inputs: Counter,
+    #[doc(hidden)]
+    pub encoder_bytes: Gauge,
     /// Replicas changed in the whole mesh since it was created.
     moves: Family<ByCause, Counter>,
     models: ModelMetrics,
@@ -215,6 +221,9 @@ impl Default for Metrics {
             gate: GateMetrics::register(&mut registry),
             load: LoadMetrics::register(&mut registry),
             prompts: PromptMetrics::register(&mut registry),
+            images_encoded: Counter::default(),
+            embedding_inputs: Counter::default(),
+            encoder_bytes: Gauge::default(),
             moves: Family::default(),
             models: ModelMetrics::register(&mut registry),
         };
@@ -231,6 +240,8 @@ impl Default for Metrics {
             ("tokens", "Tokens generated", &metrics.tokens),
             ("tokens_drafted", "Draft tokens sent for verification", &metrics.tokens_drafted),
             ("tokens_accepted", "Draft tokens that became part of a reply", &metrics.tokens_accepted),
+            ("images_encoded", "Images that vision towers on this node encoded", &metrics.images_encoded),
+            ("embedding_inputs", "Inputs that this node embedded or scored", &metrics.embedding_inputs),
             ("blobs_repaired", "Corrupt weight blobs that were repaired", &metrics.blobs_repaired),
             ("flights", "Batches computed", &metrics.batches),
             ("flight_sessions", "Sessions, summed over batches", &metrics.batch_sessions),
@@ -251,7 +262,8 @@ impl Default for Metrics {
             registry.register_with_unit(name, help, Unit::Bytes, counter.clone());
         }
         for (name, help, gauge) in [
-            ("memory", "Reserved for trunk, experts, KV cache and buffers", &metrics.memory_bytes),
+            ("memory", "Reserved for trunk, experts, KV cache, buffers and encoders", &metrics.memory_bytes),
+            ("encoder_memory", "Reserved for vision towers and embedding models", &metrics.encoder_bytes),
             ("memory_budget", "Memory budget of the node", &metrics.memory_budget_bytes),
         ] {
             registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());

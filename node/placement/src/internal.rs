@@ -13,6 +13,13 @@ pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
 pub use crate::proposal::machines::{MachineSettings, plan_machines};
 
+/// The planner of vision towers and embedding models.
+pub mod encoders {
+    pub use crate::encoders::memory::{Accounts, Occupancy, Reserve, set_aside};
+    pub use crate::encoders::pace::{Lane, Pace};
+    pub use crate::encoders::schedule::{Attempt, EncoderNode, Schedule, chunks};
+}
+
 use std::time::Instant;
 
 use coel_common::trace::RouteTrace;

@@ -43,6 +43,7 @@ pub mod budget;
 #[doc(hidden)]
 pub mod compat;
 mod cost;
+mod encoders;
 mod experts;
 mod facts;
 pub mod ids;

@@ -69,6 +69,7 @@ impl Generator {
             view: node.view,
             loaded: node.loaded,
             stages: None,
+            encoders: None,
             admitter: Admitter::new(None, node.readiness.clone(), node.lifecycle.clone()),
             readiness: node.readiness,
             answers: node.answers,
@@ -130,12 +131,12 @@ impl Service for Generator {
         request: GenerateRequest,
         options: SubmitOptions,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        async move { self.requests.submit(request, options, None).await }.boxed()
+        async move { self.requests.submit(request, Default::default(), options, None).await }.boxed()
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
         let model = model.to_owned();
-        async move { self.requests.count(&model, prompt).await }.boxed()
+        async move { self.requests.count(&model, prompt, Default::default()).await }.boxed()
     }
 
     fn count_pinned(

@@ -303,6 +303,15 @@ impl NodeConfig {
         self.kv_tokens_is_default
     }
 
+    /// `--memory` or its default, without any `--vram`.
+    pub(crate) fn host_memory_bytes(&self) -> u64 {
+        match self.limits.vram_bytes {
+            _ if self.store_only => 0,
+            Some(_) => self.limits.offload_bytes.unwrap_or_else(default_memory),
+            None => self.limits.memory_bytes,
+        }
+    }
+
     /// Whether `--memory` was left to its default, a share of the host's memory.
     pub fn memory_is_default(&self) -> bool {
         self.memory_is_default

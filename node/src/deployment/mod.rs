@@ -4,6 +4,7 @@
 //! of them. All state of the serving path is reached through these handles, and none of it is global. Status and the
 //! dashboard read that state, but this module does not depend on them.
 
+pub(crate) mod encoders;
 pub mod experts;
 pub(crate) mod gate;
 pub mod generation;
@@ -30,6 +31,7 @@ use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
 use crate::mesh::planning::reports::{OwnMeasurements, OwnTraffic};
 use crate::mesh::{MeshView, OwnOffer};
+use encoders::Encoders;
 use experts::caller::{Caller, CallerHandles};
 use gate::OwnGate;
 use generation::{AnswerGate, RequestHandles, Requests};
@@ -47,6 +49,7 @@ pub(crate) struct DeploymentHandles {
     pub limits: Limits,
     /// Divides the node's memory among the models.
     pub broker: Broker,
+    pub encoders: Encoders,
     /// Not scoped to a model.
     pub view: MeshView,
     pub registry: ModelRegistry,
@@ -79,6 +82,8 @@ pub(crate) struct Deployment {
     pub requests: Arc<Requests>,
     pub stages: Stages,
     pub admitter: Admitter,
+    /// Shared by all models.
+    pub encoders: Encoders,
     wiring: Arc<Wiring>,
 }
 
@@ -97,6 +102,8 @@ impl Deployment {
         let view = model.map_or_else(|| node.view.clone(), |model| node.view.for_model(model));
         let (offer, loaded, traffic) =
             (view.offer().clone(), Loaded::new(config.quality, config.is_gate_biased()), OwnTraffic::default());
+        let encoders = node.encoders.clone();
+        encoders.yield_to(&loaded);
         let caller = Arc::new(Caller::new(CallerHandles {
             loaded: loaded.downgrade(),
             view: view.clone(),
@@ -142,6 +149,7 @@ impl Deployment {
             view: view.clone(),
             loaded: loaded.clone(),
             stages: Some(stages.clone()),
+            encoders: Some(encoders.clone()),
             readiness: readiness.clone(),
             admitter: admitter.clone(),
             answers: node.answers.clone(),
@@ -157,7 +165,12 @@ impl Deployment {
             draft: config.draft.clone(),
         }));
         let wiring = Arc::new(Wiring { config: config.clone(), caller, hosting, broker: node.broker.clone() });
-        Self { model, view, offer, loaded, readiness, traffic, requests, stages, admitter, wiring }
+        Self { model, view, offer, loaded, readiness, traffic, requests, stages, admitter, encoders, wiring }
+    }
+
+    /// The model's id if it is an embedding model or a reranker. Those run on [`Encoders`], not on engines.
+    pub fn embedder(&self) -> Option<ModelId> {
+        self.model.filter(|id| self.view.mesh().is_embedder(*id))
     }
 
     /// The handles through which weights reach this node's disk.

@@ -21,6 +21,7 @@ use super::hosting::{PartStore, predictor};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_blobs, manifest_of, slices_key};
 use crate::catalog::cloud::CloudModels;
+use crate::catalog::encoders::note_path;
 use crate::catalog::imports::{Imports, rungs_path};
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
 use crate::mesh::weights::quota::Disk;
@@ -151,7 +152,8 @@ impl PurgeHandles {
         let manifest = self.manifest(model, removed);
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
-        let contents: BTreeSet<_> = weights.chain(layers).chain(unlisted).chain(removed.mtp).collect();
+        let contents: BTreeSet<_> =
+            weights.chain(layers).chain(unlisted).chain(removed.mtp).chain(removed.encoder.iter().copied()).collect();
         let manifests: BTreeSet<_> =
             removed.adapters.iter().copied().chain(manifest_blobs(model, removed.attached)).collect();
         let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
@@ -177,7 +179,7 @@ impl PurgeHandles {
         if let Some(manifest) = manifest {
             self.cloud.forget_origin(&manifest);
         }
-        let notes = [extra_files_path(&self.data, model), rungs_path(&self.data, model)];
+        let notes = [extra_files_path(&self.data, model), rungs_path(&self.data, model), note_path(&self.data, model)];
         for file in predictor::files_of(&self.data, model).into_iter().chain(notes) {
             match std::fs::remove_file(&file) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -46,7 +46,7 @@ impl ReadinessView {
     /// Whether a request would be served now.
     pub fn now(&self) -> Readiness {
         let state = self.view.mesh();
-        let unloaded = state.default.filter(|id| state.resident(*id).is_none());
+        let unloaded = state.default.filter(|id| state.resident(*id).is_none() && !state.is_embedder(*id));
         let Some(model) = unloaded.filter(|_| self.view.is_member(&state) && !self.is_store_only()) else {
             return self.of_loaded();
         };
@@ -150,6 +150,10 @@ impl ReadinessView {
         if !self.view.is_member(state) {
             return Some("catching up with the placement log".into());
         }
+        // An embedding model is loaded on its first use, with or without a leader.
+        if state.default.is_some_and(|id| state.is_embedder(id)) {
+            return None;
+        }
         let (leaderless, loaded) = (self.lacks_planner(), matches!(layers, Layers::Running));
         if leaderless && (state.placement().is_none() || covered.absent > 0 || !loaded) {
             let why = self.why_leaderless();
@@ -158,10 +162,14 @@ impl ReadinessView {
                 _ => why,
             });
         }
-        if state.models.is_empty() {
+        if state.chat_models().next().is_none() {
             // A node that helps with an import may be queried before it has received the import's progress by gossip.
             let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
-            let none = || "no model is registered; import one with `coel model import DIR`".into();
+            let cause = match state.models.is_empty() {
+                true => "no model is registered",
+                false => "no chat model is registered, so only embeddings are served",
+            };
+            let none = || format!("{cause}; import one with `coel model import DIR`");
             return Some(self.view.import_progress(None).or_else(helping).unwrap_or_else(none));
         }
         let (assigned, held) = (Size(progress.bytes_assigned), Size(progress.bytes_held));

@@ -10,7 +10,7 @@ use coel_transfer::uploads::Uploads;
 use super::experts::host::{self, Hosts};
 use super::experts::wire::{self, model_tag};
 use super::hosting::LoadProgress;
-use super::{Deployment, Deployments, stages};
+use super::{Deployment, Deployments, encoders, stages};
 use crate::base::metrics::Metrics;
 use crate::mesh::advert::{self, direct};
 use crate::mesh::planning::{leader, reports, residency, routing};
@@ -37,6 +37,9 @@ pub(crate) fn start(
     let prefixes = find.clone();
     let serve = |calls| stages::prefixes::serve(calls, prefixes);
     spawn("prefixes", calls.serve(stages::prefixes::PROTOCOL, Access::Members, serve));
+    let images = find.clone();
+    let serve = |calls| stages::images::serve(calls, images);
+    spawn("images", calls.serve(stages::images::PROTOCOL, Access::Members, serve));
     spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
     let all = deployments.clone();
     // The leader may ask about a model that this node does not know yet. The placeholder deployment then replies,
@@ -49,6 +52,9 @@ pub(crate) fn start(
     let all = deployments.clone();
     let find = move |id| all.get(id).map(|deployment| deployment.traffic);
     spawn("routing", calls.serve(routing::PROTOCOL, Access::Members, |calls| routing::receive(calls, find)));
+    let service = deployments.encoders().clone();
+    spawn("encoders", Box::pin(service.clone().follow()));
+    spawn("encoder calls", calls.serve(encoders::wire::PROTOCOL, Access::Members, |calls| service.serve(calls)));
     spawn("voters", Box::pin(leader::run_membership(view.clone())));
     spawn("local mode", Box::pin(deployments.clone().follow_quorum()));
     spawn("disk space", Box::pin(deployments.placeholder().hosting().watch_space()));

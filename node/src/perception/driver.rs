@@ -95,7 +95,8 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let (mut is_idle, mut asked, mut asked_at) = (false, Vec::new(), Instant::now());
     loop {
         let models = deployments.all();
-        let NodeUsage { usage, gpus, budgets } = node_usage(limits, &models, cpu_threads);
+        let NodeUsage { mut usage, gpus, budgets } = node_usage(limits, &models, cpu_threads);
+        usage.host_bytes += deployments.encoders().held_bytes();
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();
         let headroom;

@@ -4,10 +4,12 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coel_api::internal::{EmbedRequest, Embeddings, ModelKind};
 use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
 };
+use coel_model::internal::ChatImages;
 use coel_model::serve::device::Device;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
@@ -81,13 +83,13 @@ impl NodeService {
         }
     }
 
-    fn resubmitter(&self, request: GenerateRequest, options: SubmitOptions) -> Resubmit {
+    fn resubmitter(&self, request: GenerateRequest, options: SubmitOptions, images: ChatImages) -> Resubmit {
         let service = self.clone();
         Arc::new(move |index: usize| {
-            let (model, service) = (service.redirected(&request.model)?, service.clone());
+            let (model, service, images) = (service.redirected(&request.model)?, service.clone(), images.clone());
             let mut request = GenerateRequest { model, answers: 1, ..request.clone() };
             request.params.sampling.seed = request.params.sampling.seed.wrapping_add(index as u64);
-            Some(async move { service.submit_with(request, options).await }.boxed())
+            Some(async move { service.submit_with_images(request, options, images).await }.boxed())
         })
     }
 
@@ -132,7 +134,15 @@ impl Service for NodeService {
     }
 
     fn readiness(&self) -> Readiness {
-        self.deployments.default().readiness.now()
+        // A mesh that has only embedding models, and is importing no other, is ready to serve those.
+        let default = self.deployments.default();
+        let lacks_chat_model = default.model.is_none() && self.import_progress(None).is_none();
+        lacks_chat_model.then(|| self.deployments.all().pop()).flatten().unwrap_or(default).readiness.now()
+    }
+
+    fn model_kind(&self, model: &str) -> ModelKind {
+        let id = self.deployments.view().mesh().find(model);
+        id.map(|id| self.deployments.encoders().kind(id)).unwrap_or_default()
     }
 
     fn model_state(&self, model: &str) -> ModelState {
@@ -146,10 +156,14 @@ impl Service for NodeService {
 
     fn model_details(&self, model: &str) -> Option<ModelDetails> {
         let deployment = self.deployment(model)?;
+        if let Some(id) = deployment.embedder() {
+            return deployment.encoders.details(id);
+        }
         let meta = deployment.requests.adapted(model).or_else(|| deployment.view.model_meta(deployment.model?))?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
         details.weight_type = crate::base::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
         (details.size_bytes, details.memory_bytes) = (deployment.size_bytes()?, deployment.loaded.ledger_bytes());
+        details.memory_bytes += deployment.encoders.memory_bytes(deployment.model?);
         for model in deployment.loaded.engines() {
             if matches!(model.engine.device(), Device::Cuda(_) | Device::Vulkan(_)) {
                 let ledger = model.engine.memory();
@@ -164,8 +178,14 @@ impl Service for NodeService {
     }
 
     fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
-        self.call_current(model.to_owned(), move |model| async move { self.registered(&model)?.requests.load().await })
-            .boxed()
+        self.call_current(model.to_owned(), move |model| async move {
+            let deployment = self.registered(&model)?;
+            match deployment.embedder() {
+                Some(id) => deployment.encoders.load(id).await,
+                None => deployment.requests.load().await,
+            }
+        })
+        .boxed()
     }
 
     fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
@@ -181,7 +201,11 @@ impl Service for NodeService {
                 )));
             }
             match deployment.state() {
-                deployment::ModelState::Unloaded | deployment::ModelState::Removing => Ok(()),
+                deployment::ModelState::Unloaded | deployment::ModelState::Removing
+                    if deployment.embedder().is_none() =>
+                {
+                    Ok(())
+                }
                 _ => self.deployments.unload(id).await.map_err(ServiceError::NotReady),
             }
         }
@@ -189,7 +213,10 @@ impl Service for NodeService {
     }
 
     fn max_model_len(&self, model: &str) -> Option<usize> {
-        self.requests(model).max_model_len(model)
+        match self.deployment(model).and_then(|deployment| deployment.embedder()) {
+            Some(id) => Some(self.deployments.encoders().details(id)?.context_tokens),
+            None => self.requests(model).max_model_len(model),
+        }
     }
 
     fn rungs(&self, model: &str) -> BTreeMap<coel_store::Precision, String> {
@@ -213,10 +240,39 @@ impl Service for NodeService {
         request: GenerateRequest,
         options: SubmitOptions,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit_with_images(request, options, ChatImages::default())
+    }
+
+    fn submit_with_images(
+        &self,
+        request: GenerateRequest,
+        options: SubmitOptions,
+        images: ChatImages,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
         self.call_current(request.model.clone(), move |model| {
             let request = GenerateRequest { model, ..request.clone() };
-            let resubmit = self.resubmitter(request.clone(), options);
-            async move { self.requests(&request.model).submit(request, options, Some(resubmit)).await }
+            let (resubmit, images) = (self.resubmitter(request.clone(), options, images.clone()), images.clone());
+            async move {
+                let requests = self.requests(&request.model);
+                if let Some(id) = requests.node().view.model() {
+                    self.deployments.encoders().prepare_tower(id, &images).await;
+                }
+                requests.submit(request, images, options, Some(resubmit)).await
+            }
+        })
+        .boxed()
+    }
+
+    fn embed(&self, request: EmbedRequest) -> BoxFuture<'_, Result<Embeddings, ServiceError>> {
+        let request = Arc::new(request);
+        self.call_current(request.model.clone(), move |model| {
+            let request = request.clone();
+            async move {
+                let id = self.registered(&model)?.model.expect("only the placeholder has no model");
+                let embedded = self.deployments.encoders().embed(id, request).await;
+                // Report a removal instead of the failure that it has caused.
+                embedded.map_err(|error| self.registered(&model).err().unwrap_or(error))
+            }
         })
         .boxed()
     }
@@ -226,9 +282,19 @@ impl Service for NodeService {
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        self.call_current(model.to_owned(), move |model| {
-            let prompt = prompt.clone();
-            async move { self.requests(&model).count(&model, prompt).await }
+        self.count_with_images(model, model, prompt, ChatImages::default())
+    }
+
+    fn count_with_images(
+        &self,
+        _model: &str,
+        pinned_id: &str,
+        prompt: Prompt,
+        images: ChatImages,
+    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        self.call_current(pinned_id.to_owned(), move |model| {
+            let (prompt, images) = (prompt.clone(), images.clone());
+            async move { self.requests(&model).count(&model, prompt, images).await }
         })
         .boxed()
     }

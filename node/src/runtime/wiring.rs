@@ -18,6 +18,7 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
 use crate::control::commands::CommandHandles;
+use crate::deployment::encoders::Encoders;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::repair::RepairHandles;
 use crate::deployment::hosting::{Broker, PartStore};
@@ -29,6 +30,7 @@ use crate::import::{Importer, Imports};
 use crate::mesh::advert::api_address::ApiAddress;
 use crate::mesh::membership::members::Departure;
 use crate::mesh::prompt_cache::last_clear;
+use crate::mesh::weights::encoders::EncoderStore;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
@@ -112,10 +114,13 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         fetcher: fetcher.clone(),
         parts: parts.clone(),
     };
+    let store = EncoderStore::new(&view, blobs.clone(), fetcher.clone(), cloud.clone());
+    let (loans, stopping) = (broker.loans().clone(), lifecycle.stopping().clone());
     let (deployments, supervisor) = Deployments::new(DeploymentHandles {
         config: config.clone(),
         limits,
         broker: broker.clone(),
+        encoders: Encoders::new(config, view.clone(), store, loans, metrics.clone(), stopping),
         view: view.clone(),
         registry: registry.clone(),
         blobs: blobs.clone(),

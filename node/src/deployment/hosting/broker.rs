@@ -12,6 +12,7 @@ use coel_store::ModelId;
 use tokio::sync::watch;
 
 use super::budget;
+use super::loans::Loans;
 use crate::config::Limits;
 
 /// The bytes of each lease. They never add up to more than the budget.
@@ -62,6 +63,7 @@ pub struct Broker {
     outcomes: Arc<watch::Sender<(bool, BTreeSet<ModelId>)>>,
     /// Subscribers are notified only when memory is freed.
     leases: Arc<watch::Sender<Leases>>,
+    loans: Loans,
 }
 
 impl Broker {
@@ -70,7 +72,8 @@ impl Broker {
     /// # Panics
     /// If there is no device.
     pub fn new(devices: Vec<Limits>) -> Self {
-        let broker = Self { devices: devices.into(), outcomes: Arc::default(), leases: Arc::default() };
+        let (outcomes, leases, loans) = Default::default();
+        let broker = Self { devices: devices.into(), outcomes, leases, loans };
         broker.leases.send_replace(Leases { budget_bytes: broker.limits().memory_bytes, ..Leases::default() });
         broker
     }
@@ -78,6 +81,10 @@ impl Broker {
     /// The node's whole budget.
     pub fn limits(&self) -> Limits {
         self.devices.iter().copied().reduce(budget::sum).expect("a node has a device")
+    }
+
+    pub(crate) fn loans(&self) -> &Loans {
+        &self.loans
     }
 
     /// The whole budget of each device.
@@ -109,15 +116,16 @@ impl Broker {
             id = leases.open();
             false
         });
-        Lease { id, leases: self.leases.clone() }
+        Lease { id, leases: self.leases.clone(), loans: self.loans.clone() }
     }
 }
 
 /// The memory that one model may use. Dropping the lease returns that memory to the broker.
 #[derive(Debug)]
 pub struct Lease {
-    id: u64,
+    pub(super) id: u64,
     leases: Arc<watch::Sender<Leases>>,
+    loans: Loans,
 }
 
 impl Lease {
@@ -155,6 +163,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
+        self.loans.change(|accounts| _ = accounts.models.remove(&self.id));
         self.shrink(0);
     }
 }
@@ -241,7 +250,8 @@ mod tests {
 
     #[test]
     fn a_node_exits_only_if_it_can_run_no_model() {
-        let broker = Broker { devices: [].into(), outcomes: Arc::default(), leases: Arc::default() };
+        let broker =
+            Broker { devices: [].into(), outcomes: Arc::default(), leases: Arc::default(), loans: Loans::default() };
         let (one, other) = (ModelId([1; 32]), ModelId([2; 32]));
         let both = BTreeSet::from([one, other]);
         assert!(!broker.note_failure(one, false, &both) && broker.note_failure(other, false, &both));

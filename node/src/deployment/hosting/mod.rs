@@ -25,6 +25,7 @@ mod inventory;
 mod keeping;
 mod kv_holds;
 mod loaded;
+pub(crate) mod loans;
 pub(crate) mod machine;
 pub(crate) mod on_disk;
 pub(crate) mod predictor;

@@ -44,7 +44,8 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
     let fetcher = node.fetcher.clone();
     let mut due = run_blocking(move || fetcher.unchecked()).await;
     // Blobs cannot be matched to a model until one is known.
-    while !due.is_empty() && node.registry.find(|_| Some(())).is_none() && !damaged.is_closed() {
+    let knows_any = || node.registry.find(|_| Some(())).is_some() || node.view.mesh().encoders().next().is_some();
+    while !due.is_empty() && !knows_any() && !damaged.is_closed() {
         sleep(RETRY).await;
     }
     let mut again = interval(PAUSE);
@@ -76,9 +77,15 @@ impl RepairHandles {
     /// Repairs a blob, trying the sources of each registered model whose manifest lists it. Returns `false` if the
     /// repair must be retried.
     async fn repair_in_any(&self, blob: BlobId) -> bool {
-        let mut is_done = true;
-        for model in self.view.mesh().models.keys() {
-            match self.registry.get(*model) {
+        let (state, mut is_done) = (self.view.mesh(), true);
+        let of_encoder = state.encoders().flat_map(|(_, it)| it.blobs()).find(|entry| entry.id == blob);
+        if let Some(entry) = of_encoder {
+            // A blob that fails the check is fetched again as a missing disk replica.
+            return self.fetcher.held("an encoder", entry, Blobs::verify).await.is_ok();
+        }
+        let models: Vec<_> = state.chat_models().collect();
+        for model in models {
+            match self.registry.get(model) {
                 Some(meta) if meta.manifest.blob(&blob).is_none() => {}
                 Some(meta) if self.repair(&meta, blob).await => return true,
                 // The repair failed, or the model's manifest has yet to arrive.

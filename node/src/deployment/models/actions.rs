@@ -24,6 +24,9 @@ impl Deployments {
     /// Loads a model, evicting others if necessary, and waits until it serves.
     pub async fn load(&self, id: ModelId) -> Result<(), String> {
         let deployment = self.registered(id)?;
+        if deployment.embedder().is_some() {
+            return self.encoders().load(id).await.map_err(|error| error.to_string());
+        }
         let residence = deployment.admitter.with(|state| state.admission.residence());
         if !matches!(residence, Residence::Loaded { .. }) || self.view().mesh().record(id).wish.is_some() {
             let view = self.view().clone();
@@ -48,6 +51,14 @@ impl Deployments {
     /// Unpins and unloads a model once its requests have ended, and waits until its memory on this node is free.
     pub async fn unload(&self, id: ModelId) -> Result<(), String> {
         let deployment = self.registered(id)?;
+        if deployment.embedder().is_none() {
+            self.unload_engines(id, &deployment).await?;
+        }
+        self.encoders().unload(id).await;
+        Ok(())
+    }
+
+    async fn unload_engines(&self, id: ModelId, deployment: &Deployment) -> Result<(), String> {
         self.wish(id, Wish::Unload).await?;
         let load_in = |log: &MeshState| log.resident(id).map(|resident| resident.load);
         let is_pending = |log: &MeshState| matches!(log.record(id).wish, Some(Wish::Unload | Wish::Remove));

@@ -193,6 +193,11 @@ impl Admitter {
         let Some(model) = self.0.model else {
             return Err(ServiceError::NotReady(self.0.readiness.now().to_string()));
         };
+        if self.view().mesh().is_embedder(model) {
+            let name = self.view().mesh().record(model).registration.name.clone();
+            let message = format!("'{name}' is an embedding model or a reranker, and does not generate text");
+            return Err(ServiceError::Invalid { param: Some("model"), message });
+        }
         let unknown = self.unknown(model);
         let ticket = self.with(|state| (!state.is_removing).then(|| state.admission.arrive()));
         let ticket = ticket.ok_or_else(|| unknown.clone())?;

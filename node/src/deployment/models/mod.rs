@@ -24,7 +24,7 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, Wish};
 use tokio::sync::{mpsc, watch};
 
-use super::{Deployment, DeploymentHandles};
+use super::{Deployment, DeploymentHandles, Encoders};
 use crate::catalog::inventory::succession::successor;
 use crate::config::Limits;
 use crate::mesh::MeshView;
@@ -68,6 +68,10 @@ impl Deployments {
     /// The view of the whole mesh.
     pub fn view(&self) -> &MeshView {
         &self.0.node.view
+    }
+
+    pub fn encoders(&self) -> &Encoders {
+        &self.0.node.encoders
     }
 
     /// The deployment that is used while no model is registered.
@@ -133,7 +137,8 @@ impl Deployments {
     /// The memory of all models on this node.
     pub fn ledger_bytes(&self) -> u64 {
         let retired = self.0.retired.borrow().clone();
-        self.all().iter().chain(&retired).map(|deployment| deployment.loaded.ledger_bytes()).sum()
+        let engines: u64 = self.all().iter().chain(&retired).map(|deployment| deployment.loaded.ledger_bytes()).sum();
+        engines + self.encoders().held_bytes()
     }
 
     /// The budgets that hosting has settled on for the devices, if one model has the node's whole memory.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use coel_api::internal::ModelKind;
 use coel_store::{NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
@@ -70,6 +71,8 @@ pub struct ModelSummary {
     pub id: String,
     /// The name that it is registered under.
     pub name: String,
+    /// What it takes and returns.
+    pub(crate) kind: ModelKind,
     /// Its other names.
     pub aliases: Vec<String>,
     /// Whether it serves requests without a `model`.
@@ -102,6 +105,8 @@ pub struct ModelSummary {
     pub shares: Vec<ModelShare>,
     /// The members that hold parts of it in memory.
     pub nodes: Vec<String>,
+    /// The members that have its tower in memory, or the model itself if it is an embedding model.
+    pub(crate) encoder_nodes: Vec<String>,
     /// Bytes of the blobs assigned to the live members.
     pub bytes_assigned: u64,
     /// The bytes of those blobs that the members hold.
@@ -143,6 +148,13 @@ impl Deployment {
     }
 
     pub(crate) fn state(&self) -> ModelState {
+        if let Some(id) = self.embedder() {
+            return match self.encoders.hosts(id).is_empty() {
+                true if self.counts().running > 0 => ModelState::Loading,
+                true => ModelState::Unloaded,
+                false => ModelState::Loaded,
+            };
+        }
         let (residence, is_ready, is_removing) =
             self.admitter.with(|state| (state.admission.residence(), state.is_ready(), state.is_removing));
         match residence {
@@ -156,7 +168,8 @@ impl Deployment {
 
     /// The counts of this node's own requests and loads.
     pub(crate) fn counts(&self) -> Counts {
-        self.admitter.with(|state| state.admission.counts())
+        let of_engines = || self.admitter.with(|state| state.admission.counts());
+        self.embedder().map_or_else(of_engines, |id| self.encoders.counts(id))
     }
 
     pub(crate) fn summary(&self) -> ModelSummary {
@@ -174,8 +187,10 @@ impl Deployment {
             (bytes > 0).then(|| ModelShare { node, name: member.name.clone(), bytes })
         });
         let placement = agreed.placement_of(id);
+        let (hosts, embedder) = (self.encoders.hosts(id), agreed.record(id).details.embedder.as_ref());
         let holds = |node: &&NodeId| {
-            agreed.deployment(id).running.keys().any(|slot| slot.node == **node)
+            hosts.contains(node)
+                || agreed.deployment(id).running.keys().any(|slot| slot.node == **node)
                 || placement.is_some_and(|placement| {
                     placement.trunk_ready.contains(node) || placement.of(**node).any(|(_, it)| it.ready.is_some())
                 })
@@ -186,13 +201,17 @@ impl Deployment {
         let unregistered = unregistered && !view.agreed().models.contains_key(&id);
         let no_quorum = || view.quorum_lost().filter(|_| !view.fork(|fork| fork.can_load(id)));
         let problem = match state {
+            _ if embedder.is_some() => None,
             ModelState::Unloaded => view.why_not_loadable(id),
             ModelState::Loading => view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(no_quorum),
             _ => progress.problem.or_else(of_peer),
         };
+        let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
+        let quantized = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
         ModelSummary {
             id: id.to_string(),
             name: self.name(),
+            kind: self.encoders.kind(id),
             aliases: agreed.aliases.iter().filter(|(_, of)| **of == id).map(|(alias, _)| alias.clone()).collect(),
             default: agreed.default == Some(id),
             pinned: agreed.record(id).pinned,
@@ -201,10 +220,10 @@ impl Deployment {
             state,
             waiting_for: (state == ModelState::Loading).then(|| self.readiness.of_loaded().waiting_for).flatten(),
             problem,
-            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)),
+            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)).or(quantized),
             rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
             size_bytes: self.size_bytes(),
-            memory_bytes: self.loaded.ledger_bytes(),
+            memory_bytes: self.loaded.ledger_bytes() + self.encoders.memory_bytes(id),
             share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
             shares: shares.collect(),
             nodes: agreed
@@ -214,6 +233,7 @@ impl Deployment {
                 .filter(|node| !local || **node == own)
                 .map(|&node| labels.of(node))
                 .collect(),
+            encoder_nodes: hosts.iter().map(|node| labels.of(*node)).collect(),
             bytes_assigned: peers
                 .values()
                 .fold(progress.bytes_assigned, |sum, it| sum.saturating_add(it.bytes_assigned)),
@@ -228,6 +248,9 @@ impl Deployment {
 
     /// The size of the weights as imported, or of a ladder's highest rung.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
+        if let Some(embedder) = &self.view.mesh().record(self.model?).details.embedder {
+            return Some(embedder.weights.bytes);
+        }
         let sizes = self.view.model_meta(self.model?)?.sizes.clone();
         Some(sizes.stored_trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))
     }

@@ -68,12 +68,14 @@ async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Up
     let _ = deployments.0.retired.subscribe().wait_for(is_first).await;
 
     let mut tasks = JoinSet::new();
-    deployment.start_tasks(uploads, |name, task| {
-        tasks.spawn(async move {
-            task.await;
-            name
+    if deployment.embedder().is_none() {
+        deployment.start_tasks(uploads, |name, task| {
+            tasks.spawn(async move {
+                task.await;
+                name
+            });
         });
-    });
+    }
     tokio::select! {
         hosted = host(&deployment) => hosted?,
         never = report_drains(&deployment, model) => match never {},
@@ -94,7 +96,8 @@ fn failure(ended: Result<&str, JoinError>) -> String {
 async fn host(deployment: &Deployment) -> Result<(), String> {
     let admitter = &deployment.admitter;
     let (mut changes, mut log) = (admitter.changes(), deployment.view.watch_mesh());
-    let (mut task, mut stop, is_store_only) = (JoinSet::new(), CancellationToken::new(), admitter.is_store_only());
+    let (mut task, mut stop) = (JoinSet::new(), CancellationToken::new());
+    let is_store_only = admitter.is_store_only() && deployment.embedder().is_none();
     loop {
         changes.mark_unchanged();
         log.mark_unchanged();

@@ -31,7 +31,7 @@ use crate::catalog::work::Step;
 use crate::placement::Allowance;
 use crate::placement::models::NodeBudget;
 use models::ModelAdverts;
-pub(crate) use models::{Basis, ModelAdvert};
+pub(crate) use models::{Basis, EncoderAdvert, ModelAdvert};
 pub use own::OwnOffer;
 pub use publisher::publish;
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::StageLoad;
 use super::activity::Progress;
 use crate::budget::{Offer, StageOffer};
+use crate::catalog::encoders::EncoderDisk;
 use crate::placement::Allowance;
 use crate::placement::models::Demand;
 
@@ -33,6 +34,15 @@ pub(crate) struct DiskAdvert {
     pub lost: Option<Holdings>,
 }
 
+/// A member's state for an embedding model or a vision tower.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct EncoderAdvert {
+    /// The CPU threads that it would compute on.
+    pub threads: usize,
+    pub is_loaded: bool,
+}
+
 /// A member's offer to one model, and its activity for it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -54,6 +64,10 @@ pub(crate) struct ModelAdvert {
     pub speed_age_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskAdvert>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoder: Option<EncoderAdvert>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoder_disk: Option<EncoderDisk>,
     /// The name of each device's kernels. Nodes that call this member's experts include it in their prefix cache keys.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub kernels: BTreeMap<u8, String>,
@@ -89,7 +103,7 @@ impl ModelAdvert {
     /// Whether the two adverts differ in anything that affects plans, routes or refusals.
     fn offers_other_than(&self, other: &Self) -> bool {
         (&self.offer, self.basis, &self.stage_offer) != (&other.offer, other.basis, &other.stage_offer)
-            || self.kernels != other.kernels
+            || (&self.kernels, self.encoder) != (&other.kernels, other.encoder)
             || self.demand.kept != other.demand.kept
     }
 }

@@ -15,9 +15,10 @@ use tokio::sync::watch;
 
 use super::activity::{Activity, Progress};
 use super::api_address::ApiAddress;
-use super::models::{Basis, DiskAdvert, ModelAdvert, ModelAdverts};
+use super::models::{Basis, DiskAdvert, EncoderAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
 use crate::budget::{DeviceOffer, Holdings, ModelSizes, Offer, StageOffer};
+use crate::catalog::encoders::EncoderDisk;
 use crate::catalog::work::Work;
 use crate::config::Limits;
 use crate::placement::models::NodeBudget;
@@ -87,8 +88,16 @@ struct Details {
     kernels: BTreeMap<u8, String>,
     basis: Option<Basis>,
     disk: Option<DiskAdvert>,
+    encoder: Option<EncoderAdvert>,
+    encoder_disk: Option<EncoderDisk>,
     space: SpaceOffer,
     activity: Activity,
+}
+
+/// Rounds free disk space down by less than 1 %, so that other programs' writes rarely trigger an advert.
+fn coarse(bytes: u64) -> u64 {
+    let shift = bytes.max(1).ilog2().saturating_sub(7);
+    bytes >> shift << shift
 }
 
 impl ModelOffer {
@@ -391,8 +400,11 @@ impl OwnOffer {
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
         let disk = self.details().disk.clone();
         let kernels = self.details().kernels.clone();
+        let Details { encoder, encoder_disk, .. } = *self.details();
         ModelAdvert {
             offer,
+            encoder,
+            encoder_disk,
             kernels,
             disk,
             basis,
@@ -460,11 +472,22 @@ impl OwnOffer {
         self.change(|offer| offer.disk_bytes = disk_bytes);
     }
 
+    pub(crate) fn set_encoder(&self, encoder: EncoderAdvert) {
+        if self.details().encoder.replace(encoder) != Some(encoder) {
+            self.whole().change_and_notify(|_| ());
+        }
+    }
+
+    pub(crate) fn set_encoder_disk(&self, disk: EncoderDisk) {
+        let disk = EncoderDisk { room_bytes: coarse(disk.room_bytes), ..disk };
+        if self.details().encoder_disk.replace(disk) != Some(disk) {
+            self.whole().change_and_notify(|_| ());
+        }
+    }
+
     /// Sets the space for further replicas, and the model's listed blobs whose files are missing.
     pub(crate) fn set_disk_state(&self, room_bytes: u64, lost: Option<Holdings>) {
-        // Rounded down by less than 1 %, so that other programs' writes rarely trigger an advert.
-        let shift = room_bytes.max(1).ilog2().saturating_sub(7);
-        let disk = Some(DiskAdvert { room_bytes: room_bytes >> shift << shift, lost });
+        let disk = Some(DiskAdvert { room_bytes: coarse(room_bytes), lost });
         if std::mem::replace(&mut self.details().disk, disk.clone()) != disk {
             self.whole().change_and_notify(|_| ());
         }

@@ -58,7 +58,7 @@ fn registered(log: &Log) -> Vec<ModelId> {
 /// Whether some registered model is not loaded, so that a request for it could evict another.
 fn may_evict(log: &Log) -> bool {
     let now = shown_state(log).borrow().clone();
-    now.models.values().any(|record| record.resident.is_none())
+    now.chat_models().any(|id| now.record(id).resident.is_none())
 }
 
 /// The latest advert. Publishing ends only when the node stops, so dropping this sends a final advert that announces

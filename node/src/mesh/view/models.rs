@@ -6,11 +6,12 @@ use std::sync::Arc;
 use coel_gossip::PeerView;
 use coel_placement::internal::PlanFacts;
 use coel_placement::internal::ResidencyFacts;
+use coel_placement::internal::encoders::EncoderNode;
 use coel_store::{ModelId, NodeId, Resident};
 
 use super::liveness;
 use crate::base::ids;
-use crate::mesh::advert::{Basis, ModelAdvert, activity, printable_problem};
+use crate::mesh::advert::{Basis, EncoderAdvert, ModelAdvert, activity, printable_problem};
 use crate::mesh::{MeshView, OwnOffer};
 use crate::placement::Liveness;
 use crate::placement::models::{NodeBudget, NodeFacts};
@@ -153,6 +154,30 @@ impl MeshView {
         })
     }
 
+    /// The members that could run the encoder of `model`.
+    pub(crate) fn encoder_nodes(&self, model: ModelId) -> Vec<EncoderNode> {
+        let (state, round_trips) = (self.unscoped().mesh(), self.round_trips_us());
+        let Some(entry) = state.record(model).details.encoder() else { return Vec::new() };
+        let each = self.each_member(|node, peer| {
+            let liveness = Some(peer.map_or(Liveness::Up, liveness)).filter(|it| *it != Liveness::Down)?;
+            self.node_budget(node, peer).filter(|budget| budget.memory_bytes > 0)?;
+            let ModelAdvert { encoder, encoder_disk, allowance, .. } =
+                self.advert_for(Some(model), node, peer).unwrap_or_default();
+            let EncoderAdvert { threads, is_loaded } = encoder.unwrap_or_default();
+            let is_leaving = state.members.get(&node)?.leaving;
+            Some(EncoderNode {
+                node,
+                is_impaired: liveness != Liveness::Up || is_leaving || allowance.busy || allowance.critical,
+                threads,
+                is_stored: is_loaded || encoder_disk.is_some_and(|disk| disk.held == Some(entry.weights.id)),
+                is_loaded,
+                calls: 0,
+                round_trip_us: peer.map_or(0, |_| round_trips.get(&node).copied().unwrap_or(u32::MAX)),
+            })
+        });
+        each.into_values().collect()
+    }
+
     /// Whether any member has requests for any model, or may have some that it has not advertised yet.
     pub(crate) fn has_requests(&self) -> bool {
         let state = self.unscoped().mesh();
@@ -161,7 +186,7 @@ impl MeshView {
 
     /// The inputs for deciding which models are loaded.
     pub(crate) fn model_inputs(&self) -> ResidencyFacts {
-        let state = self.unscoped().mesh();
+        let state = self.unscoped().mesh().without_embedders();
         let mut facts = ResidencyFacts {
             node: self.node(),
             leader: self.leader(),
@@ -192,7 +217,7 @@ impl MeshView {
     /// Why the live members cannot serve a model alongside the pinned ones. `None` if they can, or if that is not known
     /// yet.
     pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
-        if self.registry().is_unread(id) {
+        if self.registry().is_unread(id) || self.unscoped().mesh().is_embedder(id) {
             return None;
         }
         coel_placement::internal::obstacle(&self.inputs_for(id), id)

@@ -18,6 +18,7 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, 
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
     metrics.coverage.set(default.readiness.now().coverage);
     metrics.memory_bytes.set(deployments.ledger_bytes() as i64);
+    metrics.encoder_bytes.set(deployments.encoders().held_bytes() as i64);
     metrics.memory_budget_bytes.set(budget_bytes as i64);
 
     let engines: Vec<_> = all.iter().flat_map(|one| one.loaded.engines()).collect();

@@ -112,6 +112,8 @@ pub struct OwnDetails {
     pub pressure_paged_experts: u64,
     /// The memory of the adapters that are loaded.
     pub adapter_bytes: u64,
+    /// The memory of the vision towers and embedding models that are loaded.
+    pub(crate) encoder_bytes: u64,
     /// Like [`OwnStatus::rss_before_bytes`], but without the executable's resident pages, whose count varies with the
     /// state of the page cache.
     pub data_before_bytes: u64,

@@ -62,9 +62,11 @@ impl StatusView {
         }));
         extra.context_tokens.extend(all.iter().filter_map(|one| {
             let id = one.model?.to_string();
-            one.requests.max_model_len(&id).map(|tokens| (id, tokens))
+            let of_embedder = one.encoders.details(one.model?).map(|details| details.context_tokens);
+            of_embedder.or_else(|| one.requests.max_model_len(&id)).map(|tokens| (id, tokens))
         }));
         extra.own.adapter_bytes = all.iter().map(|one| one.loaded.adapters().loaded_bytes()).sum();
+        extra.own.encoder_bytes = deployments.encoders().held_bytes();
         base.own.memory_budget_bytes = limits.memory_bytes;
         base.own.host_budget_bytes = limits.host_bytes();
         for node in base.nodes.iter_mut().filter(|node| !offering_all.contains(&node.node_id)) {
@@ -78,7 +80,8 @@ impl FullStatus {
     /// The model that the document describes. A node of an older release omits `selected_model`, but has only one
     /// model.
     pub(crate) fn selected_model(&self) -> Option<&ModelInfo> {
-        self.extra.selected_model.as_ref().or(self.model.as_ref()).or(self.models.first())
+        let only = self.models.first().filter(|_| self.extra.model_details.is_empty());
+        self.extra.selected_model.as_ref().or(self.model.as_ref()).or(only)
     }
 
     /// An import that runs on any member.

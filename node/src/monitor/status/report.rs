@@ -72,6 +72,7 @@ impl StatusView {
             kv_tokens: devices.iter().map(|device| device.kv_tokens).min(),
             devices,
             adapter_bytes: self.loaded.adapters().loaded_bytes(),
+            encoder_bytes: 0,
             wire: WireStatus {
                 mode,
                 kl_nats: costs.map(|costs| costs.nats(mode)),

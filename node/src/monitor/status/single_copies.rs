@@ -33,7 +33,7 @@ impl SingleCopy {
         let (facts, labels, mut all) = (&census.facts, state.labels(), Vec::new());
         for model in &facts.models {
             let Some(plan) = census.plan.models.get(&model.id).filter(|plan| !plan.single.is_empty()) else { continue };
-            let name = state.record(model.id).registration.name.clone();
+            let (id, name) = crate::catalog::encoders::owner(&state, model.id);
             let (parts, bytes) = (plan.single.len(), plan.single.iter().map(|(_, bytes)| bytes).sum::<u64>());
             let [held_by, copying_to]: [Vec<String>; 2] =
                 [&plan.sole_holders, &plan.receivers].map(|nodes| nodes.iter().map(|node| labels.of(*node)).collect());
@@ -72,7 +72,7 @@ impl SingleCopy {
             let lower =
                 plan.survives_at.map(|at| format!(", apart from a copy at {}", rungs.name(at))).unwrap_or_default();
             let message = format!("{what} exists only once, on {}{lower}. {next}", held_by.join(" or "));
-            all.push(Self { id: model.id.to_string(), name, parts, bytes, held_by, copying_to, stalled, message });
+            all.push(Self { id: id.to_string(), name, parts, bytes, held_by, copying_to, stalled, message });
         }
         all
     }

@@ -150,6 +150,7 @@ impl Driver {
             unleased_bytes: self.lease.unleased_bytes(),
             adapter_bytes: *adapters.reserved().borrow(),
             adapter_bytes_loaded: adapters.loaded_bytes(),
+            encoders: self.settings.broker.loans().accounts().reserve(self.lease.id),
             has_unreadable_trunk: self.node.loaded.has_unreadable_trunk(),
             lost_engine: stopped
                 .map(|model| model.engine.fault().unwrap_or_else(|| "it has stopped, see the log".into())),
@@ -164,18 +165,25 @@ impl Driver {
         let (mut leases, mut event, mut log_changes) = (self.lease.changes(), Event::Done, 0);
         let (mut machine, mut engines, mut batches) =
             (machine.clone().lock_owned().await, Vec::new(), loaded.batches());
-        let mut pace = Pace::new(view);
+        let (mut pace, loans) = (Pace::new(view), self.settings.broker.loans());
+        let mut accounts = loans.changes();
         loop {
             if batches.borrow_and_update().has_changed() {
                 engines.clear();
             }
             let (around, states) = (self.surroundings(log_changes), self.engine_states(engines));
-            let action: Action;
-            (action, machine, engines) =
+            let mut reserve = around.encoders;
+            let (action, occupancy): (Action, _);
+            (action, occupancy, machine, engines) =
                 scale::run(if machine.is_settled() { 0 } else { view.expert_count() }, move || {
-                    (machine.next(event, around, &states, Instant::now()), machine, states)
+                    let action = machine.next(event, around, &states, Instant::now());
+                    // This visits every expert, so skip it while nothing changes.
+                    (action, (!machine.is_settled()).then(|| machine.occupancy(&states)), machine, states)
                 })
                 .await;
+            if let Some(occupancy) = occupancy {
+                loans.occupy(self.lease.id, occupancy).await;
+            }
             loaded.set_moving(action.experts());
             // If the previous pass reported a stalled upgrade, keep showing its reason until this pass ends or
             // downloads something.
@@ -190,6 +198,7 @@ impl Driver {
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
             let ended = loop {
+                let lent = async { accounts.wait_for(|it| it.reserve(self.lease.id) != reserve).await.is_ok() };
                 tokio::select! {
                     biased;
                     ended = &mut running => break ended,
@@ -197,9 +206,12 @@ impl Driver {
                     Ok(()) = allowance.changed() => {}
                     Ok(()) = adapters.changed() => {}
                     Ok(()) = leases.changed() => {}
+                    true = lent => {}
                     () = pace.sleep(OBSERVE_PERIOD, has_work) => {}
                 }
-                if machine.observe(self.surroundings(log_changes), Instant::now()) {
+                let around = self.surroundings(log_changes);
+                reserve = around.encoders;
+                if machine.observe(around, Instant::now()) {
                     self.interrupt.send_replace(true);
                 }
             };
@@ -336,7 +348,7 @@ impl Driver {
     /// Shuts the node down if it can run none of the models.
     async fn give_up(&self, why: String, is_device_fault: bool) -> Result<(), HostingError> {
         let HostingHandles { view, lifecycle, newcomer, .. } = &self.node;
-        let registered = view.unscoped().mesh().models.keys().copied().collect();
+        let registered = view.unscoped().mesh().chat_models().collect();
         if !self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered) {
             return Ok(());
         }

@@ -68,7 +68,7 @@ impl EngineState {
     }
 
     /// Whether the device holds weights. The first device always does, even if it runs no layers.
-    fn is_in_use(&self) -> bool {
+    pub(super) fn is_in_use(&self) -> bool {
         self.index == 0 || self.role != Role::NoLayers
     }
 }
@@ -163,7 +163,7 @@ impl<'a> DeviceView<'a> {
     }
 
     /// The device's part of `bytes`, in proportion to its budget.
-    fn part_of(&self, bytes: u64) -> u64 {
+    pub fn part_of(&self, bytes: u64) -> u64 {
         let in_use = self.engines.iter().filter(|engine| engine.is_in_use());
         let all: u128 = in_use.map(|engine| u128::from(self.machine.budget(engine.index).net().memory_bytes)).sum();
         (u128::from(bytes) * u128::from(self.limits.memory_bytes)).div_ceil(all.max(1)) as u64
@@ -171,12 +171,14 @@ impl<'a> DeviceView<'a> {
 
     /// `limits` minus the device's part of the memory reserved for adapters.
     pub fn beside_adapters(&self, limits: Limits) -> Limits {
+        self.without(limits, self.machine.limit().adapter_bytes)
+    }
+
+    /// `limits` minus the device's part of `bytes`.
+    pub fn without(&self, limits: Limits, bytes: u64) -> Limits {
         // Cap the deduction, so that the result still covers the offload overhead, which is subtracted later.
         let most = self.engine.sizes.memory_bytes(&limits, self.engine.trunk);
-        Limits {
-            memory_bytes: limits.memory_bytes - self.part_of(self.machine.limit().adapter_bytes).min(most),
-            ..limits
-        }
+        Limits { memory_bytes: limits.memory_bytes - self.part_of(bytes).min(most), ..limits }
     }
 
     /// The device's limits, reduced by memory pressure from other programs and by the memory reserved for adapters.

@@ -15,7 +15,7 @@ use super::super::{HostingError, is_gpu};
 use super::roles::Situation;
 use super::{Action, DeviceStep, EngineStart, EngineState, Fault, Machine, Role, Step, Surroundings, Survey};
 use crate::budget::ModelSizes;
-use crate::config::Size;
+use crate::config::{Limits, Size};
 use crate::placement::ModelFacts;
 
 impl Machine {
@@ -122,6 +122,8 @@ impl Machine {
         let kv_tokens = match role {
             Role::NoLayers => 0,
             _ if self.grows_kv() && is_bounded => {
+                let aside_bytes = self.around.encoders.aside_bytes.div_ceil(self.setup.request.devices);
+                let limits = Limits { memory_bytes: limits.memory_bytes.saturating_sub(aside_bytes), ..limits };
                 own.grown_kv_tokens(&limits, trunk, own.experts_bytes(limits.experts.highest())).max(reserved)
             }
             _ => reserved,

@@ -58,7 +58,8 @@ impl DeviceView<'_> {
         let (machine, EngineState { sizes, role, kv_tokens: now, .. }) = (self.machine, self.engine);
         // A GPU's pool can shrink but not grow. Its size is final if the GPU runs all layers and has no adapters. The
         // pool of a stage may still have to shrink, for a larger trunk or for experts of other layers.
-        let is_final = self.is_gpu && *role == Role::Whole && machine.limit().adapter_bytes == 0;
+        let aside_bytes = machine.around.encoders.aside_bytes;
+        let is_final = self.is_gpu && *role == Role::Whole && machine.limit().adapter_bytes == 0 && aside_bytes == 0;
         if !machine.grows_kv() || *role == Role::NoLayers || is_final {
             return vec![Action::SetKvPool(self.index, None)];
         }
@@ -68,15 +69,19 @@ impl DeviceView<'_> {
             sizes.fixed_bytes_with(reserved, limits.kv, trunk) + expert_bytes + self.exchanged_bytes()
                 <= sizes.memory_bytes(limits, trunk)
         };
-        // A device that pages experts gets only the minimum pool, unless it pages because of memory pressure. Pressure
-        // is temporary, and shrinking the pool would fail long requests.
-        let fitting = |limits| match self.engine.cache_bytes == 0 || machine.is_shedding() {
+        // A device that pages experts gets only the minimum pool, unless it pages because of memory pressure or an
+        // encoder. Those are temporary, and shrinking the pool would fail long requests.
+        let fitting = |limits| match self.engine.cache_bytes == 0 || machine.is_shedding() || machine.lends {
             true if holds_reserved(&limits) => sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved),
             true => sizes.grown_kv_tokens(&limits, trunk, expert_bytes),
             false => sizes.kv_tokens(self.limits.kv_tokens),
         };
         // Memory pressure only limits the pool's growth, whereas adapters can shrink it.
         let (most, allowed) = (fitting(self.beside_adapters(self.limits)), fitting(self.allowed()));
+        // Encoders can shrink it too, but not below the reserved context.
+        let beside_encoders = self.without(self.beside_adapters(self.limits), aside_bytes);
+        let left = sizes.grown_kv_tokens(&beside_encoders, trunk, expert_bytes).max(reserved);
+        let (most, allowed) = (most.min(left), allowed.min(left));
         // With offload, cap the pool at the reserved context, because a larger trunk may need the remaining GPU memory.
         let most = if self.limits.offload_bytes.is_some() { most.min(reserved) } else { most };
         if *now > most {

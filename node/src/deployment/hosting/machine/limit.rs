@@ -29,6 +29,8 @@ pub(super) struct Limit {
     pub in_grace: bool,
     /// The memory to leave to adapters. It has no grace period, because the leader does not know about it.
     pub adapter_bytes: u64,
+    /// The memory to leave to encoders. It does not count in [`Self::is_set`], since it never flushes the prefix cache.
+    pub encoder_bytes: u64,
 }
 
 impl Limit {
@@ -53,7 +55,7 @@ impl Tracker {
         }
         self.grace_ends.take_if(|ends| now >= *ends || critical || memory_bytes.is_none());
         self.memory_bytes = memory_bytes;
-        Limit { memory_bytes, critical, in_grace: self.grace_ends.is_some(), adapter_bytes: 0 }
+        Limit { memory_bytes, critical, in_grace: self.grace_ends.is_some(), ..Limit::default() }
     }
 }
 

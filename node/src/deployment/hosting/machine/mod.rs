@@ -11,6 +11,7 @@
 //! nor another model; an expert is served at its old precision until the new one is loaded.
 
 mod device;
+mod encoders;
 mod engines;
 mod kv_pool;
 mod limit;
@@ -92,6 +93,8 @@ struct Goal {
     space_bytes: Option<u64>,
     /// The offered disk space of each member that advertises a limit.
     limited_spaces: Vec<u64>,
+    /// The memory that a grown KV pool leaves to encoders.
+    aside_bytes: u64,
 }
 
 /// The state of hosting.
@@ -142,6 +145,8 @@ pub struct Machine {
     settled: Option<Settled>,
     /// Whether the node was shedding load when that pass began.
     sheds: bool,
+    /// Whether encoders use part of the budget, or the experts that were paged for them have yet to return.
+    lends: bool,
     /// The experts of each device, for one state of the log and these roles.
     assigned: Memo<(Version<MeshState>, Vec<Role>), Vec<HeldExperts>>,
 }
@@ -180,6 +185,7 @@ impl Machine {
             next_pass: now,
             settled: None,
             sheds: false,
+            lends: false,
             assigned: Memo::default(),
         }
     }
@@ -198,11 +204,15 @@ impl Machine {
     /// Updates the surroundings. Returns whether the running action should be abandoned.
     pub fn observe(&mut self, around: Surroundings, now: Instant) -> bool {
         (self.around, self.now) = (around, now);
-        let Surroundings { facts, adapter_bytes, .. } = &self.around;
+        let Surroundings { facts, adapter_bytes, encoders, .. } = &self.around;
         self.down_since.update(&(&facts.down() - &facts.incompatible), now);
         let gone = unavailable(facts, &self.down_since, now).gone;
         let allowance = facts.allowances.get(&facts.node).copied().unwrap_or_default();
-        let limit = Limit { adapter_bytes: *adapter_bytes, ..self.tracker.observe(allowance, now) };
+        let limit = Limit {
+            adapter_bytes: *adapter_bytes,
+            encoder_bytes: encoders.bytes,
+            ..self.tracker.observe(allowance, now)
+        };
         let memories = facts.members.values().map(|member| member.offer.as_ref().map(|offer| offer.memory_bytes));
         // If the trunk cannot be swapped later, a peer's brief outage must not lower its precision.
         let absent =
@@ -216,6 +226,7 @@ impl Machine {
             is_provisional: self.calibration.observe(facts, now),
             space_bytes: self.around.space_bytes,
             limited_spaces: facts.stage_offers.values().filter_map(|offer| offer.space_bytes).collect(),
+            aside_bytes: encoders.aside_bytes,
         };
         let (latest, goal) = (&self.latest, &self.goal);
         match self.running {
@@ -337,6 +348,7 @@ impl Machine {
         let is_busy = facts.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
         self.sheds = is_busy || limit.critical || (limit.is_set() && short_members(facts).contains(&facts.node));
         self.shed_at = self.sheds.then_some(self.now).or(self.shed_at);
+        self.lends = limit.encoder_bytes > 0 || (self.lends && engines.iter().any(|engine| engine.cache_bytes > 0));
         self.settled = Some(Settled::new(&self.around, engines, self.is_shedding()));
     }
 

@@ -1,6 +1,6 @@
 //! Loads the multi-token prediction (MTP) layer into otherwise unused memory.
 //!
-//! The planner does not count the layer, so it is unloaded whenever experts, adapters or other models need the memory.
+//! The planner does not count the layer, so it is unloaded whenever anything else needs the memory.
 //! An engine also drops the layer when the trunk or the KV pool is replaced.
 
 use coel_store::Precision;
@@ -15,7 +15,8 @@ impl DeviceView<'_> {
         // With CPU offload there is no spare memory, because experts take all that remains on the GPU.
         self.limits.offload_bytes.is_none()
             && *cache_bytes == 0
-            && ledger.total() - ledger.expert_bytes + experts + bytes <= sizes.memory_bytes(&self.allowed(), *trunk)
+            && ledger.total() - ledger.expert_bytes + experts + bytes
+                <= sizes.memory_bytes(&self.beside_encoders(), *trunk)
     }
 
     pub fn unload_mtp(&self) -> Option<Action> {

@@ -17,7 +17,7 @@ use crate::placement::Popularity;
 
 impl DeviceView<'_> {
     /// The smallest cache for the experts that the device holds or is assigned.
-    fn paging_bytes_min(&self) -> u64 {
+    pub fn paging_bytes_min(&self) -> u64 {
         let highest = self.assigned.values().chain(self.engine.held.values()).max();
         self.engine.sizes.paging_bytes_min(highest.copied().unwrap_or(Precision::Exact))
     }
@@ -27,12 +27,17 @@ impl DeviceView<'_> {
         self.paging_bytes_min().min(self.expert_room())
     }
 
+    /// Whether the experts may have less memory than the budget gives them.
+    fn is_limited(&self) -> bool {
+        self.machine.limit().is_set() || self.machine.limit().encoder_bytes > 0
+    }
+
     fn expert_budget(&self) -> ExpertBudget {
         let (sizes, trunk) = (self.engine.sizes.clone(), self.engine.trunk);
         // The minimum cache may exceed the memory-pressure limit, because paged experts must still be served.
-        let cache_bytes_min = if self.machine.limit().is_set() { self.least_cache() } else { 0 };
+        let cache_bytes_min = if self.is_limited() { self.least_cache() } else { 0 };
         let ledger_bytes_max = sizes.memory_bytes(&self.limits, trunk);
-        ExpertBudget { ledger_bytes_max, sizes, allowed: self.allowed(), trunk, cache_bytes_min }
+        ExpertBudget { ledger_bytes_max, sizes, allowed: self.beside_encoders(), trunk, cache_bytes_min }
     }
 
     /// Gives the cache all remaining expert memory.
@@ -69,8 +74,8 @@ impl DeviceView<'_> {
     pub fn excess(&self) -> Option<BTreeSet<ExpertId>> {
         let (EngineState { sizes, trunk, held, paged, .. }, facts) = (self.engine, &self.machine.around.facts);
         let (limit, in_budget) = (self.machine.limit(), self.room_if_over_budget());
-        let room = sizes.expert_room(&self.allowed(), *trunk).min(in_budget.unwrap_or(u64::MAX));
-        if (!limit.is_set() && in_budget.is_none()) || self.peak_expert_bytes() <= room {
+        let room = sizes.expert_room(&self.beside_encoders(), *trunk).min(in_budget.unwrap_or(u64::MAX));
+        if (!self.is_limited() && in_budget.is_none()) || self.peak_expert_bytes() <= room {
             return Some(BTreeSet::new());
         }
         if limit.in_grace && in_budget.is_none() && paged.is_empty() {
@@ -107,6 +112,7 @@ impl DeviceView<'_> {
                 true => {
                     info!(experts = left, %size, critical = machine.limit().critical, "memory pressure: moved experts to disk")
                 }
+                false if machine.lends => info!(experts = left, %size, "moved experts to disk for an encoder"),
                 false => info!(experts = left, %size, "moved experts to disk until the placement fits the new share"),
             }
         }

@@ -8,6 +8,7 @@ use coel_model::budget::gpu::GpuMemory;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::{Activity, Ledger};
 use coel_placement::internal::PlanFacts;
+use coel_placement::internal::encoders::Reserve;
 use coel_store::{ExpertId, Precision, Shares, Split};
 
 use super::super::HeldExperts;
@@ -47,6 +48,8 @@ pub struct Surroundings {
     /// The memory that adapters have asked for, and the memory that they use.
     pub adapter_bytes: u64,
     pub adapter_bytes_loaded: u64,
+    /// The part of the model's budget to leave to encoders.
+    pub encoders: Reserve,
     /// Whether an engine's n-gram table has changed on disk or failed a read.
     pub has_unreadable_trunk: bool,
     /// The fault that ended a compute thread.

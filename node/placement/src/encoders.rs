@@ -1,0 +1,10 @@
+//! Plans the work of encoders: vision towers, embedding models and rerankers.
+//!
+//! An encoder runs whole on one node, and is not part of any chat model's plan. [`schedule`] chooses its nodes,
+//! [`memory`] finds its memory on each, and [`pace`] makes it yield to decoding.
+
+pub(crate) mod memory;
+pub(crate) mod pace;
+pub(crate) mod schedule;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,97 @@
+//! Divides the memory that a node's encoders need among the chat models that have to leave it free.
+
+use std::collections::BTreeMap;
+
+/// At most this part of a budget is set aside for embedding models that have not been used yet.
+const ASIDE_PARTS: u64 = 4;
+
+/// A chat model's memory on one node, in bytes. Each of the last four is at most the one before it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Occupancy {
+    /// What it uses, or will use once its running action ends.
+    pub used: u64,
+    /// Its budget.
+    pub budget: u64,
+    /// Its assigned weights with its present KV pool.
+    pub grown: u64,
+    /// Its assigned weights with the reserved context.
+    pub planned: u64,
+    /// The same after paging as many experts as an encoder may displace.
+    pub least: u64,
+}
+
+/// Memory that a chat model leaves to encoders.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Reserve {
+    /// For the encoders that are loaded or waiting for memory. Experts are paged to free it.
+    pub bytes: u64,
+    /// Kept free of a grown KV pool, so that loads and unloads do not resize the pool.
+    pub aside_bytes: u64,
+}
+
+/// The use of a node's host memory by chat models and encoders.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Accounts {
+    pub budget_bytes: u64,
+    /// By lease.
+    pub models: BTreeMap<u64, Occupancy>,
+    /// The memory that encoders have been granted.
+    pub held_bytes: u64,
+    /// The further memory that they wait for.
+    pub awaited_bytes: u64,
+    /// See [`Reserve::aside_bytes`].
+    pub aside_bytes: u64,
+}
+
+impl Accounts {
+    fn total(&self, bytes: fn(&Occupancy) -> u64) -> u64 {
+        self.models.values().map(bytes).fold(0, u64::saturating_add)
+    }
+
+    /// The memory that all encoders together can get. With `displaces`, KV pools may shrink and experts be paged.
+    pub fn room(&self, displaces: bool) -> u64 {
+        self.budget_bytes.saturating_sub(self.total(if displaces { |it| it.least } else { |it| it.grown }))
+    }
+
+    /// The memory that chat models do not use now. Encoders never hold more for longer than it takes to unload them.
+    pub fn unused_bytes(&self) -> u64 {
+        self.budget_bytes.saturating_sub(self.total(|it| it.used))
+    }
+
+    /// What the model with this `lease` has to leave free of its budget.
+    pub fn reserve(&self, lease: u64) -> Reserve {
+        let wanted = self.held_bytes + self.awaited_bytes;
+        Reserve { bytes: self.part(lease, wanted), aside_bytes: self.part(lease, wanted.max(self.aside_bytes)) }
+    }
+
+    /// Takes `bytes` from unleased memory, then from every model's free memory, then from grown KV pools, and last from
+    /// experts.
+    fn part(&self, lease: u64, bytes: u64) -> u64 {
+        if bytes == 0 {
+            return 0;
+        }
+        let mut missing = bytes.saturating_add(self.total(|it| it.budget)).saturating_sub(self.budget_bytes);
+        let mut part = 0;
+        for tier in 0..3 {
+            for (&id, it) in &self.models {
+                let levels = [it.budget, it.grown, it.planned, it.least];
+                let taken = missing.min(levels[tier].saturating_sub(levels[tier + 1]));
+                missing -= taken;
+                part += if id == lease { taken } else { 0 };
+            }
+        }
+        part
+    }
+}
+
+/// The memory to set aside for each of the embedding models that need `bytes`, before its first use. The smallest go
+/// first, so that one huge model does not cost every node its grown KV pool.
+pub fn set_aside<K: Ord>(budget_bytes: u64, mut bytes: Vec<(K, u64)>) -> BTreeMap<K, u64> {
+    bytes.sort_by_key(|(_, bytes)| *bytes);
+    let mut total = 0u64;
+    let fits = |(_, bytes): &(K, u64)| {
+        total = total.saturating_add(*bytes);
+        total <= budget_bytes / ASIDE_PARTS
+    };
+    bytes.into_iter().take_while(fits).collect()
+}

@@ -1,0 +1,106 @@
+//! Carries out a request's [`Schedule`]: sends its jobs to this node and its peers, and collects the results.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_api::service::ServiceError;
+use coel_os::sync::lock;
+use coel_placement::internal::encoders::{Attempt, Lane, Schedule};
+use coel_store::NodeId;
+use coel_store::internal::Rounded;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::Encoders;
+use super::job::{Fault, Job, Registered};
+use super::wire::{Call, PROTOCOL, read_reply};
+use crate::base::ids;
+
+/// This node's concurrent calls to one lane of one host. The limit leaves streams to the other lanes.
+const CALLS_MAX: usize = 4;
+/// A backstop, since a call may include a download. The failure detector ends calls to a dead or sleeping host.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl Encoders {
+    /// The results of `jobs`, in their order. Dropping the future cancels them.
+    pub(super) async fn dispatch(
+        &self,
+        encoder: &Registered,
+        lane: Lane,
+        jobs: Vec<Job>,
+    ) -> Result<Vec<Vec<f32>>, ServiceError> {
+        let mut nodes = self.0.view.encoder_nodes(encoder.model);
+        for it in &mut nodes {
+            it.calls = lock(&self.0.calls).get(&(it.node, lane)).map_or(0, |calls| Arc::strong_count(calls) - 1);
+        }
+        let (mut schedule, mut results) = (Schedule::new(lane, nodes, jobs.len()), vec![Vec::new(); jobs.len()]);
+        let jobs: Vec<_> = jobs.into_iter().map(|job| (Arc::new(job), CancellationToken::new())).collect();
+        let (mut calls, mut faults) = (FuturesUnordered::new(), BTreeMap::new());
+        while !schedule.is_finished() {
+            while let Some((attempt, chunk)) = schedule.next_call() {
+                let (job, done) = &jobs[chunk];
+                let call = done.run_until_cancelled(self.call(encoder, attempt, lane, job.clone()));
+                calls.push(async move { (attempt, chunk, call.await) });
+            }
+            let Some((attempt, chunk, result)) = calls.next().await else { return Err(self.refusal(encoder, &faults)) };
+            match result {
+                None => {}
+                Some(Ok(floats)) => {
+                    results[chunk] = floats;
+                    jobs[chunk].1.cancel();
+                    schedule.done(chunk);
+                }
+                Some(Err(Fault::Invalid(message))) => return Err(ServiceError::Invalid { param: None, message }),
+                Some(Err(fault)) => {
+                    schedule.failed(attempt, matches!(fault, Fault::Memory { .. }));
+                    faults.insert(attempt.node, fault);
+                }
+            }
+        }
+        Ok(results)
+    }
+
+    pub(super) async fn call(
+        &self,
+        encoder: &Registered,
+        Attempt { node, displaces }: Attempt,
+        lane: Lane,
+        job: Arc<Job>,
+    ) -> Result<Vec<f32>, Fault> {
+        let (view, call) = (&self.0.view, Call { model: encoder.model, version: encoder.version, displaces, job });
+        let turns = lock(&self.0.calls).entry((node, lane)).or_insert_with(|| Semaphore::new(CALLS_MAX).into()).clone();
+        if node == view.node() {
+            return self.host(call).await;
+        }
+        let _turn = turns.acquire().await;
+        let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
+        let peer = peer.ok_or_else(|| Fault::Unavailable("it has left the mesh".into()))?;
+        let reply = view.gossip().request(peer, PROTOCOL, call.to_frame(), CALL_TIMEOUT).await;
+        read_reply(&reply.map_err(|error| Fault::Unavailable(error.to_string()))?, encoder.result_len(&call.job))
+    }
+
+    /// The error of a request that no node could run.
+    fn refusal(&self, encoder: &Registered, faults: &BTreeMap<NodeId, Fault>) -> ServiceError {
+        let (labels, down) = (self.0.view.mesh().labels(), self.0.view.down());
+        let cause = |(&node, fault): (&NodeId, &Fault)| match fault {
+            Fault::Invalid(why) | Fault::Unavailable(why) => format!("{}: {why}", labels.of(node)),
+            Fault::Memory { needed_bytes, room_bytes } => {
+                let (needed, room) = (Rounded::Up(*needed_bytes), Rounded::Down(*room_bytes));
+                format!("it needs {needed} of memory, and {} has {room} beside its chat models", labels.of(node))
+            }
+        };
+        let absent = down.iter().filter(|node| !faults.contains_key(node));
+        let causes = faults.iter().map(cause).chain(absent.map(|node| format!("{} is down", labels.of(*node))));
+        let causes = causes.reduce(|all, one| format!("{all}; {one}"));
+        let causes = causes.as_deref().unwrap_or("no member has offered any memory");
+        let message = format!("no node can run {}: {causes}", encoder.label());
+        if down.is_empty() && !faults.is_empty() && faults.values().all(|it| matches!(it, Fault::Memory { .. })) {
+            let message = format!("{message}. Raise --memory, set a smaller --kv-tokens, or add a node");
+            return ServiceError::Invalid { param: Some("model"), message };
+        }
+        ServiceError::NotReady(message)
+    }
+}

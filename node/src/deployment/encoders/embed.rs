@@ -1,0 +1,119 @@
+//! Serves a request to an embedding model or reranker: tokenizes its inputs, and cuts them into jobs.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use coel_api::internal::{EmbedInput, EmbedRequest, Embeddings};
+use coel_api::service::{ModelDetails, ServiceError};
+use coel_model::internal::EmbeddingTokenizer;
+use coel_model::internal::encoder::text::Input;
+use coel_placement::internal::encoders::{Lane, chunks};
+use coel_store::ModelId;
+use tokio_util::sync::CancellationToken;
+
+use super::job::{Config, Job};
+use super::{Encoders, Record};
+use crate::base::system::run_blocking;
+use crate::mesh::OwnOffer;
+
+/// Bounds the memory of token ids. A reranking repeats its query for each document, so a small body can have many.
+const TOKENS_MAX: usize = 1 << 23;
+
+/// Counts a request as running, here and in the node's advert, until it is dropped.
+struct Running(Arc<Record>, OwnOffer);
+
+impl Running {
+    fn count(&self, change: i32) {
+        self.0.change(|it| {
+            it.counts.running = it.counts.running.saturating_add_signed(change);
+            it.counts.requests_total += u64::from(change > 0);
+            self.1.set_activity(0, it.counts.running, false);
+        });
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.count(-1);
+    }
+}
+
+impl Encoders {
+    /// Dropping the future cancels the request.
+    pub async fn embed(&self, model: ModelId, request: Arc<EmbedRequest>) -> Result<Embeddings, ServiceError> {
+        let encoder = self.find(model)?;
+        let Config::Embedder(config) = &encoder.config else {
+            let message = format!("'{}' is not an embedding model", encoder.name);
+            return Err(ServiceError::Invalid { param: Some("model"), message });
+        };
+        let running = Running(self.record(model), self.0.view.offer().for_model(model));
+        running.count(1);
+        let read = || async { self.0.store.tokenizer(model, &encoder.entry).await.map(Arc::new) };
+        let cached = running.0.change(|it| {
+            let cached = it.tokenizer.take().map(|(cached, _)| cached).unwrap_or_default();
+            it.tokenizer.insert((cached, Instant::now())).0.clone()
+        });
+        // Wake the task that frees the tokenizer.
+        self.0.hosted.send_if_modified(|_| !cached.initialized());
+        let tokenizer = cached.get_or_try_init(read).await.map_err(ServiceError::NotReady)?.clone();
+        let (limit, dropped) =
+            (config.tokens_max.min(request.tokens_max.unwrap_or(usize::MAX)), CancellationToken::new());
+        let _guard = dropped.clone().drop_guard();
+        let (inputs, truncated) = run_blocking(move || tokenize(&tokenizer, &request, limit, &dropped)).await?;
+
+        let lengths: Vec<_> = inputs.iter().map(|input| input.tokens.len()).collect();
+        let (lane, mut inputs) = (Lane::of(&lengths, config.is_reranker()), inputs.into_iter());
+        let mut jobs = Vec::new();
+        for chunk in chunks(&lengths, lane.chunk_tokens()) {
+            jobs.push(Job::Embed { lane, inputs: inputs.by_ref().take(chunk.len()).collect() });
+        }
+        let mut vectors = Vec::with_capacity(lengths.len());
+        for floats in self.dispatch(&encoder, lane, jobs).await? {
+            vectors.extend(floats.chunks(config.dimensions()).map(<[f32]>::to_vec));
+        }
+        Ok(Embeddings { vectors, tokens: lengths.iter().sum(), truncated })
+    }
+
+    /// `None` unless the model is an embedding model or a reranker.
+    pub fn details(&self, model: ModelId) -> Option<ModelDetails> {
+        let (encoder, mut details) = (self.find(model).ok()?, ModelDetails::default());
+        let Config::Embedder(config) = &encoder.config else { return None };
+        (details.family, details.parameters) = (config.family().into(), config.parameters());
+        (details.layers, details.hidden_size) = (config.layers(), config.dimensions());
+        (details.is_gguf, details.weight_type) = (encoder.entry.is_gguf, encoder.entry.weight_type.clone());
+        (details.size_bytes, details.memory_bytes) = (encoder.entry.weights.bytes, self.memory_bytes(model));
+        details.context_tokens = config.tokens_max;
+        Some(details)
+    }
+}
+
+/// The inputs with at most `limit` tokens each, and how many were truncated. Stops early once the request is `dropped`.
+fn tokenize(
+    tokenizer: &EmbeddingTokenizer,
+    request: &EmbedRequest,
+    limit: usize,
+    dropped: &CancellationToken,
+) -> Result<(Vec<Input>, usize), ServiceError> {
+    let (mut inputs, mut truncated, mut tokens) = (Vec::with_capacity(request.inputs.len()), 0, 0);
+    let (param, noun) = if request.query.is_some() { ("documents", "document") } else { ("input", "input") };
+    for (index, input) in request.inputs.iter().enumerate().take_while(|_| !dropped.is_cancelled()) {
+        let tokenized = match (input, &request.query) {
+            (EmbedInput::Text(text), Some(query)) => tokenizer.pair(query, text, limit),
+            (EmbedInput::Text(text), None) => tokenizer.text(text, limit),
+            (EmbedInput::Tokens(ids), _) => tokenizer.tokens(ids, limit),
+        };
+        let invalid = |why| ServiceError::Invalid { param: Some(param), message: format!("{noun} {index}: {why}") };
+        let (input, is_truncated) = tokenized.map_err(invalid)?;
+        if is_truncated && !request.truncate {
+            let message = format!("{noun} {index} exceeds the maximum context length of {limit} tokens");
+            return Err(ServiceError::ContextExceeded(message));
+        }
+        tokens += input.tokens.len();
+        if tokens > TOKENS_MAX {
+            return Err(invalid(format!("the request exceeds {TOKENS_MAX} tokens here; send several requests")));
+        }
+        truncated += usize::from(is_truncated);
+        inputs.push(input);
+    }
+    Ok((inputs, truncated))
+}

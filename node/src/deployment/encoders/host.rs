@@ -1,0 +1,253 @@
+//! Runs jobs on this node: loads an encoder on its first use, and frees it when it is idle, removed or in the way.
+//!
+//! Invariant: an encoder's [`Loan`] covers its weights and the working memory of its jobs, from before they are
+//! allocated until after they are freed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use coel_api::internal::ModelKind;
+use coel_gossip::Incoming;
+use coel_model::internal::compute_threads;
+use coel_os::sync::lock;
+use coel_placement::internal::encoders::{Lane, set_aside};
+use coel_store::{BlobId, ModelId};
+use tokio::time::timeout;
+use tracing::info;
+
+use super::Encoders;
+use super::job::{Fault, Job, Registered, Weights};
+use super::lanes::Work;
+use super::wire::{Call, reply_frame};
+use crate::base::beat;
+use crate::base::system::{run_blocking, trim_heap};
+use crate::base::workers::spawn_for_clients;
+use crate::config::Size;
+use crate::deployment::hosting::loans::Loan;
+use crate::mesh::advert::EncoderAdvert;
+use crate::mesh::foreground::Need;
+
+/// An encoder is freed after this long without a job.
+const IDLE_MAX: Duration = Duration::from_secs(300);
+/// The same while experts are paged for it, and for the tower of an unloaded model.
+const IDLE_MAX_UNWELCOME: Duration = Duration::from_secs(30);
+const SWEEP_PERIOD: Duration = Duration::from_secs(3);
+/// The longest wait for memory. A KV pool shrinks only after the requests that could outgrow it have ended.
+const FREEING_MAX: Duration = Duration::from_secs(600);
+/// How often a job starts before it gives up on a node whose chat models keep taking their memory back.
+const STARTS_MAX: usize = 4;
+
+/// An encoder in memory. Each of its jobs holds a reference.
+pub(super) struct Hosted {
+    version: BlobId,
+    used_at: Mutex<Instant>,
+    weights: Weights,
+    /// Dropped last.
+    pub loan: Loan,
+}
+
+fn idle_time(hosted: &Arc<Hosted>) -> Duration {
+    if Arc::strong_count(hosted) > 1 { Duration::ZERO } else { lock(&hosted.used_at).elapsed() }
+}
+
+fn unavailable(why: &str) -> Fault {
+    Fault::Unavailable(why.into())
+}
+
+impl Encoders {
+    /// Serves other nodes' calls until the swarm stops.
+    pub async fn serve(self, mut incoming: Incoming) {
+        while let Some((_, mut stream)) = incoming.next().await {
+            let node = self.clone();
+            spawn_for_clients(async move {
+                while let Ok(Some(frame)) = stream.recv().await {
+                    let Some(call) = run_blocking(move || Call::from_frame(frame)).await else { return };
+                    let result = tokio::select! {
+                        result = node.host(call) => result,
+                        _ = stream.recv() => return,
+                    };
+                    if stream.send(&reply_frame(result)).await.is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+    }
+
+    pub(super) async fn host(&self, call: Call) -> Result<Vec<f32>, Fault> {
+        if *call.job == Job::Unload {
+            self.unload_here(call.model);
+            return Ok(Vec::new());
+        }
+        let find = || Registered::find(&self.0.view.mesh(), call.model).ok().filter(|it| it.version == call.version);
+        if find().is_none() {
+            self.0.view.catch_up().await;
+        }
+        let mut accounts = self.0.loans.changes();
+        for _ in 0..STARTS_MAX {
+            let encoder = find().ok_or_else(|| unavailable("it does not know this version of the model"))?;
+            let _ = accounts.wait_for(|it| it.held_bytes <= it.unused_bytes()).await;
+            let recalled = async { accounts.wait_for(|it| it.held_bytes > it.unused_bytes()).await.is_ok() };
+            tokio::select! {
+                biased;
+                true = recalled => {}
+                result = self.compute(encoder, &call) => return result,
+            }
+        }
+        Err(unavailable("a chat model is loading into the memory"))
+    }
+
+    pub(super) fn unload_here(&self, model: ModelId) {
+        drop(self.record(model).change(|it| it.tokenizer.take()));
+        self.0.hosted.send_modify(|all| drop(all.remove(&model)));
+    }
+
+    async fn compute(&self, encoder: Registered, call: &Call) -> Result<Vec<f32>, Fault> {
+        let (bytes, metrics) = (encoder.memory_bytes(&call.job)?, &self.0.metrics);
+        let hosted = self.acquire(encoder, bytes, call.displaces).await?;
+        *lock(&hosted.used_at) = Instant::now();
+        let (lane, counter, count) = match &*call.job {
+            Job::Embed { lane, inputs } => (*lane, &metrics.embedding_inputs, inputs.len()),
+            Job::Encode { .. } => (Lane::Image, &metrics.images_encoded, 1),
+            Job::Load { .. } | Job::Unload => return Ok(Vec::new()),
+        };
+        let job = call.job.clone();
+        let work: Work = Box::new(move |cpu, proceed| {
+            let result = hosted.weights.compute(&job, cpu, proceed);
+            *lock(&hosted.used_at) = Instant::now();
+            result
+        });
+        let floats = self.0.lanes.run(lane, self.0.view.waiters().foreground(Need::Model(call.model)), work).await?;
+        counter.inc_by(count as u64);
+        Ok(floats)
+    }
+
+    /// The encoder, if it is loaded with a loan of at least `bytes`.
+    fn loaded(&self, encoder: &Registered, bytes: u64) -> Option<Arc<Hosted>> {
+        let hosted = self.0.hosted.borrow().get(&encoder.model).cloned();
+        hosted.filter(|it| it.version == encoder.version && it.loan.bytes() >= bytes)
+    }
+
+    /// A load outlives a cancelled job. Otherwise a node would never join batches that are shorter than its download.
+    async fn acquire(&self, encoder: Registered, bytes: u64, displaces: bool) -> Result<Arc<Hosted>, Fault> {
+        if let Some(hosted) = self.loaded(&encoder, bytes) {
+            return Ok(hosted);
+        }
+        let (turn, node) = (self.record(encoder.model).loading.clone().lock_owned().await, self.clone());
+        if let Some(hosted) = self.loaded(&encoder, bytes) {
+            return Ok(hosted);
+        }
+        let loading = tokio::spawn(async move {
+            let _turn = turn;
+            node.0.stopping.run_until_cancelled(node.load_here(encoder, bytes, displaces)).await
+        });
+        loading.await.ok().flatten().unwrap_or_else(|| Err(unavailable("its load was interrupted")))
+    }
+
+    /// Fails unless the encoder of `model` can get `needed_bytes`. Returns the memory that this leaves to the others.
+    fn check_room(&self, model: ModelId, needed_bytes: u64, displaces: bool) -> Result<u64, Fault> {
+        let accounts = self.0.loans.accounts();
+        let others = if displaces { 0 } else { accounts.held_bytes.saturating_sub(self.memory_bytes(model)) };
+        let room_bytes = accounts.room(displaces).saturating_sub(others);
+        room_bytes.checked_sub(needed_bytes).map(|left| left + others).ok_or(Fault::Memory { needed_bytes, room_bytes })
+    }
+
+    /// Loads the encoder with a loan of `bytes`, or raises its loan to that.
+    async fn load_here(&self, encoder: Registered, bytes: u64, displaces: bool) -> Result<Arc<Hosted>, Fault> {
+        let (node, model, version) = (&self.0, encoder.model, encoder.version);
+        self.check_room(model, bytes, displaces)?;
+        if self.loaded(&encoder, 0).is_none() {
+            node.store.fetch(model, &encoder.entry).await.map_err(Fault::Unavailable)?;
+        }
+        let _turn = node.borrowing.lock().await;
+        let left = self.check_room(model, bytes, displaces)?;
+        // A tower gets a margin, so that each larger photo does not resize the KV pool again.
+        let peak = bytes + if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
+        self.record(model).change(|it| it.aside_bytes = if bytes > it.aside_bytes { peak } else { it.aside_bytes });
+        node.hosted.send_modify(|all| {
+            let others = all.iter().filter(|(id, _)| **id != model);
+            let mut others: Vec<_> = others.map(|(id, it)| (idle_time(it), *id, it.loan.bytes())).collect();
+            others.sort_unstable();
+            while others.iter().map(|(.., bytes)| bytes).sum::<u64>() > left
+                && let Some((_, idlest, _)) = others.pop()
+            {
+                all.remove(&idlest);
+            }
+        });
+        self.sweep();
+        let (present, loan) = (self.loaded(&encoder, 0), node.loans.open());
+        if timeout(FREEING_MAX, present.as_ref().map_or(&loan, |it| &it.loan).grow(bytes)).await != Ok(true) {
+            self.check_room(model, bytes, true)?;
+            return Err(unavailable("its chat models have not freed the memory"));
+        }
+        if let Some(hosted) = present {
+            return Ok(hosted);
+        }
+        let (tensors, label) = (node.store.tensors(model, &encoder.entry).await, encoder.label());
+        let weights = run_blocking(move || encoder.load(&tensors?)).await.map_err(Fault::Unavailable)?;
+        let hosted = Arc::new(Hosted { version, used_at: Mutex::new(Instant::now()), weights, loan });
+        node.hosted.send_modify(|all| drop(all.insert(model, hosted.clone())));
+        self.record(model).change(|it| it.counts.loads_total += 1);
+        self.sweep();
+        info!(size = %Size(bytes), "loaded {label}");
+        Ok(hosted)
+    }
+
+    /// Calls [`Self::sweep`] whenever its inputs change, until the node stops.
+    pub async fn follow(self) {
+        let (node, mut held) = (&self.0, (0, 0));
+        let (mut log, mut accounts, mut hosted) =
+            (node.view.watch_mesh(), node.loans.changes(), node.hosted.subscribe());
+        loop {
+            self.sweep();
+            let tokenizers = lock(&node.records).values().filter(|it| it.change(|it| it.tokenizer.is_some())).count();
+            if std::mem::replace(&mut held, (self.held_bytes(), tokenizers)) > held {
+                run_blocking(trim_heap).await;
+            }
+            tokio::select! {
+                Ok(()) = log.changed() => {}
+                _ = accounts.changed() => {}
+                _ = hosted.changed() => {}
+                () = beat::sleep(SWEEP_PERIOD), if held != (0, 0) => {}
+            }
+        }
+    }
+
+    /// Frees the encoders that should go, advertises the rest, and sets memory aside for those that may be loaded.
+    fn sweep(&self) {
+        let (node, state, accounts) = (&self.0, self.0.view.mesh(), self.0.loans.accounts());
+        let known = state.encoders().filter_map(|(id, _)| Some((id, Registered::find(&state, id).ok()?)));
+        let known: BTreeMap<_, _> = known.collect();
+        let allowance = *node.view.offer().allowance().borrow();
+        let used_bytes = accounts.budget_bytes - accounts.unused_bytes() + accounts.held_bytes;
+        let is_pressed = allowance.critical || allowance.memory_bytes.is_some_and(|allowed| allowed < used_bytes);
+        let stays = |id: &ModelId, hosted: &Arc<Hosted>| {
+            let is_orphan = !state.is_embedder(*id) && state.resident(*id).is_none();
+            let idle_max = match is_orphan || accounts.held_bytes > accounts.room(false) {
+                _ if is_pressed => SWEEP_PERIOD,
+                true => IDLE_MAX_UNWELCOME,
+                false => IDLE_MAX,
+            };
+            known.get(id).is_some_and(|it| it.version == hosted.version)
+                && idle_time(hosted) < idle_max
+                && accounts.held_bytes <= accounts.unused_bytes()
+        };
+        node.hosted.send_if_modified(|all| all.extract_if(.., |id, hosted| !stays(id, hosted)).count() > 0);
+
+        let embedders = known.values().filter(|it| it.kind() != ModelKind::Vision);
+        let needs = embedders.filter_map(|it| Some((it.model, it.memory_bytes(&Job::Load { decode_bytes: 0 }).ok()?)));
+        let (unused, mut aside_bytes) = (set_aside(accounts.budget_bytes, needs.collect()), 0u64);
+        lock(&node.records).retain(|id, _| known.contains_key(id));
+        for &id in known.keys() {
+            let used = self.record(id).change(|it| {
+                it.tokenizer.take_if(|(_, used_at)| used_at.elapsed() >= IDLE_MAX);
+                it.aside_bytes
+            });
+            aside_bytes = aside_bytes.saturating_add(used.max(unused.get(&id).copied().unwrap_or(0)));
+            let advert = EncoderAdvert { threads: compute_threads(), is_loaded: self.memory_bytes(id) > 0 };
+            node.view.offer().for_model(id).set_encoder(advert);
+        }
+        node.loans.change(|accounts| accounts.aside_bytes = aside_bytes);
+    }
+}

@@ -1,0 +1,162 @@
+//! The encoders that the log lists, the jobs that they run, and the memory that those need.
+
+use std::sync::Arc;
+
+use coel_api::internal::ModelKind;
+use coel_model::internal::encoder::text::{EmbedError, Embedder, EmbedderConfig, Input};
+use coel_model::internal::encoder::vision::{Tower, TowerConfig};
+use coel_model::internal::encoder::{Cpu, Proceed};
+use coel_model::internal::image::Image;
+use coel_model::weights::tensors::Tensors;
+use coel_placement::internal::encoders::Lane;
+use coel_store::internal::{EncoderEntry, MeshState};
+use coel_store::{BlobId, ModelId};
+use serde::{Deserialize, Serialize};
+
+/// One call to a host. Its result is a list of floats.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Job {
+    /// Loads the encoder, with memory for decoding an image of `decode_bytes`.
+    Load {
+        decode_bytes: u64,
+    },
+    /// Frees the encoder once its running jobs have ended.
+    Unload,
+    Embed {
+        lane: Lane,
+        inputs: Vec<Input>,
+    },
+    Encode {
+        image: Image,
+        tokens_max: usize,
+    },
+}
+
+/// Why a host did not run a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Fault {
+    /// The input would fail on any host.
+    Invalid(String),
+    Memory {
+        needed_bytes: u64,
+        room_bytes: u64,
+    },
+    Unavailable(String),
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Config {
+    Tower(Arc<TowerConfig>),
+    Embedder(Arc<EmbedderConfig>),
+}
+
+/// An embedding model, or the tower of a chat model.
+#[derive(Debug, Clone)]
+pub(super) struct Registered {
+    pub model: ModelId,
+    pub name: String,
+    /// The hash of its weights and configuration. A tower can change while its model keeps its id.
+    pub version: BlobId,
+    pub entry: Arc<EncoderEntry>,
+    pub config: Config,
+}
+
+/// A loaded encoder.
+pub(super) enum Weights {
+    Tower(Box<Tower>),
+    Embedder(Box<Embedder>),
+}
+
+fn wrong_kind() -> Fault {
+    Fault::Invalid("the model does not take this kind of input".into())
+}
+
+impl Registered {
+    pub fn find(state: &MeshState, model: ModelId) -> Result<Self, String> {
+        let record = state.record(model);
+        let entry = record.details.encoder().ok_or("the model has been removed")?.clone();
+        let config = match state.is_embedder(model) {
+            true => Config::Embedder(EmbedderConfig::from_json(entry.config.as_bytes())?.into()),
+            false => Config::Tower(TowerConfig::from_json(&entry.config)?.into()),
+        };
+        let version = BlobId::of(&[&entry.weights.id.0[..], entry.config.as_bytes()].concat());
+        Ok(Self { model, name: record.registration.name.clone(), version, entry, config })
+    }
+
+    pub fn kind(&self) -> ModelKind {
+        match &self.config {
+            Config::Tower(_) => ModelKind::Vision,
+            Config::Embedder(config) if config.is_reranker() => ModelKind::Reranker,
+            Config::Embedder(_) => ModelKind::Embedding,
+        }
+    }
+
+    /// Its name in messages.
+    pub fn label(&self) -> String {
+        format!("the {} '{}'", if self.kind() == ModelKind::Vision { "vision tower of" } else { "model" }, self.name)
+    }
+
+    /// The weights, and the working memory of `job` beside any job of another lane. Fails for a job that no host runs.
+    pub fn memory_bytes(&self, job: &Job) -> Result<u64, Fault> {
+        let embedder = |config: &EmbedderConfig, tokens: usize| {
+            let passes = [Lane::Query.chunk_tokens(), tokens.max(Lane::Bulk.chunk_tokens())];
+            config.vector_bytes() + passes.map(|tokens| config.scratch_bytes(tokens)).iter().sum::<u64>()
+        };
+        let scratch = match (&self.config, job) {
+            (Config::Embedder(config), Job::Load { .. }) => embedder(config, 0),
+            (Config::Embedder(config), Job::Embed { lane, inputs }) if *lane != Lane::Image => {
+                inputs.iter().try_for_each(|input| config.check(input)).map_err(Fault::Invalid)?;
+                let tokens: usize = inputs.iter().map(|input| input.tokens.len()).sum();
+                if tokens > lane.chunk_tokens() && (*lane, inputs.len()) != (Lane::Bulk, 1) {
+                    return Err(Fault::Invalid(format!("a chunk of {tokens} tokens is too long")));
+                }
+                embedder(config, tokens)
+            }
+            (Config::Tower(config), Job::Load { decode_bytes }) => {
+                config.scratch_bytes(config.tokens_default()).saturating_add(*decode_bytes)
+            }
+            (Config::Tower(config), Job::Encode { image, tokens_max }) => {
+                config.scratch_bytes(*tokens_max) + image.decode_bytes()
+            }
+            _ => return Err(wrong_kind()),
+        };
+        Ok(self.entry.weights.bytes.saturating_add(scratch))
+    }
+
+    /// The number of floats that `job` returns.
+    pub fn result_len(&self, job: &Job) -> usize {
+        match (&self.config, job) {
+            (Config::Embedder(config), Job::Embed { inputs, .. }) => inputs.len() * config.dimensions(),
+            (Config::Tower(config), Job::Encode { image, tokens_max }) => {
+                config.layout(image, *tokens_max).tokens() * config.row_width()
+            }
+            _ => 0,
+        }
+    }
+
+    pub fn load(&self, tensors: &Tensors) -> Result<Weights, String> {
+        Ok(match &self.config {
+            Config::Tower(config) => {
+                Weights::Tower(Tower::load(config, tensors).map_err(|why| why.to_string())?.into())
+            }
+            Config::Embedder(config) => Weights::Embedder(Embedder::load(config, tensors)?.into()),
+        })
+    }
+}
+
+impl Weights {
+    pub fn compute(&self, job: &Job, cpu: &mut Cpu, proceed: Proceed<'_>) -> Result<Vec<f32>, Fault> {
+        // Nobody reads the error of a cancelled job.
+        match (self, job) {
+            (Self::Tower(tower), Job::Encode { image, tokens_max }) => {
+                tower.encode(image, *tokens_max, cpu, proceed).map_err(|error| Fault::Invalid(error.to_string()))
+            }
+            (Self::Embedder(embedder), Job::Embed { inputs, .. }) => match embedder.embed(cpu, inputs, proceed) {
+                Ok(vectors) => Ok(vectors.concat()),
+                Err(EmbedError::Invalid(why)) => Err(Fault::Invalid(why)),
+                Err(error) => Err(Fault::Unavailable(error.to_string())),
+            },
+            _ => Err(wrong_kind()),
+        }
+    }
+}

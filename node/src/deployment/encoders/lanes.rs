@@ -1,0 +1,137 @@
+//! The threads that compute encoders' jobs: one pool for each [`Lane`], started on its first job.
+//!
+//! A lane runs one job at a time, in arrival order. Between the steps of a job it pauses for the chat models, for more
+//! urgent lanes and for other programs, and notices a cancellation.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use coel_model::internal::encoder::{Cpu, Proceed};
+use coel_model::internal::{Foreground, NICE_FAIR, NICE_LOW, at_compute_priority, compute_threads, give_way};
+use coel_placement::internal::encoders::{Lane, Pace};
+use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
+
+use super::job::Fault;
+
+/// The interval at which a paused lane checks whether it may continue.
+const POLL: Duration = Duration::from_millis(10);
+
+type Outcome = Result<Vec<f32>, Fault>;
+pub(super) type Work = Box<dyn FnOnce(&mut Cpu, Proceed<'_>) -> Outcome + Send>;
+
+/// The channel to a lane's thread, which ends once this is dropped.
+type Thread = Option<mpsc::Sender<Task>>;
+
+struct Task {
+    work: Work,
+    foreground: Foreground,
+    reply: oneshot::Sender<Outcome>,
+    /// The next job starts when this is dropped.
+    turn: OwnedMutexGuard<Thread>,
+}
+
+pub(super) struct Lanes {
+    threads: [Arc<Mutex<Thread>>; 3],
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    is_running: [AtomicBool; 3],
+    is_decoding: Box<dyn Fn() -> bool + Send + Sync>,
+    is_low_priority: bool,
+}
+
+impl Lanes {
+    pub fn new(is_decoding: Box<dyn Fn() -> bool + Send + Sync>, is_low_priority: bool) -> Self {
+        let (threads, is_running) = Default::default();
+        Self { threads, shared: Arc::new(Shared { is_running, is_decoding, is_low_priority }) }
+    }
+
+    /// Runs `work` in its turn. Dropping the future stops it at its next step.
+    pub async fn run(&self, lane: Lane, foreground: Foreground, work: Work) -> Outcome {
+        let mut turn = self.threads[lane as usize].clone().lock_owned().await;
+        let thread = match Option::clone(&turn) {
+            Some(thread) => thread,
+            None => {
+                let ((thread, tasks), shared) = (mpsc::channel(), self.shared.clone());
+                let serve = move || at_compute_priority(move || shared.serve(lane, &tasks));
+                let started = std::thread::Builder::new().name("coel-encoder".into()).spawn(serve);
+                started.map_err(|error| Fault::Unavailable(format!("it cannot start a thread: {error}")))?;
+                turn.insert(thread).clone()
+            }
+        };
+        let (reply, outcome) = oneshot::channel();
+        drop(thread.send(Task { work, foreground, reply, turn }));
+        outcome.await.unwrap_or_else(|_| Err(Fault::Unavailable("it hit a bug in coel; see the node's log".into())))
+    }
+}
+
+impl Shared {
+    fn is_outranked(&self, lane: Lane) -> bool {
+        self.is_running[..lane as usize].iter().any(|other| other.load(Ordering::Relaxed)) || (self.is_decoding)()
+    }
+
+    fn serve(&self, lane: Lane, tasks: &mpsc::Receiver<Task>) {
+        let (threads, mut pool, mut pace, mut mark) = (compute_threads(), None, Pace::default(), Instant::now());
+        let mut lap = || std::mem::replace(&mut mark, Instant::now()).elapsed();
+        for Task { work, foreground, reply, turn } in tasks {
+            // macOS and Windows yield by priority instead of by pausing. A new thread pool inherits the priority.
+            let nice = if foreground.is_active() { NICE_FAIR } else { NICE_LOW };
+            if self.is_low_priority && coel_os::priority::switch_to(nice) {
+                pool = None;
+            }
+            pace.rest(lap());
+            let mut proceed = || {
+                match self.is_outranked(lane) {
+                    true => pace.charge(lap()),
+                    false => pace.rest(lap()),
+                }
+                while pace.must_pause(lane) && self.is_outranked(lane) && !reply.is_closed() {
+                    std::thread::sleep(POLL);
+                    pace.rest(lap());
+                }
+                give_way(threads, || !foreground.is_active() && !reply.is_closed());
+                pace.rest(lap());
+                !reply.is_closed()
+            };
+            self.is_running[lane as usize].store(true, Ordering::Relaxed);
+            let run = || work(pool.get_or_insert_with(|| Cpu::new(threads)), &mut proceed);
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
+            self.is_running[lane as usize].store(false, Ordering::Relaxed);
+            drop(turn);
+            match outcome {
+                Ok(outcome) => drop(reply.send(outcome)),
+                Err(_) => pool = None,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_query_overtakes_bulk_work_which_stops_when_cancelled_and_advances_during_decoding() {
+        let lanes = Lanes::new(Box::new(|| true), false);
+        let run = |lane, work: Work| lanes.run(lane, Foreground::default(), work);
+        let steps = || -> Work { Box::new(|_, proceed| Ok((0..3).map(|_| f32::from(proceed())).collect())) };
+        let (start, started) = oneshot::channel();
+        let endless: Work = Box::new(|_, proceed| {
+            start.send(()).unwrap();
+            while proceed() {}
+            Ok(Vec::new())
+        });
+        let query = async {
+            started.await.unwrap();
+            run(Lane::Query, steps()).await
+        };
+        tokio::select! {
+            _ = run(Lane::Bulk, endless) => panic!("it ends only when it is cancelled"),
+            done = query => assert_eq!(done, Ok(vec![1.0; 3])),
+        }
+        assert!(matches!(run(Lane::Bulk, Box::new(|_, _| panic!("a bug"))).await, Err(Fault::Unavailable(_))));
+        assert_eq!(run(Lane::Bulk, steps()).await, Ok(vec![1.0; 3]));
+    }
+}

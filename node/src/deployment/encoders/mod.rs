@@ -1,0 +1,214 @@
+//! The node's service for encoders: vision towers, embedding models and rerankers.
+//!
+//! An encoder runs whole on the CPU of any node, in memory that the chat models [lend](super::hosting::loans) it. Only
+//! its registration is in the log, so it needs neither the leader nor a quorum. The decisions are in
+//! [`coel_placement::internal::encoders`].
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`embed`], [`dispatch`] | on the entry node: cut a request into jobs, and send them to hosts |
+//! | [`job`], [`wire`] | the jobs, and their protocol |
+//! | [`host`], [`lanes`] | on a host: load and free encoders, and compute |
+
+mod dispatch;
+mod embed;
+mod host;
+mod job;
+mod lanes;
+pub(crate) mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use coel_api::internal::ModelKind;
+use coel_api::service::ServiceError;
+use coel_model::internal::image::Image;
+use coel_model::internal::{ChatImages, EmbeddingTokenizer, Yields};
+use coel_os::sync::lock;
+use coel_placement::internal::encoders::{Attempt, Lane};
+use coel_store::{ModelId, NodeId};
+use futures::future::join_all;
+use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use self::host::Hosted;
+use self::job::{Job, Registered};
+use self::lanes::Lanes;
+use super::hosting::loans::Loans;
+use super::hosting::{Loaded, WeakLoaded};
+use crate::base::metrics::Metrics;
+use crate::config::NodeConfig;
+use crate::mesh::MeshView;
+use crate::mesh::weights::encoders::EncoderStore;
+use crate::placement::Counts;
+
+/// The longest wait for the adverts to show a load or an unload.
+const ADVERT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A handle to the service. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Encoders(Arc<Inner>);
+
+struct Inner {
+    view: MeshView,
+    store: EncoderStore,
+    loans: Loans,
+    metrics: Arc<Metrics>,
+    stopping: CancellationToken,
+    lanes: Lanes,
+    /// The models whose engines the lanes yield to.
+    chat_models: Arc<Mutex<Vec<WeakLoaded>>>,
+    hosted: watch::Sender<BTreeMap<ModelId, Arc<Hosted>>>,
+    /// Held while an encoder takes memory, so that two do not count on the same bytes.
+    borrowing: tokio::sync::Mutex<()>,
+    records: Mutex<BTreeMap<ModelId, Arc<Record>>>,
+    /// Limits the calls to each lane of each peer. Every unfinished call holds a reference.
+    calls: Mutex<BTreeMap<(NodeId, Lane), Arc<Semaphore>>>,
+}
+
+/// The state that this node keeps for a registered encoder, whether or not it is loaded.
+#[derive(Default)]
+struct Record {
+    loading: Arc<tokio::sync::Mutex<()>>,
+    usage: Mutex<Usage>,
+}
+
+#[derive(Default)]
+struct Usage {
+    counts: Counts,
+    /// The tokenizer and its last use. It is freed like the weights, since a multilingual one takes 300 MB.
+    tokenizer: Option<(Arc<OnceCell<Arc<EmbeddingTokenizer>>>, Instant)>,
+    /// The memory that stays set aside for it because it has run here.
+    aside_bytes: u64,
+    /// The decoding memory of the largest image that [`Encoders::prepare_tower`] has prepared for.
+    prepared_bytes: u64,
+}
+
+impl Record {
+    fn change<T>(&self, change: impl FnOnce(&mut Usage) -> T) -> T {
+        change(&mut lock(&self.usage))
+    }
+}
+
+impl Encoders {
+    /// Nothing is freed or advertised until [`Self::follow`] runs.
+    pub fn new(
+        config: &NodeConfig,
+        view: MeshView,
+        store: EncoderStore,
+        loans: Loans,
+        metrics: Arc<Metrics>,
+        stopping: CancellationToken,
+    ) -> Self {
+        loans.change(|accounts| accounts.budget_bytes = config.host_memory_bytes());
+        let chat_models = Arc::<Mutex<Vec<WeakLoaded>>>::default();
+        let watched = chat_models.clone();
+        let is_decoding = move || {
+            let models = lock(&watched).clone();
+            models.iter().filter_map(WeakLoaded::upgrade).flat_map(|it| it.engines()).any(|it| it.engine.is_busy())
+        };
+        let lanes = Lanes::new(Box::new(is_decoding), config.yields != Yields::Never);
+        let (hosted, borrowing, records, calls) = Default::default();
+        let all =
+            Inner { view, store, loans, metrics, stopping, lanes, chat_models, hosted, borrowing, records, calls };
+        Self(Arc::new(all))
+    }
+
+    /// Makes embedding work pause while the engines of `loaded` compute.
+    pub(super) fn yield_to(&self, loaded: &Loaded) {
+        let mut models = lock(&self.0.chat_models);
+        models.retain(|model| model.upgrade().is_some());
+        models.push(loaded.downgrade());
+    }
+
+    pub fn store(&self) -> &EncoderStore {
+        &self.0.store
+    }
+
+    fn record(&self, model: ModelId) -> Arc<Record> {
+        lock(&self.0.records).entry(model).or_default().clone()
+    }
+
+    fn find(&self, model: ModelId) -> Result<Registered, ServiceError> {
+        Registered::find(&self.0.view.mesh(), model).map_err(ServiceError::NotReady)
+    }
+
+    /// The tower's rows for `image`. Dropping the future cancels the work.
+    pub async fn encode_image(
+        &self,
+        model: ModelId,
+        image: Image,
+        tokens_max: usize,
+    ) -> Result<Vec<f32>, ServiceError> {
+        let mut rows = self.dispatch(&self.find(model)?, Lane::Image, vec![Job::Encode { image, tokens_max }]).await?;
+        Ok(rows.swap_remove(0))
+    }
+
+    /// Loads the tower before this node admits a request with its largest image so far. That may shrink a KV pool,
+    /// which would otherwise wait for that request. A failure is left to the request, whose images may all be cached.
+    pub async fn prepare_tower(&self, model: ModelId, images: &ChatImages) {
+        let largest = (0..images.len()).filter_map(|index| images.get(index)).map(Image::decode_bytes).max();
+        let Some((decode_bytes, tower)) = largest.and_then(|bytes| Some((bytes, self.find(model).ok()?))) else {
+            return;
+        };
+        let record = self.record(model);
+        if decode_bytes > record.change(|it| it.prepared_bytes)
+            && self.dispatch(&tower, Lane::Image, vec![Job::Load { decode_bytes }]).await.is_ok()
+        {
+            record.change(|it| it.prepared_bytes = it.prepared_bytes.max(decode_bytes));
+        }
+    }
+
+    /// Loads an embedding model on the node that would run this node's next query.
+    pub async fn load(&self, model: ModelId) -> Result<(), ServiceError> {
+        self.dispatch(&self.find(model)?, Lane::Query, vec![Job::Load { decode_bytes: 0 }]).await?;
+        self.until_advertised(model, true).await;
+        Ok(())
+    }
+
+    /// Frees the model's encoder, if it has one, on every node that is up.
+    pub async fn unload(&self, model: ModelId) {
+        let Ok(encoder) = self.find(model) else { return };
+        self.unload_here(model);
+        let mut calls = Vec::new();
+        for it in self.0.view.encoder_nodes(model) {
+            let attempt = Attempt { node: it.node, displaces: false };
+            calls.push(self.call(&encoder, attempt, Lane::Query, Arc::new(Job::Unload)));
+        }
+        join_all(calls).await;
+        self.until_advertised(model, false).await;
+    }
+
+    async fn until_advertised(&self, model: ModelId, is_loaded: bool) {
+        let mut changes = self.0.view.changes();
+        let shown = async { while self.hosts(model).is_empty() == is_loaded && changes.changed().await {} };
+        let _ = timeout(ADVERT_TIMEOUT, shown).await;
+    }
+
+    pub fn kind(&self, model: ModelId) -> ModelKind {
+        let fallback = if self.0.view.mesh().is_embedder(model) { ModelKind::Embedding } else { ModelKind::Text };
+        self.find(model).map_or(fallback, |encoder| encoder.kind())
+    }
+
+    /// The live members that have the model's encoder in memory.
+    pub fn hosts(&self, model: ModelId) -> Vec<NodeId> {
+        self.0.view.encoder_nodes(model).into_iter().filter(|it| it.is_loaded).map(|it| it.node).collect()
+    }
+
+    /// This node's requests and loads for an embedding model.
+    pub fn counts(&self, model: ModelId) -> Counts {
+        self.record(model).change(|it| it.counts)
+    }
+
+    /// The memory of the model's encoder on this node.
+    pub fn memory_bytes(&self, model: ModelId) -> u64 {
+        self.0.hosted.borrow().get(&model).map_or(0, |it| it.loan.bytes())
+    }
+
+    /// The memory of all encoders on this node, including those that are being loaded or freed.
+    pub fn held_bytes(&self) -> u64 {
+        self.0.loans.accounts().held_bytes
+    }
+}

@@ -1,0 +1,126 @@
+//! Lends encoders the memory that the node's chat models do not use.
+//!
+//! Invariant: chat models and encoders together stay within the budget. A loan is granted only from unused memory, and
+//! a chat model announces what it is about to allocate, and waits until the encoders have returned it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use coel_placement::internal::encoders::{Accounts, Occupancy};
+use tokio::sync::watch;
+
+/// The node's [`Accounts`]. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Loans(Arc<watch::Sender<Accounts>>);
+
+impl Loans {
+    pub fn accounts(&self) -> Accounts {
+        self.0.borrow().clone()
+    }
+
+    pub fn changes(&self) -> watch::Receiver<Accounts> {
+        self.0.subscribe()
+    }
+
+    pub fn change(&self, change: impl FnOnce(&mut Accounts)) {
+        self.0.send_if_modified(|accounts| {
+            let before = accounts.clone();
+            change(accounts);
+            *accounts != before
+        });
+    }
+
+    /// Records a chat model's memory. If that has grown, waits until the encoders have left it free.
+    pub(super) async fn occupy(&self, lease: u64, now: Occupancy) {
+        let mut before = None;
+        self.change(|accounts| before = accounts.models.insert(lease, now));
+        if now.used > before.unwrap_or_default().used {
+            // This cannot fail, because `self` holds the sender.
+            let _ = self.changes().wait_for(|it| it.held_bytes <= it.unused_bytes()).await;
+        }
+    }
+
+    /// Opens an empty loan.
+    pub fn open(&self) -> Loan {
+        Loan { from: self.clone(), bytes: AtomicU64::new(0) }
+    }
+}
+
+/// One encoder's memory, which is returned when this is dropped.
+pub(crate) struct Loan {
+    from: Loans,
+    bytes: AtomicU64,
+}
+
+/// Counts bytes as awaited until it is dropped.
+struct Awaited<'a>(&'a Loans, u64);
+
+impl Loan {
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Raises the loan to `bytes` once that much is unused. Returns `false` if the chat models cannot free enough.
+    pub async fn grow(&self, bytes: u64) -> bool {
+        let (mut awaited, mut changes) = (Awaited(&self.from, bytes.saturating_sub(self.bytes())), self.from.changes());
+        self.from.change(|accounts| accounts.awaited_bytes += awaited.1);
+        loop {
+            self.from.change(|accounts| {
+                if accounts.held_bytes + awaited.1 <= accounts.unused_bytes() {
+                    accounts.held_bytes += awaited.1;
+                    accounts.awaited_bytes -= awaited.1;
+                    self.bytes.fetch_add(std::mem::take(&mut awaited.1), Ordering::Relaxed);
+                }
+            });
+            let now = self.from.accounts();
+            let is_recalled = self.bytes() > 0 && now.held_bytes > now.unused_bytes();
+            if awaited.1 == 0 || is_recalled || bytes > now.room(true) {
+                return awaited.1 == 0;
+            }
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.from.change(|accounts| accounts.held_bytes -= self.bytes());
+    }
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.0.change(|accounts| accounts.awaited_bytes -= self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn encoders_and_chat_models_each_wait_until_the_other_has_freed_memory() {
+        let (loans, using) =
+            (Loans::default(), |used| Occupancy { used, budget: 100, grown: 90, planned: 60, least: 50 });
+        loans.change(|accounts| accounts.budget_bytes = 100);
+        loans.occupy(1, using(90)).await;
+        let loan = loans.open();
+        assert!(loan.grow(10).await && !loan.grow(51).await);
+        assert_eq!(loan.grow(40).now_or_never(), None);
+        assert_eq!(loans.accounts().reserve(1).bytes, 10, "a cancelled wait reserves nothing");
+
+        let mut growing = Box::pin(loan.grow(30));
+        assert!(futures::poll!(&mut growing).is_pending());
+        assert_eq!(loans.accounts().reserve(1).bytes, 30);
+        loans.occupy(1, using(70)).await;
+        assert!(growing.await);
+
+        let mut loading = Box::pin(loans.occupy(1, using(71)));
+        assert!(futures::poll!(&mut loading).is_pending());
+        drop(loan);
+        loading.await;
+        assert_eq!(loans.accounts().held_bytes, 0);
+    }
+}
