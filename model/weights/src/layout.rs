@@ -129,10 +129,12 @@ pub(crate) fn is_buffer(name: &str) -> bool {
 /// Maps a checkpoint's tensor name to the layout's. `None` for a tensor that is not part of the text model, such as
 /// those of vision and audio encoders and of multi-token prediction layers.
 pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
-    const OTHER_MODELS: [&str; 8] = [
+    const OTHER_MODELS: [&str; 10] = [
         "mtp",
         "visual",
         "vision_tower",
+        "vision_model",
+        "connector",
         "embed_vision",
         "audio_tower",
         "embed_audio",
@@ -149,7 +151,7 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     let (module, rest) = inner.split_once('.').unwrap_or((inner, ""));
     if spec.family().is_multimodal() {
         return match module {
-            "language_model" => Some(format!("model.{rest}")),
+            "language_model" | "text_model" => Some(format!("model.{rest}")),
             _ => (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),
         };
     }

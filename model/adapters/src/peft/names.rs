@@ -46,12 +46,13 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
 /// The layer and place of a module. The error says what the module is instead.
 pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'static str> {
     const UNKNOWN: &str = "a module that the model does not have";
-    let parts: Vec<_> = module.split('.').skip_while(|part| matches!(*part, "model" | "language_model")).collect();
+    let parts: Vec<_> =
+        module.split('.').skip_while(|part| matches!(*part, "model" | "language_model" | "text_model")).collect();
     let (layer, rest) = match parts[..] {
         ["layers", layer, ref rest @ ..] => (layer.parse().map_err(|_| UNKNOWN)?, rest),
         ["embed_tokens"] => return Err("the token embedding"),
         ["lm_head"] => return Err("the output head"),
-        [encoder, ..] if ["visual", "vision", "audio"].iter().any(|word| encoder.contains(word)) => {
+        [encoder, ..] if ["visual", "vision", "connector", "audio"].iter().any(|word| encoder.contains(word)) => {
             return Err("an image or audio encoder");
         }
         _ => return Err(UNKNOWN),
@@ -130,14 +131,15 @@ pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     match spec.family() {
         Family::Qwen3VlMoe => true,
         Family::Gemma4 => is_wrapped(spec) || spec.is_gguf(),
-        Family::KimiK2 => is_wrapped(spec),
+        Family::KimiK2 | Family::Llama | Family::Qwen3 => is_wrapped(spec),
         _ => false,
     }
 }
 
 /// The full path of the module or parameter `name` in layer `layer`.
 pub(super) fn in_model(spec: &ModelSpec, layer: usize, name: &str) -> String {
-    format!("model.{}layers.{layer}.{name}", if has_encoders(spec) { "language_model." } else { "" })
+    let text_model = if spec.family() == Family::Llama { "text_model." } else { "language_model." };
+    format!("model.{}layers.{layer}.{name}", if has_encoders(spec) { text_model } else { "" })
 }
 
 /// The names of the tensors A and B of a module.

@@ -65,7 +65,7 @@ impl<'a> Common<'a> {
         let (mut raw, mut json): (Raw, _) = (json::parse_text(json)?, Cow::Borrowed(json));
         let family = raw.family()?;
         if family.is_multimodal() && raw.text_config.is_some() {
-            json = Cow::Owned(text_model(&json)?);
+            json = Cow::Owned(text_model(&json, family)?);
             raw = json::parse_text(&json)?;
         }
         refuse_if("hidden_act", raw.hidden_act.as_ref().filter(|name| *name != "silu"), "it computes silu")?;
@@ -141,11 +141,14 @@ impl<'a> Common<'a> {
 }
 
 /// The `text_config` of a multimodal model, merged with the top-level keys that also apply to it.
-fn text_model(json: &str) -> Result<String, ConfigError> {
+fn text_model(json: &str, family: Family) -> Result<String, ConfigError> {
     let whole: Value = json::parse_text(json)?;
     let Value::Object(mut text) = whole["text_config"].clone() else {
         return Err(invalid("text_config", &whole["text_config"], "it must be an object"));
     };
+    for &(key, default) in family.definition().dialect.multimodal_defaults {
+        text.entry(key).or_insert(default.into());
+    }
     // N-gram embeddings use the text model's own EOS token, which the top-level one overwrites below.
     text.insert("text_eos_token_id".into(), whole["text_config"]["eos_token_id"].clone());
     let storage = ["dtype", "torch_dtype", "quantization_config", "gguf", "transformers_version"];

@@ -19,12 +19,13 @@ use super::{Metadata, keys::Keys, table::Table};
 type Describe = fn(&Source, &mut Config) -> Result<(), String>;
 
 /// The values of `general.architecture` that coel runs.
-const ARCHITECTURES: [(&str, Describe); 18] = [
+const ARCHITECTURES: [(&str, Describe); 19] = [
     ("llama", plain::llama),
     ("qwen2", plain::qwen2),
     ("qwen3", plain::qwen3),
     ("qwen2moe", plain::qwen2_moe),
     ("qwen3moe", plain::qwen3_moe),
+    ("qwen3vl", plain::qwen3),
     ("qwen3vlmoe", plain::qwen3_vl_moe),
     ("olmoe", plain::olmoe),
     ("granitemoe", plain::granite_moe),
@@ -52,7 +53,7 @@ pub(super) fn architecture(metadata: &Metadata) -> Result<&'static str, String> 
         (Some("mmproj"), _) | (_, Some("clip")) => {
             return Err(
                 "it is a vision or audio projector (mmproj), not a language model; name the model's own GGUF file \
-                        (coel runs text only)"
+                        (an import finds the projector beside it)"
                     .into(),
             );
         }

@@ -1,9 +1,10 @@
-//! Llama 2 and 3, and the models that share their layout, such as SmolLM2 and TinyLlama.
+//! Llama 2 and 3, and the models that share their layout, such as SmolLM2, TinyLlama and SmolVLM's text model.
 
 use serde::Deserialize;
 
 use super::{
     Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling,
+    refuse_if,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -23,13 +24,18 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e4,
         eos_token_id: Some(2),
     },
-    dialect: Dialect { gguf_interleaves_rotary: true, ..Dialect::USUAL },
-    spelling: Spelling::USUAL,
+    dialect: Dialect {
+        multimodal: Some(["Idefics3ForConditionalGeneration", "idefics3"]),
+        gguf_interleaves_rotary: true,
+        ..Dialect::USUAL
+    },
+    spelling: Spelling { export: Some(|name| name.replacen("model.", "model.text_model.", 1)), ..Spelling::USUAL },
     describe,
 };
 
 #[derive(Deserialize)]
 struct Keys {
+    model_type: Option<String>,
     attention_bias: Option<bool>,
     mlp_bias: Option<bool>,
     sliding_window: Option<usize>,
@@ -37,6 +43,8 @@ struct Keys {
 
 fn describe(common: &Common) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
+    let other = keys.model_type.filter(|name| common.is_wrapped() && name != FAMILY.model_type);
+    refuse_if("text_config.model_type", other, "it computes Idefics3 with a llama text model")?;
     if keys.mlp_bias == Some(true) {
         let supported = "it computes feed-forward blocks without biases";
         return Err(ConfigError::Unsupported { field: "mlp_bias", value: "true".into(), supported });

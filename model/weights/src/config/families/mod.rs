@@ -101,6 +101,8 @@ pub(super) struct Definition {
 pub(super) struct Dialect {
     /// The architecture and the `model_type` of a multimodal model whose `text_config` is of this family.
     pub multimodal: Option<[&'static str; 2]>,
+    /// The keys of that `text_config` whose defaults differ from the family's.
+    pub multimodal_defaults: &'static [(&'static str, u32)],
     /// The default of `tie_word_embeddings`.
     pub tied: bool,
     pub rotary: RotaryKeys,
@@ -113,6 +115,7 @@ pub(super) struct Dialect {
 impl Dialect {
     const USUAL: Self = Self {
         multimodal: None,
+        multimodal_defaults: &[],
         tied: false,
         rotary: RotaryKeys::Whole,
         gguf_interleaves_rotary: false,

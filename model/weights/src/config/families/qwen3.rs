@@ -1,4 +1,4 @@
-//! Qwen3: dense layers that norm each head's query and key, with Qwen2's windows.
+//! Qwen3 and the text model of Qwen3-VL: dense layers that norm each head's query and key, with Qwen2's windows.
 
 use serde::Deserialize;
 
@@ -24,8 +24,12 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e4,
         eos_token_id: None,
     },
-    dialect: Dialect::USUAL,
-    spelling: Spelling::USUAL,
+    dialect: Dialect {
+        multimodal: Some(["Qwen3VLForConditionalGeneration", "qwen3_vl"]),
+        multimodal_defaults: &[("rope_theta", 500_000), ("max_position_embeddings", 128_000)],
+        ..Dialect::USUAL
+    },
+    spelling: Spelling { export: Some(|name| name.replacen("model.", "model.language_model.", 1)), ..Spelling::USUAL },
     describe,
 };
 
