@@ -1,27 +1,36 @@
 //! Items that are public only for coel's other crates. They may change in any release.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use coel_adapters::ChatFormat;
+pub use coel_encoder::internal as encoder;
+pub use coel_image::internal as image;
+pub use coel_kernels::internal::{ImageLayout, ImageSpan, ImageStyle};
 use coel_weights::config::ModelConfig;
 use serde_json::Value;
 
 pub use crate::generation::rounds::generate_speculating;
+pub use crate::nn::images::ImageRows;
 pub use crate::serve::device::{probe::select_for, workload::Workload};
+use crate::serve::images::SharedSource;
+pub use crate::serve::images::{BIDIRECTIONAL_TOKENS_MAX, ImageReply, ImageSource, cache_tokens};
 pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
 use crate::serve::session::SessionOptions;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{
-    Foreground, NICE_FAIR, Yields, at_compute_priority, compute_threads, favors_foreground, give_way, set_cpu_use,
-    threads_or_default,
+    Foreground, NICE_FAIR, NICE_LOW, Yields, at_compute_priority, compute_threads, favors_foreground, give_way,
+    set_cpu_use, threads_or_default,
 };
 use crate::text::answer::AnswerParser;
 pub use crate::text::chat::replacement::{read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
+pub use crate::text::embedding::EmbeddingTokenizer;
 use crate::text::grammar::{Constraint, Form, GrammarError};
+pub use crate::text::images::{ChatImages, ImagePrompt, Vision};
 use crate::text::model::{TextError, TextModel};
 use crate::text::sequence::{Emitted, GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
@@ -46,6 +55,20 @@ pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextMod
 pub fn with_turns(options: SessionOptions, text: &TextModel, prompt: &[u32]) -> SessionOptions {
     let (system_end, user) = text.user_messages(prompt).unwrap_or_default();
     options.with_turns(system_end, user)
+}
+
+/// Gives a local or stage session the images of its prompt. The error says what is wrong with `spans`.
+pub fn with_images(
+    mut options: SessionOptions,
+    style: ImageStyle,
+    spans: Vec<ImageSpan>,
+    source: Arc<dyn ImageSource>,
+) -> Result<SessionOptions, String> {
+    if !spans.is_empty() {
+        options.images = ImageLayout::new(style, spans)?;
+        options.image_source = Some(Arc::new(SharedSource(AssertUnwindSafe(source))));
+    }
+    Ok(options)
 }
 
 /// Keeps the pages that a session computes off the disk.

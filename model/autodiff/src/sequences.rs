@@ -14,7 +14,7 @@ use coel_burn::{
     internal::{Attend, GroupKeys, Groups, Sequences},
     internals::Array,
 };
-use coel_kernels::internal::Side;
+use coel_kernels::internal::{Coordinates, Side};
 use coel_weights::config::DeltaNet;
 
 use crate::{
@@ -49,8 +49,8 @@ impl<B: Backend, K: Primitives<B>> Whole<'_, B, K> {
 }
 
 impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
-    fn positions(&self) -> Vec<usize> {
-        self.layout.positions.clone()
+    fn coordinates(&self, ratio: usize) -> Vec<Coordinates> {
+        self.layout.group_ends(ratio).iter().map(|end| (self.layout.positions[*end] + 1 - ratio).into()).collect()
     }
 
     fn attend(&mut self, q: Var<B>, k: Var<B>, v: Option<Var<B>>, how: Attend<Autodiff<B>>) -> Var<B> {

@@ -1,7 +1,11 @@
 //! The blocks' [`Sequences`] for serving: earlier tokens are in pages or in recurrent state.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::{internal::Side, kv::Span, recurrent::StateSpan};
+use coel_kernels::{
+    internal::{Coordinates, ImageLayout, Side, causal_parts, coordinates},
+    kv::Span,
+    recurrent::StateSpan,
+};
 use coel_weights::config::DeltaNet;
 
 use crate::{
@@ -22,6 +26,8 @@ pub(crate) struct Cached<'a, B: Backend> {
     pub(crate) spans: &'a [Span<'a>],
     /// Empty in a layer with pages.
     pub(crate) states: &'a [StateSpan],
+    /// One for each span, or empty.
+    pub(crate) images: &'a [ImageLayout],
     pub(crate) sides: Vec<(Side, SideCache<'a, B>)>,
 }
 
@@ -47,8 +53,8 @@ impl<'a, B: Backend> Cached<'a, B> {
 }
 
 impl<B: Backend> Sequences<B> for Cached<'_, B> {
-    fn positions(&self) -> Vec<usize> {
-        self.spans.iter().flat_map(|span| span.past..span.past + span.rows).collect()
+    fn coordinates(&self, ratio: usize) -> Vec<Coordinates> {
+        coordinates(self.spans, self.images, ratio)
     }
 
     fn attend(&mut self, q: Array<B>, k: Array<B>, v: Option<Array<B>>, how: Attend<B>) -> Array<B> {
@@ -65,7 +71,13 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
             pooled,
         });
         let plain = Attention::new(self.platform, self.cache.pages(), self.slot, scale);
-        Attention { window, sinks, value_dim, selection, ..plain }.apply(q, self.spans)
+        let mut attention = Attention { window, sinks, value_dim, selection, ..plain };
+        let Some(parts) = causal_parts(self.spans, self.images, window) else { return attention.apply(q, self.spans) };
+        let outputs = parts.into_iter().map(|part| {
+            attention.window = Some(part.window);
+            attention.apply(q.clone().slice(0, part.rows), &part.spans)
+        });
+        Array::cat(outputs.collect(), 0)
     }
 
     fn convolve(&mut self, x: Array<B>, taps: Array<B>, dilation: usize, side: Option<Side>) -> Array<B> {

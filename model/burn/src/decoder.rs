@@ -110,7 +110,7 @@ impl<B: Backend> Decoder<B> {
 
     /// Sequences without recurrent state or side caches.
     pub(crate) fn cached<'a>(&'a self, cache: &'a mut Cache<B>, slot: usize, spans: &'a [Span<'a>]) -> Cached<'a, B> {
-        Cached { platform: &*self.platform, cache, slot, spans, states: &[], sides: Vec::new() }
+        Cached { platform: &*self.platform, cache, slot, spans, states: &[], images: &[], sides: Vec::new() }
     }
 
     /// [`mix`](Self::mix) for a layer of any kind, with LoRA applied to the `adapted` rows.

@@ -230,8 +230,8 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
     }
 
     fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
-        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, .. } = of;
-        let mut cached = Cached { states, ..self.0.cached(self.typed_cache(cache), slot, spans) };
+        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, images, .. } = of;
+        let mut cached = Cached { states, images, ..self.0.cached(self.typed_cache(cache), slot, spans) };
         for SideShape { side, .. } in SideShape::of_layer(&self.0.spec().layers()[layer]) {
             let Paged { cache, slot, spans } = sides.take(side);
             cached.sides.push((side, SideCache { pages: self.typed_cache(cache).pages_mut(), slot, spans }));

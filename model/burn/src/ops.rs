@@ -7,6 +7,7 @@ use burn::tensor::backend::Backend;
 use coel_kernels::{
     Gated,
     angles::{Angles, Rotary},
+    internal::Coordinates,
     low_rank::Term,
 };
 use coel_weights::{config, matrix::Activation};
@@ -139,7 +140,16 @@ pub(crate) fn position<B: Backend>(
 
 /// Cosines and sines of `position * frequency` for each position. The product is rounded to f32, as in transformers.
 pub fn angles(frequencies: &[f32], rotary: &config::Rotary, positions: impl Iterator<Item = usize>) -> Angles {
-    let angles = positions.flat_map(|position| frequencies.iter().map(move |frequency| position as f32 * frequency));
+    angles_at(frequencies, rotary, positions.map(Coordinates::from))
+}
+
+/// Like [`angles`], for positions with several axes.
+pub(crate) fn angles_at(
+    frequencies: &[f32],
+    rotary: &config::Rotary,
+    positions: impl Iterator<Item = Coordinates>,
+) -> Angles {
+    let angles = positions.flat_map(|position| position.angles(frequencies));
     let magnitude = rotary.magnitude();
     let (cos, sin) = angles.map(|angle| (angle.cos() * magnitude, angle.sin() * magnitude)).unzip();
     Angles::new(frequencies.len(), cos, sin)

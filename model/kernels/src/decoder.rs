@@ -8,7 +8,9 @@ use std::ops::Range;
 
 use coel_weights::{config::ModelSpec, error::LoadError, tensors::Tensors};
 
-use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows, recurrent::StateSpan, side::Sides};
+use crate::{
+    DeviceCache, DeviceRows, images::ImageLayout, kv::Span, low_rank::AdaptedRows, recurrent::StateSpan, side::Sides,
+};
 
 /// Builds decoders on one device.
 pub trait Interpreter {
@@ -31,11 +33,13 @@ pub struct Mixing<'a> {
     pub sides: Sides<'a>,
     /// The rows' n-gram embeddings, if the layer has a table.
     pub ngrams: Option<&'a DeviceRows>,
+    /// The images of each span's sequence. May be empty if none has any.
+    pub images: &'a [ImageLayout],
 }
 
 impl<'a> Mixing<'a> {
     pub fn new(cache: &'a mut DeviceCache, slot: usize, spans: &'a [Span<'a>]) -> Self {
-        Self { cache, slot, spans, states: &[], adapted: &[], sides: Sides::default(), ngrams: None }
+        Self { cache, slot, spans, states: &[], adapted: &[], sides: Sides::default(), ngrams: None, images: &[] }
     }
 }
 
@@ -74,9 +78,9 @@ pub trait Decoder: Send {
     /// `of`.
     #[doc(hidden)]
     fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
-        let Mixing { cache, slot, spans, states, adapted, sides, .. } = of;
+        let Mixing { cache, slot, spans, states, adapted, sides, images, .. } = of;
         match (states, adapted) {
-            _ if !sides.is_empty() => None,
+            _ if !sides.is_empty() || images.iter().any(|images| !images.spans().is_empty()) => None,
             ([], []) => Some(self.mix(layer, residual, cache, slot, spans)),
             ([], _) => self.adapted_mix(layer, residual, cache, slot, spans, adapted),
             _ => self.recurrent_mix(layer, residual, cache, slot, states),

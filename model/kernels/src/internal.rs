@@ -1,10 +1,14 @@
 //! Items that are public only for other crates of coel. They may change in any release.
 
+#[cfg(target_arch = "aarch64")]
+pub use crate::cpu::lanes::Neon;
 #[cfg(target_arch = "x86_64")]
 pub use crate::cpu::lanes::{Avx2, Avx512};
 pub use crate::{
     cpu::lanes::{LANES, Lanes, Portable},
+    cpu::packed::block as packed_block,
     groups::{GroupPages, Groups, Pooling, completed},
+    images::{CausalPart, Coordinates, ImageLayout, ImageSpan, ImageStyle, causal_parts, coordinates},
     rotation::Rotation,
     side::{Paged, Side, SideShape, Sides},
     streams::{NGRAM_SCORE_MIN, StreamGates, Streams},

@@ -41,6 +41,7 @@ pub mod elementwise;
 pub mod emulated;
 pub mod fault;
 mod groups;
+mod images;
 #[doc(hidden)]
 pub mod internal;
 pub mod kv;

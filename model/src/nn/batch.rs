@@ -9,12 +9,18 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use coel_kernels::{DeviceRows, DynKernels, angles::Angles, routing::Routes};
+use coel_kernels::{
+    DeviceRows, DynKernels,
+    angles::Angles,
+    internal::{Coordinates, ImageLayout, coordinates},
+    kv::Span,
+    routing::Routes,
+};
 use coel_weights::{config::ModelConfig, memory::ReadError};
 
 use super::{
-    adapter::BatchAdapters, blocks::Stream, cost_gate::CostGate, journal::Journaled, kv_cache::WindowPages,
-    router::Route, sums::SumStep,
+    adapter::BatchAdapters, blocks::Stream, cost_gate::CostGate, images::BatchImages, journal::Journaled,
+    kv_cache::WindowPages, router::Route, sums::SumStep,
 };
 
 pub use coel_common::CHUNK_ROWS;
@@ -56,6 +62,12 @@ pub struct SequenceChunk {
     pub wanted: usize,
 }
 
+/// The rotary position of each row of `chunks`. `images` has a layout for each chunk, or is empty.
+pub(super) fn row_coordinates(chunks: &[SequenceChunk], images: &[ImageLayout]) -> Vec<Coordinates> {
+    let spans = chunks.iter().map(|chunk| Span { rows: chunk.tokens.len(), past: chunk.past, pages: &chunk.pages });
+    coordinates(&Vec::from_iter(spans), images, 1)
+}
+
 /// The inputs of a forward pass.
 pub(crate) struct BatchInput {
     pub(crate) chunks: Vec<SequenceChunk>,
@@ -66,6 +78,7 @@ pub(crate) struct BatchInput {
     /// The residual stream `[n, residual_width]`, for layers that do not start the model.
     pub(crate) hidden: Option<Vec<f32>>,
     pub(crate) adapters: BatchAdapters,
+    pub(crate) images: BatchImages,
     /// One per chunk, or empty if no chunk has a gate.
     pub(crate) gates: Vec<Option<Arc<CostGate>>>,
 }
@@ -126,6 +139,7 @@ pub struct Batch {
     /// The angles of the rows' positions, for each rotary embedding of the trunk.
     pub(super) angles: Vec<Angles>,
     pub(crate) adapters: BatchAdapters,
+    pub(crate) images: BatchImages,
     /// The cost gate of each chunk. May be empty if no chunk has one.
     pub(super) gates: Vec<Option<Arc<CostGate>>>,
     /// The journal of each chunk. May be empty if no chunk has one.
@@ -168,6 +182,7 @@ impl Batch {
             windows,
             angles,
             adapters: BatchAdapters::default(),
+            images: BatchImages::default(),
             gates: Vec::new(),
             journals: Vec::new(),
             layer,

@@ -22,10 +22,11 @@ use coel_weights::{
 pub use super::kv_cache::KvCache;
 use super::{
     adapter::{BatchAdapters, block_rows},
-    batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, check_tokens},
+    batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, check_tokens, row_coordinates},
     blocks::{ExpertResults, Sequences, Stream, gated},
     cost_gate::CostGate,
     expert_call::{ExpertCall, Pair},
+    images::BatchImages,
     journal::{Journal, state_span},
     outputs::{LayerOutputs, PendingOutputs, PendingShared, Weighted},
     router::{GateBias, Route},
@@ -52,6 +53,7 @@ impl ForwardContext<'_> {
             windows,
             hidden: None,
             adapters: BatchAdapters::default(),
+            images: BatchImages::default(),
             gates: Vec::new(),
         })?;
         let step = self.compute_layers(&mut batch);
@@ -62,18 +64,19 @@ impl ForwardContext<'_> {
     /// Prepares a batch for the trunk's first layer.
     pub(crate) fn enter(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
         self.check(&input)?;
-        let BatchInput { chunks, windows, history, hidden, adapters, gates } = input;
+        let BatchInput { chunks, windows, history, hidden, adapters, images, gates } = input;
         let (blocks, ngrams) = (&self.trunk.blocks, self.trunk.tables.embed(self.kernels, &chunks, &history)?);
         let stream = match hidden {
-            Some(hidden) => blocks.enter(self.kernels, hidden),
+            Some(hidden) => blocks.enter(self.kernels, self.trunk.range().start, hidden),
             None => {
-                let rows = self.embedding_rows(&chunks)?;
+                let mut rows = self.embedding_rows(&chunks)?;
+                images.replace(&mut rows, &chunks, &self.trunk.spec);
                 blocks.embed(self.kernels, rows)
             }
         };
-        let positions: Vec<_> = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len()).collect();
+        let positions = row_coordinates(&chunks, &images.layouts);
         let batch = Batch::new(chunks, windows, blocks.angles(&positions), self.trunk.range().start, stream);
-        Ok(Batch { adapters, gates, ngrams, ..batch })
+        Ok(Batch { adapters, images, gates, ngrams, ..batch })
     }
 
     fn embedding_rows(&self, chunks: &[SequenceChunk]) -> Result<Vec<f32>, DecodeError> {
@@ -196,11 +199,26 @@ impl ForwardContext<'_> {
         self.trunk.blocks.feed_forward(self.kernels, batch.layer, &batch.stream, experts, &adapted)
     }
 
+    /// The input of the batch's layer, if a tower adds rows to the previous layer's output.
+    fn add_deepstack(&mut self, batch: &Batch) -> Option<Stream> {
+        let rows = batch.images.before(batch.layer, &batch.chunks, self.trunk.config.hidden_size);
+        if batch.layer == 0 || rows.is_empty() {
+            return None;
+        }
+        let mut residual = self.residual(batch);
+        for (index, row) in rows {
+            residual[index * row.len()..].iter_mut().zip(row).for_each(|(sum, value)| *sum += value);
+        }
+        Some(self.trunk.blocks.enter(self.kernels, batch.layer, residual))
+    }
+
     fn mix_sequences(&mut self, batch: &Batch) -> Stream {
         let Batch { layer, chunks, windows, angles, journals, stream, .. } = batch;
+        let with_deepstack = self.add_deepstack(batch);
+        let (stream, images) = (with_deepstack.as_ref().unwrap_or(stream), &batch.images.layouts);
         let (adapted, ngrams) = (&batch.adapters.of_layer(*layer), batch.ngrams.get(layer));
         self.cache.with_layer(*layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
-            let of = Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams };
+            let of = Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams, images };
             self.trunk.blocks.mix(self.kernels, *layer, stream, of)
         })
     }

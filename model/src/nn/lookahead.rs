@@ -93,7 +93,7 @@ impl ForwardContext<'_> {
         let chunks = batch.chunks.iter().map(|chunk| SequenceChunk { wanted: 0, ..chunk.clone() }).collect();
         let mut ahead = Batch::new(chunks, batch.windows.clone(), batch.angles.clone(), batch.layer + 1, stream);
         (ahead.adapters, ahead.journals) = (batch.adapters.clone(), batch.journals.clone());
-        ahead.ngrams = batch.ngrams.clone();
+        (ahead.ngrams, ahead.images) = (batch.ngrams.clone(), batch.images.clone());
         self.compute_layers(&mut ahead);
         ahead
     }

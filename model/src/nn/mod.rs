@@ -7,6 +7,7 @@
 //! | [`expert_call`] | a layer's request to its experts, as plain values |
 //! | [`embedding`], [`trunk`] | the weights that are not experts |
 //! | `ngrams` | the n-gram embeddings of a batch, read from disk |
+//! | `images` | a vision tower's rows in a batch |
 //! | [`adapter`] | LoRA adapters packed for the kernels; the adapters of a batch's rows |
 //! | `blocks` | a layer's mixer, router and feed-forward block, for each executor |
 //! | `kv_cache`, `journal` | the caches of the layers; the inputs of recurrent layers for unverified rows |
@@ -27,6 +28,7 @@ pub(crate) mod cost_gate;
 pub mod embedding;
 pub mod expert_call;
 pub mod forward;
+pub(crate) mod images;
 pub(crate) mod journal;
 pub(crate) mod kv_cache;
 mod lookahead;

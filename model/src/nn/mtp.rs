@@ -3,19 +3,24 @@
 //! The layer's input at a position is that position's token and the model's final hidden state at the previous
 //! position. It depends on no later token, so the layer's cache uses the model's page numbers, and is shared and rolled
 //! back with the model's pages. Nothing here changes the model's output: a missing or stale hidden state only makes
-//! drafts worse.
+//! drafts worse. At an image, the layer reads the placeholder's embedding, and sees the image through the hidden state.
 
 mod export;
 mod final_rows;
 #[cfg(test)]
 mod tests;
 
-use coel_kernels::{DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated, internal::Paged, kv::KvPrecision, math};
+use coel_kernels::{
+    DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated,
+    internal::{ImageLayout, Paged},
+    kv::KvPrecision,
+    math,
+};
 use coel_weights::{error::LoadError, internal::MtpSpec, layer_weights, layout, tensors::Tensors};
 
 use self::final_rows::FinalRows;
 use super::{
-    batch::SequenceChunk,
+    batch::{SequenceChunk, row_coordinates},
     blocks::{Blocks, ExpertResults, Fused, Sequences, Stream},
     embedding::Embedding,
     kv_cache::{CachePlan, KvCache},
@@ -108,6 +113,7 @@ impl Mtp {
         kernels: &mut dyn DynKernels,
         trunk: &Trunk,
         chunks: &[SequenceChunk],
+        images: &[ImageLayout],
         rows: Vec<f32>,
     ) {
         let d = trunk.config.hidden_size;
@@ -122,7 +128,7 @@ impl Mtp {
         let stream = self.enter(kernels, trunk, chunks, shifted);
         chunks.iter().for_each(|chunk| self.mark_pages(chunk, stream.is_some()));
         if let Some(Stream { input, .. }) = stream {
-            self.with_sequences(chunks, |blocks, layer, of| blocks.store(kernels, layer, &input, of));
+            self.with_sequences(chunks, images, |blocks, layer, of| blocks.store(kernels, layer, &input, of));
         }
     }
 
@@ -132,7 +138,7 @@ impl Mtp {
         &mut self,
         kernels: &mut dyn DynKernels,
         trunk: &Trunk,
-        pages: &[u32],
+        (pages, images): (&[u32], &ImageLayout),
         held: usize,
         token: u32,
         count: usize,
@@ -142,10 +148,10 @@ impl Mtp {
         let mut chunk = SequenceChunk { tokens: vec![token], past: held, pages, wanted: 1 };
         let context_left = trunk.config.max_position_embeddings.saturating_sub(held);
         let count = count.min(DRAFTS_MAX).min(self.pool.page_tokens).min(context_left);
-        let (mut drafts, mut together) = (Vec::new(), 1.0);
+        let (images, mut drafts, mut together) = (std::slice::from_ref(images), Vec::new(), 1.0);
         while drafts.len() < count
             && together >= PROBABILITY_MIN
-            && let Some((token, probability)) = self.step(kernels, trunk, &chunk, &mut row).and_then(likeliest)
+            && let Some((token, probability)) = self.step(kernels, trunk, &chunk, images, &mut row).and_then(likeliest)
         {
             drafts.push((token, probability));
             together *= probability;
@@ -161,11 +167,12 @@ impl Mtp {
         kernels: &mut dyn DynKernels,
         trunk: &Trunk,
         chunk: &SequenceChunk,
+        images: &[ImageLayout],
         row: &mut Vec<f32>,
     ) -> Option<Vec<f32>> {
         let chunks = std::slice::from_ref(chunk);
         let stream = self.enter(kernels, trunk, chunks, std::mem::take(row))?;
-        let stream = self.with_sequences(chunks, |blocks, layer, of| blocks.mix(kernels, layer, &stream, of));
+        let stream = self.with_sequences(chunks, images, |blocks, layer, of| blocks.mix(kernels, layer, &stream, of));
         let normed = self.feed_forward(kernels, &stream)?.input;
         let logits = trunk.blocks.logits(kernels, &normed);
         let mut values = download_all(kernels, vec![logits, normed]);
@@ -227,16 +234,17 @@ impl Mtp {
     fn with_sequences<T>(
         &mut self,
         chunks: &[SequenceChunk],
+        images: &[ImageLayout],
         work: impl FnOnce(&Fused, usize, Sequences<'_>) -> T,
     ) -> T {
-        let positions: Vec<_> = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len()).collect();
+        let positions = row_coordinates(chunks, images);
         let (angles, windows) = (self.blocks.angles(&positions), vec![Vec::new(); chunks.len()]);
         self.cache.with_layer(self.layer, chunks, &windows, |Paged { cache, slot, spans }, sides| {
             let (spans, angles) = (&spans, &angles);
             work(
                 &self.blocks,
                 self.layer,
-                Sequences { cache, slot, spans, angles, adapted: &[], journals: &[], sides, ngrams: None },
+                Sequences { cache, slot, spans, angles, adapted: &[], journals: &[], sides, ngrams: None, images },
             )
         })
     }

@@ -3,7 +3,7 @@
 //! As in transformers, inverse frequencies and angles are f32. Sine and cosine are computed in f64 and rounded once, so
 //! that results do not depend on the platform's f32 functions.
 
-use coel_kernels::angles::Angles;
+use coel_kernels::{angles::Angles, internal::Coordinates};
 use coel_weights::config::{ModelConfig, ModelSpec, Rotary};
 
 /// A model's inverse frequencies, and the factor that scales rotated vectors.
@@ -32,11 +32,14 @@ impl Rope {
 
     /// The angles of `positions`, one row each.
     pub fn angles(&self, positions: impl IntoIterator<Item = usize>) -> Angles {
+        self.angles_at(&Vec::from_iter(positions.into_iter().map(Coordinates::from)))
+    }
+
+    pub(super) fn angles_at(&self, positions: &[Coordinates]) -> Angles {
         let half = self.inverse_frequencies.len();
         let (mut cos, mut sin) = (Vec::new(), Vec::new());
         for position in positions {
-            for frequency in &self.inverse_frequencies {
-                let angle = f64::from(position as f32 * frequency);
+            for angle in position.angles(&self.inverse_frequencies).map(f64::from) {
                 cos.push(angle.cos() as f32 * self.attention_factor);
                 sin.push(angle.sin() as f32 * self.attention_factor);
             }
@@ -59,8 +62,8 @@ impl Ropes {
     }
 
     /// The angles of `positions` for each embedding, in index order.
-    pub(super) fn angles(&self, positions: &[usize]) -> Vec<Angles> {
-        self.0.iter().map(|rope| rope.angles(positions.iter().copied())).collect()
+    pub(super) fn angles(&self, positions: &[Coordinates]) -> Vec<Angles> {
+        self.0.iter().map(|rope| rope.angles_at(positions)).collect()
     }
 }
 

@@ -32,6 +32,8 @@
 
 use std::{collections::BTreeMap, mem};
 
+use coel_kernels::internal::ImageLayout;
+
 use super::{
     ids::{RequestId, SessionId},
     lineage::{Input, Keys},
@@ -193,6 +195,15 @@ impl Admission {
         self.changed = true;
     }
 
+    /// Sets the images of a session that has a request. They must be the same for all its requests.
+    pub(crate) fn set_images(&mut self, session: SessionId, images: ImageLayout) {
+        self.sequences.entry(session).and_modify(|sequence| sequence.images = images);
+    }
+
+    pub(crate) fn images(&self, session: SessionId) -> &ImageLayout {
+        &self.sequences[&session].images
+    }
+
     /// Removes a failed or cancelled request.
     pub fn cancel(&mut self, session: SessionId, request: RequestId) {
         let sequence = self.sequences.get_mut(&session);
@@ -216,7 +227,8 @@ impl Admission {
         self.sequences.retain(|_, sequence| !sequence.closed);
         for sequence in self.sequences.values_mut() {
             let (capacity, tokens) = (sequence.capacity, mem::take(&mut sequence.tokens));
-            *sequence = Sequence { capacity, tokens, is_memory_only: sequence.is_memory_only, ..Sequence::default() };
+            let (images, is_memory_only) = (mem::take(&mut sequence.images), sequence.is_memory_only);
+            *sequence = Sequence { capacity, tokens, images, is_memory_only, ..Sequence::default() };
         }
     }
 
@@ -466,15 +478,15 @@ impl Admission {
     /// tokens.
     fn is_being_computed(&self, sequence: &Sequence) -> bool {
         let page_tokens = self.pages.page_tokens();
-        let reusable = sequence.reusable();
+        let (reusable, own) = (sequence.reusable(), sequence.cache_tokens(page_tokens));
         let computing = |other: &&Sequence| {
             let wants_pages = |request: &Pending| request.started && !request.every_row;
             let is_alike = other.upstream == sequence.upstream && other.upstream != Input::UNCACHEABLE;
             other.request.as_ref().is_some_and(wants_pages) && other.tail != Tail::Mixed && is_alike
         };
         self.sequences.values().filter(computing).any(|other| {
-            let pages =
-                sequence.tokens[..reusable].chunks_exact(page_tokens).zip(other.tokens.chunks_exact(page_tokens));
+            let others = other.cache_tokens(page_tokens);
+            let pages = own[..reusable].chunks_exact(page_tokens).zip(others.chunks_exact(page_tokens));
             let common = pages.take_while(|(own, others)| own == others).count() * page_tokens;
             common > other.stored && 2 * (common - other.stored) >= sequence.tokens.len() - other.stored
         })
@@ -504,7 +516,7 @@ impl Admission {
         sequence.usable = self.keys.usable(sequence.upstream, arrangement);
         let Found { tables: mut table, origin, arrangements, matched } = match is_resumed {
             true => Found { tables: mem::take(&mut sequence.table), arrangements: known.clone(), ..Found::default() },
-            false => self.pages.find(&sequence.tokens[..reusable], known, &sequence.usable),
+            false => self.pages.find(&sequence.cache_tokens(page_tokens)[..reusable], known, &sequence.usable),
         };
         // Keep the longer match that `resume` found for the whole prompt: a stage is admitted with only its first
         // chunk.

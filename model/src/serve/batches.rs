@@ -14,13 +14,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use self::reuse::{Attempts, OpenResume};
+use coel_kernels::internal::ImageLayout;
+
+use self::{
+    reuse::{Attempts, OpenResume},
+    segments::Fetch,
+};
 use super::{
     admission::{Admission, Request, Role, Rows, Start},
     batch::{BatchEntry, InFlightBatch},
     disk::ModelCache,
     error::EngineError,
     executor::Executor,
+    images::check_images,
     jobs::JobReply,
     load::Load,
     requests::{Advance, SessionOptions, StepKind, Terms},
@@ -31,17 +37,16 @@ use super::{
     tier::Tier,
     verify::Verified,
 };
-use crate::{
-    lossy::ReducedPrompt,
-    nn::{
-        adapter::BatchAdapters,
-        batch::{BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Want},
-        journal::{Journal, Journaled},
-        ngrams::history_tokens,
-    },
+use crate::nn::{
+    adapter::BatchAdapters,
+    batch::{BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Want},
+    images::BatchImages,
+    journal::{Journal, Journaled},
+    ngrams::history_tokens,
 };
 
 mod reuse;
+mod segments;
 
 /// Two batches overlap compute with the wait for experts. More would only make each batch smaller.
 const BATCHES_MAX: usize = 2;
@@ -75,6 +80,10 @@ struct OpenRequest {
     past: usize,
     /// Position after its last token.
     end: usize,
+    /// The next position to compute, once it is admitted.
+    position: usize,
+    /// Whether it is admitted, but cannot be scheduled until the rows of an image arrive.
+    awaits_image: bool,
     kind: StepKind,
     /// The input, `[end - past, residual_width]`, unless the engine takes tokens.
     rows: Option<Vec<f32>>,
@@ -105,6 +114,7 @@ pub(super) struct Batches {
     blocked_since: Option<Instant>,
     /// The journals of sessions that have drafts in recurrent layers.
     journals: BTreeMap<SessionId, Journal>,
+    fetches: BTreeMap<SessionId, Fetch>,
     load: Load,
 }
 
@@ -133,6 +143,7 @@ impl Batches {
             saved_rows: (!state.has_head()).then(|| SavedRows::new(state.spec.residual_width(), options.page_tokens)),
             blocked_since: None,
             journals: BTreeMap::new(),
+            fetches: BTreeMap::new(),
             load: Load::default(),
             state,
         }
@@ -150,8 +161,12 @@ impl Batches {
             let _ = reply.send(Err(EngineError::TooLong { wanted: end, limit }));
             return;
         }
+        if let Err(why) = check_images(&options.images, &self.state.spec, end, self.scheduler.limits().rows) {
+            let _ = reply.send(Err(EngineError::Call(why)));
+            return;
+        }
         if past == 0 {
-            self.note_prompt(&tokens);
+            self.note_prompt(&tokens, &options.images);
         }
         let id = self.new_id();
         // The scheduler must stop waiting for this session, which may now block on pages.
@@ -159,8 +174,11 @@ impl Batches {
         let every_row = matches!(kind, StepKind::Final { want, watch } if watch || want == Want::All);
         let terms = Terms { floor: kind.floor(end), sampled: kind.sampled(tokens.len()), ..terms };
         self.admission.ask_with(Request { id, session, capacity, past, tokens, every_row }, terms);
-        let (result, attempts) = (Verified::default(), Attempts::NONE);
-        self.requests.insert(id, OpenRequest { session, options, past, end, kind, rows, reply, result, attempts });
+        self.admission.set_images(session, options.images.clone());
+        let (position, awaits_image, result, attempts) = (past, false, Verified::default(), Attempts::NONE);
+        let request =
+            OpenRequest { session, options, past, end, position, awaits_image, kind, rows, reply, result, attempts };
+        self.requests.insert(id, request);
     }
 
     fn new_id(&mut self) -> RequestId {
@@ -169,15 +187,16 @@ impl Batches {
         id
     }
 
-    /// A session's page table, if it stores its first `positions` positions.
-    pub(super) fn pages(&self, session: SessionId, positions: usize) -> Option<&[u32]> {
-        Some(self.admission.stored(session, positions)?.0)
+    /// A session's page table and images, if it stores its first `positions` positions.
+    pub(super) fn sequence(&self, session: SessionId, positions: usize) -> Option<(&[u32], &ImageLayout)> {
+        Some((self.admission.stored(session, positions)?.0, self.admission.images(session)))
     }
 
     /// Closes a dropped session whose first `verified` rows are final.
     pub(super) fn gone(&mut self, session: SessionId, verified: usize) {
         self.scheduler.gone(session);
         self.admission.close_verified(session, verified);
+        self.fetches.remove(&session);
         self.load.close(session);
         self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
     }
@@ -198,6 +217,7 @@ impl Batches {
         self.receive_records(executor);
         self.serve_resumes();
         let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
+        self.submit_awaiting();
         let ready = self.in_flight.iter().position(|batch| executor.can_step(batch));
         if let Some(mut batch) = ready.and_then(|index| self.in_flight.remove(index)) {
             match executor.step(&mut batch) {
@@ -259,11 +279,16 @@ impl Batches {
         Turn::Again
     }
 
-    /// Ready when any batch has a reply from remote experts, or the disk tier has one.
+    /// Ready when any batch has a reply from remote experts, or the disk tier or an image source has one.
     pub(super) fn poll_replies(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut answered = self.tier.as_mut().map_or(Poll::Pending, |tier| tier.poll(context));
         for batch in &mut self.in_flight {
             if batch.poll(context).is_ready() {
+                answered = Poll::Ready(());
+            }
+        }
+        for fetch in self.fetches.values_mut() {
+            if fetch.poll(context).is_ready() {
                 answered = Poll::Ready(());
             }
         }
@@ -324,6 +349,7 @@ impl Batches {
             request.result.ran.advanced.logits.clear();
             request.result.ran.routes.clear();
             request.result.sampled.clear();
+            request.awaits_image = false;
         }
     }
 
@@ -340,14 +366,6 @@ impl Batches {
             if self.restores_first(id, session) {
                 continue;
             }
-            let request = self.requests.get(&id);
-            // Drafts are scheduled as decode, unless earlier rows must be prefilled first, as after a preemption.
-            if request.is_some_and(|it| it.kind.floor(it.end).is_some_and(|floor| it.end - rows >= floor)) {
-                self.scheduler.submit_drafts(id, session, rows);
-            } else {
-                let prompt = request.and_then(|request| request.options.prompt);
-                self.scheduler.submit_in_multiples(id, session, rows, prompt.map_or(1, ReducedPrompt::chunk_multiple));
-            }
             if let Some(request) = self.requests.get_mut(&id) {
                 let attempts = std::mem::replace(&mut request.attempts, Attempts::NONE);
                 if let Some(watch) = &request.options.watch {
@@ -357,6 +375,8 @@ impl Batches {
                 request.result.ran.advanced.cached_tokens += cached;
                 request.result.ran.advanced.add_origin(&origin);
                 executor.state().count(|activity| activity.cached_tokens += cached as u64);
+                request.position = request.end - rows;
+                self.submit(id);
             }
         }
     }
@@ -403,12 +423,14 @@ impl Batches {
         }
         let (mut chunks, mut journals, mut top) = (Vec::new(), Vec::new(), Some(0));
         let (mut hidden, width) = (None::<Vec<f32>>, self.state.spec.residual_width());
-        let (mut adapters, mut gates) = (BatchAdapters::default(), Vec::new());
+        let (mut adapters, mut images, mut gates) = (BatchAdapters::default(), BatchImages::default(), Vec::new());
         for (chunk, entry) in scheduled.iter().zip(&mut entries) {
             let OpenRequest { session, past: first, end, kind, ref rows, ref options, .. } =
                 self.requests[&chunk.request];
             adapters.push(chunk.rows, &options.adapter);
             gates.push(options.gate.clone());
+            images.layouts.push(options.images.clone());
+            images.rows.push(self.fetches.get(&session).and_then(Fetch::rows));
             let Rows { tokens, past, pages, .. } = self.admission.take_rows(session, chunk.rows);
             if let Some(rows) = rows {
                 hidden.get_or_insert_default().extend_from_slice(&rows[(past - first) * width..][..chunk.rows * width]);
@@ -433,7 +455,7 @@ impl Batches {
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
         let reach = history_tokens(&self.state.spec);
         let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
-        match executor.begin(BatchInput { chunks, windows, history, hidden, adapters, gates }, journals) {
+        match executor.begin(BatchInput { chunks, windows, history, hidden, adapters, images, gates }, journals) {
             Ok(mut batch) => {
                 batch.top = top;
                 self.in_flight.push_back(InFlightBatch::new(batch, entries, since, arrangement));
@@ -461,8 +483,9 @@ impl Batches {
                 saved.follow(&chunk.pages, table);
             }
             if let Some(request) = self.requests.get_mut(&entry.chunk.request) {
+                request.position = chunk.past + chunk.tokens.len();
                 if let Some(watch) = &request.options.watch {
-                    watch.advance(chunk.past + chunk.tokens.len());
+                    watch.advance(request.position);
                 }
                 let unwatched = request.kind.first_watched(request.past, request.end).saturating_sub(chunk.past);
                 let ran = &mut request.result.ran;
@@ -476,7 +499,11 @@ impl Batches {
             }
         }
         for id in self.scheduler.completed(&chunks, now, took) {
-            if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
+            if let Some(request) = self.requests.get(&id).filter(|request| request.position < request.end) {
+                if !self.admission.waits(request.session) {
+                    self.submit(id);
+                }
+            } else if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
                 let result = self.saved(session, past..end).map(|saved| {
                     (result.ran.rows, result.ran.lineage) = saved;
                     result

@@ -2,9 +2,9 @@
 
 use std::{ops::Range, sync::Arc};
 
-use coel_kernels::low_rank::GatedPairs;
+use coel_kernels::{internal::ImageLayout, low_rank::GatedPairs};
 
-use super::{ids::SessionId, lineage::Input, prompt_watch::PromptWatch, verify::Verify};
+use super::{ids::SessionId, images::SharedSource, lineage::Input, prompt_watch::PromptWatch, verify::Verify};
 use crate::{
     lossy::ReducedPrompt,
     nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
@@ -40,6 +40,9 @@ pub struct SessionOptions {
     pub(super) continues: Option<PromptTreatment>,
     pub(super) turns: Turns,
     pub(crate) watch: Option<PromptWatch>,
+    pub(crate) images: ImageLayout,
+    /// Set if there are images.
+    pub(crate) image_source: Option<Arc<SharedSource>>,
 }
 
 impl SessionOptions {
@@ -135,6 +138,7 @@ pub(crate) struct Resume {
     pub(crate) capacity: usize,
     pub(crate) terms: Terms,
     pub(crate) tokens: Vec<u32>,
+    pub(crate) images: ImageLayout,
 }
 
 /// A request to append tokens to a session.

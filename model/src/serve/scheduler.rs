@@ -70,7 +70,7 @@ struct QueuedRequest {
     session: SessionId,
     /// Rows remaining.
     rows: usize,
-    /// Whether it is retried alone, because its last batch failed with other requests in it.
+    /// Whether it needs a batch of its own: its last batch failed with other requests in it, or it cannot be split.
     alone: bool,
     /// Every chunk but the last has a multiple of this many rows.
     multiple: usize,
@@ -219,6 +219,12 @@ impl Scheduler {
     /// Like [`submit`](Self::submit), for a window of drafts. It counts as decoding, whatever its length.
     pub(crate) fn submit_drafts(&mut self, id: RequestId, session: SessionId, rows: usize) {
         self.enqueue(QueuedRequest { id, session, rows, alone: false, multiple: 1, has_drafts: true });
+    }
+
+    /// Like [`submit`](Self::submit), for rows that must be one chunk. They get a batch of their own, since other
+    /// requests might never leave enough of a shared one.
+    pub(crate) fn submit_whole(&mut self, id: RequestId, session: SessionId, rows: usize) {
+        self.enqueue(QueuedRequest { id, session, rows, alone: true, multiple: rows, has_drafts: false });
     }
 
     fn enqueue(&mut self, request: QueuedRequest) {

@@ -120,6 +120,8 @@ impl Session {
         let new_prompt = |reduction| ReducedPrompt::new(reduction, tokens.len(), unreduced);
         let up_to = |end: usize, prompt: ReducedPrompt| ReducedPrompt { end: prompt.end.min(end), ..prompt };
         self.options.prompt = match (self.used, self.options.continues) {
+            // Fusion needs aligned chunks, but an image may end a chunk at any position.
+            _ if self.options.image_source.is_some() => None,
             (0, None) => new_prompt(self.queue.state.reduction()),
             (0, Some(earlier)) => earlier.0.and_then(|prompt| Some(up_to(prompt.end, new_prompt(prompt.reduction)?))),
             (used, _) => self.options.prompt.map(|prompt| up_to(used, prompt)),

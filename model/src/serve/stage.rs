@@ -116,8 +116,13 @@ impl StageSession {
         self.confirm(common);
         self.routes.truncate(0);
         self.tokens.clear();
-        let resume =
-            Resume { session: self.id, capacity: self.capacity, terms: self.terms(upstream), tokens: tokens.into() };
+        let resume = Resume {
+            session: self.id,
+            capacity: self.capacity,
+            terms: self.terms(upstream),
+            tokens: tokens.into(),
+            images: self.options.images.clone(),
+        };
         let resumed = self.queue.ask(|reply| Job::Resume { resume, reply }).await?;
         self.tokens.extend(&tokens[..resumed.held]);
         self.lineage = resumed.lineage;

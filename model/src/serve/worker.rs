@@ -350,7 +350,7 @@ impl Worker {
             Job::Flush { reply } => self.flushes.push(reply),
             Job::SetMtp { tensors, reply } => answer(reply, executor.set_mtp(tensors.as_ref())),
             Job::Propose { session, held, token, count, reply } => {
-                let drafts = self.batches.pages(session, held).map(|pages| executor.propose(pages, held, token, count));
+                let drafts = self.batches.sequence(session, held).map(|of| executor.propose(of, held, token, count));
                 answer(reply, Ok(drafts.unwrap_or_default()));
             }
             Job::Wake => {}

@@ -80,6 +80,7 @@ struct Timed {
 pub struct Speculation {
     is_on: bool,
     uses_mtp: bool,
+    excluded: Option<u32>,
     clock: fn() -> Instant,
     drafters: [Box<dyn Drafter>; 2],
     records: [Acceptance; 2],
@@ -107,6 +108,7 @@ impl Speculation {
         Self {
             is_on: true,
             uses_mtp: true,
+            excluded: None,
             clock: Instant::now,
             drafters: [Box::new(Lookup::default()), Box::new(Mtp::default())],
             records: Default::default(),
@@ -133,6 +135,12 @@ impl Speculation {
     #[must_use]
     pub fn with_clock(self, clock: fn() -> Instant) -> Self {
         Self { clock, ..self }
+    }
+
+    /// Never drafts `token`, such as an image's placeholder, which lookup would copy from the prompt.
+    #[must_use]
+    pub fn without(self, token: Option<u32>) -> Self {
+        Self { excluded: token, ..self }
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -200,7 +208,11 @@ impl Speculation {
         // Draft one extra token, to tell whether another window could follow the last one.
         let count = if verifier.stages.is_some() { room } else { room.min(WINDOW_ROWS_MAX) } + 1 - self.guesses.len();
         let guesses = self.draft(costs, count).await;
-        let is_usable = |it: &Guess| (it.token as usize) < verifier.vocab && !sequence.tokenizer().is_eos(it.token);
+        let is_usable = |it: &Guess| {
+            (it.token as usize) < verifier.vocab
+                && !sequence.tokenizer().is_eos(it.token)
+                && Some(it.token) != self.excluded
+        };
         self.guesses.extend(guesses.into_iter().take_while(is_usable));
         let drafts = self.split(costs, &verifier, room);
         if self.is_idle() && matches!(self.planned[..], [Shape { rows: 1, proposals: 0 }]) {

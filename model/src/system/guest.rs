@@ -30,7 +30,7 @@ const BACKGROUND_PAUSE_MAX: Duration = Duration::from_secs(20);
 /// `/proc/stat` still counts them as niced, which keeps the nodes of one machine from yielding to each other.
 pub const NICE_FAIR: i32 = 1;
 /// The nice value of threads that always yield.
-pub(crate) const NICE_LOW: i32 = 10;
+pub const NICE_LOW: i32 = 10;
 
 /// Selects which of a process's work yields to other programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,6 +15,7 @@ mod folders;
 mod gguf;
 mod gpu;
 mod hybrid;
+mod images;
 mod ladder;
 mod mtp;
 mod ngram_tables;

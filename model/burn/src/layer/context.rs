@@ -1,7 +1,10 @@
 //! The traits through which blocks access weights and earlier tokens. Serving and training each implement both.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::{angles::Angles, internal::Side};
+use coel_kernels::{
+    angles::Angles,
+    internal::{Coordinates, Side},
+};
 use coel_weights::{config::DeltaNet, layout::Role};
 
 use crate::{array::Array, ops};
@@ -54,8 +57,9 @@ pub trait Operations<B: Backend> {
 
 /// The operations that read earlier tokens. Serving finds those in a cache, and training among the rows of the batch.
 pub trait Sequences<B: Backend> {
-    /// The position of each row in its sequence.
-    fn positions(&self) -> Vec<usize>;
+    /// The rotary position of the first token of each group of `ratio` positions that this batch completes. With a
+    /// ratio of 1, the groups are the rows.
+    fn coordinates(&self, ratio: usize) -> Vec<Coordinates>;
 
     /// Causal attention from `q [n, heads * head_dim]`, as `[n, heads * value_dim]`. Without `v`, each value is a
     /// prefix of its key.

@@ -22,7 +22,7 @@ impl<B: Backend> Layer<'_, B> {
     ) -> Vec<Vec<usize>> {
         let keys = self.pool(spec.keys, (PoolRoles::INDEX, Side::IndexInputs), x, sequences);
         let q = self.norm(self.linear(query_input, Role::IndexQuery), Role::IndexQueryNorm);
-        let q = self.rotate(q, spec.keys.width, &self.angles(sequences.positions()));
+        let q = self.rotate(q, spec.keys.width, &self.angles(sequences.coordinates(1)));
         // The constant factors of the score are omitted, since they do not change the ranking.
         let weights = self.has(Role::IndexWeights).then(|| self.linear(x, Role::IndexWeights));
         sequences.top_groups(q, weights, keys, spec.keys.block, spec.top_k)
@@ -54,7 +54,7 @@ impl<B: Backend> Layer<'_, B> {
             }
             (by_channel(values) * self.ops.softmax(by_channel(logits))).row_sums()
         };
-        let angles = self.angles(groups.iter().map(|group| group * spec.block).collect());
+        let angles = self.angles(sequences.coordinates(spec.block));
         Some(self.rotate(self.norm(pooled.rows_of(spec.width), roles.norm), spec.width, &angles))
     }
 }

@@ -1,15 +1,15 @@
 //! The rotary embedding of a layer's mixer, which its pools and its indexer share.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::angles::Angles;
+use coel_kernels::{angles::Angles, internal::Coordinates};
 
 use super::Layer;
 use crate::{array::Array, ops};
 
 impl<B: Backend> Layer<'_, B> {
-    pub(super) fn angles(&self, positions: Vec<usize>) -> Angles {
+    pub(super) fn angles(&self, positions: Vec<Coordinates>) -> Angles {
         let (rotary, dims) = self.spec.rotary().expect("the layer has attention");
-        ops::angles(&rotary.frequencies(dims), rotary, positions.into_iter())
+        ops::angles_at(&rotary.frequencies(dims), rotary, positions.into_iter())
     }
 
     /// Rotates the start of each head or, in compressed attention, adjacent pairs at its end.

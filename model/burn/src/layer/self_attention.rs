@@ -27,7 +27,7 @@ impl<B: Backend> Layer<'_, B> {
         if let Some(limit) = spec.clip_qkv {
             qkv = qkv.map(|x| x.clamp(-limit, limit));
         }
-        let ([q, k, v], angles) = (qkv, self.angles(sequences.positions()));
+        let ([q, k, v], angles) = (qkv, self.angles(sequences.coordinates(1)));
         let [q, k] = [q, k].map(|x| self.rotate(x, spec.head_dim, &angles));
 
         let scale = self.multipliers.map_or((spec.head_dim as f32).sqrt().recip(), |m| m.attention_multiplier);
@@ -52,7 +52,7 @@ impl<B: Backend> Layer<'_, B> {
         x: &Array<B>,
         sequences: &mut dyn Sequences<B>,
     ) -> Array<B> {
-        let angles = self.angles(sequences.positions());
+        let angles = self.angles(sequences.coordinates(1));
         let norm = |x, role| self.ops.rms_norm(x, &self.vector(role), spec.norm_eps);
         let rotate = |x| self.ops.rotate(x, spec.rope_dim, &angles);
 
@@ -82,7 +82,7 @@ impl<B: Backend> Layer<'_, B> {
         x: &Array<B>,
         sequences: &mut dyn Sequences<B>,
     ) -> Array<B> {
-        let (head_dim, angles) = (spec.head_dim, self.angles(sequences.positions()));
+        let (head_dim, angles) = (spec.head_dim, self.angles(sequences.coordinates(1)));
         let query_input = self.norm(self.linear(x, Role::QueryDown), Role::QueryNorm);
         let groups = spec.pool.map(|pool| Groups {
             ratio: pool.block,

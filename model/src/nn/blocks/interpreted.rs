@@ -4,6 +4,7 @@ use coel_kernels::{
     DeviceRows, DynKernels,
     angles::Angles,
     decoder::{Decoder, Mixing},
+    internal::Coordinates,
     low_rank::AdaptedRows,
 };
 use coel_weights::config::{CacheKind, ModelSpec};
@@ -41,7 +42,7 @@ fn between_layers(residual: DeviceRows) -> Stream {
 
 impl Blocks for Interpreted {
     /// Returns no angles, because the decoder computes them from the positions in the spans.
-    fn angles(&self, _positions: &[usize]) -> Vec<Angles> {
+    fn angles(&self, _positions: &[Coordinates]) -> Vec<Angles> {
         Vec::new()
     }
 
@@ -49,7 +50,7 @@ impl Blocks for Interpreted {
         between_layers(self.decoder.embed(kernels.upload(rows, self.width)))
     }
 
-    fn enter(&self, kernels: &mut dyn DynKernels, mut residual: Vec<f32>) -> Stream {
+    fn enter(&self, kernels: &mut dyn DynKernels, _layer: usize, mut residual: Vec<f32>) -> Stream {
         residual.iter_mut().for_each(|value| *value *= self.residual_multiplier);
         between_layers(kernels.upload(residual, self.residual_width))
     }
@@ -63,6 +64,7 @@ impl Blocks for Interpreted {
         let states = if self.is_recurrent[layer] { of.state_spans() } else { Vec::new() };
         let mut mixing = Mixing::new(of.cache, of.slot, of.spans);
         (mixing.states, mixing.adapted, mixing.sides, mixing.ngrams) = (&states, of.adapted, of.sides, of.ngrams);
+        mixing.images = of.images;
         self.decoder
             .mix_layer(layer, &stream.residual, mixing)
             .expect("a decoder can run the layers that it loads")

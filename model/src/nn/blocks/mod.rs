@@ -6,7 +6,7 @@
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceWork, DynKernels,
     angles::Angles,
-    internal::Sides,
+    internal::{Coordinates, ImageLayout, Sides},
     kv::Span,
     low_rank::{AdaptedRows, GatedPairs},
     recurrent::StateSpan,
@@ -69,6 +69,8 @@ pub(crate) struct Sequences<'a> {
     pub(crate) sides: Sides<'a>,
     /// The rows' n-gram embeddings, if the layer has a table.
     pub(crate) ngrams: Option<&'a DeviceRows>,
+    /// The images of each span's sequence. May be empty if none has any.
+    pub(crate) images: &'a [ImageLayout],
 }
 
 impl Sequences<'_> {
@@ -94,13 +96,13 @@ pub(crate) struct ExpertResults<'a> {
 /// executors can exchange it.
 pub(crate) trait Blocks: Send {
     /// Rotary tables for a batch with these positions.
-    fn angles(&self, positions: &[usize]) -> Vec<Angles>;
+    fn angles(&self, positions: &[Coordinates]) -> Vec<Angles>;
 
     /// Starts the first layer from rows of the embedding table.
     fn embed(&self, kernels: &mut dyn DynKernels, rows: Vec<f32>) -> Stream;
 
-    /// Starts the range's first layer from the residual stream.
-    fn enter(&self, kernels: &mut dyn DynKernels, residual: Vec<f32>) -> Stream;
+    /// Starts `layer` from the residual stream.
+    fn enter(&self, kernels: &mut dyn DynKernels, layer: usize, residual: Vec<f32>) -> Stream;
 
     /// Converts a downloaded residual stream to the host's scale.
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32>;

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use coel_kernels::cpu::CpuKernels;
+use coel_kernels::{
+    cpu::CpuKernels,
+    internal::{ImageSpan, ImageStyle},
+};
 use coel_weights::{checkpoint::Checkpoint, internal::mtp_tensors, layout::ExpertId, memory::WeightBytes};
 
 use super::*;
@@ -29,6 +32,29 @@ fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, t
 }
 
 #[test]
+fn stored_keys_and_drafts_both_use_the_rotary_positions_of_images() {
+    let model = Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp/qwen3_5")).unwrap();
+    let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
+    let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
+    let (spec, pool) =
+        (MtpSpec::of(model.spec()).unwrap(), Pool { pages: 1, page_tokens: 16, precision: KvPrecision::F32 });
+    let chunks = [SequenceChunk { tokens: (5..).take(KNOWN).collect(), past: 0, pages: vec![0], wanted: KNOWN }];
+    let normed = final_rows(kernels, &model, &trunk, &chunks[0].tokens);
+    let mut draft = |grids: [[usize; 2]; 2]| {
+        let style = ImageStyle { mrope: Some([2, 1, 1]), ..ImageStyle::default() };
+        let span = |grid| ImageSpan { start: 2, grid, key: [0; 32], first_row: 0 };
+        let [stored, drafted] = grids.map(|grid| ImageLayout::new(style, vec![span(grid)]).unwrap());
+        let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
+        mtp.follow(kernels, &trunk, &chunks, &[stored], normed.clone());
+        mtp.propose(kernels, &trunk, (&[0], &drafted), KNOWN, 9, 1)
+    };
+    let expected = draft([[2, 4], [2, 4]]);
+    assert_eq!(draft([[2, 4], [4, 2]]), expected, "text continues from the same position after both grids");
+    assert_ne!(draft([[2, 4], [1, 8]]), expected);
+    assert_ne!(draft([[4, 2], [2, 4]]), expected);
+}
+
+#[test]
 fn mtp_logits_match_llama_cpp() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp");
     let names = ["qwen3_5-moe", "qwen3_5", "qwen3-next", "glm4-moe", "glm4-moe-lite"];
@@ -51,14 +77,14 @@ fn mtp_logits_match_llama_cpp() {
             wanted: rows,
         };
         let normed = final_rows(kernels, &model, &trunk, &tokens[..KNOWN]);
-        mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], normed);
+        mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], &[], normed);
         // The logits come from a second layer, which has only imported the first one's pages.
         let exported = mtp.export(kernels, &[2, 0, 3]).unwrap();
         let page_ends = [2, 0, 3].map(|page| mtp.rows.page_end(page).to_vec());
         let rows = mtp.rows;
         let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
         let is_zero = |bytes: Vec<u8>| !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0);
-        mtp.follow(kernels, &trunk, &[chunk(1, 3)], page_ends.concat());
+        mtp.follow(kernels, &trunk, &[chunk(1, 3)], &[], page_ends.concat());
         assert!(is_zero(mtp.export(kernels, &[2]).unwrap()), "a partly written page is not exported");
         mtp.import(kernels, &[2], &[]).unwrap();
         assert!(is_zero(mtp.export(kernels, &[2]).unwrap()), "an import without bytes clears the page");
@@ -72,7 +98,7 @@ fn mtp_logits_match_llama_cpp() {
             if position <= KNOWN {
                 row = mtp.rows.before(&chunk.pages, position).to_vec();
             }
-            let logits = mtp.step(kernels, &trunk, &chunk, &mut row).unwrap();
+            let logits = mtp.step(kernels, &trunk, &chunk, &[], &mut row).unwrap();
             // About 100 times the error that the order of f32 additions causes.
             let tolerance = 2e-4 * expected.iter().fold(0.0, |most, logit| logit.abs().max(most));
             for (found, expected) in logits.iter().zip(expected) {

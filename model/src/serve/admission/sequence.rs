@@ -1,7 +1,12 @@
 //! One session's tokens, pages and pending request.
 
+use std::borrow::Cow;
+
+use coel_kernels::internal::ImageLayout;
+
 use crate::serve::{
     ids::RequestId,
+    images::{cache_tokens, key_page},
     lineage::Input,
     pools::{Pools, Shortage, Tables},
     requests::{Terms, Turns},
@@ -61,6 +66,7 @@ pub(super) struct Sequence {
     /// Whether the session holds only the cached pages that it was resumed with, and has not been admitted yet.
     pub(super) only_cached: bool,
     pub(super) tokens: Vec<u32>,
+    pub(super) images: ImageLayout,
     /// The number of tokens whose keys and values are in the KV cache.
     pub(super) stored: usize,
     pub(super) table: Tables,
@@ -84,6 +90,11 @@ impl Sequence {
         self.request.as_ref().is_some_and(|request| !request.started)
     }
 
+    /// See [`cache_tokens`].
+    pub(super) fn cache_tokens(&self, page_tokens: usize) -> Cow<'_, [u32]> {
+        cache_tokens(&self.tokens, &self.images, page_tokens)
+    }
+
     /// The cacheable length of its first `tokens` positions.
     pub(super) fn cacheable(&self, tokens: usize) -> usize {
         self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
@@ -101,8 +112,9 @@ impl Sequence {
     pub(super) fn cache_pages(&mut self, pages: &mut Pools) {
         let (Tail::Of(arrangement, origin), page_tokens) = (&self.tail, pages.page_tokens()) else { return };
         for index in self.arrangements.len()..self.cacheable(self.stored) / page_tokens {
-            let tokens = &self.tokens[index * page_tokens..][..page_tokens];
-            pages.cache(&mut self.table, index, *arrangement, tokens, origin.clone());
+            let mut tokens = self.tokens[index * page_tokens..][..page_tokens].to_vec();
+            key_page(&mut tokens, index, &self.images);
+            pages.cache(&mut self.table, index, *arrangement, &tokens, origin.clone());
             self.arrangements.push(*arrangement);
         }
         if self.stored == self.arrangements.len() * page_tokens {

@@ -7,7 +7,7 @@
 use std::mem;
 
 use super::{Admission, Found, Origin, RequestId, Sequence, SessionId, Tail};
-use crate::serve::{lineage::Input, requests::Resume};
+use crate::serve::{images::cache_tokens, lineage::Input, requests::Resume};
 
 /// An engine's place in a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +49,12 @@ impl Admission {
     /// Sets a session to the longest prefix of `resume.tokens` that the session itself or the prefix cache holds. The
     /// session must not be in a batch or have a request.
     pub(crate) fn resume(&mut self, resume: &Resume, arrangement: u64) -> Held {
-        let Resume { session, capacity, terms, tokens } = resume;
+        let Resume { session, capacity, terms, tokens, images } = resume;
         let page_tokens = self.pages.page_tokens();
         let mut sequence = self.sequences.remove(session).unwrap_or_default();
         (sequence.capacity, sequence.priority, sequence.expected) = (*capacity, terms.priority, tokens.len() + 1);
         sequence.is_memory_only |= !terms.is_stored;
+        sequence.images = images.clone();
         let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
         self.truncate(&mut sequence, common);
         sequence.floor = None;
@@ -61,7 +62,7 @@ impl Admission {
 
         sequence.usable = self.keys.usable(terms.upstream, arrangement);
         let Found { tables: mut table, arrangements, matched, .. } =
-            self.pages.find(tokens, &sequence.arrangements, &sequence.usable);
+            self.pages.find(&cache_tokens(tokens, images, page_tokens), &sequence.arrangements, &sequence.usable);
         sequence.matched = matched;
         let found = table.pages().len();
         let cached = (found * page_tokens).saturating_sub(sequence.stored);

@@ -4,17 +4,19 @@
 //! the session counts as being in a batch. At the end, the restored pages are released to the prefix cache. The session
 //! is then admitted again, and finds them as an ordinary cache hit.
 
-use std::{mem, ops::Range};
+use std::{borrow::Cow, mem, ops::Range};
 
 use super::{Admission, HEADROOM_TOKENS, Origin, Pools, Request, RequestId, Sequence, SessionId, pages_for};
 use crate::serve::{
+    images::cache_tokens,
     pools::{PageChain, Targets},
     requests::Resume,
 };
 
 /// A prompt to look up on disk.
 pub(in crate::serve) struct Query<'a> {
-    pub(in crate::serve) tokens: &'a [u32],
+    /// See [`cache_tokens`].
+    pub(in crate::serve) tokens: Cow<'a, [u32]>,
     /// The pages that the session lacks, and may take from a cache.
     pub(in crate::serve) pages: Range<usize>,
     /// The page keys that the session accepts, best first.
@@ -23,7 +25,8 @@ pub(in crate::serve) struct Query<'a> {
 
 impl Sequence {
     fn chain(&self, pools: &Pools) -> Option<PageChain> {
-        if self.is_memory_only { None } else { pools.chain(&self.table, &self.tokens, &self.arrangements) }
+        let tokens = self.cache_tokens(pools.page_tokens());
+        if self.is_memory_only { None } else { pools.chain(&self.table, &tokens, &self.arrangements) }
     }
 }
 
@@ -59,11 +62,12 @@ impl Admission {
         self.sequences.values_mut().for_each(|sequence| sequence.is_memory_only = true);
     }
 
-    /// Removes a session's page `index` from the prefix cache, and returns the tokens up to its end.
-    pub(in crate::serve) fn hide_page(&mut self, session: SessionId, index: usize) -> &[u32] {
-        let Sequence { table, tokens, .. } = &self.sequences[&session];
+    /// Removes a session's page `index` from the prefix cache, and returns the [`cache_tokens`] up to its end.
+    pub(in crate::serve) fn hide_page(&mut self, session: SessionId, index: usize) -> Cow<'_, [u32]> {
+        let (Sequence { table, tokens, images, .. }, page_tokens) =
+            (&self.sequences[&session], self.pages.page_tokens());
         self.pages.hide(|page| page == table.pages()[index]);
-        &tokens[..tokens.len().min((index + 1) * self.pages.page_tokens())]
+        cache_tokens(&tokens[..tokens.len().min((index + 1) * page_tokens)], images, page_tokens)
     }
 
     /// While set, no session is admitted. Admitted ones continue.
@@ -92,20 +96,21 @@ impl Admission {
             .as_ref()
             .filter(|request| request.started && request.has_entered && request.terms.is_stored)?;
         let pages = sequence.stored / page_tokens..sequence.cacheable(sequence.reusable()) / page_tokens;
-        Some(Query { tokens: &sequence.tokens, pages, keys: &sequence.usable })
+        Some(Query { tokens: sequence.cache_tokens(page_tokens), pages, keys: &sequence.usable })
     }
 
     /// The query for a session that has just been [resumed](Self::resume).
     pub(in crate::serve) fn resume_query<'a>(&'a self, resume: &'a Resume) -> Option<Query<'a>> {
         let (sequence, page_tokens) = (self.sequences.get(&resume.session)?, self.pages.page_tokens());
         let pages = sequence.stored / page_tokens..resume.tokens.len() / page_tokens;
-        let query = Query { tokens: &resume.tokens, pages, keys: &sequence.usable };
+        let tokens = cache_tokens(&resume.tokens, &resume.images, page_tokens);
+        let query = Query { tokens, pages, keys: &sequence.usable };
         (resume.terms.is_stored && resume.tokens.len() < self.kv_tokens()).then_some(query)
     }
 
     /// Queues a request whose only purpose is to allocate the pages that a resumed session will be restored into.
     pub(in crate::serve) fn ask_for_restore(&mut self, id: RequestId, resume: &Resume) {
-        let &Resume { session, capacity, terms, ref tokens } = resume;
+        let &Resume { session, capacity, terms, ref tokens, .. } = resume;
         self.requeue(session);
         self.ask_with(Request { id, session, capacity, past: 0, tokens: tokens.clone(), every_row: false }, terms);
     }
@@ -127,7 +132,8 @@ impl Admission {
         if let Some(sequence) = self.sequences.get_mut(&session).filter(|_| !restored.is_empty()) {
             let start = sequence.arrangements.len();
             sequence.arrangements.extend(restored.iter().map(|(key, _)| *key));
-            self.pages.end_restore(&mut sequence.table, &sequence.tokens, start, restored);
+            let tokens = cache_tokens(&sequence.tokens, &sequence.images, self.pages.page_tokens());
+            self.pages.end_restore(&mut sequence.table, &tokens, start, restored);
         }
         self.requeue(session);
         self.left_batch(session);

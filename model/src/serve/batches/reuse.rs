@@ -2,6 +2,8 @@
 
 use std::{mem, ops::Range, time::Instant};
 
+use coel_kernels::internal::ImageLayout;
+
 use super::Batches;
 use crate::serve::{
     admission::{Admission, Held},
@@ -9,6 +11,7 @@ use crate::serve::{
     error::EngineError,
     executor::Executor,
     ids::{RequestId, SessionId},
+    images::cache_tokens,
     jobs::JobReply,
     lineage::Lineage,
     prompt_watch::{Lookup, Obstacle},
@@ -101,14 +104,15 @@ impl Batches {
         }
     }
 
-    pub(super) fn note_prompt(&mut self, tokens: &[u32]) {
+    pub(super) fn note_prompt(&mut self, tokens: &[u32], images: &ImageLayout) {
         self.follow_clears();
-        self.tier.iter_mut().for_each(|tier| tier.note_prompt(tokens));
+        let page_tokens = self.state.options.page_tokens;
+        self.tier.iter_mut().for_each(|tier| tier.note_prompt(&cache_tokens(tokens, images, page_tokens)));
     }
 
     /// Queues a request to resume a session.
     pub(in crate::serve) fn resume(&mut self, resume: Resume, reply: JobReply<Resumed>) {
-        self.note_prompt(&resume.tokens);
+        self.note_prompt(&resume.tokens, &resume.images);
         self.resumes.push(OpenResume { resume, reply, request: None, own: None, attempts: Attempts::NONE });
     }
 
@@ -222,7 +226,7 @@ impl Batches {
         // This page has no output rows, because it was stored by a stage with a different last layer. Hide it, so that
         // the next resume stops before it.
         let tokens = self.admission.hide_page(session, index);
-        self.tier.iter_mut().for_each(|tier| tier.require_rows(tokens));
+        self.tier.iter_mut().for_each(|tier| tier.require_rows(&tokens));
         if !self.admission.is_in_batch(session) {
             self.admission.preempt_idle(session).into_iter().for_each(|id| self.stop(id));
         }

@@ -1,6 +1,6 @@
 //! Holds the MTP layer beside the trunk, and drafts with it.
 
-use coel_kernels::DynKernels;
+use coel_kernels::{DynKernels, internal::ImageLayout};
 use coel_weights::tensors::Tensors;
 
 use super::Executor;
@@ -33,13 +33,19 @@ impl Executor {
     pub(crate) fn update_mtp(&mut self, batch: &Batch) {
         self.with_mtp(|mtp, kernels, trunk| {
             let rows = batch.normed_rows(kernels);
-            mtp.follow(kernels, trunk, batch.chunks(), rows);
+            mtp.follow(kernels, trunk, batch.chunks(), &batch.images.layouts, rows);
         });
     }
 
     /// See [`Mtp::propose`].
-    pub(crate) fn propose(&mut self, pages: &[u32], held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
-        self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, pages, held, token, count)).unwrap_or_default()
+    pub(crate) fn propose(
+        &mut self,
+        of: (&[u32], &ImageLayout),
+        held: usize,
+        token: u32,
+        count: usize,
+    ) -> Vec<(u32, f32)> {
+        self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, of, held, token, count)).unwrap_or_default()
     }
 
     /// See [`Mtp::export`]. Empty if the layer is not loaded, or cannot export the pages.

@@ -180,7 +180,7 @@ impl Catalog {
         if page >= limit {
             return None;
         }
-        let prefixes = self.prefixes(query.tokens);
+        let prefixes = self.prefixes(&query.tokens);
         let mut usable = Vec::from_iter(query.keys.iter().filter_map(|key| self.tracks(*key)));
         let mut spans = Vec::new();
         while page < limit

@@ -1,6 +1,12 @@
 //! Grouped-query attention, composed from the tuned kernels.
 
-use coel_kernels::{DeviceRows, DeviceVector, DynKernels, angles::Rotary, attention::Attend, internal::Groups};
+use coel_kernels::{
+    DeviceRows, DeviceVector, DynKernels,
+    angles::Rotary,
+    attention::Attend,
+    internal::{Groups, causal_parts},
+    kv::Span,
+};
 use coel_weights::{config, layout::Role};
 
 use super::{
@@ -8,7 +14,10 @@ use super::{
     groups::{Indexer, Pairs},
     loader::{Loader, Norm, Projection, project},
 };
-use crate::nn::rope::{Rope, Ropes};
+use crate::nn::{
+    outputs::download_all,
+    rope::{Rope, Ropes},
+};
 
 pub(super) struct Attention {
     query: Projection,
@@ -83,18 +92,29 @@ impl Attention {
 
     pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
         let (q, gate, chosen) = self.append(kernels, x, self.gate.as_ref(), &mut of);
-        let mut mixed = match self.scale {
-            None => kernels.attention(q, of.cache, of.slot, self.window, of.spans),
+        let attend = |kernels: &mut dyn DynKernels, q, window, spans: &[Span<'_>]| match self.scale {
+            None => kernels.attention(q, of.cache, of.slot, window, spans),
             Some(scale) => {
                 let mut how = Attend::new(scale);
-                (how.window, how.sinks) = (self.window, self.sinks.as_ref());
+                (how.window, how.sinks) = (window, self.sinks.as_ref());
                 match &self.indexer {
-                    None => kernels.attend(q, of.cache, of.slot, of.spans, how),
+                    None => kernels.attend(q, of.cache, of.slot, spans, how),
                     Some(indexer) => {
                         let groups = Groups { ratio: indexer.keys.spec.block, chosen: chosen.as_ref(), pooled: None };
-                        kernels.attend_groups(q, of.cache, of.slot, of.spans, how, groups)
+                        kernels.attend_groups(q, of.cache, of.slot, spans, how, groups)
                     }
                 }
+            }
+        };
+        let mut mixed = match causal_parts(of.spans, of.images, self.window) {
+            None => attend(kernels, q, self.window, of.spans),
+            Some(parts) => {
+                let outputs = Vec::from_iter(parts.iter().map(|part| {
+                    let q = kernels.select(&q, &[(part.rows.start, part.rows.len())]);
+                    attend(kernels, q, Some(part.window), &part.spans)
+                }));
+                let values = download_all(kernels, outputs).concat();
+                kernels.upload(values, q.dims()[1])
             }
         };
         if let Some(gate) = gate {

@@ -68,7 +68,7 @@ impl Compressed {
         (how.window, how.sinks, how.latent) = (Some(self.spec.window), self.sinks.as_ref(), Some(dim));
         let mixed = if let Some(pool) = &self.pool {
             let sides = [Side::CompressorInputs, Side::Compressed].map(|side| of.sides.take(side));
-            let pooled = pool.append(kernels, &mut projected, sides);
+            let pooled = pool.append(kernels, &mut projected, sides, of.images);
             let choose =
                 |indexer: &Indexer| indexer.choose(kernels, &mut projected, [x, &query_input], angles, &mut of);
             let chosen = self.indexer.as_ref().and_then(choose);

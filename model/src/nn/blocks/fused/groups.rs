@@ -3,7 +3,7 @@
 use coel_kernels::{
     DeviceRows, DeviceVector, DynKernels,
     angles::Angles,
-    internal::{Paged, Pooling, Rotation, Side, completed},
+    internal::{ImageLayout, Paged, Pooling, Rotation, Side, completed, coordinates},
 };
 use coel_weights::{config, internal::PoolRoles, layout::Role};
 
@@ -72,6 +72,7 @@ impl Pool {
         kernels: &mut dyn DynKernels,
         projected: &mut Projected,
         [inputs, pooled]: [Paged<'a>; 2],
+        images: &[ImageLayout],
     ) -> Paged<'a> {
         let (values, logits) = (projected.take(), self.gate.as_ref().map(|_| projected.take()));
         kernels.store_rows(inputs.cache, inputs.slot, &inputs.spans, &values, logits.as_ref());
@@ -81,8 +82,7 @@ impl Pool {
         if !spans.is_empty() {
             let how = Pooling { ratio, overlap, bias: self.bias.as_ref() };
             let rows = kernels.pool_groups(inputs.cache, inputs.slot, &inputs.spans, how);
-            let groups = spans.iter().flat_map(|span| span.past..span.past + span.rows);
-            let angles = self.rope.angles(groups.map(|group| group * ratio));
+            let angles = self.rope.angles_at(&coordinates(&pooled.spans, images, ratio));
             let rows = kernels.rotate(rows, self.pairs.rotation(self.spec.width, Some(&self.norm), &angles));
             kernels.store_rows(pooled.cache, pooled.slot, &spans, &rows, None);
         }
@@ -122,7 +122,8 @@ impl Indexer {
         of: &mut Sequences<'_>,
     ) -> Option<DeviceRows> {
         let sides = [Side::IndexInputs, Side::IndexKeys].map(|side| of.sides.take(side));
-        let (keys, config::Pool { block, width, .. }) = (self.keys.append(kernels, projected, sides), self.keys.spec);
+        let (keys, config::Pool { block, width, .. }) =
+            (self.keys.append(kernels, projected, sides, of.images), self.keys.spec);
         if of.spans.iter().all(|span| (span.past + span.rows) / block <= self.top_k) {
             return None;
         }

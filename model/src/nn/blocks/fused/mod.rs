@@ -7,7 +7,8 @@
 use std::{io, iter::repeat_n, ops::Range};
 
 use coel_kernels::{
-    DeviceMatrix, DeviceRows, DynKernels, angles::Angles, elementwise::Elementwise, low_rank::AdaptedRows,
+    DeviceMatrix, DeviceRows, DynKernels, angles::Angles, elementwise::Elementwise, internal::Coordinates,
+    low_rank::AdaptedRows,
 };
 use coel_weights::{
     config::{self, ModelSpec},
@@ -222,7 +223,7 @@ impl Fused {
 }
 
 impl Blocks for Fused {
-    fn angles(&self, positions: &[usize]) -> Vec<Angles> {
+    fn angles(&self, positions: &[Coordinates]) -> Vec<Angles> {
         self.ropes.angles(positions)
     }
 
@@ -232,12 +233,12 @@ impl Blocks for Fused {
             rows =
                 rows.chunks_exact(self.width).flat_map(|row| repeat_n(row, self.streams)).collect::<Vec<_>>().concat();
         }
-        self.enter(kernels, rows)
+        self.enter(kernels, self.first, rows)
     }
 
-    fn enter(&self, kernels: &mut dyn DynKernels, residual: Vec<f32>) -> Stream {
+    fn enter(&self, kernels: &mut dyn DynKernels, layer: usize, residual: Vec<f32>) -> Stream {
         let residual = kernels.upload(residual, self.streams * self.width);
-        self.start(kernels, residual)
+        self.layer(layer).input.read(kernels, residual)
     }
 
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32> {

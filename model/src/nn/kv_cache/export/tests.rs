@@ -112,6 +112,7 @@ impl Placed {
             history: vec![tokens(0..past)],
             hidden: None,
             adapters: BatchAdapters::default(),
+            images: Default::default(),
             gates: Vec::new(),
         };
         let mut context = ForwardContext { kernels, trunk, cache: &mut self.cache, gate_bias: None };

@@ -80,7 +80,13 @@ impl Server {
         let (end, tokens) = (agent.tokens.len() + 8, [agent.tokens.clone(), self.text(8 + 40)].concat());
         let (session, terms) = (SessionId(self.next.into()), Terms { turns: agent.turns, ..Terms::LOCAL });
         let rows = if self.admission.role == Role::Later {
-            let resume = Resume { session, capacity: tokens.len(), terms, tokens: tokens[..end - 1].to_vec() };
+            let resume = Resume {
+                session,
+                capacity: tokens.len(),
+                terms,
+                tokens: tokens[..end - 1].to_vec(),
+                images: Default::default(),
+            };
             let starts = (self.admission.resume(&resume, 0).tokens..end).step_by(STAGE_ROWS);
             starts.map(|at| self.run(session, &tokens, at..end.min(at + STAGE_ROWS), terms)).sum::<usize>()
         } else {

@@ -124,7 +124,13 @@ fn waiting_stage_sessions_hold_only_the_slots_of_snapshots() {
     let prompts: Vec<_> = (1..=6).map(|salt| tokens(64, salt)).collect();
     prompts.iter().for_each(|prompt| _ = world.chat(&prompt[..60], &[]));
     let resumed = (100..).zip(prompts.iter().rev().chain(&prompts[5..])).map(|(session, prompt)| {
-        let resume = Resume { session: SessionId(session), capacity: 100, terms: Terms::LOCAL, tokens: prompt.clone() };
+        let resume = Resume {
+            session: SessionId(session),
+            capacity: 100,
+            terms: Terms::LOCAL,
+            tokens: prompt.clone(),
+            images: Default::default(),
+        };
         world.admission.resume(&resume, 0).tokens
     });
     assert_eq!(resumed.collect::<Vec<_>>(), [60, 60, 60, 60, 0, 0, 60]);

@@ -1,0 +1,49 @@
+//! Puts a tower's rows into a batch: in place of the placeholders' embeddings, and on top of the first layers' outputs.
+
+use std::sync::Arc;
+
+use coel_kernels::internal::ImageLayout;
+use coel_weights::config::ModelSpec;
+
+use super::batch::SequenceChunk;
+
+/// A tower's output for one image, `[tokens, (1 + deepstack) * hidden]`: for each token its embedding, then its
+/// deepstack rows.
+pub type ImageRows = Arc<[f32]>;
+
+/// The images of each chunk of a batch. Both lists may be empty if no chunk has any.
+#[derive(Clone, Default)]
+pub(crate) struct BatchImages {
+    pub(crate) layouts: Vec<ImageLayout>,
+    /// The rows of the one image that a chunk overlaps, unless the layers read none.
+    pub(crate) rows: Vec<Option<ImageRows>>,
+}
+
+impl BatchImages {
+    /// The tower's rows that enter the model before `layer`, each with its index in the batch.
+    pub(super) fn before(&self, layer: usize, chunks: &[SequenceChunk], hidden: usize) -> Vec<(usize, &[f32])> {
+        let (mut found, mut first) = (Vec::new(), 0);
+        for ((chunk, layout), rows) in chunks.iter().zip(&self.layouts).zip(&self.rows) {
+            let (end, parts) = (chunk.past + chunk.tokens.len(), 1 + layout.style().deepstack);
+            if let Some(rows) = rows.as_ref().filter(|_| layer < parts) {
+                for span in layout.overlapping(chunk.past..end) {
+                    found.extend((span.start.max(chunk.past)..span.end().min(end)).map(|position| {
+                        let token = span.first_row + position - span.start;
+                        (first + position - chunk.past, &rows[(token * parts + layer) * hidden..][..hidden])
+                    }));
+                }
+            }
+            first += chunk.tokens.len();
+        }
+        found
+    }
+
+    /// Overwrites the placeholders among the `embeddings` of `chunks`.
+    pub(super) fn replace(&self, embeddings: &mut [f32], chunks: &[SequenceChunk], spec: &ModelSpec) {
+        // The executors scale every embedding, but a tower's rows must enter unscaled.
+        let scale = spec.multipliers().map_or(1.0, |multipliers| multipliers.embedding_multiplier);
+        for (index, row) in self.before(0, chunks, spec.config().hidden_size) {
+            embeddings[index * row.len()..].iter_mut().zip(row).for_each(|(to, value)| *to = value / scale);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Submits an admitted request to the scheduler in segments, and fetches the image rows that each needs.
+//!
+//! A request without images is one segment. Otherwise a segment ends before an image whose rows have not arrived, and a
+//! bidirectional span is a segment of its own. A request that waits for rows keeps its pages, and delays no batch.
+//!
+//! A session holds the rows of one image at a time, which bounds their memory however long its history is.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use coel_kernels::internal::ImageLayout;
+use tokio::sync::oneshot;
+
+use super::{Batches, OpenRequest};
+use crate::{
+    lossy::ReducedPrompt,
+    nn::images::ImageRows,
+    serve::{expert_source::SourceError, ids::RequestId, images::SharedSource},
+};
+
+/// The rows of a session's next image.
+pub(super) struct Fetch {
+    key: [u8; 32],
+    /// The number of rows that the image's spans read, and the values in each.
+    shape: [usize; 2],
+    reply: oneshot::Receiver<Result<ImageRows, String>>,
+    result: Option<Result<ImageRows, String>>,
+}
+
+impl Fetch {
+    fn start(key: [u8; 32], source: &SharedSource, images: &ImageLayout, hidden: usize) -> Self {
+        let spans = images.spans().iter().filter(|span| span.key == key);
+        let count = spans.map(|span| span.first_row + span.positions().len()).fold(0, usize::max);
+        let (sender, reply) = oneshot::channel();
+        source.0.fetch(key, sender);
+        Self { key, shape: [count, (1 + images.style().deepstack) * hidden], reply, result: None }
+    }
+
+    /// Ready once, when the source replies.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.result.is_some() {
+            return Poll::Pending;
+        }
+        let (reply, [count, width]) = (ready!(Pin::new(&mut self.reply).poll(context)), self.shape);
+        self.result = Some(match reply {
+            Err(_) => Err("the request for an image's rows was dropped".into()),
+            Ok(Ok(rows)) if rows.len() / width < count || !rows.len().is_multiple_of(width) => {
+                Err(format!("the vision tower returned {} values for {count} rows of {width}", rows.len()))
+            }
+            Ok(Ok(rows)) if !rows.iter().all(|value| value.is_finite()) => {
+                Err("the vision tower returned values that are not finite".into())
+            }
+            Ok(result) => result,
+        });
+        Poll::Ready(())
+    }
+
+    pub(super) fn rows(&self) -> Option<ImageRows> {
+        self.result.clone()?.ok()
+    }
+}
+
+impl Batches {
+    /// Submits the request's next segment, unless it has to wait for an image.
+    pub(super) fn submit(&mut self, id: RequestId) {
+        let ready_end = self.fetch_image(id);
+        let request = self.requests.get_mut(&id).expect("the request is open");
+        let OpenRequest { session, position, .. } = *request;
+        request.awaits_image = ready_end == Ok(position);
+        let end = match ready_end {
+            Ok(_) if request.awaits_image => return self.scheduler.gone(session),
+            Ok(end) => end,
+            Err(why) => {
+                self.fetches.remove(&session);
+                self.admission.cancel(session, id);
+                return self.requests.remove(&id).expect("the request is open").fail(SourceError::Failed(why).into());
+            }
+        };
+        match request.options.images.bidirectional(position..end).first() {
+            Some(span) if span.start <= position => self.scheduler.submit_whole(id, session, span.end() - position),
+            Some(span) => self.scheduler.submit(id, session, span.start - position),
+            // Drafts are scheduled as decode, unless earlier rows must be prefilled first, as after a preemption.
+            None if request.kind.floor(request.end).is_some_and(|floor| position >= floor) => {
+                self.scheduler.submit_drafts(id, session, end - position);
+            }
+            None => {
+                let multiple = request.options.prompt.map_or(1, ReducedPrompt::chunk_multiple);
+                self.scheduler.submit_in_multiples(id, session, end - position, multiple);
+            }
+        }
+    }
+
+    /// Submits the requests whose image has arrived.
+    pub(super) fn submit_awaiting(&mut self) {
+        let awaiting = self.requests.iter().filter(|(_, request)| request.awaits_image);
+        Vec::from_iter(awaiting.map(|(id, _)| *id)).into_iter().for_each(|id| self.submit(id));
+    }
+
+    /// Fetches the request's next image, and returns the position up to which it lacks no rows.
+    fn fetch_image(&mut self, id: RequestId) -> Result<usize, String> {
+        let OpenRequest { session, position, end, ref options, .. } = self.requests[&id];
+        let (images, hidden) = (&options.images, self.state.config.hidden_size);
+        let reads_rows = self.state.layers().start <= images.style().deepstack;
+        let Some(source) = options.image_source.as_ref().filter(|_| reads_rows) else { return Ok(end) };
+        // On a stage, the image may continue in a later request.
+        let next = images.overlapping(position..usize::MAX).first().map(|span| span.key);
+        self.fetches.retain(|owner, fetch| *owner != session || Some(fetch.key) == next);
+        let spans @ [first, ..] = images.overlapping(position..end) else { return Ok(end) };
+        let fetch = self.fetches.entry(session).or_insert_with(|| Fetch::start(first.key, source, images, hidden));
+        match &fetch.result {
+            None => Ok(first.start.max(position)),
+            Some(Ok(_)) => Ok(spans.iter().find(|span| span.key != first.key).map_or(end, |span| span.start)),
+            Some(Err(why)) => Err(why.clone()),
+        }
+    }
+}
