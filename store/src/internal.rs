@@ -14,6 +14,7 @@ pub use crate::manifest::nesting::Nesting;
 pub use crate::runtime::share_timer;
 pub use crate::size::Rounded;
 pub use crate::state::attachments::Provenance;
+pub use crate::state::encoders::EncoderEntry;
 pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
 
 use crate::ids::NodeId;

@@ -133,6 +133,8 @@ fn sample_details() -> ModelDetails {
         ladder: None,
         provenance: None,
         mtp: None,
+        tower: None,
+        embedder: None,
     }
 }
 

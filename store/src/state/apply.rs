@@ -108,6 +108,13 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
     if let Some(origin) = origin {
         authorize(state, authority(change), origin)?;
     }
+    match change {
+        Change::SetDefault(id) | Change::Pin(id, _) | Change::Ladder(id, _) | Change::Model(id, _) => {
+            state.check_chat_model(id)?;
+        }
+        Change::Reside(change) => change.loaded.keys().try_for_each(|id| state.check_chat_model(*id))?,
+        _ => {}
+    }
     let mut outcome = Outcome::Done;
     match change {
         Change::Members(command) => outcome = members::step(state, command, origin)?,

@@ -1,6 +1,6 @@
 //! Data that is added to a model after its registration: further precisions and its calibration.
 
-use super::{Model, ModelDetails};
+use super::{EncoderEntry, Model, ModelDetails};
 use crate::ids::{BlobId, ModelId, NodeId};
 use crate::ladder::{Ladder, Ranges, Rungs};
 use crate::manifest::BlobEntry;
@@ -100,6 +100,9 @@ pub enum Attachment {
     /// Sets the multi-token prediction layer.
     #[doc(hidden)]
     Mtp(Arc<BlobEntry>),
+    /// Sets the vision tower.
+    #[doc(hidden)]
+    Tower(Arc<EncoderEntry>),
 }
 
 impl ModelDetails {

@@ -304,6 +304,14 @@ pub enum UpdateRefusal {
     /// The rungs of a precision ladder, or their hashes, break a rule.
     #[error("invalid precision ladder: {0}")]
     Ladder(String),
+    /// The entry of a vision tower or an embedding model breaks a rule.
+    #[doc(hidden)]
+    #[error("invalid encoder: {0}")]
+    Encoder(String),
+    /// The update is only valid for a model that generates text.
+    #[doc(hidden)]
+    #[error("'{0}' is an embedding model or a reranker, and this needs a chat model")]
+    Embedder(String),
 }
 
 impl UpdateRefusal {
@@ -328,6 +336,8 @@ impl UpdateRefusal {
             Self::StaleResidency { .. } | Self::Residency(_) => "read the residency again and plan from that",
             Self::ManifestChanged(_) => "extend its present manifest, and retry",
             Self::Ladder(_) => "import or pull two or three GGUF files of the same model",
+            Self::Encoder(_) => "import or pull other files",
+            Self::Embedder(_) => "`coel ls` lists the models",
             Self::NotForModel(_) => "propose it as a plain command",
         }
     }

@@ -8,7 +8,7 @@
 //!   placement and the settings, and passes them on if the default changes. Entries that name no model apply to it.
 //! - The first entry that distinguishes between models starts the multi-model phase, and fixes [`MeshState::implied`]
 //!   at the current default. Entries that name no model keep applying to that model, because their authors had not seen
-//!   the new phase yet. Removing the last model returns to the single-model phase.
+//!   the new phase yet. Removing the last chat model returns to the single-model phase.
 
 pub(crate) mod snapshot;
 
@@ -48,15 +48,17 @@ impl MeshState {
                 return apply_change(&mut next, change, origin).inspect(|_| *self = next);
             }
             Change::SetDefault(id) => is_other(id),
+            Change::Register { details: Some(details), .. } if details.embedder.is_some() => false,
             Change::Register { id, announces, .. } => announces && !self.models.contains_key(&id),
             Change::Reside(_) => true,
             _ => false,
         };
         let outcome = apply_change(self, change, origin)?;
         if tells_apart {
-            self.implied = self.implied.or(default).filter(|_| !self.models.is_empty());
+            self.implied = self.implied.or(default).filter(|_| self.default.is_some());
         } else if let Change::Register { id, .. } = change
             && Some(id) < default
+            && !self.is_embedder(id)
             && self.default_record().placement.is_none()
         {
             self.pass_on(id);

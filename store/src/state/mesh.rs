@@ -33,7 +33,7 @@ pub struct MeshState {
     /// The meshes that this one was recovered from, the latest last.
     pub former: Vec<FormerMesh>,
     pub settings: MeshSettings,
-    /// The model that serves requests that name no model. It is set whenever any model is registered.
+    /// The model that serves requests that name no model. It is set whenever a chat model is registered.
     pub default: Option<ModelId>,
     /// The registered models. An entry for one model leaves the other records' pointers unchanged.
     pub models: BTreeMap<ModelId, Arc<ModelRecord>>,

@@ -18,6 +18,7 @@ pub mod apply;
 pub(crate) mod attachments;
 mod change;
 pub mod command;
+pub(crate) mod encoders;
 pub mod extensions;
 pub(crate) mod labels;
 pub(crate) mod legacy;
@@ -27,6 +28,7 @@ mod queries;
 pub use crate::compat::views::{Replicated, State};
 
 use self::attachments::{AttachedManifest, Preparation, Provenance};
+use self::encoders::EncoderEntry;
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer};
 use crate::ladder::Ladder;
 use crate::precision::Precision;
@@ -159,6 +161,14 @@ pub struct ModelDetails {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtp: Option<Arc<crate::manifest::BlobEntry>>,
+    /// The vision tower, which the model's id does not cover.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tower: Option<Arc<EncoderEntry>>,
+    /// Set if the model is an embedding model or a reranker.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub embedder: Option<Arc<EncoderEntry>>,
 }
 
 impl ModelDetails {
@@ -187,6 +197,10 @@ impl ModelDetails {
         }
         self.attached = self.attached.or(newer.attached);
         self.mtp = newer.mtp.clone().or(self.mtp.take());
+        match &mut self.embedder {
+            Some(known) => newer.embedder.iter().for_each(|newer| known.clone_from(newer)),
+            None => self.tower = newer.tower.clone().or(self.tower.take()),
+        }
         if let Some(newer) = newer.provenance.as_deref() {
             self.provenance = Some(Provenance { replaces: self.replaces(), ..newer.clone() }.into());
         }

@@ -20,7 +20,7 @@ const WIRE_PRECISIONS_MAX: usize = 16;
 /// Maximum size of a model's per-expert table, which then takes at most 640 KiB of a snapshot.
 pub(super) const COUNTS_MAX: usize = 1 << 17;
 
-/// Registers a model. The first model becomes the default and is loaded. The planner decides whether to load later
+/// Registers a model. The first chat model becomes the default and is loaded. The planner decides whether to load later
 /// ones.
 pub(super) fn register(
     state: &mut MeshState,
@@ -34,6 +34,7 @@ pub(super) fn register(
         staying(state, id)?;
     }
     check(model, details)?;
+    details.tower.iter().chain(&details.embedder).try_for_each(|encoder| encoder.check())?;
     details.ladder.iter().try_for_each(|ladder| ladder.check()).map_err(UpdateRefusal::Ladder)?;
     if let Some(record) = state.models.get_mut(&id) {
         register_again(Arc::make_mut(record), id, model, details)?;
@@ -42,6 +43,9 @@ pub(super) fn register(
     let replaced = details.replaces().filter(|old| announces && state.named(&model.name) == Some(*old));
     if let Some(old) = replaced {
         staying(state, old)?;
+        if details.embedder.is_none() {
+            state.check_chat_model(old)?;
+        }
     }
     if origin.is_some() {
         at_most("models of the mesh", state.models.len() + usize::from(replaced.is_none()), MODELS_MAX)?;
@@ -51,12 +55,16 @@ pub(super) fn register(
     {
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
     }
-    let mut record = Arc::unwrap_or_clone(std::mem::take(&mut state.template));
+    let is_embedder = details.embedder.is_some();
+    let mut record =
+        Arc::unwrap_or_clone(if is_embedder { Arc::default() } else { std::mem::take(&mut state.template) });
     let mut details = details.without_hashes();
     details.drop_replaced_slices();
     details.provenance.iter_mut().for_each(|it| it.replaces = replaced);
     (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details));
-    if let Some(old) = replaced {
+    if is_embedder {
+        replaced.into_iter().for_each(|old| super::replacement::retire(state, old, id));
+    } else if let Some(old) = replaced {
         super::replacement::hand_over(state, old, id, &mut record);
     } else if state.default.is_none() {
         (state.default, record.resident) = (Some(id), Some(Resident::new(state.loads, None)));
@@ -101,6 +109,10 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
         }
         Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
         Attachment::Mtp(blob) => details.mtp = Some(blob.clone()),
+        Attachment::Tower(tower) => {
+            tower.check()?;
+            details.tower = Some(tower.clone());
+        }
         Attachment::Ladder(_) | Attachment::Ranges(_) => unreachable!("these decode into changes of their own"),
     }
     details.drop_replaced_slices();

@@ -6,19 +6,17 @@ use crate::ids::ModelId;
 use crate::state::extensions::Wish;
 use crate::state::mesh::{MeshState, ModelRecord};
 use crate::state::{ModelDetails, Placement};
-use std::mem::take;
 use std::sync::Arc;
 
 /// Copies the user's settings from `old_id` to `new` and marks the old model for removal. The old model keeps its
 /// adapters until it is removed, because its running requests may use them.
 pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new: &mut ModelRecord) {
-    let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
-    Arc::make_mut(&mut old.registration).name = format!("replaced-{}", &old_id.to_string()[..12]);
-    new.wish = match old.wish.replace(Wish::Remove) {
+    let Some(old) = state.models.get(&old_id) else { return };
+    new.wish = match old.wish {
         Some(Wish::Unload) => None,
         wish => wish.or(old.resident.as_ref().map(|_| Wish::Load)),
     };
-    new.pinned = take(&mut old.pinned);
+    new.pinned = old.pinned;
     new.deployment.adapters.clone_from(&old.deployment.adapters);
     new.deployment.context_floor = old.deployment.context_floor;
     new.precision.preference = old.precision.preference;
@@ -36,6 +34,19 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
             drop_reports(new, |_| true);
         }
     }
-    state.aliases.values_mut().chain(&mut state.default).filter(|it| **it == old_id).for_each(|it| *it = id);
+    state.default.iter_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
+    retire(state, old_id, id);
+}
+
+/// Gives the aliases of `old_id` to `id`, and frees its name. A chat model is removed once the planner has drained it,
+/// and an embedding model at once.
+pub(super) fn retire(state: &mut MeshState, old_id: ModelId, id: ModelId) {
+    let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
+    Arc::make_mut(&mut old.registration).name = format!("replaced-{}", &old_id.to_string()[..12]);
+    (old.wish, old.pinned) = (Some(Wish::Remove), false);
+    state.aliases.values_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
     state.revision += 1;
+    if state.is_embedder(old_id) {
+        super::residency::remove(state, old_id);
+    }
 }

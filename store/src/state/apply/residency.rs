@@ -38,6 +38,12 @@ pub(super) fn pin(state: &mut MeshState, id: ModelId, pinned: bool) -> Step<()> 
 }
 
 pub(super) fn wish(state: &mut MeshState, id: ModelId, wish: Wish) -> Step<()> {
+    if wish == Wish::Remove && state.is_embedder(id) {
+        state.revision += 1;
+        remove(state, id);
+        return Ok(());
+    }
+    state.check_chat_model(id)?;
     let record = match staying(state, id) {
         Err(_) if wish == Wish::Remove => return Ok(()),
         record => Arc::make_mut(record?),
@@ -120,10 +126,10 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
     Ok(())
 }
 
-fn remove(state: &mut MeshState, id: ModelId) {
+pub(super) fn remove(state: &mut MeshState, id: ModelId) {
     let Some(record) = state.models.remove(&id) else { return };
     if state.default == Some(id) {
-        let next = state.models.iter().min_by_key(|&(_, next)| {
+        let next = state.models.iter().filter(|(_, next)| next.details.embedder.is_none()).min_by_key(|&(_, next)| {
             (next.wish == Some(Wish::Remove), next.resident.is_none(), &next.registration.name)
         });
         state.default = next.map(|(id, _)| *id);
@@ -140,6 +146,7 @@ fn remove(state: &mut MeshState, id: ModelId) {
         attached: record.details.attached,
         ladder: record.details.ladder.clone(),
         mtp: record.details.mtp.as_ref().map(|blob| blob.id),
+        encoder: record.details.encoder().into_iter().flat_map(|it| it.blobs()).map(|blob| blob.id).collect(),
     };
     state.removed.insert(id, removed);
     super::ladder::trim_removed(state);

@@ -84,6 +84,10 @@ pub struct Removed {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtp: Option<BlobId>,
+    /// The blobs of its vision tower, or of the embedding model that it is.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub encoder: Vec<BlobId>,
 }
 
 impl Removed {

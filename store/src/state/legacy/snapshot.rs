@@ -89,7 +89,8 @@ pub(crate) fn upgrade(state: StoredState, mut rest: StoredExtensions) -> MeshSta
     let (default, implied, mut loaded, unloaded_at, mut others) = match rest.table {
         Some(table) => (Some(table.default), Some(table.original), table.loaded, table.unloaded_at, table.others),
         None => {
-            let default = placement.as_ref().map(|placed| placed.model).or(models.keys().next().copied());
+            let first = models.keys().find(|id| rest.details.get(id).is_none_or(|details| details.embedder.is_none()));
+            let default = placement.as_ref().map(|placed| placed.model).or(first.copied());
             let loaded = default.map(|id| (id, Resident::new(rest.loads, None))).into_iter().collect();
             (default, None, loaded, BTreeMap::new(), BTreeMap::new())
         }
