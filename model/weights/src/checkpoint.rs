@@ -9,6 +9,7 @@
 //! Tokenizer and chat template files are listed but not parsed here. For a GGUF file, [`gguf`] generates them and maps
 //! the tensor names.
 
+pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 

@@ -1,12 +1,14 @@
 //! Reads manifests from the disk, to find the blobs that models use.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use coel_store::internal::{MeshState, import_note};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelId, PartKey};
 
+use super::encoders::read_note;
 use super::inventory::spare::WeightFile;
 pub(crate) use super::inventory::used::{UsedBlobs, manifest_blobs};
 use super::registry::{ModelRegistry, held_manifest};
@@ -26,10 +28,11 @@ impl UsedBlobs {
         for model in models {
             let attached = state.record(model).details.attached;
             used.ids.extend(manifest_blobs(model, attached));
-            used.add_mtp(&state.record(model).details);
+            used.add_logged(&state.record(model).details);
             used.add_ladder(state.record(model).details.ladder.as_deref());
             match manifest_of(model, attached, blobs, registry) {
                 Some(manifest) => used.ids.extend(manifest.blobs().map(|blob| blob.id)),
+                None if state.is_embedder(model) => {}
                 None => used.unknown = Some(model),
             }
             for version in state.deployment(model).adapters.values().flatten() {
@@ -43,6 +46,11 @@ impl UsedBlobs {
             }
         }
         used
+    }
+
+    /// Adds the tower of a model that the log does not list, so that it can be restored. Reads from the disk.
+    pub(crate) fn add_noted(&mut self, data: &Path, model: ModelId) {
+        self.ids.extend(read_note(data, model).map(|entry| entry.weights.id));
     }
 
     /// Replaces the lengths in `pending` with the ids of the ladder ranges that this node has downloaded. `state` must

@@ -2,6 +2,8 @@
 
 pub(crate) mod blob_users;
 pub mod cloud;
+pub(crate) mod encoder_files;
+pub(crate) mod encoders;
 pub(crate) mod imports;
 pub mod inventory;
 pub mod registry;

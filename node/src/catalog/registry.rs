@@ -1,4 +1,4 @@
-//! Caches each model's metadata: manifest, configuration, tokenizer and chat template.
+//! Caches each chat model's metadata: manifest, configuration, tokenizer and chat template.
 //!
 //! Every member fetches these small files, because the leader plans with them and every node can be a home. Entries are
 //! verified against the model id, except for the [extra files](ExtraFiles), which come from the log. An entry is either
@@ -342,6 +342,7 @@ impl ModelRegistry {
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
+        state.check_chat_model(id).map_err(|refusal| RegistryError::Unusable(refusal.to_string()))?;
         let details = &state.record(id).details;
         let was_sliced_later =
             details.attached.is_some() && details.preparation.as_ref().is_some_and(|it| it.has_slices());
@@ -364,7 +365,8 @@ impl ModelRegistry {
     /// Whether the model is unknown only because its files on this disk have not been read yet, as after a restart.
     pub(crate) fn is_unread(&self, id: ModelId) -> bool {
         let has_failed = self.failed.borrow().contains(&id);
-        !has_failed && self.get(id).is_none() && self.blobs.has(&BlobId(id.0))
+        let is_embedder = self.state.get().is_some_and(|state| state.borrow().is_embedder(id));
+        !has_failed && !is_embedder && self.get(id).is_none() && self.blobs.has(&BlobId(id.0))
     }
 
     /// [`Self::obtain`] with these details instead of the log's.

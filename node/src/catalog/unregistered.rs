@@ -86,6 +86,7 @@ impl Unregistered {
         let mut all = Vec::from_iter(manifest.map(|manifest| Attachment::Manifest { expect: None, manifest }));
         all.extend(is_calibration.then(|| Attachment::Calibration(Box::new((self.model.clone(), own.clone())))));
         all.extend(own.mtp.clone().filter(|_| known.mtp.is_none()).map(Attachment::Mtp));
+        all.extend(own.tower.clone().filter(|_| known.tower.is_none()).map(Attachment::Tower));
         if let Some((own, known)) = own.preparation.as_ref().zip(known.preparation.as_ref()) {
             all.extend((own.is_urgent && !known.is_urgent).then_some(Attachment::Urgency));
             all.extend((own.problem != known.problem).then(|| Attachment::Problem(own.problem.clone())));

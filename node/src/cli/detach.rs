@@ -113,7 +113,7 @@ impl<'a> Background<'a> {
             let status = if is_own { Scope::from(self.data).status().await.ok() } else { None };
             self.check()?;
             if let Some(status) = status {
-                let has_no_model = status.models.is_empty() && (status.leader.is_some() || status.extra.local);
+                let has_no_model = status.selected_model().is_none() && (status.leader.is_some() || status.extra.local);
                 let watched = listening_since.get_or_insert_with(Instant::now).elapsed();
                 if status.readiness.ready || has_no_model || watched >= WATCH_PERIOD {
                     return Ok(());

@@ -10,6 +10,7 @@ use coel_model::weights::input::path;
 use super::print::Progress;
 use super::{Failure, block_on, console, paths};
 use crate::catalog::cloud::standalone;
+use crate::catalog::encoder_files::{NOT_A_CHAT_MODEL, is_embedder};
 
 /// The remote checkpoint that a model argument names; `None` for a path.
 fn remote(model: &Path) -> Result<Option<Location>, Failure> {
@@ -21,14 +22,19 @@ fn remote(model: &Path) -> Result<Option<Location>, Failure> {
     }
 }
 
+/// Refuses a local embedding model or reranker.
+fn chat_model(path: PathBuf) -> Result<PathBuf, Failure> {
+    if is_embedder(&path) { Err(Failure::new(format!("{}: {NOT_A_CHAT_MODEL}", path.display()))) } else { Ok(path) }
+}
+
 /// Resolves a model argument to a local directory or GGUF file. The result is the argument itself, a file in Ollama's
 /// store, or a cached copy of a remote model, which is downloaded if necessary.
 pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
     if let Some(found) = paths::in_ollama(model)? {
-        return Ok(found.file);
+        return chat_model(found.file);
     }
     let mut dir = folder_of(model).to_owned();
-    let Some(location) = remote(model)? else { return Ok(dir) };
+    let Some(location) = remote(model)? else { return chat_model(dir) };
     if !location.is_on_hub() && location.gguf().is_none() {
         return Err(Failure::usage(format!(
             "{location}: give a folder or a Hub name, or the address of a GGUF file; `coel model pull` reads other sources"
@@ -52,7 +58,7 @@ pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
     let model = &paths::in_ollama(model)?.map_or_else(|| model.clone(), |found| found.file);
     Ok(match remote(model)? {
         Some(location) => ModelFolder::Checkpoint(standalone::headers(&location).await?.headers().clone()),
-        None => ModelFolder::open(model)?,
+        None => ModelFolder::open(&chat_model(model.clone())?)?,
     })
 }
 

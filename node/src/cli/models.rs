@@ -165,8 +165,10 @@ impl SetDefault {
         let model: ModelSummary = match &self.model {
             Some(model) => send(Scope::new(data, model), ModelRequest::Default).await?,
             None => {
-                let default = summaries(data).await?.into_iter().find(|model| model.default);
-                default.ok_or_else(|| Failure::new(format!("the mesh {NO_MODELS}")))?
+                let models = summaries(data).await?;
+                let lack = if models.is_empty() { NO_MODELS } else { "has no chat model, and therefore no default" };
+                let default = models.into_iter().find(|model| model.default);
+                default.ok_or_else(|| Failure::new(format!("the mesh {lack}")))?
             }
         };
         if self.client.output.json {

@@ -16,6 +16,7 @@ use coel_model::weights::input::fault;
 use coel_model::weights::input::path::{PathError, clean};
 
 use super::Failure;
+use crate::catalog::encoder_files::is_embedder;
 use crate::import::ollama::OllamaModel;
 
 type BoxedError = Box<dyn std::error::Error + Send + Sync>;
@@ -104,7 +105,7 @@ pub(super) fn for_node(path: &Path) -> Result<PathBuf, Failure> {
 pub(super) fn checkpoint_for_node(path: &Path) -> Result<PathBuf, Failure> {
     let dir = folder_of(path);
     let failure: fn(_) -> Failure = match fs::metadata(dir) {
-        Ok(found) if found.is_dir() => return for_node(dir),
+        Ok(found) if found.is_dir() || is_embedder(dir) => return for_node(dir),
         // Let the node try: it may run as another user, who can read the path.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return for_node(dir),
         Ok(_) => Failure::usage,

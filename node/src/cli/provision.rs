@@ -138,6 +138,9 @@ async fn until_served(data: &Path, mut model: ModelInfo, gives_up: bool) -> Resu
         }
         let is_removed = async || Scope::from(data).status().await.is_ok_and(|status| !status.models.contains(&model));
         match waited {
+            Ok(status) if status.selected_summary().is_some_and(|it| !it.kind.generates()) => {
+                note(format_args!("Serving {} at {}/v1", model.name, status.api));
+            }
             Ok(status) => announce(&model, &status),
             // Removing the model must not stop a long-running node.
             Err(_) if !gives_up && is_removed().await => {
@@ -322,6 +325,7 @@ async fn wait_until_ready(
         // Poll less often if the status is slow to build. It lists every expert, so frequent polling would take CPU
         // time from loading the model.
         let pause = (10 * asked.elapsed()).clamp(POLL_PERIOD, 10 * POLL_PERIOD);
+        let is_embedder = status.selected_summary().is_some_and(|model| !model.kind.generates());
         let is_unloaded = |model: &ModelSummary| match model.state {
             // In local mode (without quorum), a model may stay in `Loading` until it is requested, so request it.
             ModelState::Loading => model.local,
@@ -342,7 +346,7 @@ async fn wait_until_ready(
             }
         }
         let readiness = &status.readiness;
-        if readiness.ready || is_enough(&status) {
+        if readiness.ready || is_embedder || is_enough(&status) {
             return Ok(status);
         }
         let (steps, id) = (&status.extra.progress, status.selected_model().map_or("", |model| model.id.as_str()));

@@ -79,9 +79,11 @@ impl CommandHandles {
         }
     }
 
-    /// The handles for the model that a request names. Without `deployments`, returns `self`.
+    /// The handles for the chat model that a request names. Without `deployments`, returns `self`.
     fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> Result<Self, String> {
-        deployments.map_or_else(|| Ok(self.clone()), |deployments| Ok(self.scoped(&deployments.find(asked)?)))
+        let Some(deployment) = deployments.map(|all| all.find(asked)).transpose()? else { return Ok(self.clone()) };
+        let checked = deployment.model.iter().try_for_each(|id| self.view.mesh().check_chat_model(*id));
+        checked.map(|()| self.scoped(&deployment)).map_err(|refusal| refusal.to_string())
     }
 
     /// The handles for each registered model.

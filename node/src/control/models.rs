@@ -177,7 +177,9 @@ pub(super) async fn handle(
             })
         }
         ModelRequest::Template { source } => {
-            json!(template::handle(view, &importer.registry, find()?.0, source).await?)
+            let id = find()?.0;
+            view.mesh().check_chat_model(id).map_err(|refusal| refusal.to_string())?;
+            json!(template::handle(view, &importer.registry, id, source).await?)
         }
         ModelRequest::Default => {
             let (id, deployment) = find()?;

@@ -77,8 +77,8 @@ impl ImportContext {
                     meta: importer.registry.registered(id).unwrap_or(meta),
                     name: model.name.clone(),
                 }),
-                // Skip a model that this release cannot read. It cannot be the same as the checkpoint, which is
-                // readable.
+                // Skip an embedding model, or a model that this release cannot read. Neither can be the same as a
+                // readable checkpoint.
                 Err(RegistryError::Unusable(_)) => {}
                 Err(error) => {
                     warn!(model = model.name, %error, "cannot compare the checkpoint with this model until it is sliced");
@@ -134,13 +134,18 @@ impl ImportContext {
         if self.predecessor().is_some() {
             return Ok(());
         }
+        self.check_name_for(importer, &Vec::from_iter(candidates.iter().map(|model| model.meta.id)))
+    }
+
+    /// Like [`Self::check_name`], for a checkpoint that replaces no model.
+    pub fn check_name_for(&self, importer: &Importer, candidates: &[ModelId]) -> Result<(), String> {
         let log = importer.view.mesh();
         let check = |id: ModelId| {
             let registered = log.registration(id).map(|model| &model.name);
             log.check_registration(id, self.asked.as_ref().or(registered).unwrap_or(&self.called))
         };
         let is_default_taken = self.asked.is_none() && log.find(&self.called).is_some();
-        let alike = candidates.iter().map(|model| model.meta.id);
+        let alike = candidates.iter().copied();
         let outcomes: Vec<_> = alike.chain([NEW_MODEL]).chain(self.lost.iter().copied()).map(check).collect();
         match outcomes.into_iter().reduce(|first, next| if next.is_ok() { next } else { first }) {
             Some(Err(_)) if log.models.len() >= MODELS_MAX && candidates.is_empty() => {
@@ -171,7 +176,7 @@ impl ImportContext {
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();
         // Only the first model inherits the setting of `coel model precision`.
-        let wanted = if state.models.is_empty() { state.precision().bounds } else { Bounds::AUTO };
+        let wanted = if state.default.is_none() { state.precision().bounds } else { Bounds::AUTO };
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             // A ladder's higher rungs have the precisions that this file lacks.
             _ if self.ladder.is_some() => {}
@@ -187,7 +192,7 @@ impl ImportContext {
 /// can be expected. That is the case while a member is down, or while the mesh cannot serve any model yet.
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
     let mesh = importer.view.model_inputs();
-    let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());
+    let is_serving = mesh.state.chat_models().any(|id| mesh.can_hold(id, Bounds::AUTO).is_ok());
     // If the only member cannot hold even one layer, it could not run a stage after other nodes join either.
     let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
     if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {

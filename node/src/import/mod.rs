@@ -2,7 +2,7 @@
 //!
 //! A local checkpoint is hashed in place ([`cut`]), and a remote one is downloaded by the nodes together ([`pull`]). If
 //! the log is lost, a model is registered again from the weights on disk ([`restore`]). Several GGUF files of one model
-//! become its precisions (`ladder`).
+//! become its precisions (`ladder`). Vision towers and embedding models are `encoders`.
 //!
 //! A checkpoint is registered only after all its weights are hashed and checked, so a bad one leaves no trace in the
 //! mesh. A ladder's other rungs may be hashed later. Slicing and calibration follow in the `background`, unless the
@@ -13,6 +13,7 @@ pub(crate) mod ahead;
 pub(crate) mod background;
 mod calibration;
 mod cut;
+mod encoders;
 mod error;
 mod files;
 mod hash;
@@ -48,6 +49,7 @@ pub use source::default_name;
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::CloudModels;
+use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Limits;
 use crate::mesh::weights::quota::Disk;
@@ -176,7 +178,14 @@ pub(crate) async fn import_until(
     let _tracker = importer.blobs.track();
     // A lagging follower would mistake a registered checkpoint for a new one, and then find its name taken.
     importer.view.catch_up().await;
+    let (path, tokens_max) = (dir.clone(), ollama.as_ref().and_then(|model| model.context_tokens));
+    let embedder = run_blocking(move || FoundEncoder::embedder(&path, tokens_max)).await;
+    let embedder =
+        embedder.map_err(|why| encoders::about(&dir, format!("cannot import this embedding model: {why}")))?;
     if !rungs.is_empty() {
+        if embedder.is_some() {
+            return Err(encoders::NO_LADDER.into());
+        }
         rungs.insert(0, dir);
         return Ok(Box::pin(ladder::import(importer, rungs, name, until, &turn)).await?);
     }
@@ -184,7 +193,13 @@ pub(crate) async fn import_until(
     let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
     let mut context = ImportContext::new(importer, name.filter(|_| !is_tag), called.clone()).await;
     context.ollama = ollama;
-    let model = import_checkpoint(importer, dir, context, until, &turn).await?;
+    let model = match embedder {
+        Some(found) => {
+            context.locate_path(importer, &dir);
+            Box::pin(encoders::import_embedder(importer, found, context, &turn)).await?
+        }
+        None => import_checkpoint(importer, dir, context, until, &turn).await?,
+    };
     if is_tag {
         add_source_alias(importer, &model, &called).await;
     }
@@ -208,13 +223,14 @@ async fn import_checkpoint(
 ) -> Result<ModelInfo, String> {
     context.locate_path(importer, &dir);
     // The closure holds the import lock until the blocking work ends, which is soon after this future is dropped.
-    let mut progress = turn.progress();
+    let (mut progress, shown) = (turn.progress(), turn.clone());
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
         let (hashed, ahead) = cut(&importing, &checkpoint, &context, &mut progress)?;
         let mut assembled = hashed.assemble(&importing, &context, until, &mut progress)?;
         assembled.details.mtp = mtp::hash(&importing, &checkpoint);
+        assembled.details.tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
         Ok::<_, String>((assembled, ahead))
     });
     let (assembled, _ahead) = assembled.await?;

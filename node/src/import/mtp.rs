@@ -1,24 +1,22 @@
 //! Adds a checkpoint's MTP layer to its model, as one blob outside the manifest. A failure never fails the import.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::internal::mtp_part;
 use coel_model::weights::parts::Part;
-use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId, Slices};
+use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId};
 use tracing::warn;
 
 use super::Importer;
 use super::ahead::Ahead;
 use super::cut::Cut;
-use super::pull::part::PartPuller;
-use super::registration::promised_bytes;
-use super::slices::check_room;
+use super::pull::download::download_part;
 use super::turn::Turn;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::config::Size;
 
+pub(super) const LAYER: &str = "the multi-token prediction layer";
 const LEFT_OUT: &str = "the multi-token prediction layer is left out";
 
 fn blob_bytes(part: &Part) -> u64 {
@@ -53,7 +51,7 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
         return;
     }
     let pulled = async {
-        let blobs = download(importer, importer.pulled.clone(), checkpoint, &part, 0, turn).await?;
+        let blobs = download_part(importer, importer.pulled.clone(), checkpoint, &part, LAYER, 0, turn).await?;
         if noted.is_none() && checkpoint.location().is_on_hub() && checkpoint.cached_files(&part).is_none() {
             turn.note("the multi-token prediction layer is unchecked, because it was downloaded on its own");
         }
@@ -62,27 +60,4 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
     if let Err(why) = pulled.await {
         turn.note(&format!("{LEFT_OUT}: {why}"));
     }
-}
-
-/// Downloads the layer to this node. Fails if less than `reserved_bytes` of disk would remain free.
-pub(super) async fn download(
-    importer: &Importer,
-    mut puller: PartPuller,
-    checkpoint: &CloudCheckpoint,
-    part: &Part,
-    reserved_bytes: u64,
-    turn: &Turn,
-) -> Result<Slices, String> {
-    let (done, total) = (AtomicU64::new(0), blob_bytes(part));
-    puller.makes_slices = false;
-    if checkpoint.cached_files(part).is_none()
-        && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_)))
-    {
-        check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
-            .map_err(|_| format!("it needs {} of disk", Size(total)))?;
-    }
-    let came = |bytes: u64| {
-        turn.set("pulling the multi-token prediction layer, bytes", done.fetch_add(bytes, Relaxed) + bytes, total)
-    };
-    Ok(puller.pull_parts(checkpoint, &[part], &came).await.map_err(|error| error.to_string())?.remove(0))
 }

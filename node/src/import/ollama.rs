@@ -5,11 +5,13 @@
 //! manifest per runner.
 
 use std::io::{ErrorKind, Read};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use coel_model::weights::input::{fault, json, path::clean};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 /// The stores used if `OLLAMA_MODELS` is unset: the user's and the Linux service's.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
@@ -35,6 +37,11 @@ struct Layer {
     digest: String,
 }
 
+#[derive(Deserialize)]
+struct Parameters {
+    num_ctx: NonZeroUsize,
+}
+
 /// A model in a store.
 #[derive(Debug, Clone)]
 pub(crate) struct OllamaModel {
@@ -43,6 +50,10 @@ pub(crate) struct OllamaModel {
     pub manifest: PathBuf,
     /// The GGUF file.
     pub file: PathBuf,
+    /// The vision tower's file, if that is separate, or the reason that it cannot be read.
+    pub projector: Option<Result<PathBuf, String>>,
+    /// The parameter `num_ctx`, at which Ollama truncates an embedding model's input.
+    pub context_tokens: Option<usize>,
     store: PathBuf,
 }
 
@@ -63,7 +74,11 @@ impl OllamaModel {
     }
 
     fn read(store: PathBuf, manifest: PathBuf) -> Result<Self, String> {
-        Ok(Self { file: weights(&store, &manifest)?, manifest, store })
+        let (file, layers) = weights(&store, &manifest)?;
+        let path = |kind| digests(&layers, kind).first().map(|digest| blob_path(&store, digest));
+        let parameters = path("params").and_then(|path| read_json::<Parameters>(&path.ok()?).ok());
+        let context_tokens = parameters.map(|it| it.num_ctx.get());
+        Ok(Self { file, projector: path("projector"), context_tokens, manifest, store })
     }
 
     /// The model that has this name in the same store.
@@ -122,39 +137,41 @@ fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(matching.max_by_key(|entry| entry.file_name() == name).ok_or(ErrorKind::NotFound)?.path())
 }
 
-fn read_manifest(manifest: &Path) -> Result<Manifest, String> {
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
     let mut bytes = Vec::new();
-    let read = fs::File::open(manifest).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| fault::explain(manifest, &error))?;
-    json::parse(&bytes).map_err(|error| format!("{}: {error}", manifest.display()))
+    let read = fs::File::open(path).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| fault::explain(path, &error))?;
+    json::parse(&bytes).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The GGUF file of a manifest. A manifest list resolves to its first usable entry, since Ollama downloads only the
-/// entries that it runs.
-fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
-    let Manifest { layers, manifests, .. } = read_manifest(manifest)?;
+/// The GGUF file and the layers of a manifest. A manifest list resolves to its first usable entry, since Ollama
+/// downloads only the entries that it runs.
+fn weights(store: &Path, manifest: &Path) -> Result<(PathBuf, Vec<Layer>), String> {
+    let Manifest { layers, manifests, .. } = read_json(manifest)?;
     let mut entries = manifests.unwrap_or_default();
     entries.retain(|entry| entry.runner.as_deref() != Some("mlx"));
     entries.sort_by_key(|entry| entry.runner.as_deref() != Some("llamacpp"));
     let files = entries.into_iter().map(|entry| match (entry.layers, entry.digest) {
-        (None, Some(digest)) => model_file(store, read_manifest(&blob_path(store, &digest)?)?.layers),
+        (None, Some(digest)) => model_file(store, read_json::<Manifest>(&blob_path(store, &digest)?)?.layers),
         (layers, _) => model_file(store, layers),
     });
     files.min_by_key(Result::is_err).unwrap_or_else(|| model_file(store, layers))
 }
 
-fn model_file(store: &Path, layers: Option<Vec<Layer>>) -> Result<PathBuf, String> {
-    let digests = |kind: &str| -> Vec<&str> {
-        let is_wanted = |layer: &&Layer| layer.media_type.strip_prefix("application/vnd.ollama.image.") == Some(kind);
-        layers.iter().flatten().filter(is_wanted).map(|layer| layer.digest.as_str()).collect()
-    };
-    if !digests("adapter").is_empty() {
+fn digests<'a>(layers: &'a [Layer], kind: &str) -> Vec<&'a str> {
+    let is_wanted = |layer: &&Layer| layer.media_type.strip_prefix("application/vnd.ollama.image.") == Some(kind);
+    layers.iter().filter(is_wanted).map(|layer| layer.digest.as_str()).collect()
+}
+
+fn model_file(store: &Path, layers: Option<Vec<Layer>>) -> Result<(PathBuf, Vec<Layer>), String> {
+    let layers = layers.unwrap_or_default();
+    if !digests(&layers, "adapter").is_empty() {
         return Err("it has an ADAPTER, which coel would not apply; name its base model".into());
     }
-    let [digest] = digests("model")[..] else {
+    let [digest] = digests(&layers, "model")[..] else {
         return Err("it is not a single GGUF file; cloud and MLX models cannot be read".into());
     };
-    blob_path(store, digest)
+    Ok((blob_path(store, digest)?, layers))
 }
 
 fn blob_path(store: &Path, digest: &str) -> Result<PathBuf, String> {

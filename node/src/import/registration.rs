@@ -35,6 +35,8 @@ use crate::catalog::registry::ModelMeta;
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
+const NO_TOWER: &str = "it has a vision tower, and the new version has no usable one. Add that, remove the model with \
+                        `coel model rm` first, or give the new version a --name of its own";
 
 /// A checkpoint whose exact blobs are on the mesh's disks.
 pub(super) struct Hashed {
@@ -165,7 +167,14 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     let (mut links, mut rungs) = (Vec::new(), Vec::new());
     if let Some(old) = details.replaces() {
         let refusal = |why: String| format!("model '{name}' was not updated: {why}");
+        if let (None, Some(tower)) = (&details.tower, importer.view.mesh().record(old).details.tower.clone()) {
+            // Only a repair has the same weights, for which the old tower is still valid.
+            details.tower = Some(context.is_repair.then_some(tower).ok_or_else(|| refusal(NO_TOWER.into()))?);
+        }
         links.extend(stage(importer, old, None, &meta.manifest, turn).boxed().await.map_err(refusal)?);
+        if let Some(tower) = &details.tower {
+            links.extend(stage(importer, old, None, &tower.manifest(), turn).boxed().await.map_err(refusal)?);
+        }
         for (rung, path) in context.local_rungs.clone() {
             let staged = stage_rung(importer, old, &meta.manifest, &rung, path, turn).boxed().await;
             rungs.extend(staged.map_err(refusal)?.map(|(blobs, links)| (rung, blobs, links)));
@@ -270,11 +279,11 @@ pub(super) fn make_room(importer: &Importer, runtime: &Handle, own: Option<Model
     check()
 }
 
-fn id_of(manifest: &Manifest) -> Result<ModelId, String> {
+pub(super) fn id_of(manifest: &Manifest) -> Result<ModelId, String> {
     manifest.encode().map(|(_, id)| id).map_err(|error| error.to_string())
 }
 
-fn put(blobs: &Blobs, bytes: &[u8]) -> Result<(), String> {
+pub(super) fn put(blobs: &Blobs, bytes: &[u8]) -> Result<(), String> {
     blobs.mark_used([BlobId::of(bytes)]);
     blobs.put(bytes).map(drop).map_err(|error| error.to_string())
 }

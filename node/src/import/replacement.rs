@@ -41,7 +41,7 @@ fn files_of(importer: &Importer, model: &KnownModel) -> impl Iterator<Item = Pat
 }
 
 /// A hash of the weight files' versions, if their server reports them.
-fn version_of(checkpoint: &CloudCheckpoint) -> Option<BlobId> {
+pub(super) fn version_of(checkpoint: &CloudCheckpoint) -> Option<BlobId> {
     let versions = checkpoint.states().into_keys().map(|name| checkpoint.repository().version(&name));
     versions.collect::<Option<String>>().map(|all| BlobId::of(all.as_bytes()))
 }
@@ -76,8 +76,9 @@ impl ImportContext {
         self.origin.places.extend(former.map(|path| format!("{}{}", node_prefix(importer), path.display())));
         self.origin.default_names.extend(default_name(&path).filter(|_| ollama.is_none()));
         let state = importer.view.mesh();
-        for model @ KnownModel { meta, name } in &self.known {
-            self.origin.default_names.extend(ollama.iter().filter(|it| it.has_name(name)).map(|_| name.clone()));
+        let names = state.registrations().map(|(_, model)| model.name.clone());
+        self.origin.default_names.extend(names.filter(|name| ollama.as_ref().is_some_and(|it| it.has_name(name))));
+        for model @ KnownModel { meta, .. } in &self.known {
             // Earlier releases recorded no source path, so compare the files that the blobs refer to.
             let mut files = files_of(importer, model).map(|file| file == path || file.parent() == Some(&path));
             let is_unrecorded = state.record(meta.id).details.provenance.is_none();

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use coel_store::internal::EncoderEntry;
 use coel_store::{AttachedManifest, Blobs, Manifest, Model, ModelDetails, ModelId, Preparation, Slices, Update};
 use coel_transfer::exact::ExactBlob;
 use tracing::{info, warn};
@@ -15,6 +16,7 @@ use super::ladder::note::restored;
 use super::slices::{SliceBytes, announce, kinds};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, models_on_disk};
+use crate::catalog::encoders::read_note;
 use crate::catalog::registry::{ModelMeta, held_extra_files};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
@@ -76,29 +78,47 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     let _tracker = importer.blobs.track();
     importer.blobs.mark_used(manifest.blobs().map(|blob| blob.id));
     let (data, own, mut details) = (importer.data.clone(), manifest.clone(), ModelDetails::default());
-    let (files, ladder) = run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own))).await;
+    let (files, ladder, encoder) =
+        run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own), read_note(&data, id))).await;
     let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
     let model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
     details.files = files?;
     details.attached = attached.filter(|_| ladder.is_none());
     details.ladder = ladder.map(Arc::new);
-    let meta = importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
-    let (blobs, seen) = (importer.blobs.clone(), meta.clone());
-    if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {
-        details.preparation = Some(Preparation::new(node, &announced).into());
-        importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
-    }
-    let (asker, called) = (importer.clone(), name.clone());
-    // Restore the model even if it does not fit: nothing has to be downloaded, and registering it protects its weights
-    // from deletion.
-    if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
-        warn!("{why}");
+    if manifest.architecture == EncoderEntry::PART {
+        details.embedder =
+            Some(encoder.ok_or("an embedding model on this disk cannot be restored; import it again")?.into());
+    } else {
+        details.tower = encoder.map(Arc::new);
+        prepare_chat_model(importer, id, &model, &mut details).await?;
     }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
     importer.view.until_applied_everywhere().await;
     info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");
     Ok((ModelInfo { id: id.to_string(), name }, found.len()))
+}
+
+/// Reads the model's files, and announces its missing slices in `details`.
+async fn prepare_chat_model(
+    importer: &Importer,
+    id: ModelId,
+    model: &Model,
+    details: &mut ModelDetails,
+) -> Result<(), String> {
+    let meta = importer.registry.obtain_with(id, model, details, &[]).await.map_err(|error| error.to_string())?;
+    let (blobs, seen) = (importer.blobs.clone(), meta.clone());
+    if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {
+        details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
+        importer.registry.obtain_with(id, model, details, &[]).await.map_err(|error| error.to_string())?;
+    }
+    let (asker, called) = (importer.clone(), model.name.clone());
+    // Restore the model even if it does not fit: nothing has to be downloaded, and registering it protects its weights
+    // from deletion.
+    if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
+        warn!("{why}");
+    }
+    Ok(())
 }
 
 /// The lengths of the missing slices, if the log was lost before the model was sliced and all its exact weights are on

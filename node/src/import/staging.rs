@@ -12,6 +12,7 @@ use std::time::Duration;
 use coel_base::text::{abridged, single_line};
 use coel_gossip::{Frame, FrameStream, Incoming, OpenError, Protocol};
 use coel_store::blobs::{Pinned, Tracker};
+use coel_store::internal::EncoderEntry;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{BlobEntry, Manifest, ModelId, NodeId, Precision};
 use coel_transfer::fetch::FETCHES_MAX;
@@ -29,8 +30,8 @@ use crate::base::system::run_blocking;
 use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks, with_weights};
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
-/// Maximum number of streams that a member serves at once. An update has at most four open.
-const STREAMS_MAX: usize = 4 * coel_store::state::apply::MODELS_MAX;
+/// Maximum number of streams that a member serves at once. An update has at most five open.
+const STREAMS_MAX: usize = 5 * coel_store::state::apply::MODELS_MAX;
 /// The time that a member fetches before it replies to a poll.
 const POLL: Duration = Duration::from_millis(500);
 /// Timeout for a live member's reply, which may include receiving the manifest.
@@ -58,6 +59,7 @@ impl IncomingVersion {
             None => None,
         };
         let (blobs, fetcher) = (node.blobs.clone(), node.fetcher.clone());
+        let encoder = node.view.mesh().record(old).details.encoder().map(|entry| entry.manifest());
         let surveyed = run_blocking(move || {
             let new = Manifest::decode(&greeting.payload).map_err(|error| error.to_string())?;
             let (manifest, tracker) = (BlobEntry::of(&greeting.payload), blobs.track());
@@ -65,11 +67,14 @@ impl IncomingVersion {
             blobs.mark_used(all.iter().copied());
             let (kept, id) = ((tracker, blobs.pin(all)), ModelId(manifest.id.0));
             let has = |blob: &BlobEntry| blobs.has(&blob.id) && fetcher.has(blob);
-            let before = before.as_ref().map_or(&new, |it| &*it.manifest);
+            // The log has an encoder's manifest, so that is not copied.
+            let is_encoder = new.architecture == EncoderEntry::PART;
+            let before =
+                if is_encoder { encoder.as_ref() } else { before.as_ref().map(|it| &*it.manifest) }.unwrap_or(&new);
             let rung =
                 slot.map(|slot| with_weights(before, before.slices().filter_map(|it| Some(it.at(slot)?.pop()?.1))));
             let (stager, mut missing) = share_of(rung.as_ref().unwrap_or(before), &new, has);
-            missing.extend(slot.is_none().then_some(manifest));
+            missing.extend((slot.is_none() && !is_encoder).then_some(manifest));
             missing.retain(|blob| !has(blob));
             // The partial files of an interrupted update are already charged to the quota.
             let files = BTreeMap::from_iter(blobs.files().unwrap_or_default());

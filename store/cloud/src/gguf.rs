@@ -121,6 +121,27 @@ fn family(name: &str) -> String {
     untagged.to_ascii_lowercase().replace("imatrix", "").replace(['-', '.', '_'], "")
 }
 
+/// The vision projector among `names` for the GGUF file `model`, from its folder or one above it. A projector that is
+/// named after the model is preferred, then the nearest, then one of 16 bits. One with another name counts only if there
+/// is no other model that it could belong to.
+pub fn choose_projector<'a>(names: &BTreeSet<&'a str>, model: &str) -> Option<&'a str> {
+    let own = family(model);
+    let is_alone = models(names).iter().all(|name| family(name) == own);
+    let rank = |name: &'a str| {
+        let (folder, file) = name.split_at(name.rfind('/').map_or(0, |at| at + 1));
+        // In `NAME.Q8_0_mmproj.gguf`, the tag is found only without that word.
+        let rest = file.to_ascii_lowercase().replace("mmproj", "-");
+        let named = family(&rest);
+        let named = named.trim_end_matches("model");
+        let shared = own.contains(named).then_some(named.len());
+        let precision = ["f32", "bf16", "f16"].iter().position(|wanted| tag(&rest) == Some(wanted));
+        let is_projector = is_gguf(file) && rest.len() < file.len() && !file.starts_with("._");
+        (is_projector && model.starts_with(folder) && (is_alone || shared.is_some()))
+            .then_some(((shared, folder.len(), precision), name))
+    };
+    names.iter().copied().filter_map(rank).max().map(|(_, name)| name)
+}
+
 /// The files among `names` of the GGUF model that `choice` selects. Returns `None` if no choice is given and `names`
 /// contain a safetensors checkpoint or no model. A range selects its first rung, and `auto` the default quantization.
 ///
@@ -233,6 +254,21 @@ fn list(models: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_projector_is_chosen_by_name_folder_and_precision() {
+        for (names, expected) in [
+            ("a-Q4_0.gguf mmproj-BF16.gguf mmproj-F16.gguf mmproj-F32.gguf mmproj-Q8_0.gguf", Some("mmproj-F16.gguf")),
+            ("Q8_0/a-Q8_0-00001-of-00002.gguf mmproj-model-f16.gguf b-Q8_0.gguf", Some("mmproj-model-f16.gguf")),
+            ("a.Q4_0.gguf b.Q4_0.gguf a.mmproj-Q8_0.gguf b.mmproj-f16.gguf mmproj.gguf", Some("a.mmproj-Q8_0.gguf")),
+            ("a3.6-Q4_0.gguf a3.5-Q4_0.gguf mmproj-a3.5-f16.gguf", None),
+            ("renamed.gguf mmproj-x-f16.gguf", Some("mmproj-x-f16.gguf")),
+            ("a-Q4_0.gguf other/mmproj-f16.gguf ._mmproj-f16.gguf mmproj-f16.gguf.part", None),
+        ] {
+            let model = names.split(' ').next().unwrap();
+            assert_eq!(choose_projector(&names.split(' ').collect(), model), expected, "{names}");
+        }
+    }
 
     const REPOSITORY: [&str; 11] = [
         "config.json",

@@ -36,7 +36,7 @@ pub const READ_BYTES_MAX: u64 = 256 << 20;
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
 /// Optional files to probe for on servers that cannot list a folder.
-const WELL_KNOWN: [&str; 8] = [
+const WELL_KNOWN: [&str; 14] = [
     "generation_config.json",
     TOKENIZER,
     TIKTOKEN,
@@ -45,6 +45,12 @@ const WELL_KNOWN: [&str; 8] = [
     "added_tokens.json",
     "chat_template.jinja",
     "chat_template.json",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "modules.json",
+    "sentence_bert_config.json",
+    "config_sentence_transformers.json",
+    "1_Pooling/config.json",
 ];
 
 /// A client for checkpoints in the cloud. Clones share the bound on parallel requests and the count of bytes.

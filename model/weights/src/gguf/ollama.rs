@@ -16,7 +16,7 @@ const TOKENS: &str = "tokenizer.ggml.tokens";
 /// Only Ollama writes this key.
 const END_IDS: &str = "tokenizer.ggml.eos_token_ids";
 /// Prefixes of the vision and audio towers, their projectors and the draft head, which Ollama keeps in the model's
-/// file.
+/// file. They are not part of the language model.
 const UNUSED: [&str; 5] = ["v.", "a.", "mm.", "model.vision_tower.", "mtp."];
 
 struct Family {
@@ -36,7 +36,14 @@ const QWEN3_5: Family = Family {
     template: Some(("<|im_start|>", include_str!("ollama/qwen3_5.jinja"))),
 };
 
-static FAMILIES: [Family; 6] = [
+const QWEN3_VL: Family = Family {
+    architecture: ("qwen3vl", "qwen3vl"),
+    tensors: &[],
+    fix_keys: |_, _| Ok(()),
+    template: Some(("<|im_start|>", include_str!("ollama/qwen3_vl.jinja"))),
+};
+
+static FAMILIES: [Family; 8] = [
     Family {
         architecture: ("gptoss", "gpt-oss"),
         tensors: &[
@@ -48,6 +55,8 @@ static FAMILIES: [Family; 6] = [
         fix_keys: gpt_oss,
         template: Some(("<|channel|>", include_str!("ollama/gpt-oss.jinja"))),
     },
+    QWEN3_VL,
+    Family { architecture: ("qwen3vlmoe", "qwen3vlmoe"), ..QWEN3_VL },
     QWEN3_5,
     Family { architecture: ("qwen35moe", "qwen35moe"), ..QWEN3_5 },
     // No template: the Instruct, Thinking and Coder models have different prompt formats, and a file does not say which

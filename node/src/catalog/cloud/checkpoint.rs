@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use coel_cloud::internal::{bypass_cache, published_sha256};
+use coel_cloud::internal::{bypass_cache, choose_projector, published_sha256};
 use coel_cloud::{File, Location, Reader, Repository};
+use coel_model::internal::encoder::{text, vision};
 use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX, weight_files};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::gguf::{Header, HeaderError};
@@ -24,7 +26,9 @@ use coel_model::weights::slicing::quantized::ExactOnly;
 use coel_model::weights::tensors::{HEADER_BYTES_MAX, TensorView};
 use coel_os::file::FileExt;
 use coel_store::PartKey;
+use tokio::sync::OnceCell;
 
+use crate::catalog::encoder_files::{FoundEncoder, KIND_FILES, NOT_A_CHAT_MODEL, is_embedder, projector_beside};
 use coel_base::system::run_blocking;
 
 const CONFIG: &str = "config.json";
@@ -61,12 +65,21 @@ pub enum CloudError {
     Io { path: PathBuf, source: io::Error },
 }
 
+/// The embedding model or the tower in a checkpoint's files, or the reason that it is unusable.
+type EncoderOutcome = Result<Option<FoundEncoder>, String>;
+
 /// An open checkpoint in the cloud.
 pub struct CloudCheckpoint {
     repository: Repository,
     /// Pinned to a commit, and to the first file of a GGUF model.
     location: Location,
-    checkpoint: Checkpoint,
+    /// `None` for an embedding model or an `mmproj` file, whose only part is `encoder`. No public function returns those.
+    checkpoint: Option<Checkpoint>,
+    encoder: EncoderOutcome,
+    /// The `mmproj` file of a GGUF model, opened on first use.
+    projector: OnceCell<Option<Arc<Self>>>,
+    /// Holds the metadata files and the sparse copies.
+    folder: PathBuf,
     parts: Vec<Part>,
     positions: BTreeMap<PartKind, usize>,
     exact_only: ExactOnly,
@@ -108,7 +121,8 @@ impl Drop for TemporaryFolder {
 
 /// Whether a file other than weights belongs to a model.
 pub(crate) fn is_model_file(name: &str) -> bool {
-    FILES.contains(&name) || [INDEX, TIKTOKEN].contains(&name) || is_extra(name)
+    let lists: [&[&str]; 4] = [&FILES, &[INDEX, TIKTOKEN], &text::FILES, &vision::PROCESSOR_FILES];
+    lists.iter().any(|list| list.contains(&name)) || is_extra(name)
 }
 
 /// A notice that some of `files` cannot be verified because they have no published hash. `None` if all have one.
@@ -125,7 +139,7 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_
 
 impl CloudCheckpoint {
     /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is
-    /// dropped.
+    /// dropped. The result may be an embedding model.
     pub(super) async fn open_temporary(
         repository: Repository,
         folder: PathBuf,
@@ -133,7 +147,7 @@ impl CloudCheckpoint {
         how: HeaderRead,
     ) -> Result<Self, CloudError> {
         let folder = TemporaryFolder(folder);
-        let opened = Self::open_with(repository, &folder.0, wanted, how).await?;
+        let opened = Self::open_files(repository, &folder.0, wanted, how, None).await?;
         Ok(Self { _folder: Some(folder), ..opened })
     }
 
@@ -143,12 +157,27 @@ impl CloudCheckpoint {
         wanted: fn(&str) -> bool,
         how: HeaderRead,
     ) -> Result<Self, CloudError> {
-        let gguf = repository.gguf_files().await?;
+        let opened = Self::open_files(repository, folder, wanted, how, None).await?;
+        opened.chat_refusal().map_or(Ok(opened), Err)
+    }
+
+    /// Opens the repository's model, or else the `projector` file of a model that is already open.
+    async fn open_files(
+        repository: Repository,
+        folder: &Path,
+        wanted: fn(&str) -> bool,
+        how: HeaderRead,
+        projector: Option<(File, Checkpoint)>,
+    ) -> Result<Self, CloudError> {
+        let (projector, model) = projector.unzip();
+        let (gguf, listed) = match projector {
+            Some(file) => (Some(vec![file.name.clone()]), vec![file]),
+            None => (repository.gguf_files().await?, repository.files().await?.to_vec()),
+        };
         let first = gguf.as_ref().and_then(|files| files.first()).cloned();
         let location =
             first.as_ref().map_or(repository.location().clone(), |name| repository.location().with_gguf(name));
-        let bytes: BTreeMap<&str, u64> =
-            repository.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
+        let bytes: BTreeMap<&str, u64> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
         match tokio::fs::remove_dir_all(folder).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
             _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
@@ -160,7 +189,7 @@ impl CloudCheckpoint {
         };
         let mut wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
         // Fetch the configuration first, so that an unsupported model is refused before other downloads.
-        wanted.sort_by_key(|name| *name != CONFIG);
+        wanted.sort_by_key(|name| (!KIND_FILES.contains(name), *name == CONFIG));
         for name in wanted {
             let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
             let path = folder.join(name);
@@ -168,7 +197,8 @@ impl CloudCheckpoint {
             tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
             if name == CONFIG {
                 let folder = folder.to_owned();
-                run_blocking(move || read_spec(&folder)).await.map_err(malformed)?;
+                let spec = run_blocking(move || (!is_embedder(&folder)).then(|| read_spec(&folder))).await;
+                spec.transpose().map_err(malformed)?;
             }
         }
         let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
@@ -178,7 +208,7 @@ impl CloudCheckpoint {
             // A missing shard is reported below.
             if let Some(&bytes) = bytes.get(name.as_str()) {
                 let pieces = match first {
-                    Some(_) => read_gguf_header(&repository, name, bytes, how).await?,
+                    Some(_) => read_gguf_header(&repository, name, bytes, how, model.is_none()).await?,
                     None => vec![(0, read_header(&repository, name, bytes).await?)],
                 };
                 header_ranges.push(pieces.iter().map(|(at, piece)| *at..at + piece.len() as u64).collect());
@@ -187,9 +217,12 @@ impl CloudCheckpoint {
             }
         }
         let path = first.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
-        let checkpoint = run_blocking(move || Checkpoint::open_headers(&path)).await.map_err(malformed)?;
-        let parts = parts(&checkpoint);
-        let exact_only = ExactOnly::of(checkpoint.spec(), &parts);
+        let (checkpoint, encoder) = run_blocking(move || interpret(&path, model)).await.map_err(malformed)?;
+        let encoder = encoder.map_err(|why| without_local_path(&why, folder));
+        let parts =
+            checkpoint.as_ref().map_or_else(|| encoder.iter().flatten().map(|it| it.part.clone()).collect(), parts);
+        let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
+        exact_only.trunk |= checkpoint.is_none();
         let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
         let states = weight_files.iter().map(state).collect();
         let mut cached = Vec::new();
@@ -198,11 +231,14 @@ impl CloudCheckpoint {
         }
         let belongs =
             |file: &&File| (first.is_none() && is_model_file(&file.name)) || weight_files.contains(&file.name);
-        let files = repository.files().await?.iter().filter(belongs).cloned().collect();
+        let files = listed.iter().filter(belongs).cloned().collect();
         Ok(Self {
             repository,
             location,
             checkpoint,
+            encoder,
+            projector: OnceCell::new(),
+            folder: folder.to_owned(),
             positions: parts.iter().map(|part| part.kind.clone()).zip(0..).collect(),
             parts,
             exact_only,
@@ -213,6 +249,58 @@ impl CloudCheckpoint {
             files,
             _folder: None,
         })
+    }
+
+    /// The language model, unless these files hold only an encoder.
+    pub(crate) fn decoder(&self) -> Option<&Checkpoint> {
+        self.checkpoint.as_ref()
+    }
+
+    /// The error for a caller that needs a chat model, unless this is one.
+    pub(super) fn chat_refusal(&self) -> Option<CloudError> {
+        self.decoder().is_none().then(|| self.invalid(NOT_A_CHAT_MODEL))
+    }
+
+    fn invalid(&self, why: &str) -> CloudError {
+        CloudError::Checkpoint { location: self.location.to_string(), why: why.into() }
+    }
+
+    /// The usable embedding model or tower in these files.
+    pub(crate) fn encoder(&self) -> Option<&FoundEncoder> {
+        self.encoder.as_ref().ok()?.as_ref()
+    }
+
+    /// The checkpoint that has this model's [encoder](Self::encoder): this one, or its `mmproj` file. `None` if the model
+    /// has no encoder, and an error if it is unusable.
+    pub(crate) async fn encoder_source(self: &Arc<Self>) -> Result<Option<Arc<Self>>, CloudError> {
+        let projector = self.projector.get_or_try_init(|| Box::pin(self.open_projector())).await?;
+        let source = projector.as_ref().unwrap_or(self);
+        Ok(source.encoder.as_ref().map_err(|why| source.invalid(why))?.as_ref().map(|_| source.clone()))
+    }
+
+    async fn open_projector(&self) -> Result<Option<Arc<Self>>, CloudError> {
+        let Some(model) = self.gguf_file().filter(|_| self.encoder().is_none()) else { return Ok(None) };
+        let listed = self.repository.files().await?;
+        let file = match self.location.folder().map(Path::to_owned) {
+            // The repository of a local file lists only that file.
+            Some(path) => {
+                run_blocking(move || {
+                    let found = projector_beside(&path).filter(|found| found.parent() == path.parent())?;
+                    Some(File { name: found.file_name()?.to_str()?.into(), bytes: found.metadata().ok()?.len() })
+                })
+                .await
+            }
+            None => {
+                let name = choose_projector(&listed.iter().map(|file| file.name.as_str()).collect(), model);
+                listed.iter().find(|file| Some(file.name.as_str()) == name).cloned()
+            }
+        };
+        let Some(file) = file else { return Ok(None) };
+        let (folder, projector) =
+            (TemporaryFolder(self.folder.with_extension("mmproj")), (file, self.headers().clone()));
+        let opened =
+            Self::open_files(self.repository.clone(), &folder.0, |_| false, HeaderRead::Ahead, Some(projector)).await?;
+        Ok(Some(Arc::new(Self { _folder: Some(folder), ..opened })))
     }
 
     /// The files that belong to the model, weights included.
@@ -241,7 +329,7 @@ impl CloudCheckpoint {
             let bytes = self.files.iter().find(|file| file.name == *name).map_or(0, |file| file.bytes);
             let (local, local_ranges) = match &self.cached[index] {
                 Some(path) => (path.clone(), std::iter::once(0..bytes).collect()),
-                None => (self.checkpoint.weight_files()[index].clone(), self.header_ranges[index].clone()),
+                None => (self.folder.join(name), self.header_ranges[index].clone()),
             };
             let (sha256, is_cached) = (published_sha256(&self.repository, name).await?, self.cached[index].is_some());
             files.push(WeightFile { name: name.clone(), bytes, sha256, is_cached, local, local_ranges });
@@ -273,12 +361,12 @@ impl CloudCheckpoint {
 
     /// The path of the first file in the repository, for a GGUF model.
     pub(super) fn gguf_file(&self) -> Option<&str> {
-        self.weight_files.first().filter(|_| self.checkpoint.is_gguf()).map(String::as_str)
+        self.weight_files.first().filter(|_| self.decoder().is_some_and(Checkpoint::is_gguf)).map(String::as_str)
     }
 
     /// The sparse local checkpoint, which has no weights.
     pub fn headers(&self) -> &Checkpoint {
-        &self.checkpoint
+        self.decoder().expect("this checkpoint was opened as a chat model")
     }
 
     /// The parts, in the same order on every node.
@@ -291,7 +379,7 @@ impl CloudCheckpoint {
     /// # Errors
     /// [`CloudError::Checkpoint`] if they differ.
     pub async fn check_head(&self) -> Result<(), CloudError> {
-        let Some([head, embeddings]) = self.checkpoint.copied_head() else { return Ok(()) };
+        let Some([head, embeddings]) = self.headers().copied_head() else { return Ok(()) };
         let stream = |view: &TensorView| {
             let range = view.offset..view.offset + view.bytes.len() as u64;
             self.repository.stream(&self.weight_files[view.source], range)
@@ -312,13 +400,13 @@ impl CloudCheckpoint {
             }
             is_same = one.split_to(common) == other.split_to(common);
         }
-        let why = without_local_path(&self.checkpoint.untied(), self.checkpoint.dir());
+        let why = without_local_path(&self.headers().untied(), self.headers().dir());
         Err(CloudError::Checkpoint { location: self.location().to_string(), why })
     }
 
     /// Checks that the n-gram hash constants stored in the checkpoint equal those computed from its configuration.
     pub(crate) async fn check_ngram_hash(&self) -> Result<(), CloudError> {
-        let (constants, mut fetched) = (hash_constants(&self.checkpoint), BTreeMap::new());
+        let (constants, mut fetched) = (hash_constants(self.headers()), BTreeMap::new());
         let views: Vec<_> = constants.iter().collect();
         for (name, view) in views {
             // An oversized tensor is not fetched, and fails the comparison.
@@ -328,15 +416,16 @@ impl CloudCheckpoint {
             }
         }
         let stored = constants.moved(|name, hole| Ok(fetched.remove(name).map_or_else(|| hole.clone(), Into::into)));
-        stored.and_then(|stored| check_hash_constants(&self.checkpoint, &stored)).map_err(|error| {
-            let why = without_local_path(&error, self.checkpoint.dir());
+        stored.and_then(|stored| check_hash_constants(self.headers(), &stored)).map_err(|error| {
+            let why = without_local_path(&error, self.headers().dir());
             CloudError::Checkpoint { location: self.location.to_string(), why }
         })
     }
 
     /// Looks up a part by its kind.
     pub fn part(&self, kind: &PartKind) -> Option<&Part> {
-        self.parts.get(*self.positions.get(kind)?)
+        let tower = || Some(&self.encoder()?.part).filter(|part| part.kind == *kind);
+        self.positions.get(kind).map(|index| &self.parts[*index]).or_else(tower)
     }
 
     /// Cache key for a part's blobs in the current slice format. A changed file affects only the keys of its own parts.
@@ -365,7 +454,8 @@ impl CloudCheckpoint {
     /// # Errors
     /// [`coel_cloud::Error`].
     pub async fn read_file(&self, name: &str, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
-        let Some((_, content)) = self.checkpoint.generated_files().iter().find(|(made, _)| made == name) else {
+        let generated = self.decoder().and_then(|it| it.generated_files().iter().find(|(made, _)| made == name));
+        let Some(content) = generated.map(|(_, content)| content).or_else(|| self.encoder()?.files.get(name)) else {
             return self.repository.read(name, range).await;
         };
         // If the file has become shorter, the download fails verification against the manifest.
@@ -386,8 +476,20 @@ impl CloudCheckpoint {
     }
 }
 
+/// The language model and the encoder in the local copy at `path`. With a `model`, that is the model's `mmproj` file.
+fn interpret(path: &Path, model: Option<Checkpoint>) -> Result<(Option<Checkpoint>, EncoderOutcome), LoadError> {
+    let alone =
+        model.as_ref().map_or_else(|| FoundEncoder::embedder(path, None), |it| FoundEncoder::tower(it, Some(path)));
+    if model.is_some() || !matches!(alone, Ok(None)) {
+        return Ok((None, alone));
+    }
+    let checkpoint = Checkpoint::open_headers(path)?;
+    let tower = FoundEncoder::tower(&checkpoint, None);
+    Ok((Some(checkpoint), tower))
+}
+
 /// Formats a header error without the temporary `folder`, since the user knows only the remote location.
-fn without_local_path(error: &LoadError, folder: &Path) -> String {
+fn without_local_path(error: &dyn std::fmt::Display, folder: &Path) -> String {
     let folder = folder.display().to_string();
     error.to_string().replace(&format!("{folder}/"), "").replace(&folder, "it")
 }
@@ -411,6 +513,7 @@ async fn read_gguf_header(
     name: &str,
     bytes: u64,
     how: HeaderRead,
+    is_model: bool,
 ) -> Result<Vec<(u64, Vec<u8>)>, CloudError> {
     let (mut prefix, mut end) = (Vec::new(), 0);
     let mut exact_reads = 0..if how == HeaderRead::Exact { EXACT_READS_MAX } else { 0 };
@@ -425,10 +528,10 @@ async fn read_gguf_header(
                 end = needed.max(ahead).min(bytes);
                 let more = repository.read(name, prefix.len() as u64..end).await?;
                 prefix.extend_from_slice(&more);
-                check_gguf_architecture(&prefix).map_err(|why| CloudError::Checkpoint {
-                    location: repository.location().to_string(),
-                    why: format!("{name}: {why}"),
-                })?;
+                if is_model && let Err(why) = check_gguf_architecture(&prefix) {
+                    let location = repository.location().to_string();
+                    return Err(CloudError::Checkpoint { location, why: format!("{name}: {why}") });
+                }
             }
             // The error is reported when the file is opened.
             Err(_) => break Vec::new(),

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Repository, Waits};
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
-use coel_store::internal::{Ladder, Rung};
+use coel_store::internal::{EncoderEntry, Ladder, Rung};
 use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest, ModelId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -129,6 +129,16 @@ impl CloudModels {
     }
 
     async fn open_by(&self, location: &Location, how: HeaderRead) -> Result<Arc<CloudCheckpoint>, CloudError> {
+        let opened = self.open_any(location, how).await?;
+        opened.chat_refusal().map_or(Ok(opened), Err)
+    }
+
+    /// Like [`Self::open`], but also accepts an embedding model.
+    pub(crate) async fn open_any(
+        &self,
+        location: &Location,
+        how: HeaderRead,
+    ) -> Result<Arc<CloudCheckpoint>, CloudError> {
         // One cell per location, so that only callers for the same checkpoint wait.
         let cell = self.opened().entry(location.clone()).or_default().clone();
         let opened = cell.get_or_try_init(|| async {
@@ -144,7 +154,16 @@ impl CloudModels {
     /// Opens the same revision again, because the headers that `stale` has read may be damaged.
     pub(crate) async fn reopen(&self, stale: &Arc<CloudCheckpoint>) -> Result<Arc<CloudCheckpoint>, CloudError> {
         self.opened().retain(|_, cell| cell.get().is_none_or(|opened| !Arc::ptr_eq(opened, stale)));
-        self.read_headers(stale.repository().clone(), HeaderRead::Ahead).await
+        let fresh = self.read_headers(stale.repository().clone(), HeaderRead::Ahead).await?;
+        if stale.decoder().is_some() {
+            return fresh.chat_refusal().map_or(Ok(fresh), Err);
+        }
+        let (location, why) = (stale.location().to_string(), "its header has changed; pull it again".into());
+        fresh
+            .encoder_source()
+            .await?
+            .filter(|it| it.decoder().is_none())
+            .ok_or(CloudError::Checkpoint { location, why })
     }
 
     async fn read_headers(&self, repository: Repository, how: HeaderRead) -> Result<Arc<CloudCheckpoint>, CloudError> {
@@ -173,6 +192,11 @@ impl CloudModels {
     /// Records a registered model's origin, from which its blobs can then be read.
     pub fn serve_from(&self, location: Location, manifest: &Manifest) {
         self.set_origins(Some(location), manifest, None);
+    }
+
+    /// Like [`Self::serve_from`], for a tower or an embedding model.
+    pub(crate) fn serve_encoder(&self, entry: &EncoderEntry) {
+        self.set_origins(entry.source.as_ref().and_then(|source| source.parse().ok()), &entry.manifest(), None);
     }
 
     /// Like [`Self::serve_from`], but also records the origin of each rung's hashed ranges. `manifest` is the
@@ -239,10 +263,13 @@ impl CloudModels {
         let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
         let cloud = Self { client: model.client.clone(), node: self.node.clone() };
         let cloud = if model.is_rung { cloud.for_rung(&model.location) } else { cloud };
-        let checkpoint = match model.is_rung {
+        let mut checkpoint = match model.is_rung {
             true => cloud.open_rung(&model.location).await?,
-            false => cloud.open(&model.location).await.map_err(|error| error.to_string())?,
+            false => cloud.open_any(&model.location, HeaderRead::Ahead).await.map_err(|error| error.to_string())?,
         };
+        if matches!(origin, Origin::Part(PartKind::Trunk { name }) if name == EncoderEntry::PART) {
+            checkpoint = checkpoint.encoder_source().await.map_err(|error| error.to_string())?.unwrap_or(checkpoint);
+        }
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {

@@ -8,6 +8,7 @@ use coel_model::weights::checkpoint::INDEX;
 
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, unchecked_notice};
 use super::copy;
+use crate::catalog::encoder_files::KIND_FILES;
 use crate::catalog::work::NOTE;
 
 /// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the
@@ -24,12 +25,13 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
         CloudCheckpoint::open_temporary(
             repository,
             folder,
-            |name| ["config.json", INDEX].contains(&name),
+            |name| name == INDEX || KIND_FILES.contains(&name),
             HeaderRead::Ahead,
         )
         .await
     };
-    showing(cloud.waits(), open).await
+    let opened = showing(cloud.waits(), open).await?;
+    opened.chat_refusal().map_or(Ok(opened), Err)
 }
 
 /// Returns the snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after

@@ -21,8 +21,9 @@ impl UsedBlobs {
         self.ids.contains(id)
     }
 
-    /// Adds the MTP layer, which no manifest lists.
-    pub fn add_mtp(&mut self, details: &ModelDetails) {
+    /// Adds the blobs that the log itself lists: the MTP layer, and a tower or an embedding model.
+    pub fn add_logged(&mut self, details: &ModelDetails) {
+        self.ids.extend(details.encoder().into_iter().flat_map(|it| it.blobs()).map(|blob| blob.id));
         self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
     }
 
@@ -43,7 +44,7 @@ impl UsedBlobs {
         self.has(id) || self.pending.contains(&bytes)
     }
 
-    /// Adds the blobs of `model` that `manifest` does not list: the manifests themselves, the MTP layer and other
+    /// Adds the blobs of `model` that `manifest` does not list: the manifests themselves, its attachments and other
     /// ladder ranges. `details` may be newer than `manifest`, and so have more ranges.
     pub fn add_unlisted(&mut self, model: ModelId, manifest: &Manifest, details: &ModelDetails) {
         let mut ranges = Self::default();
@@ -51,7 +52,7 @@ impl UsedBlobs {
         manifest.blobs().for_each(|blob| _ = ranges.ids.remove(&blob.id));
         self.ids.extend(ranges.ids.into_iter().chain(manifest_blobs(model, details.attached)));
         self.pending.extend(ranges.pending);
-        self.add_mtp(details);
+        self.add_logged(details);
     }
 
     /// The blobs of a removed model to delete, in two steps. Manifests go last, so that a purge can be resumed.

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use coel_api::internal::ModelKind;
 use comfy_table::Table;
 
 use super::{line, narrow, table};
@@ -13,8 +14,9 @@ type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);
 
 /// Prints the full model table, and a line for each problem.
 pub fn list(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
-    let columns: [Column<'_>; 8] = [
+    let columns: [Column<'_>; 9] = [
         ("model", &name),
+        ("kind", &kind),
         ("state", &state),
         ("aliases", &|model| model.aliases.join(", ")),
         ("memory shares", &shares),
@@ -77,6 +79,16 @@ pub fn removals(out: &mut impl Write, removals: &[RemovalStatus]) -> io::Result<
 
 fn name(model: &ModelSummary) -> String {
     format!("{}{}", model.name, if model.default { " (default)" } else { "" })
+}
+
+fn kind(model: &ModelSummary) -> String {
+    let word = match model.kind {
+        ModelKind::Text => "",
+        ModelKind::Vision => "vision",
+        ModelKind::Embedding => "embedding",
+        ModelKind::Reranker => "reranker",
+    };
+    word.into()
 }
 
 pub(super) fn state(model: &ModelSummary) -> String {

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use coel_api::internal::ModelKind;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_store::{Bounds, NodeId, Preference};
@@ -26,7 +27,7 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
         model.map_or(Ok(()), |model| cache_hits(out, &model.prefix_cache))?;
         settings(out, status)
     })?;
-    if all.len() > 1 {
+    if all.len() > usize::from(model.is_some()) {
         models::brief(&mut out, &all, status)?;
     }
     nodes::list(&mut out, status)?;
@@ -47,7 +48,7 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
         let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
         let weights = weights.map(|name| format!(" ({name})")).unwrap_or_default();
         let state = match model.state {
-            ModelState::Loaded if status.readiness.ready => "ready".into(),
+            ModelState::Loaded if status.readiness.ready || !model.kind.generates() => "ready".into(),
             ModelState::Loaded => "unavailable".into(),
             _ => models::state(model),
         };
@@ -57,6 +58,11 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
     let api = local_api(status);
     let others = if api == status.api { "" } else { ", and this machine's other addresses" };
     writeln!(out, "API       {}/v1{others}", line(&api))?;
+    match model.filter(|model| model.kind == ModelKind::Vision).map(|model| model.encoder_nodes.join(", ")) {
+        Some(nodes) if nodes.is_empty() => writeln!(out, "images    the vision tower loads on first use")?,
+        Some(nodes) => writeln!(out, "images    the vision tower is loaded on {}", line(&nodes))?,
+        None => {}
+    }
     let context = model.and_then(|model| status.extra.context_tokens.get(&model.id));
     let advice = status.extra.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
     context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens{}", line(&advice)))
@@ -79,10 +85,15 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
         _ if status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only) => {
             "send requests to another node".into()
         }
+        Some(model) if !model.kind.generates() => {
+            let route = if model.kind == ModelKind::Reranker { "rerank" } else { "embeddings" };
+            format!("send requests to {}/v1/{route}", local_api(status))
+        }
         _ if is_blocked && !down.is_empty() => format!("run `coel up` on {down}, or `coel doctor` here"),
         _ if is_blocked && !incompatible.is_empty() => format!("run the same release here and on {incompatible}"),
         None if status.importing.is_none() && status.any_import().is_none() => {
-            "add a model with `coel pull ORG/NAME` or `coel model import PATH`".into()
+            let what = if status.models.is_empty() { "model" } else { "chat model" };
+            format!("add a {what} with `coel pull ORG/NAME` or `coel model import PATH`")
         }
         Some(model) if is_ready => {
             let flag = if model.default { String::new() } else { format!(" --model {}", shell_word(&model.name)) };
@@ -134,7 +145,11 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         writeln!(out, "waiting   for {} to return, before other nodes take over", line(&names.join(", ")))?;
     }
     if own.pressure_paged_experts > 0 && status.own.paged > 0 {
-        let why = if own.adapter_bytes > 0 { "to make room for adapters" } else { "after memory pressure" };
+        let why = match (own.adapter_bytes, own.encoder_bytes) {
+            (0, 0) => "after memory pressure",
+            (0, _) => "to make room for an encoder",
+            _ => "to make room for adapters",
+        };
         writeln!(out, "disk      {} expert(s) are served from disk {why}", status.own.paged)?;
     }
     for single in status.extra.single_copies.iter().filter(|single| !single.stalled) {
@@ -226,13 +241,14 @@ fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     let tokens = own.kv_tokens.filter(|_| status.models.len() <= 1).map(|tokens| format!(" ({tokens} tokens)"));
     writeln!(
         out,
-        "memory    {} of {}: {weights}, KV cache {}{}, buffers {}{}",
-        Size(ledger.total() + own.adapter_bytes),
+        "memory    {} of {}: {weights}, KV cache {}{}, buffers {}{}{}",
+        Size(ledger.total() + own.adapter_bytes + own.encoder_bytes),
         Size(status.own.memory_budget_bytes),
         Size(ledger.kv_bytes_reserved),
         tokens.unwrap_or_default(),
         Size(ledger.buffer_bytes),
         if own.adapter_bytes > 0 { format!(", adapters {}", Size(own.adapter_bytes)) } else { String::new() },
+        if own.encoder_bytes > 0 { format!(", encoders {}", Size(own.encoder_bytes)) } else { String::new() },
     )
 }
 

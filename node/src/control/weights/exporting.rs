@@ -45,6 +45,7 @@ const FOLDER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// Weights are missing, or the folder cannot be written. Repeating the export resumes it.
 pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> Result<Report, String> {
+    stock.state.check_chat_model(stock.model).map_err(|refusal| refusal.to_string())?;
     // For a ladder, export the rung of the registered file, because the configuration describes that one.
     let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
@@ -71,6 +72,8 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     };
     run_blocking(move || target.finish(&files)).await?;
     let outcome = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
+    let tower = stock.tower().map(|_| "the export has the language model, without its vision tower".to_owned());
+    let outcome = outcome.into_iter().chain(tower).reduce(|first, second| format!("{first}; {second}"));
     Ok(Report { outcome, ..talk.report(None) })
 }
 

@@ -50,7 +50,8 @@ pub(super) async fn fetch(
     check_room(needed, stock.blobs.usage().room_bytes(), free)?;
 
     let first_read = download_pending(stock, chosen, &from, talk).await?;
-    let manifest = if first_read.is_empty() { stock.manifest.clone() } else { running.latest().manifest.clone() };
+    let manifest =
+        running.latest().filter(|_| !first_read.is_empty()).map_or(stock.manifest.clone(), |it| it.manifest.clone());
     let stock = &Stock { manifest, ..stock.clone() };
     let all: BTreeMap<_, _> =
         ModelPart::all(&stock.manifest).into_iter().map(|part| (part.name.clone(), part)).collect();
@@ -87,6 +88,13 @@ pub(super) async fn fetch(
         format!("{failed} could not be fetched: {first}. Progress is saved; run the same command again to resume{also}")
     });
     Ok(Report { fault, ..report })
+}
+
+/// Adds the model's tower to a successful fetch of the whole model, which gave `report`.
+pub(super) async fn fetch_tower(stock: &Stock, from: FetchFrom, report: Report, talk: &Talk) -> Result<Report, String> {
+    let Some(tower) = stock.tower().filter(|_| report.fault.is_none()) else { return Ok(report) };
+    let chosen = Vec::from_iter(ModelPart::all(&tower.manifest).into_iter().map(|part| (part, Precision::Exact)));
+    Box::pin(fetch(&tower, &Shares::default(), &chosen, from, talk)).await
 }
 
 /// Frees `bytes` by evicting a ladder's [disposable](Stock::disposable) ranges. Does nothing if one of the ranges to

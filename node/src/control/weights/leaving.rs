@@ -36,11 +36,20 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
     // Weights arrive after the manifest, so without it there is nothing to hand over.
-    if run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_none() {
+    let is_embedder = node.view.mesh().default_record().details.embedder.is_some();
+    if !is_embedder && run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_none() {
         return Ok(());
     }
     let stock = Stock::of(node).await?;
-    check_hashed(&stock)?;
+    for stock in stock.tower().into_iter().chain([stock]) {
+        hand_over_stock(node, &stock, checks, talk).await?;
+    }
+    Ok(())
+}
+
+async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> Result<(), String> {
+    let importer = &node.importer;
+    check_hashed(stock)?;
     stock.rehash_changed().await;
     let ids = Vec::from_iter(stock.manifest.blobs().map(|blob| blob.id).collect::<BTreeSet<_>>());
     let disk = Disk::new(node.view.clone(), importer.registry.clone(), stock.blobs.clone(), importer.fetcher.clone());
@@ -75,7 +84,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
         // Hand over disposable ranges last, once the peers have taken over, so that they use only leftover space.
         if last.is_empty() && is_leaving && !optional.is_empty() {
             let ranges = last_copies(&parts, &std::mem::take(&mut optional), &elsewhere);
-            if let Err(why) = spread(&stock, &peers, &ranges).await {
+            if let Err(why) = spread(stock, &peers, &ranges).await {
                 info!(model = name, why, "some ranges of higher rungs were not handed over; the cloud has them");
             }
             continue;
@@ -84,7 +93,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
             break last;
         }
         info!(model = name, parts = last.len(), "handing over weights that no other node has");
-        fault = spread(&stock, &peers, &last).await.err();
+        fault = spread(stock, &peers, &last).await.err();
     };
     let Some(best) = last.iter().map(|(_, precision)| precision).max() else { return Ok(()) };
     let rungs = stock.rung_names();

@@ -1,5 +1,6 @@
 //! Shows and frees the files that belong to no model, such as those of an abandoned pull or update.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,10 +44,12 @@ pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut Ledger<'_>) -> Opt
     (bytes > 0).then(|| format!("{} of unknown weights kept: {why}", Size(bytes)))
 }
 
-fn used_on_disk(blobs: &Blobs, log: &MeshState) -> UsedBlobs {
+fn used_on_disk(data: &Path, blobs: &Blobs, log: &MeshState) -> UsedBlobs {
     let models = models_on_disk(blobs);
     let ids = models.iter().flat_map(|model| model.attached.map(|it| it.id).into_iter().chain([model.id]));
-    UsedBlobs::of(ids.chain(log.models.keys().copied()), log, blobs, None)
+    let mut used = UsedBlobs::of(ids.chain(log.models.keys().copied()), log, blobs, None);
+    models.iter().for_each(|model| used.add_noted(data, model.id));
+    used
 }
 
 pub(crate) fn leftover_notice(bytes: u64) -> Option<String> {
@@ -74,16 +77,18 @@ pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result
     let is_importing = node.imports.is_running() || view.has_unlisted_blobs() || !view.unregistered_ids().is_empty();
     let (is_stale, log) = (!catch_up(&view).await, view.mesh());
     // Only a model's full manifest lists its slices. Until that has arrived, they would look like leftovers.
-    let lacks_manifest = log.models.iter().any(|(id, it)| node.registry.get_with(*id, it.details.attached).is_none());
+    let lacks_manifest =
+        log.chat_models().any(|id| node.registry.get_with(id, log.record(id).details.attached).is_none());
     if is_stale || is_importing || lacks_manifest || node.imports.is_running() {
         return Err(if is_stale { "it cannot sync with its peers" } else { "an import is not finished" }.into());
     }
-    run(node.blobs.clone(), log, false, false, Task::Gc { keep_bytes: 0, dry_run }, talk).await
+    run(node.data.clone(), node.blobs.clone(), log, false, false, Task::Gc { keep_bytes: 0, dry_run }, talk).await
 }
 
 /// Runs `gc` on the files that belong to no model in `log`. Tasks other than `gc` fail. A model whose manifest is on
 /// the disk is kept even if `log` lacks it, because the log may have been lost.
 pub(super) async fn run(
+    data: PathBuf,
     blobs: Arc<Blobs>,
     log: Arc<MeshState>,
     is_importing: bool,
@@ -94,7 +99,7 @@ pub(super) async fn run(
     let (_tracker, store) = (blobs.track(), blobs.clone());
     let found = run_blocking(move || {
         let files = stored_files(&store)?;
-        let mut ledger = Ledger { reserved: used_on_disk(&store, &log), is_importing, ..Ledger::default() };
+        let mut ledger = Ledger { reserved: used_on_disk(&data, &store, &log), is_importing, ..Ledger::default() };
         let notice = if is_stale { keep_unknown(&files, &mut ledger) } else { None };
         Ok::<_, BlobError>((ledger.judge(&files), notice))
     });

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coel_store::internal::EncoderEntry;
 use coel_store::{BlobId, NodeId, Slice};
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +10,7 @@ use super::stock::Stock;
 use super::{Shares, Stocks};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::stored_files;
+use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
@@ -121,18 +123,23 @@ pub(super) async fn list(
     missing: bool,
     node: Option<&str>,
 ) -> Result<FullListing, String> {
-    let (stock, shares) = stocks.models[0].clone();
+    let stock = stocks.any().clone();
     let node = node.map(|called| stock.member(called)).transpose()?;
     run_blocking(move || {
-        let rows = Rows::new(&stock, &shares, node);
-        let chosen = which.choose_for(&stock.manifest, &rows.own, None)?;
-        let slices = chosen.iter().flat_map(|(part, _)| part.blobs.iter().map(move |(slice, _)| (part, *slice)));
-        let shown = slices.filter(|(part, slice)| match (missing, node) {
-            (true, _) => rows.subject_wants(part, *slice) && !rows.subject_has(part, *slice),
-            (false, Some(_)) => rows.subject_has(part, *slice),
-            (false, None) => true,
-        });
-        let slices = shown.map(|(part, slice)| rows.row(part, slice)).collect();
+        let mut listed = Vec::new();
+        // The model's tower has none of the layers and experts that a selection can name.
+        let count = if matches!(which, Selection::These { .. }) { 1 } else { stocks.models.len() };
+        for (stock, shares) in &stocks.models[..count] {
+            let rows = Rows::new(stock, shares, node);
+            let chosen = which.choose_for(&stock.manifest, &rows.own, None)?;
+            let slices = chosen.iter().flat_map(|(part, _)| part.blobs.iter().map(move |(slice, _)| (part, *slice)));
+            let shown = slices.filter(|(part, slice)| match (missing, node) {
+                (true, _) => rows.subject_wants(part, *slice) && !rows.subject_has(part, *slice),
+                (false, Some(_)) => rows.subject_has(part, *slice),
+                (false, None) => true,
+            });
+            listed.extend(shown.map(|(part, slice)| rows.row(part, slice)));
+        }
         let node = stock.node.map_or_else(|| stock.data.display().to_string(), |node| name(&stock, node));
         let labels = stock.state.labels().into_map();
         let single_copies = stock.running.as_ref().map(|running| SingleCopy::all(&running.view)).unwrap_or_default();
@@ -143,7 +150,7 @@ pub(super) async fn list(
             node,
             node_id: stock.node,
             labels,
-            slices,
+            slices: listed,
             single_copies,
             leftover_bytes,
         })
@@ -169,7 +176,8 @@ impl<'a> Rows<'a> {
             (node, shares.assigned(stock, node, trunk))
         });
         let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
-        let single = census.plan.models.get(&stock.model).into_iter().flat_map(|plan| &plan.single);
+        let id = stock.encoder().map_or(stock.model, |entry| census_id(entry));
+        let single = census.plan.models.get(&id).into_iter().flat_map(|plan| &plan.single);
         Self { stock, holders, own, other, single: single.map(|(part, _)| part.clone()).collect() }
     }
 
@@ -238,6 +246,7 @@ impl Listing {
             let kind = match (row.slice.as_str(), row.part.parse::<coel_store::ExpertId>()) {
                 ("file", _) => "file",
                 (_, Ok(_)) => "expert",
+                _ if row.part == EncoderEntry::PART => "encoder",
                 (_, Err(_)) => "trunk part",
             };
             let key = (

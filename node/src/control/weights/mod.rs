@@ -323,13 +323,14 @@ async fn run_here(
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
     if asked.is_none() && deployments.all().is_empty() {
         let is_importing = is_importing || node.importer.imports.is_running();
-        return leftovers::run(node.importer.blobs.clone(), Default::default(), is_importing, is_stale, task, talk)
-            .await;
+        let (data, blobs) = (node.importer.data.clone(), node.importer.blobs.clone());
+        return leftovers::run(data, blobs, Default::default(), is_importing, is_stale, task, talk).await;
     }
     let mut stocks = Vec::new();
     let chosen = match asked {
         Some(_) => vec![deployments.find(asked)?],
         None if task.covers_disk() => deployments.all(),
+        None if node.view.mesh().default.is_none() => deployments.all().into_iter().take(1).collect(),
         None => vec![deployments.default()],
     };
     let awaited = chosen.iter().filter_map(|deployment| deployment.model.map(Need::Model));
@@ -366,7 +367,7 @@ pub(crate) async fn run_stopped(
     let Some(mut stocks) = Stocks::with_log(folder, log, node, wanted).await? else {
         let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(stock::NO_MODEL))?;
         let blobs = run_blocking(move || Blobs::open(folder)).await.map_err(|error| error.to_string())?;
-        return leftovers::run(blobs.into(), Default::default(), false, is_stale, task, talk)
+        return leftovers::run(data.into(), blobs.into(), Default::default(), false, is_stale, task, talk)
             .await
             .map_err(|why| in_folder(&why));
     };
@@ -415,13 +416,16 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
             return serde_json::to_value(listing).map_err(|error| error.to_string());
         }
         Task::Fetch { which, precision, from } => {
-            if let Some((running, precision)) = stock.running.as_ref().zip(precision)
-                && let Err(Unmet::TooPrecise(why)) = running.meta.sizes.check_expert_bounds(Bounds::only(precision))
+            if let Some((meta, precision)) = stock.running.as_ref().and_then(|it| it.meta.as_ref()).zip(precision)
+                && let Err(Unmet::TooPrecise(why)) = meta.sizes.check_expert_bounds(Bounds::only(precision))
             {
                 return Err(why);
             }
             let chosen = which.choose_for(&stock.manifest, &shares.own(stock), precision)?;
-            let report = fetching::fetch(stock, shares, &chosen, from, talk).await?;
+            let mut report = fetching::fetch(stock, shares, &chosen, from.clone(), talk).await?;
+            if which == Selection::All {
+                report = fetching::fetch_tower(stock, from, report, talk).await?;
+            }
             match precision.filter(|_| report.fault.is_none()) {
                 Some(precision) => Report { outcome: fetching::prefer(stock, &chosen, precision).await?, ..report },
                 None => report,

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
-use super::fetching::fetch;
+use super::fetching::{fetch, fetch_tower};
 use super::stock::Stock;
 use super::{FetchFrom, Report, Shares, Talk, leftovers, until_removed};
 use crate::base::ids;
@@ -48,6 +48,9 @@ struct PushRequest {
     /// Parts by their index in [`ModelPart::all`]. If not empty, this overrides `which` and `precision`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     parts: Vec<(u32, Precision)>,
+    /// Set if `parts` are those of the model's encoder.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_encoder: bool,
 }
 
 /// Asks a member to delete the files that belong to no model. Earlier releases refuse it as malformed.
@@ -80,7 +83,8 @@ pub(crate) async fn push_to(
     talk: &Talk,
 ) -> Result<Report, String> {
     stock.running()?;
-    let request = PushRequest { version: VERSION, model: stock.model, which, precision, parts: Vec::new() };
+    let request =
+        PushRequest { version: VERSION, model: stock.model, which, precision, parts: Vec::new(), is_encoder: false };
     ask(stock, stock.member(to)?, &request, talk).await
 }
 
@@ -91,8 +95,8 @@ pub(super) async fn push_parts(
     parts: &[(u32, Precision)],
     talk: &Talk,
 ) -> Result<Report, String> {
-    let (which, parts) = (Selection::All, parts.to_vec());
-    ask(stock, node, &PushRequest { version: VERSION, model: stock.model, which, precision: None, parts }, talk).await
+    let (model, which, parts, is_encoder) = (stock.model, Selection::All, parts.to_vec(), stock.is_encoder());
+    ask(stock, node, &PushRequest { version: VERSION, model, which, precision: None, parts, is_encoder }, talk).await
 }
 
 async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) -> Result<Report, String> {
@@ -171,9 +175,12 @@ async fn answer(
             return Err(format!("push protocol version {}; this node uses version {VERSION}", request.version));
         }
         let scoped = deployments.and_then(|deployments| deployments.get(request.model)).map(|one| node.scoped(&one));
-        let stock = Stock::of(scoped.as_ref().unwrap_or(node)).await?;
+        let mut stock = Stock::of(scoped.as_ref().unwrap_or(node)).await?;
         if request.model != stock.model {
             return Err(format!("this node does not know the model {} yet", request.model));
+        }
+        if request.is_encoder && !stock.is_encoder() {
+            stock = stock.tower().ok_or("this node does not know the model's vision tower yet")?;
         }
         let PushRequest { which, precision, parts, .. } = request;
         info!(from = %peer, "receiving weights pushed by another node");
@@ -184,8 +191,14 @@ async fn answer(
             true => which.choose_for(&stock.manifest, &shares.own(&stock), precision)?,
             false => listed.collect::<Option<Vec<_>>>().ok_or("the model has no such part")?,
         };
+        let fetching = async {
+            let report = fetch(&stock, &shares, &chosen, FetchFrom::Node(from.to_string()), &talk).await?;
+            // The sender may have the whole language model without the tower.
+            let is_whole = parts.is_empty() && which == Selection::All;
+            if is_whole { fetch_tower(&stock, FetchFrom::Peers, report, &talk).await } else { Ok(report) }
+        };
         let report = tokio::select! {
-            report = fetch(&stock, &shares, &chosen, FetchFrom::Node(from.to_string()), &talk) => report?,
+            report = fetching => report?,
             why = until_removed(&stock) => return Err(why),
         };
         serde_json::to_value(report).map_err(|error| error.to_string())
@@ -216,7 +229,8 @@ mod tests {
     fn messages_round_trip() {
         let which = Selection::These { experts: vec!["3.17".parse().unwrap()], layers: vec![2] };
         let (precision, parts) = (Some(Precision::Q8), vec![(u16::MAX.into(), Precision::Exact); PARTS_MAX]);
-        let request = PushRequest { version: VERSION, model: ModelId([1; 32]), which, precision, parts };
+        let request =
+            PushRequest { version: VERSION, model: ModelId([1; 32]), which, precision, parts, is_encoder: true };
         assert_eq!(decode(&encode(&request).unwrap()), Ok(request));
         let report = Report { did: [(Did::Fetched, Tally { blobs: 2, bytes: 1 << 40 })].into(), ..Report::default() };
         let step = Step { did: Did::Failed, part: "3.17".into(), slice: None, bytes: 3, note: Some("why".into()) };

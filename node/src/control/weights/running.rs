@@ -93,7 +93,8 @@ impl Sources {
 /// The handles of a running node that tasks use.
 #[derive(Clone)]
 pub struct Running {
-    pub meta: Arc<ModelMeta>,
+    /// `None` for a tower or an embedding model.
+    pub meta: Option<Arc<ModelMeta>>,
     pub view: MeshView,
     pub fetcher: Fetcher,
     pub parts: PartStore,
@@ -205,14 +206,15 @@ impl Running {
     }
 
     /// The model's metadata, including the hashes recorded since the task began.
-    pub(super) fn latest(&self) -> Arc<ModelMeta> {
-        self.registry.get(self.meta.id).unwrap_or_else(|| self.meta.clone())
+    pub(super) fn latest(&self) -> Option<Arc<ModelMeta>> {
+        self.registry.get(self.meta.as_ref()?.id).or_else(|| self.meta.clone())
     }
 
     /// Advertises the model's blobs that are on this disk now.
     pub async fn offer_inventory(&self) {
-        let (fetcher, meta) = (self.fetcher.clone(), self.latest());
+        let Some(meta) = self.latest() else { return };
+        let (fetcher, id) = (self.fetcher.clone(), meta.id);
         let (complete, holds) = run_blocking(move || fetcher.inventory(meta.id, &meta.manifest)).await;
-        self.offer.set_inventory(self.meta.id, complete, holds);
+        self.offer.set_inventory(id, complete, holds);
     }
 }

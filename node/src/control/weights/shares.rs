@@ -13,8 +13,8 @@ use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::share::DiskShare;
 use crate::deployment::adapters::AdapterBlobs;
 
-/// The model's deployment, as `coel weights` needs it.
-#[derive(Clone)]
+/// The model's deployment, as `coel weights` needs it. An encoder's is empty.
+#[derive(Clone, Default)]
 pub(super) struct Shares {
     deployment: Deployment,
     /// `None` on a stopped node that cannot read the model's configuration.
@@ -33,7 +33,7 @@ impl Shares {
         };
         Self {
             deployment: running.view.mesh().deployment(stock.model).clone(),
-            spec: Some(running.meta.sizes.spec().clone()),
+            spec: running.meta.as_ref().map(|meta| meta.sizes.spec().clone()),
             too_small: running.view.too_small_for_trunk(),
         }
     }
@@ -50,14 +50,17 @@ impl Shares {
 
     /// The assignment of `node`. `whole` is its trunk precision if it runs all layers.
     pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> DiskShare {
-        self.layouts(stock).assigned_to(node, (!self.too_small.contains(&node)).then_some(whole).as_slice())
+        self.layouts(stock)
+            .assigned_to(node, (!self.too_small.contains(&node) && !stock.is_encoder()).then_some(whole).as_slice())
     }
 
     /// The parts that this node must keep: those assigned to it and those it has loaded.
     pub fn needed(&self, stock: &Stock) -> DiskShare {
         let mut share = self.own(stock);
         share.add_experts(stock.serves());
-        for (_, loaded) in stock.running.iter().flat_map(|running| running.loaded.stages()) {
+        for (_, loaded) in
+            stock.running.iter().filter(|_| !stock.is_encoder()).flat_map(|running| running.loaded.stages())
+        {
             let layers = loaded.engine.layers();
             self.layouts(stock)
                 .add_stage(&mut share, &Stage::new(layers.start as u16..layers.end as u16, loaded.trunk));
@@ -83,7 +86,12 @@ impl Shares {
                 share.add_stage(&stock.manifest, spec, &running.stage);
             }
         }
-        let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
+        let census = stock
+            .running
+            .as_ref()
+            .filter(|_| !stock.is_encoder())
+            .map(|running| running.view.census())
+            .unwrap_or_default();
         let lost = census.facts.disks.iter().filter_map(|(node, disk)| match disk.models.get(&stock.model)? {
             Contents::Listed { lost, .. } => Some((*node, lost.clone()?)),
             Contents::Everything | Contents::Unlisted => None,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
-use coel_store::internal::{Ladder, MeshState, Nesting, Rung, Standing, standing};
+use coel_store::internal::{EncoderEntry, Ladder, MeshState, Nesting, Rung, Standing, standing};
 use coel_store::{BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slice, Slices};
 
 use super::running::Running;
@@ -15,6 +15,7 @@ use super::running::Running;
 use crate::base::ids;
 use crate::base::rung_names::RungNames;
 use crate::base::system::run_blocking;
+use crate::budget::Offer;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, stored_precision};
@@ -24,7 +25,7 @@ use crate::control::commands::{CommandHandles, find_member};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
 
-/// One model's weights on one node. Cloning is cheap.
+/// The weights of one model, or of its tower, on one node. Cloning is cheap.
 #[derive(Clone)]
 pub struct Stock {
     /// The data folder.
@@ -52,10 +53,18 @@ impl Stock {
         let (view, importer) = (node.view.for_model(model), &node.importer);
         let state = view.mesh();
         let registered = state.registration(model).ok_or(NO_MODEL)?;
-        let sources = view.blob_sources(&state, model, None);
-        let meta = importer.registry.obtain(model, registered, &sources).await.map_err(|error| error.to_string())?;
+        let (sources, details) = (view.blob_sources(&state, model, None), &state.record(model).details);
+        details.encoder().into_iter().for_each(|entry| importer.cloud.serve_encoder(entry));
+        let (manifest, meta) = match &details.embedder {
+            Some(entry) => (Arc::new(entry.manifest()), None),
+            None => {
+                let meta =
+                    importer.registry.obtain(model, registered, &sources).await.map_err(|error| error.to_string())?;
+                (meta.manifest.clone(), Some(meta))
+            }
+        };
         let running = Running {
-            meta: meta.clone(),
+            meta,
             view: view.clone(),
             fetcher: importer.fetcher.clone(),
             parts: node.parts.clone(),
@@ -71,11 +80,27 @@ impl Stock {
             data: importer.data.clone(),
             blobs: importer.blobs.clone(),
             model,
-            manifest: meta.manifest.clone(),
+            manifest,
             state: state.clone(),
             node: Some(view.node()),
             running: Some(running),
         })
+    }
+
+    /// The weights of this chat model's tower.
+    pub(super) fn tower(&self) -> Option<Self> {
+        let manifest = Arc::new(self.state.record(self.model).details.tower.as_ref()?.manifest());
+        let running = self.running.clone().map(|running| Running { meta: None, ..running });
+        Some(Self { manifest, running, ..self.clone() })
+    }
+
+    /// Whether these are the weights of a tower or an embedding model, which have no placement and one precision.
+    pub(super) fn is_encoder(&self) -> bool {
+        self.manifest.architecture == EncoderEntry::PART
+    }
+
+    pub(super) fn encoder(&self) -> Option<&Arc<EncoderEntry>> {
+        self.state.record(self.model).details.encoder().filter(|_| self.is_encoder())
     }
 
     /// Rehashes the blobs whose files have changed, and marks the intact ones as verified.
@@ -91,11 +116,11 @@ impl Stock {
     }
 
     pub(super) fn ladder(&self) -> Option<&Ladder> {
-        self.state.record(self.model).details.ladder.as_deref()
+        self.state.record(self.model).details.ladder.as_deref().filter(|_| !self.is_encoder())
     }
 
     pub(super) fn rung_names(&self) -> RungNames {
-        RungNames::of(&self.state.record(self.model).details.rungs())
+        RungNames::of(&self.ladder().map(Ladder::rungs).unwrap_or_default())
     }
 
     /// The rung that a slice belongs to. `None` if the model has no ladder, or the part is a plain file.
@@ -151,7 +176,7 @@ impl Stock {
 
     /// The placement of the model.
     pub fn placement(&self) -> Option<&Placement> {
-        self.state.placement_of(self.model)
+        self.state.placement_of(self.model).filter(|_| !self.is_encoder())
     }
 
     /// This node's assignment if it runs all layers. A store-only node is assigned the whole model.
@@ -194,13 +219,17 @@ impl Stock {
 
     /// The other members' copies. A stopped node has no offers, and relies on the log alone.
     pub fn copies(&self) -> Copies<'_> {
-        let others = match &self.running {
-            Some(running) => {
+        let others = match (&self.running, self.encoder()) {
+            (Some(running), Some(entry)) => {
+                let complete = Arc::new(Offer { complete_models: vec![self.model], ..Offer::default() });
+                running.view.census().holders(entry).into_iter().map(|node| (node, Some(complete.clone()))).collect()
+            }
+            (Some(running), None) => {
                 let members = running.view.plan_facts().members.into_iter();
                 let there = members.filter(|(_, facts)| facts.liveness != Liveness::Down);
                 there.map(|(node, facts)| (node, facts.offer)).collect()
             }
-            None => self.state.members.keys().map(|node| (*node, None)).collect(),
+            (None, _) => self.state.members.keys().map(|node| (*node, None)).collect(),
         };
         let cloud = self.running.is_some() && self.source().is_some();
         let mut copies = Copies { model: self.model, placement: self.placement(), others, cloud };
@@ -212,7 +241,7 @@ impl Stock {
 
     /// The model's cloud origin, if it was pulled.
     pub fn source(&self) -> Option<&String> {
-        self.state.registration(self.model)?.source.as_ref()
+        self.encoder().map_or(&self.state.registration(self.model)?.source, |entry| &entry.source).as_ref()
     }
 
     /// A member's name, with its id if that is needed to tell it from another.

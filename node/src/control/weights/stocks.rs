@@ -20,7 +20,7 @@ use crate::catalog::unregistered::{self, Unregistered};
 /// One or more models on one node's disk.
 #[derive(Clone)]
 pub(crate) struct Stocks {
-    /// Never empty.
+    /// Never empty. A tower follows its model.
     pub(super) models: Vec<(Stock, Shares)>,
     /// The error of the first model that could not be opened.
     pub skipped: Option<String>,
@@ -47,8 +47,9 @@ impl Stocks {
         for stock in opened {
             match stock {
                 Ok((stock, logged)) => {
-                    let shares = Shares::of(&stock, logged).await;
+                    let (shares, tower) = (Shares::of(&stock, logged).await, stock.tower());
                     models.push((stock, shares));
+                    models.extend(tower.map(|tower| (tower, Shares::default())));
                 }
                 Err(why) => skipped = skipped.or(Some(why)),
             }
@@ -121,13 +122,15 @@ impl Stocks {
             }
         };
         models.extend(unregistered.iter().map(|(id, details)| (*id, details.attached)));
+        let unlogged = Vec::from_iter(models.iter().map(|(id, _)| *id).filter(|id| !log.models.contains_key(id)));
         models.retain(|(id, _)| self.models.iter().all(|(stock, _)| stock.model != *id));
         // If the log does not name an attached manifest, treat it as a separate model, so that its blobs count as used.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         let mut used = UsedBlobs::of(others, &log, blobs, None);
+        unlogged.into_iter().for_each(|model| used.add_noted(data, model));
         for (_, details) in &unregistered {
             used.add_ladder(details.ladder.as_deref());
-            used.add_mtp(details);
+            used.add_logged(details);
         }
         used
     }
@@ -139,7 +142,16 @@ impl Stocks {
         let is_importing =
             self.any().running.as_ref().is_some_and(|it| it.imports.is_running() || it.view.has_unlisted_blobs());
         let mut ledger = Ledger { reserved: self.others(), is_importing, ..Ledger::default() };
+        // The encoders of these models are judged as tenants, unless another model shares them.
+        let encoders = self.models.iter().filter_map(|(stock, _)| Some(stock.encoder()?.weights.id));
+        let encoders = Vec::from_iter(encoders.filter(|id| !ledger.reserved.has(id)));
         for (stock, shares) in &self.models {
+            let needed = shares.needed(stock);
+            ledger.tenants.push(Tenant { manifest: &stock.manifest, ladder: stock.ladder(), needed, used_at: 0 });
+            if stock.is_encoder() {
+                ledger.reserved.ids.insert(BlobId(stock.model.0));
+                continue;
+            }
             let (adapters, manifests) = (shares.adapters(stock), stock.manifests());
             // A rung may have been added since the task began.
             let now = stock.running.as_ref().map_or_else(|| stock.state.clone(), |running| running.view.mesh());
@@ -148,9 +160,8 @@ impl Stocks {
             ledger.reserved.ids.extend(adapters.names.keys().chain(manifests.keys()));
             let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
             ledger.is_importing |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
-            let needed = shares.needed(stock);
-            ledger.tenants.push(Tenant { manifest: &stock.manifest, ladder: stock.ladder(), needed, used_at: 0 });
         }
+        encoders.iter().for_each(|id| _ = ledger.reserved.ids.remove(id));
         let Stock { data, blobs, running, .. } = self.any();
         if !ledger.reserved.pending.is_empty()
             && unregistered::ids(data).is_empty()
@@ -174,9 +185,9 @@ impl Stocks {
 
     /// Prefixes the step's part with the model's name if the task covers several models.
     pub fn labelled(&self, stock: &Stock, step: Step) -> Step {
-        match self.models.len() {
-            1 => step,
-            _ => Step { part: format!("{}: {}", stock.model_name(), step.part), ..step },
+        match self.models.iter().all(|(other, _)| other.model == stock.model) {
+            true => step,
+            false => Step { part: format!("{}: {}", stock.model_name(), step.part), ..step },
         }
     }
 }
@@ -197,11 +208,12 @@ pub(super) async fn read_log(data: &Path) -> (Arc<MeshState>, Option<NodeId>) {
 
 /// The models of a stopped node, the default first, each with its manifest if that is here.
 fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
-    if let Some(default) = log.default {
+    if let Some(default) = log.default.or(log.models.keys().next().copied()) {
         let others = log.models.keys().copied().filter(|id| *id != default);
         let manifest = |id| {
             let details = &log.record(id).details;
-            let stored = manifest_of(id, details.attached, blobs, None)?;
+            let embedder = details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
+            let stored = embedder.or_else(|| manifest_of(id, details.attached, blobs, None))?;
             let ladder = details.ladder.as_ref().filter(|ladder| ladder.fits(&stored));
             Some(ladder.map(|ladder| Arc::new(ladder.combine(&stored))).unwrap_or(stored))
         };

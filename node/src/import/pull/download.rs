@@ -4,17 +4,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use coel_model::weights::parts::Part;
 use coel_store::internal::Rounded;
 use coel_store::{BlobEntry, ModelId, Slices};
 use futures::TryFutureExt;
 use tracing::warn;
 
 use super::lanes::Lanes;
+use super::part::{PartPuller, PullError};
 use super::verify::{Arrived, Check, checked_bytes};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
+use crate::config::Size;
+use crate::import::registration::promised_bytes;
+use crate::import::slices::check_room;
 use crate::import::turn::Turn;
 use crate::import::{Ahead, Cut, ImportError, Importer, mtp};
+
+pub(super) const TOWER: &str = "the vision tower";
 
 /// When the parts are sliced.
 #[derive(Default, PartialEq)]
@@ -43,7 +50,7 @@ pub(super) struct Download {
     pub is_familiar: bool,
     /// Whether peers may fetch cached weights while they are hashed.
     pub sends_ahead: bool,
-    /// Whether the file is an additional rung of a ladder, whose MTP layer is not used.
+    /// Whether the file is an additional rung of a ladder, whose MTP layer and tower are not used.
     pub is_rung: bool,
     /// The weight files that have failed their check, by index.
     pub damaged: Vec<usize>,
@@ -54,9 +61,38 @@ pub(in crate::import) struct Downloaded {
     /// The checkpoint whose headers were checked.
     pub(super) checkpoint: Arc<CloudCheckpoint>,
     pub(super) blobs: Vec<Slices>,
+    /// The tower in the model's own files, which is on this node.
+    pub(super) tower: Result<BlobEntry, ImportError>,
     /// Whether every weight file has a published hash.
     pub(super) is_checked: bool,
     _held: (Lanes, Ahead),
+}
+
+/// Downloads a part outside the manifest to this node. Fails if less than `reserved_bytes` of disk would remain free.
+pub(in crate::import) async fn download_part(
+    importer: &Importer,
+    mut puller: PartPuller,
+    checkpoint: &CloudCheckpoint,
+    part: &Part,
+    what: &str,
+    reserved_bytes: u64,
+    turn: &Turn,
+) -> Result<Slices, ImportError> {
+    let (done, total) = (AtomicU64::new(0), part.header().len() as u64 + part.data_bytes());
+    puller.makes_slices = false;
+    if checkpoint.cached_files(part).is_none()
+        && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_)))
+    {
+        check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
+            .map_err(|_| format!("it needs {} of disk", Size(total)))?;
+    }
+    let what = format!("pulling {what}, bytes");
+    let came = |bytes: u64| turn.set(&what, done.fetch_add(bytes, Relaxed) + bytes, total);
+    match puller.pull_parts(checkpoint, &[part], &came).await {
+        Ok(mut pulled) => Ok(pulled.remove(0)),
+        Err(PullError::Cloud(error)) => Err((*error).into()),
+        Err(error) => Err(error.to_string().into()),
+    }
 }
 
 impl Download {
@@ -128,26 +164,28 @@ impl Download {
         if self.slicing == Slicing::IfShared {
             lanes.skip_slices_if_alone();
         }
+        // The published hashes cover the tower and the MTP layer too, so download them before the check.
+        let (decoder, share) = (checkpoint.decoder().filter(|_| !self.is_rung), needed_bytes / lanes.count() as u64);
+        let (mut extras, mut tower) = (Vec::new(), Err("the checkpoint has no tower".into()));
+        if let Some(found) = decoder.and(checkpoint.encoder()) {
+            let pulled = download_part(importer, puller.clone(), checkpoint, &found.part, TOWER, share, turn).await;
+            extras.extend(pulled.iter().map(|slices| (found.part.clone(), slices.clone())));
+            tower = pulled.map(|slices| slices.exact);
+        }
         let (blobs, damaged, ahead) = match checkpoint.cached_paths().filter(|_| puller.takes_cached(checkpoint)) {
             Some(paths) => self.read_cached(importer, checkpoint, files, paths, turn).await?,
             None => {
-                let mut extra = None;
-                // The published hashes cover the MTP layer too, so download it before the check. If that download
-                // fails, it is retried after the registration.
-                if !self.is_rung
-                    && checked_bytes(files) > 0
-                    && let Some(part) = mtp::part_of(checkpoint.headers())
-                {
-                    let share = needed_bytes / lanes.count() as u64;
-                    let pulled = mtp::download(importer, puller, checkpoint, &part, share, turn).await;
-                    extra = pulled.ok().map(|slices| (part, slices));
+                // If this download fails, it is retried after the registration.
+                if let Some(part) = decoder.filter(|_| checked_bytes(files) > 0).and_then(mtp::part_of) {
+                    let pulled = download_part(importer, puller, checkpoint, &part, mtp::LAYER, share, turn).await;
+                    extras.extend(pulled.map(|slices| (part, slices)));
                 }
-                let (blobs, damaged) = lanes.pull(files, extra, &self.what, turn).await?;
+                let (blobs, damaged) = lanes.pull(files, &extras, &self.what, turn).await?;
                 (blobs, damaged, Ahead::default())
             }
         };
         let is_checked = files.iter().all(|file| file.sha256.is_some());
-        Ok((Downloaded { checkpoint: checkpoint.clone(), blobs, is_checked, _held: (lanes, ahead) }, damaged))
+        Ok((Downloaded { checkpoint: checkpoint.clone(), blobs, tower, is_checked, _held: (lanes, ahead) }, damaged))
     }
 
     /// Hashes a fully cached checkpoint in place, as an import does, and concurrently checks its published SHA-256.

@@ -140,7 +140,8 @@ impl Lanes {
         lanes.add(Node { name: "this node".into(), idle, space_bytes, ..Node::default() }, &kept, &held);
         // Other machines cannot read this one's folders or cache. In local mode, every part has to be on this disk.
         let is_private = checkpoint.location().folder().is_some() || is_cached || checkpoint.repository().is_offline();
-        if is_private || importer.view.is_local() || lanes.open.is_empty() {
+        // An encoder is one part, which cannot be shared out.
+        if is_private || checkpoint.decoder().is_none() || importer.view.is_local() || lanes.open.is_empty() {
             return Ok(lanes);
         }
         for (peer, name) in importer.view.members_there() {
@@ -340,21 +341,21 @@ impl Lanes {
     }
 
     /// Pulls every part. Returns their blobs, and the indices of the `files` that differ from their published hash.
-    /// `extra` is a part outside the manifest that this node has pulled.
+    /// `extras` are the parts outside the manifest that this node has pulled.
     ///
     /// # Errors
     /// No remaining node can pull the missing parts, or this node cannot check them.
     pub(super) async fn pull(
         &mut self,
         files: &[WeightFile],
-        extra: Option<(Part, Slices)>,
+        extras: &[(Part, Slices)],
         what: &str,
         turn: &Turn,
     ) -> Result<(Vec<Slices>, Vec<usize>), ImportError> {
         let (checkpoint, arrived) = (&self.checkpoint.clone(), &self.arrived.clone());
         let mut parts = Vec::from_iter(checkpoint.parts());
         let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
-        if let Some((part, slices)) = &extra {
+        for (part, slices) in extras {
             parts.push(part);
             arrived.send_modify(|all| all.push(Some(Pulled { slices: slices.clone(), node: 0, member: None })));
         }

@@ -9,7 +9,8 @@
 //! nothing is registered before all parts have arrived and every published hash has matched.
 
 mod batches;
-mod download;
+pub(super) mod download;
+mod encoders;
 pub mod helper;
 mod lanes;
 mod likeness;
@@ -26,22 +27,24 @@ use std::time::Instant;
 use coel_cloud::Location;
 use coel_model::text::model::TextModel;
 use coel_store::internal::{Provenance, Rung};
-use coel_store::{Model, ModelDetails, ModelId, Slices, Update};
+use coel_store::{BlobEntry, Manifest, Model, ModelDetails, ModelId, Slices, Update};
 use tracing::{debug, instrument, warn};
 
 use super::admission::{ImportContext, KnownModel};
 use super::cut::{are_parts_of, slices_in};
+use super::encoders::{NO_LADDER, note_no_tower};
 use super::files::Files;
 use super::registration::{add_source_alias, update_extra_files};
 use super::source::default_name;
 use super::turn::Turn;
 use super::{Hashed, ImportError, ImportProgress, Importer, Until, ladder, load_text, read_files, register};
 use crate::base::system::run_blocking;
-use crate::catalog::cloud::checkpoint::{CloudCheckpoint, unchecked_notice};
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, HeaderRead, unchecked_notice};
 use crate::catalog::truncated::lacks_last_layer;
 use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use download::{Download, Downloaded, Slicing};
+use encoders::{Checked, attach_tower, pull_embedder, pull_tower};
 use likeness::is_like;
 
 const RECHECKING: &str = "pulling weights to check them, bytes";
@@ -73,7 +76,7 @@ pub(crate) async fn pull_until(
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
     let began = Instant::now();
-    let checkpoint = importer.cloud.open(location).await?;
+    let checkpoint = importer.cloud.open_any(location, HeaderRead::Ahead).await?;
     debug!(after = ?began.elapsed(), "read the headers");
     let show = |same: &ImportProgress| turn.set(&same.what, same.done, same.total);
     importer.imports.while_helping(&checkpoint.location().to_string(), show).await;
@@ -85,6 +88,8 @@ pub(crate) async fn pull_until(
     let mut context = ImportContext::new(importer, name.clone(), called).await;
     context.locate(importer, location, &checkpoint);
     let model = match location.is_ladder() {
+        true if checkpoint.decoder().is_none() => return Err(format!("{location}: {NO_LADDER}").into()),
+        false if checkpoint.decoder().is_none() => Box::pin(pull_embedder(importer, checkpoint, context, turn)).await?,
         true => Box::pin(ladder::pull(importer, location, checkpoint, context, until, turn)).await?,
         false => pull_checkpoint(importer, location, checkpoint, context, until, turn).await?,
     };
@@ -220,6 +225,11 @@ async fn finish(
 ) -> Result<ModelInfo, ImportError> {
     context.provenance.is_checked = downloaded.is_checked;
     let (checkpoint, blobs) = (downloaded.checkpoint.clone(), std::mem::take(&mut downloaded.blobs));
+    let tower = match Box::pin(pull_tower(importer, &checkpoint, Checked::Already(downloaded.tower), turn)).await {
+        // The pull resumes after an outage, like that of any other file.
+        Err(why) if why.is_outage => return Err(why),
+        pulled => pulled.inspect_err(|why| note_no_tower(&why.message, turn)).unwrap_or_default(),
+    };
     let (importing, mut progress) = (importer.clone(), turn.progress());
     let assembled = run_blocking(move || {
         let (headers, files) = (checkpoint.headers(), read_files(checkpoint.headers())?);
@@ -233,13 +243,35 @@ async fn finish(
     });
     let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
     debug!("assembled the model");
-    assembled.model.source = source_of(&downloaded.checkpoint);
+    (assembled.model.source, assembled.details.tower) = (source_of(&downloaded.checkpoint), tower);
     Ok(register(importer, assembled, turn).await?)
+}
+
+/// Completes the pull of a model that is already registered: checks its weights, and adds its tower.
+pub(super) async fn recheck(
+    importer: &Importer,
+    model: &KnownModel,
+    opened: &Arc<CloudCheckpoint>,
+    context: ImportContext,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, ImportError> {
+    let info = Box::pin(recheck_weights(importer, model, opened, context, until, turn)).await?;
+    if info.id == model.meta.id.to_string() {
+        Box::pin(attach_tower(importer, model, opened, turn)).await;
+    }
+    Ok(info)
+}
+
+/// The exact blob of each part of `checkpoint`. Empty if `manifest` has other parts.
+fn known_blobs(manifest: &Manifest, checkpoint: &CloudCheckpoint) -> Vec<BlobEntry> {
+    let parts = if are_parts_of(manifest, checkpoint.parts()) { checkpoint.parts() } else { &[] };
+    parts.iter().filter_map(|part| Some(slices_in(manifest, &part.kind)?.exact.clone())).collect()
 }
 
 /// Like [`present`], but first verifies the published SHA-256 if the model was pulled from the same source as `opened`
 /// and has never been verified. A damaged model is replaced by a new download of the revision that it was pulled from.
-pub(super) async fn recheck(
+async fn recheck_weights(
     importer: &Importer,
     model: &KnownModel,
     opened: &Arc<CloudCheckpoint>,
@@ -271,10 +303,7 @@ pub(super) async fn recheck(
             turn.note(&notice);
             return Ok(None);
         }
-        if are_parts_of(manifest, checkpoint.parts()) {
-            let known = checkpoint.parts().iter().filter_map(|part| slices_in(manifest, &part.kind));
-            download.known = known.map(|slices| slices.exact.clone()).collect();
-        }
+        download.known = known_blobs(manifest, &checkpoint);
         download.run(importer, checkpoint, turn).await.map(Some)
     }
     .await;
@@ -361,12 +390,19 @@ pub(super) async fn is_file_of(
 }
 
 /// The registered model whose metadata files and sampled weights match the checkpoint at `location`. Changes nothing.
+/// Finds no embedding model, and no model that lacks the checkpoint's tower, so that those are imported again.
 pub(crate) async fn registered_as(importer: &Importer, location: &Location) -> Result<Option<ModelInfo>, String> {
     importer.cloud.forget(location);
-    let checkpoint = importer.cloud.open(location).await.map_err(|error| error.to_string())?;
+    let checkpoint = importer.cloud.open_any(location, HeaderRead::Ahead).await.map_err(|error| error.to_string())?;
+    if checkpoint.decoder().is_none() {
+        return Ok(None);
+    }
+    let has_tower = matches!(checkpoint.encoder_source().await, Ok(Some(_)));
+    let is_complete =
+        |model: &&KnownModel| !has_tower || importer.view.mesh().record(model.meta.id).details.tower.is_some();
     let context = ImportContext::new(importer, None, location.model_name()).await;
     let alike = candidates(&checkpoint, &context, &read_files(checkpoint.headers())?).await?;
-    alike.first().map(|model| present(importer, model)).transpose()
+    alike.first().filter(is_complete).map(|model| present(importer, model)).transpose()
 }
 
 /// The registered models that match the checkpoint's files and samples.

@@ -126,7 +126,8 @@ impl Check<'_> {
 
     /// The ranges of each file that the parts hold.
     fn tensors(&self) -> Vec<Vec<Span>> {
-        let (mut spans, tied) = (vec![Vec::new(); self.files.len()], self.checkpoint.headers().copied_head());
+        let (mut spans, tied) =
+            (vec![Vec::new(); self.files.len()], self.checkpoint.decoder().and_then(|it| it.copied_head()));
         for (index, part) in self.parts.iter().enumerate() {
             let mut at = part.header().len() as u64;
             for tensor in &part.tensors {

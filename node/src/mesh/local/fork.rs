@@ -71,7 +71,7 @@ impl Fork {
         }
         let servable = prospects.servable();
         if is_alone {
-            let models = if was_alone { &servable - &before } else { state.models.keys().copied().collect() };
+            let models = if was_alone { &servable - &before } else { state.chat_models().collect() };
             models.into_iter().for_each(|model| prospects.take_over(&mut state, node, model));
         }
         for (model, _) in prospects.borrowed() {

@@ -3,12 +3,13 @@
 //! The data comes from adverts, so no peer is queried. Each member's last advert is saved to a file, so that the disk
 //! of a machine that is switched off still counts after this node restarts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::{BlobId, MeshId, ModelId, NodeId, cbor, replace_file};
+use coel_store::internal::EncoderEntry;
+use coel_store::{BlobId, Bounds, Holdings, MeshId, ModelId, NodeId, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -16,6 +17,7 @@ use tracing::debug;
 
 use crate::base::scale;
 use crate::base::system::{run_blocking, trim_heap};
+use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, ReplicationPlan, Stored, Worth, plan};
 use crate::mesh::advert::ModelAdvert;
 use crate::mesh::{MeshView, now_ms};
@@ -41,6 +43,12 @@ impl Census {
     /// Whether deleting this node's blob would leave fewer copies than are wanted.
     pub fn is_replica(&self, id: &BlobId) -> bool {
         self.plan.worth.get(id) == Some(&Worth::Replica)
+    }
+
+    /// The live members that have an encoder's weights, including this node.
+    pub fn holders(&self, entry: &EncoderEntry) -> BTreeSet<NodeId> {
+        let has = |disk: &MemberDisk| disk.is_up && disk.models.get(&census_id(entry)) == Some(&Contents::Everything);
+        self.facts.disks.iter().filter(|(_, disk)| has(disk)).map(|(node, _)| *node).collect()
     }
 }
 
@@ -101,7 +109,7 @@ impl MeshView {
     fn census_changes(&self) -> (Arc<Census>, Option<Census>) {
         let latest = self.heard().census().borrow().clone();
         let mut remembered = latest.remembered.clone();
-        let facts = self.unscoped().disk_facts(&mut remembered);
+        let facts = self.unscoped().disk_facts(&latest.facts, &mut remembered);
         let is_news = facts != latest.facts || remembered != latest.remembered;
         (latest, is_news.then(|| Census { facts, plan: ReplicationPlan::default(), remembered }))
     }
@@ -110,8 +118,14 @@ impl MeshView {
         self.heard().census().subscribe()
     }
 
-    fn disk_facts(&self, remembered: &mut BTreeMap<NodeId, Remembered>) -> DiskFacts {
+    fn disk_facts(&self, before: &DiskFacts, remembered: &mut BTreeMap<NodeId, Remembered>) -> DiskFacts {
         let state = self.mesh();
+        // Each encoder counts as a model of one part. Its manifest is reused, because manifests are compared by address.
+        let encoders = BTreeMap::from_iter(state.encoders().map(|(_, entry)| {
+            let id = census_id(entry);
+            let known = before.models.iter().find(|it| it.id == id).cloned();
+            (id, known.unwrap_or_else(|| Stored { id, manifest: entry.manifest().into(), bounds: Bounds::AUTO }))
+        }));
         let adverts: Vec<_> = state.models.keys().map(|&id| (id, self.adverts(Some(id)))).collect();
         remembered.retain(|node, _| state.members.contains_key(node));
         let ladders = state.models.iter().filter_map(|(id, record)| Some((*id, record.details.ladder.as_ref()?)));
@@ -120,12 +134,24 @@ impl MeshView {
         let mut disks = BTreeMap::new();
         for (&node, _) in state.members.iter().filter(|(_, member)| !member.leaving) {
             let (known, mut disk, mut rooms) = (remembered.entry(node).or_default(), MemberDisk::default(), Vec::new());
-            known.models.retain(|id, _| state.models.contains_key(id) && known.lowest_rungs.get(id) == lowest.get(id));
+            known.models.retain(|id, _| {
+                encoders.contains_key(id)
+                    || (state.models.contains_key(id) && known.lowest_rungs.get(id) == lowest.get(id))
+            });
             known.lowest_rungs.clone_from(&lowest);
             for (id, adverts) in &adverts {
                 let Some((liveness, Some(advert))) = adverts.get(&node) else { continue };
                 known.models.extend(contents(*id, advert).map(|contents| (*id, contents)));
                 rooms.extend(advert.disk.as_ref().map(|disk| disk.room_bytes));
+                if let Some((entry, said)) = state.record(*id).details.encoder().zip(advert.encoder_disk) {
+                    let Stored { id, manifest, .. } = &encoders[&census_id(entry)];
+                    let nothing =
+                        Holdings::of(*id, manifest, |_| false).map(|holds| Contents::Listed { holds, lost: None });
+                    let contents =
+                        if said.held == Some(entry.weights.id) { Some(Contents::Everything) } else { nothing };
+                    known.models.extend(contents.map(|contents| (*id, contents)));
+                    rooms.push(said.room_bytes);
+                }
                 (disk.is_up, disk.is_store_only) = (*liveness != Liveness::Down, advert.offer.store_only);
             }
             if known.observe(disk.is_up, now_ms()) {
@@ -141,7 +167,7 @@ impl MeshView {
                 bounds: state.record(id).precision.bounds,
             })
         };
-        let mut models: Vec<_> = state.models.keys().filter_map(stored).collect();
+        let mut models: Vec<_> = state.models.keys().filter_map(stored).chain(encoders.into_values()).collect();
         models.sort_by_key(|model| Some(model.id) != state.default);
         DiskFacts { replicas: state.settings.replicas(), models, disks }
     }

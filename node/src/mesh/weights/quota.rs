@@ -111,7 +111,7 @@ impl Disk {
     /// The disk budget to offer for `model`.
     pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
         let budget = self.blobs.usage().budget_bytes?;
-        let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes;
+        let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes + self.last_tower_bytes(model).await;
         // Also reserve the space that other running models still need. Otherwise this model would raise its precision
         // into the space that was freed for them.
         let (log, mut awaited_bytes) = (self.log(), 0u64);
@@ -121,6 +121,17 @@ impl Disk {
         }
         let left = |taken: u64| budget.saturating_sub(taken.next_multiple_of((budget / STEPS).max(1)));
         Some(left(kept_bytes + awaited_bytes).max(self.floor_bytes(&log, model).min(left(kept_bytes))))
+    }
+
+    /// The quota that the model's tower takes, if no live peer has a copy and it therefore cannot be evicted.
+    async fn last_tower_bytes(&self, model: ModelId) -> u64 {
+        let Some(tower) = self.log().record(model).details.tower.clone() else { return 0 };
+        if self.view.take_census().await.holders(&tower).iter().any(|node| *node != self.view.node()) {
+            return 0;
+        }
+        let blobs = self.blobs.clone();
+        let files = run_blocking(move || blobs.files().unwrap_or_default()).await;
+        files.into_iter().find(|(id, _)| *id == tower.weights.id).map_or(0, |(_, bytes)| bytes)
     }
 
     /// Upper bound on the disk space that a loaded model needs here for its trunk and its experts at their lowest
@@ -262,12 +273,13 @@ impl Disk {
         if are_all_up || log.record(new).registration.source.is_some() || self.view.others(new).1 {
             return false;
         }
-        let Some(meta) = self.registry.get(new) else { return true };
-        let ids = Vec::from_iter(meta.manifest.blobs().map(|blob| blob.id));
+        let embedder = log.record(new).details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
+        let Some(manifest) = embedder.or_else(|| Some(self.registry.get(new)?.manifest.clone())) else { return true };
+        let ids = Vec::from_iter(manifest.blobs().map(|blob| blob.id));
         let (held, blobs) = (self.held_by_peers(&ids).await, self.blobs.clone());
         run_blocking(move || {
             let is_live = |id: &BlobId| held.values().any(|ids| ids.contains(id)) || blobs.has(id);
-            !meta.manifest.slices().all(|slices| slices.blobs().any(|blob| is_live(&blob.id)))
+            !manifest.slices().all(|slices| slices.blobs().any(|blob| is_live(&blob.id)))
         })
         .await
     }
@@ -297,15 +309,18 @@ impl Disk {
         })
         .await;
         let (log, all_bytes) = (self.log(), files.values().sum::<u64>());
-        let models: Vec<_> = log.models.keys().filter(|model| chosen(**model)).collect();
+        let models: Vec<_> = log.chat_models().filter(|model| chosen(*model)).collect();
+        let encoders = Vec::from_iter(log.encoders().filter(|(model, _)| chosen(*model)).map(|(_, it)| it.manifest()));
         // Keep all files if a manifest is not known here yet, because that model may need any of them.
         let Some(metas) =
-            models.into_iter().map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
+            models.into_iter().map(|model| self.registry.get(model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
         else {
             return Occupied { kept_bytes: all_bytes, last_bytes: all_bytes, spare: Vec::new() };
         };
         let mut asked = BTreeSet::new();
-        for part in metas.iter().flat_map(|meta| ModelPart::all(&meta.manifest).split_off(meta.manifest.files.len())) {
+        let manifests = Vec::from_iter(metas.iter().map(|meta| &*meta.manifest).chain(&encoders));
+        for part in manifests.into_iter().flat_map(|manifest| ModelPart::all(manifest).split_off(manifest.files.len()))
+        {
             let here = part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id));
             asked.extend(here.flat_map(|(slice, blob)| [blob.id, part.origin(*slice).1.id]));
         }
@@ -316,7 +331,16 @@ impl Disk {
             let log = disk.log();
             let files = Vec::from_iter(files.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: true }));
             let spare = |keeps_assigned: bool| {
-                let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
+                let mut tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
+                // An encoder is served from memory, so only a store-only node has to keep its weights.
+                for manifest in encoders.iter().filter(|_| !disk.view.offer().get().store_only) {
+                    tenants.push(Tenant {
+                        manifest,
+                        ladder: None,
+                        needed: DiskShare::files(manifest),
+                        used_at: u64::MAX,
+                    });
+                }
                 // Every file here is in use. Setting `is_importing` keeps the ledger from treating files other than
                 // model parts as leftovers.
                 let mut spare =

@@ -80,6 +80,16 @@ fn qwen_marks_recurrent_layers_by_their_kv_heads() {
 }
 
 #[test]
+fn qwen3_vl_is_read_without_its_tower() {
+    let usual = golden("qwen3-vl-moe");
+    let mut ollama = usual.clone();
+    ollama.metadata.remove("qwen3vlmoe.rope.dimension_sections").unwrap();
+    ollama.metadata.remove("qwen3vlmoe.n_deepstack_layers");
+    ollama.add("v.blk.0.attn_q.weight", &[8], DType::F32, vec![0; 32]);
+    check_same(&usual, &ollama);
+}
+
+#[test]
 fn gemma_tokenizer_is_relabelled_and_its_template_is_not_hashed() {
     let mut usual = golden("gemma4");
     usual.metadata.insert("tokenizer.ggml.model", "gemma4");

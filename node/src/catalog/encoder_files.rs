@@ -1,0 +1,209 @@
+//! Finds an embedding model, a reranker or a vision tower in local files. Only headers are read, so the files may be the
+//! sparse copies of a pull. Every function that takes a path blocks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coel_cloud::Quantization;
+use coel_cloud::internal::choose_projector;
+use coel_model::internal::EmbeddingTokenizer;
+use coel_model::internal::encoder::text::{self, EmbedderConfig};
+use coel_model::internal::encoder::vision::TowerConfig;
+use coel_model::weights::checkpoint::{Checkpoint, weight_files};
+use coel_model::weights::error::LoadError;
+use coel_model::weights::gguf::{Header, is_model_name};
+use coel_model::weights::hub_cache;
+use coel_model::weights::input::fault;
+use coel_model::weights::internal::{
+    embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, map_files, safetensors_where, whole_part,
+};
+use coel_model::weights::parts::Part;
+use coel_model::weights::tensors::{ElementType, Tensors};
+use coel_store::internal::{EncoderEntry, Rounded};
+use coel_store::{BlobEntry, FileEntry};
+
+/// The files that tell an embedding model from a chat model.
+pub(crate) const KIND_FILES: [&str; 2] = ["modules.json", "config.json"];
+const TOKENIZER_FILES: [&str; 4] =
+    ["tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"];
+const CONFIG_COPY: &str = "encoder.json";
+pub(crate) const NOT_A_CHAT_MODEL: &str =
+    "it is an embedding model or a reranker, and this needs a chat model; `coel up --model` serves it";
+
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
+
+/// An encoder whose configuration and tensor shapes have been checked.
+#[derive(Clone)]
+pub(crate) struct FoundEncoder {
+    pub config: String,
+    pub part: Part,
+    /// The weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
+    pub paths: Vec<PathBuf>,
+    /// The contents of [`EncoderEntry::files`].
+    pub files: Files,
+    is_gguf: bool,
+}
+
+impl FoundEncoder {
+    fn new(config: String, tensors: &Tensors, paths: Vec<PathBuf>, is_gguf: bool) -> Result<Self, String> {
+        if let Some((name, _)) = tensors.iter().find(|(_, view)| !matches!(view.element, ElementType::Weight(_))) {
+            return Err(format!("tensor {name} holds integers instead of weights"));
+        }
+        if tensors.data_bytes() > EncoderEntry::BYTES_MAX {
+            return Err(format!("its weights are larger than {}", Rounded::Down(EncoderEntry::BYTES_MAX)));
+        }
+        Ok(Self { config, part: whole_part(EncoderEntry::PART, tensors), paths, files: Files::new(), is_gguf })
+    }
+
+    /// The embedding model or reranker in a folder or GGUF file, with a length limit of at most `tokens_max`. `None` if
+    /// `path` is anything else.
+    pub fn embedder(path: &Path, tokens_max: Option<usize>) -> Result<Option<Self>, String> {
+        let path = &hub_cache::checkpoint(path);
+        if !is_embedder(path) {
+            return Ok(None);
+        }
+        let gguf = gguf_paths(path).map_err(words)?;
+        let is_gguf = gguf.is_some();
+        let (mut config, tensors, paths, mut files) = match gguf {
+            Some(paths) => {
+                let (metadata, tensors) = map_files(&paths).and_then(|shards| gguf_tensors(&shards)).map_err(words)?;
+                let config = EmbedderConfig::from_gguf(&metadata, &tensors)?;
+                (config, tensors, paths, Files::from([(TOKENIZER_FILES[0].into(), embedder_tokenizer(&metadata)?)]))
+            }
+            None => {
+                let names = weight_files(path, |name| path.join(name).is_file()).map_err(words)?;
+                let paths = Vec::from_iter(names.iter().map(|name| path.join(name)));
+                let (files, tensors) = (read_files(path, &text::FILES)?, safetensors(&paths, &|_| true)?);
+                (EmbedderConfig::from_files(&borrowed(&files), &tensors)?, tensors, paths, files)
+            }
+        };
+        config.tokens_max = config.tokens_max.min(tokens_max.unwrap_or(usize::MAX));
+        let json = config.to_json();
+        files.retain(|name, _| TOKENIZER_FILES.contains(&name.as_str()));
+        files.insert(CONFIG_COPY.into(), json.clone().into_bytes());
+        tokenizer(&json, &files)?;
+        Ok(Some(Self { files, ..Self::new(json, &config.select(&tensors), paths, is_gguf)? }))
+    }
+
+    /// The tower of `model`: in the GGUF file `projector` if that is given, and otherwise in the model's own files.
+    pub fn tower(model: &Checkpoint, projector: Option<&Path>) -> Result<Option<Self>, String> {
+        let paths = projector.map_or_else(|| model.weight_files().to_vec(), |path| vec![path.to_owned()]);
+        let config = if model.is_gguf() {
+            let (own, separate) = (header(model.dir())?, projector.map(header).transpose()?);
+            TowerConfig::from_gguf(separate.as_ref().unwrap_or(&own), &own.metadata)?
+        } else {
+            TowerConfig::from_files(&|name| fs::read(model.dir().join(name)).ok())?
+        };
+        let Some(config) = config else { return Ok(None) };
+        let needs = &|name: &str| config.needs(name);
+        let tensors = match model.is_gguf() {
+            true => map_files(&paths).and_then(|shards| gguf_tensors_where(&shards, needs)).map_err(words)?.1,
+            false => safetensors(&paths, needs)?,
+        };
+        if tensors.is_empty() {
+            return Err("the checkpoint has none of its tensors".into());
+        }
+        config.check(&|name| Some(tensors.get(name)?.shape.clone()))?;
+        Self::new(config.to_json(), &tensors, paths, model.is_gguf()).map(Some)
+    }
+
+    /// The log entry, without a cloud source. `weights` is the blob of [`Self::part`].
+    pub fn entry(&self, weights: BlobEntry) -> EncoderEntry {
+        let mut types = BTreeMap::<&str, u64>::new();
+        for tensor in &self.part.tensors {
+            *types.entry(tensor.encoding().map_or(tensor.dtype.name(), |it| it.name())).or_default() += tensor.bytes;
+        }
+        let files = self.files.iter().map(|(name, bytes)| FileEntry { name: name.clone(), blob: BlobEntry::of(bytes) });
+        EncoderEntry {
+            config: self.config.clone(),
+            weights,
+            files: files.collect(),
+            weight_type: types.into_iter().max_by_key(|(_, bytes)| *bytes).unwrap_or_default().0.into(),
+            is_gguf: self.is_gguf,
+            ..EncoderEntry::default()
+        }
+    }
+}
+
+/// Whether a folder or GGUF file claims to be an embedding model or a reranker, supported or not.
+pub(crate) fn is_embedder(path: &Path) -> bool {
+    match gguf_paths(path) {
+        Ok(Some(paths)) => header(&paths[0]).is_ok_and(|header| text::is_embedder_gguf(&header.metadata)),
+        _ => read_files(path, &KIND_FILES).is_ok_and(|files| text::is_embedder(&borrowed(&files))),
+    }
+}
+
+/// Builds an embedding model's tokenizer from the `config` and the files of its entry.
+pub(crate) fn tokenizer(config: &str, files: &Files) -> Result<EmbeddingTokenizer, String> {
+    EmbeddingTokenizer::new(&EmbedderConfig::from_json(config.as_bytes())?, &borrowed(files))
+}
+
+/// The `mmproj` file for a GGUF file. Repositories keep a split model in a subfolder that is named after its
+/// quantization, and the projector above that.
+pub(crate) fn projector_beside(model: &Path) -> Option<PathBuf> {
+    let (folder, name) = (model.parent()?, model.file_name()?.to_str()?);
+    let is_subfolder = |folder: &str| Quantization::tag_of(folder).is_some();
+    let above = folder.parent().filter(|_| folder.file_name().and_then(|it| it.to_str()).is_some_and(is_subfolder));
+    [folder].into_iter().chain(above).find_map(|folder| {
+        let names = Vec::from_iter(fs::read_dir(folder).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok()));
+        let projector = folder.join(choose_projector(&names.iter().map(String::as_str).collect(), name)?);
+        // Many repositories name the file `mmproj-F16.gguf`, so in a folder of downloads it may be another model's.
+        let title = |path: &Path| Some(header(path).ok()?.metadata.string("general.name").ok()??.to_lowercase());
+        let foreign = title(&projector).filter(|made_for| title(model).as_ref() != Some(made_for));
+        let is_owner = |name: &String| is_model_name(name) && title(&folder.join(name)) == foreign;
+        (foreign.is_none() || !names.iter().any(is_owner)).then_some(projector)
+    })
+}
+
+fn words(error: LoadError) -> String {
+    error.to_string()
+}
+
+fn header(path: &Path) -> Result<Header, String> {
+    let (name, bytes) = map_files(&[path.to_owned()]).map_err(words)?.remove(0);
+    Header::parse(bytes.as_slice(), bytes.len() as u64).map_err(|error| format!("{name}: {error}"))
+}
+
+fn safetensors(paths: &[PathBuf], keep: &dyn Fn(&str) -> bool) -> Result<Tensors, String> {
+    let shards =
+        map_files(paths).map_err(words)?.into_iter().map(|(name, bytes)| safetensors_where(bytes, &name, keep));
+    shards.collect::<Result<Vec<_>, _>>().and_then(Tensors::merge).map_err(words)
+}
+
+/// Reads those of `names` that exist. A broken link is an error, because the vectors may depend on that file.
+fn read_files(dir: &Path, names: &[&str]) -> Result<Files, String> {
+    let paths = names.iter().map(|name| (*name, dir.join(name))).filter(|(_, path)| path.symlink_metadata().is_ok());
+    paths
+        .map(|(name, path)| Ok((name.into(), fs::read(&path).map_err(|error| fault::explain(&path, &error))?)))
+        .collect()
+}
+
+fn borrowed(files: &Files) -> BTreeMap<&str, &[u8]> {
+    files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_model::weights::gguf::{Metadata, Writer};
+
+    use super::*;
+
+    #[test]
+    fn a_projector_is_not_taken_from_the_model_that_its_header_names() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("Q8_0")).unwrap();
+        let write = |file: &str, name: &str| {
+            let (mut writer, path) = (Writer::new(Metadata::default()), dir.path().join(file));
+            writer.metadata.insert("general.name", name);
+            writer.write(&path).unwrap();
+            path
+        };
+        let (projector, other) = (write("mmproj-F16.gguf", "Small"), write("large-Q4_0.gguf", "Large"));
+        assert_eq!(projector_beside(&other).as_ref(), Some(&projector), "a fine-tune uses its base model's");
+        for own in [write("small-Q4_0.gguf", "Small"), write("Q8_0/small-Q8_0.gguf", "Small")] {
+            assert_eq!(projector_beside(&own).as_ref(), Some(&projector));
+        }
+        assert_eq!(projector_beside(&other), None);
+    }
+}

@@ -1,0 +1,146 @@
+//! Imports encoders from local files, and registers embedding models and rerankers.
+//!
+//! An encoder's weights are one blob, which is neither sliced nor calibrated. A tower that cannot be used never fails
+//! the import of its model.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use coel_api::service::ModelInfo;
+use coel_model::internal::encoder::text::EmbedderConfig;
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_store::internal::EncoderEntry;
+use coel_store::{Model, ModelDetails, Update};
+use futures::FutureExt;
+use tracing::info;
+
+use super::Importer;
+use super::admission::ImportContext;
+use super::ahead::Ahead;
+use super::cut::Cut;
+use super::ollama::OllamaModel;
+use super::registration::{id_of, put, put_manifest};
+use super::staging::stage;
+use super::turn::Turn;
+use crate::base::system::run_blocking;
+use crate::catalog::encoder_files::{Files, FoundEncoder, projector_beside};
+use crate::catalog::inventory::succession::predecessor;
+use crate::config::Size;
+
+pub(super) const NO_LADDER: &str =
+    "an embedding model has one precision, because stored vectors depend on it; name one file or quantization";
+
+/// Hashes the weights in place. Blocks.
+fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<EncoderEntry, String> {
+    let hashed = Cut::of_files(&found.paths, vec![found.part.clone()], &importer.blobs)
+        .and_then(|cut| cut.run(&Ahead::default(), &mut turn.progress(), &|| importer.stopping.is_cancelled()));
+    Ok(found.entry(hashed.map_err(|error| error.to_string())?.remove(0).exact))
+}
+
+/// Hashes the tower in the model's own files, or else the one in its projector file. Blocks.
+pub(super) fn import_tower(
+    importer: &Importer,
+    model: &Checkpoint,
+    ollama: Option<&OllamaModel>,
+    turn: &Turn,
+) -> Option<Arc<EncoderEntry>> {
+    let import = || {
+        let beside = || Ok(projector_beside(model.dir()));
+        let found = match FoundEncoder::tower(model, None) {
+            own @ Ok(Some(_)) => own?,
+            own if !model.is_gguf() => own?,
+            own => match ollama.map_or_else(beside, |it| it.projector.clone().transpose())? {
+                Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why))?,
+                None => own?,
+            },
+        };
+        let Some(found) = found else { return Ok(None) };
+        let entry = hash(importer, &found, turn)?;
+        let is_separate = ollama.is_none() && found.paths != model.weight_files();
+        note_tower(&entry, found.paths[0].to_str().filter(|_| is_separate), turn);
+        Ok::<_, String>(Some(entry.into()))
+    };
+    import().inspect_err(|why| note_no_tower(why, turn)).ok()?
+}
+
+/// Prefixes a message with the path that it is about, unless it names that already.
+pub(super) fn about(path: &Path, why: String) -> String {
+    let path = path.display().to_string();
+    if why.contains(&path) { why } else { format!("{path}: {why}") }
+}
+
+pub(super) fn note_tower(tower: &EncoderEntry, file: Option<&str>, turn: &Turn) {
+    let from = file.map(|file| format!(" from {file}")).unwrap_or_default();
+    turn.note(&format!("the model takes images, with a vision tower of {}{from}", Size(tower.weights.bytes)));
+}
+
+pub(super) fn note_no_tower(why: &str, turn: &Turn) {
+    turn.note(&format!("the vision tower, which only images need, is left out: {why}"));
+}
+
+/// Imports the embedding model or reranker that `context` has located.
+pub(super) async fn import_embedder(
+    importer: &Importer,
+    found: FoundEncoder,
+    context: ImportContext,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    let ((importing, _guard), shown) = (importer.guarded(), turn.clone());
+    let (entry, files) =
+        run_blocking(move || hash(&importing, &found, &shown).map(|entry| (entry, found.files))).await?;
+    register_embedder(importer, entry, files, context, turn).await
+}
+
+/// Registers an embedding model whose weights are on the mesh's disks, and replaces its previous version.
+pub(super) async fn register_embedder(
+    importer: &Importer,
+    mut entry: EncoderEntry,
+    files: Files,
+    mut context: ImportContext,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    let (state, manifest) = (importer.view.mesh(), entry.manifest());
+    let (config, id) = (EmbedderConfig::from_json(entry.config.as_bytes())?, id_of(&manifest)?);
+    context.provenance.replaces = predecessor(&state, &context.origin);
+    let known = state.record(id).details.embedder.as_ref();
+    let old = context.provenance.replaces.filter(|_| known.is_none());
+    if old.is_none() {
+        context.check_name_for(importer, known.map(|_| id).as_slice())?;
+    }
+    // A local copy of a pulled model leaves its cloud source in place.
+    if let Some(known) = known.filter(|_| entry.source.is_none()) {
+        entry.clone_from(known);
+    }
+    let registered = state.registration(old.unwrap_or(id)).map(|model| &model.name);
+    let name = context.asked.as_ref().or(registered).unwrap_or(&context.called).clone();
+    let (blobs, listed) = (importer.blobs.clone(), manifest.clone());
+    let stored = run_blocking(move || {
+        files.values().try_for_each(|bytes| put(&blobs, bytes))?;
+        put_manifest(&blobs, &listed)
+    });
+    let (manifest_bytes, source) = (stored.await?.bytes, entry.source.clone());
+    let staged = match old {
+        Some(old) => stage(importer, old, None, &manifest, turn).boxed().await,
+        None => Ok(Vec::new()),
+    };
+    let _links = staged.map_err(|why| format!("model '{name}' was not updated: {why}"))?;
+    let (model, mut details) =
+        (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
+    (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
+    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    registered.map_err(|why| format!("the model could not be registered: {why}"))?;
+    info!(%id, name, "registered");
+    let (kind, route, advice) = match config.is_reranker() {
+        true => ("a reranker".into(), "rerank", ""),
+        false => {
+            let kind = format!("an embedding model of {} dimensions", config.dimensions());
+            (kind, "embeddings", "; vectors that were stored before may no longer match")
+        }
+    };
+    turn.note(&format!("{name} is {kind}, for inputs of up to {} tokens at /v1/{route}", config.tokens_max));
+    if let Some(old) = old {
+        turn.note(&format!("{name} has changed, and the new version replaces {}{advice}", &old.to_string()[..12]));
+    }
+    importer.view.until_applied_everywhere().await;
+    Ok(ModelInfo { id: id.to_string(), name })
+}

@@ -1,0 +1,138 @@
+//! Pulls vision towers, embedding models and rerankers to this node.
+//!
+//! Invariant: an encoder reaches the log only after the files that hold it have matched their published hashes.
+
+use std::sync::Arc;
+
+use coel_api::service::ModelInfo;
+use coel_store::internal::EncoderEntry;
+use coel_store::{Attachment, BlobEntry};
+
+use super::download::{Download, TOWER, download_part};
+use super::verify::checked_bytes;
+use super::{RECHECKING, known_blobs, source_of};
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::encoder_files::FoundEncoder;
+use crate::catalog::inventory::succession::predecessor;
+use crate::import::admission::{ImportContext, KnownModel};
+use crate::import::encoders::{note_no_tower, note_tower, register_embedder};
+use crate::import::replacement::version_of;
+use crate::import::turn::Turn;
+use crate::import::{ImportError, Importer};
+
+fn found(source: &CloudCheckpoint) -> Result<&FoundEncoder, &'static str> {
+    source.encoder().ok_or("its header has changed; pull it again")
+}
+
+/// The log entry of the encoder that `source` holds for `model`.
+fn entry(model: &CloudCheckpoint, source: &CloudCheckpoint, weights: BlobEntry) -> Result<EncoderEntry, ImportError> {
+    Ok(EncoderEntry { source: source_of(model), version: version_of(source), ..found(source)?.entry(weights) })
+}
+
+/// The weights in `source`, if they were pulled from the same version of its files before and a live member has them.
+async fn pulled_before(importer: &Importer, model: &CloudCheckpoint, source: &CloudCheckpoint) -> Option<BlobEntry> {
+    let (state, found, version) = (importer.view.mesh(), source.encoder()?, version_of(source)?);
+    let (part, read) = (&found.part, found.entry(BlobEntry::default()));
+    // On the Hub, a version is a hash of the content. Elsewhere it is meaningful only at one address.
+    let is_same = |entry: &&Arc<EncoderEntry>| {
+        (entry.version, entry.weights.bytes) == (Some(version), part.header().len() as u64 + part.data_bytes())
+            // These come from a GGUF file's header, which is checked only with the whole file.
+            && (!read.is_gguf || (&entry.config, &entry.files) == (&read.config, &read.files))
+            && (model.location().is_on_hub() || (entry.source.is_some() && entry.source == source_of(model)))
+    };
+    let weights = state.encoders().map(|(_, entry)| entry).find(is_same)?.weights.clone();
+    let (blobs, id) = (importer.blobs.clone(), weights.id);
+    blobs.mark_used([id]);
+    let is_held = run_blocking(move || blobs.has(&id)).await
+        || importer.disk().held_by_peers(&[id]).await.values().any(|held| held.contains(&id));
+    is_held.then_some(weights)
+}
+
+/// Downloads and checks an embedding model or an `mmproj` file. Also returns the checkpoint whose header was checked.
+async fn download(
+    importer: &Importer,
+    source: Arc<CloudCheckpoint>,
+    what: &str,
+    turn: &Turn,
+) -> Result<(Arc<CloudCheckpoint>, BlobEntry), ImportError> {
+    let (name, what) = (source.location().model_name(), format!("pulling {what}, bytes"));
+    let mut downloaded = Download { name, what, ..Download::default() }.run(importer, source, turn).await?;
+    Ok((downloaded.checkpoint, downloaded.blobs.remove(0).exact))
+}
+
+/// Pulls and registers an embedding model or a reranker.
+pub(super) async fn pull_embedder(
+    importer: &Importer,
+    opened: Arc<CloudCheckpoint>,
+    mut context: ImportContext,
+    turn: &Turn,
+) -> Result<ModelInfo, ImportError> {
+    opened.encoder_source().await?;
+    // Report a name error before the download.
+    let (state, config) = (importer.view.mesh(), &found(&opened)?.config);
+    let alike = Vec::from_iter(state.encoders().filter(|(_, entry)| entry.config == *config).map(|(id, _)| id));
+    if predecessor(&state, &context.origin).is_none() {
+        context.check_name_for(importer, &alike)?;
+    }
+    let (source, weights) = match pulled_before(importer, &opened, &opened).await {
+        Some(weights) => (opened, weights),
+        None => download(importer, opened, "weights", turn).await?,
+    };
+    context.provenance.is_checked = source.weight_files().await?.iter().all(|file| file.sha256.is_some());
+    let files = found(&source)?.files.clone();
+    Ok(register_embedder(importer, entry(&source, &source, weights)?, files, context, turn).await?)
+}
+
+/// How a tower that is stored in the model's own files is checked.
+pub(super) enum Checked<'a> {
+    /// With the model's download, which yielded this blob.
+    Already(Result<BlobEntry, ImportError>),
+    /// Together with the stored weights of this registered model.
+    With(&'a KnownModel),
+}
+
+/// Gets the tower of `model` onto the mesh's disks. `None` if there is none.
+pub(super) async fn pull_tower(
+    importer: &Importer,
+    model: &Arc<CloudCheckpoint>,
+    checked: Checked<'_>,
+    turn: &Turn,
+) -> Result<Option<Arc<EncoderEntry>>, ImportError> {
+    let Some(source) = model.encoder_source().await? else { return Ok(None) };
+    let (source, weights) = match (checked, pulled_before(importer, model, &source).await) {
+        (Checked::Already(Ok(weights)), _) | (_, Some(weights)) => (source, weights),
+        _ if source.decoder().is_none() => download(importer, source, TOWER, turn).await?,
+        (Checked::Already(Err(why)), None) => return Err(why),
+        (Checked::With(known), None) => {
+            let pulled =
+                download_part(importer, importer.pulled.clone(), model, &found(model)?.part, TOWER, 0, turn).await?;
+            if checked_bytes(&model.weight_files().await?) == 0 {
+                (source, pulled.exact)
+            } else {
+                let (name, what, id) = (known.name.clone(), RECHECKING.into(), known.meta.id);
+                let known = known_blobs(&known.meta.manifest, model);
+                let mut check = Download { name, what, model: Some(id), known, ..Download::default() };
+                let downloaded = check.run(importer, source, turn).await?;
+                (downloaded.checkpoint, downloaded.tower?)
+            }
+        }
+    };
+    let tower = entry(model, &source, weights)?;
+    note_tower(&tower, source.files().first().filter(|_| source.decoder().is_none()).map(|it| it.name.as_str()), turn);
+    Ok(Some(tower.into()))
+}
+
+/// Gives a registered model the tower of `opened`, which has the same language model. A failure is only noted.
+pub(super) async fn attach_tower(importer: &Importer, model: &KnownModel, opened: &Arc<CloudCheckpoint>, turn: &Turn) {
+    let attach = async {
+        let tower = pull_tower(importer, opened, Checked::With(model), turn).await?;
+        let known = importer.view.mesh().record(model.meta.id).details.tower.clone();
+        if let Some(tower) = tower.filter(|tower| known.as_ref() != Some(tower)) {
+            importer.attach(model.meta.id, Attachment::Tower(tower)).await?;
+            importer.view.until_applied_everywhere().await;
+        }
+        Ok::<_, String>(())
+    };
+    attach.await.unwrap_or_else(|why| note_no_tower(&why, turn));
+}

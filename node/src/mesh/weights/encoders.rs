@@ -1,0 +1,207 @@
+//! Reads, advertises and replicates the blobs of vision towers and embedding models.
+//!
+//! Every member keeps an embedding model's small files. The weights are on the disks that the
+//! [census](super::census) chooses, and on any node that has loaded them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_model::internal::EmbeddingTokenizer;
+use coel_model::weights::internal::Resident;
+use coel_model::weights::tensors::Tensors;
+use coel_store::internal::{EncoderEntry, MeshState, blob_changes, spare_room_bytes, standing};
+use coel_store::{BlobEntry, BlobId, Blobs, ModelId};
+use coel_transfer::fetch::Fetcher;
+use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source};
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use super::census::Census;
+use super::quota::Disk;
+use crate::base::beat;
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::CloudModels;
+use crate::catalog::encoder_files::{Files, tokenizer};
+use crate::catalog::encoders::{EncoderDisk, census_id, write_note};
+use crate::config::{Limits, Size};
+use crate::mesh::MeshView;
+
+/// The minimum interval between two scans of a disk that keeps changing.
+const SCAN_PERIOD: Duration = Duration::from_secs(1);
+/// The interval between scans when no change is signalled. Imported files and free space change without a notification.
+const RECHECK: Duration = Duration::from_secs(30);
+/// The delay before a copy, in which the other members' adverts arrive. It doubles after each failure.
+const SETTLE: Duration = Duration::from_secs(2);
+const RETRY_MAX: Duration = Duration::from_secs(600);
+
+/// The encoders on this node's disk. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct EncoderStore {
+    view: MeshView,
+    blobs: Arc<Blobs>,
+    fetcher: Fetcher,
+    cloud: CloudModels,
+}
+
+fn encoders(state: &MeshState) -> Vec<(ModelId, Arc<EncoderEntry>)> {
+    state.encoders().map(|(model, entry)| (model, entry.clone())).collect()
+}
+
+impl EncoderStore {
+    pub fn new(view: &MeshView, blobs: Arc<Blobs>, fetcher: Fetcher, cloud: CloudModels) -> Self {
+        Self { view: view.unscoped(), blobs, fetcher, cloud }
+    }
+
+    /// Whether the weights are on this disk. An imported file that has changed is hashed again.
+    async fn has(&self, entry: &EncoderEntry) -> bool {
+        let (blobs, weights) = (self.blobs.clone(), entry.weights.clone());
+        run_blocking(move || {
+            if standing(&blobs, &weights.id).needs_hashing() && blobs.verify(&weights).is_ok() {
+                // If this fails, they are hashed again after a restart.
+                let _ = blobs.note_checked(&[(weights.id, true)]);
+            }
+            blobs.has(&weights.id)
+        })
+        .await
+    }
+
+    /// Brings the weights to this disk, unless they are there.
+    pub async fn fetch(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), String> {
+        if self.has(entry).await { Ok(()) } else { self.download(model, entry).await }
+    }
+
+    async fn download(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), String> {
+        let (_unpaced, sources) = (coel_transfer::internal::unpaced(&self.fetcher), self.sources(model, entry));
+        Disk::of(&self.view, self.blobs.clone(), self.fetcher.clone()).make_room(None, entry.weights.bytes).await;
+        let fetched = self.fetcher.replace(self.describe(model), &entry.weights, &sources, Priority::Unserved).await;
+        fetched.map_err(|error| error.to_string())
+    }
+
+    /// Reads the verified weights into memory, after fetching them if they are missing or damaged.
+    pub async fn tensors(&self, model: ModelId, entry: &EncoderEntry) -> Result<Tensors, String> {
+        let (what, weights, _pinned) = (self.describe(model), &entry.weights, self.blobs.pin(vec![entry.weights.id]));
+        // Avoid the heap, so that the memory returns to the OS.
+        let read = || self.fetcher.held(what, weights, |blobs, entry| blobs.read_verified_into(entry, Resident::new));
+        let mut bytes = read().await;
+        if matches!(bytes, Ok(None)) {
+            self.download(model, entry).await?;
+            bytes = read().await;
+        }
+        let bytes =
+            bytes.map_err(|error| error.to_string())?.ok_or_else(|| format!("{what} is damaged on this disk"))?;
+        Tensors::parse(bytes.into(), what).map_err(|error| error.to_string())
+    }
+
+    /// Builds an embedding model's tokenizer, after fetching its files if necessary.
+    pub async fn tokenizer(&self, model: ModelId, entry: &EncoderEntry) -> Result<EmbeddingTokenizer, String> {
+        let (mut files, config, sources) = (Files::new(), entry.config.clone(), self.sources(model, entry));
+        for file in &entry.files {
+            let read = self.fetcher.obtain(&format!("the file {}", file.name), &file.blob, &sources).await;
+            files.insert(file.name.clone(), read.map_err(|error| error.to_string())?);
+        }
+        run_blocking(move || tokenizer(&config, &files)).await
+    }
+
+    fn describe(&self, model: ModelId) -> &'static str {
+        if self.view.mesh().is_embedder(model) { "the embedding model" } else { "the vision tower" }
+    }
+
+    /// The other live members. Each counts as a likely source, so that the cloud is read only after all have replied.
+    fn peers(&self, model: ModelId) -> Vec<BlobSource> {
+        let peers = self.view.blob_peers(&self.view.mesh(), model, None).into_iter();
+        peers.map(|peer| BlobSource { likelihood: Likelihood::Derives, ..peer }).collect()
+    }
+
+    fn sources(&self, model: ModelId, entry: &EncoderEntry) -> Vec<BlobSource> {
+        self.cloud.serve_encoder(entry);
+        let cloud = |name| BlobSource { source: Source::Cloud(Place::ORIGIN), name, likelihood: Likelihood::Cloud };
+        self.peers(model).into_iter().chain(entry.source.clone().map(cloud)).collect()
+    }
+
+    /// Keeps this node's adverts and disk replicas current. Never returns.
+    pub async fn keep_copies(self, limits: Limits) {
+        // A node without a memory budget offers its disk only if it was given a quota.
+        let offers_disk = limits.memory_bytes > 0 || limits.disk_bytes.is_some() || self.view.offer().get().store_only;
+        tokio::join!(self.advertise(offers_disk), self.replicate());
+        std::future::pending().await
+    }
+
+    async fn advertise(&self, offers_disk: bool) {
+        let (mut log, mut changes) = (self.view.watch_mesh(), blob_changes(&self.blobs));
+        loop {
+            let seen = encoders(&log.borrow_and_update());
+            changes.mark_unchanged();
+            for (model, entry) in seen.iter().cloned() {
+                let (held, store) = (self.has(&entry).await.then_some(entry.weights.id), self.clone());
+                let room_bytes = run_blocking(move || {
+                    store
+                        .keep_entry(model, &entry)
+                        .unwrap_or_else(|error| debug!(%model, %error, "cannot save an encoder's entry"));
+                    if offers_disk { spare_room_bytes(&store.blobs) } else { 0 }
+                });
+                let room_bytes = room_bytes.await;
+                self.view.offer().for_model(model).set_encoder_disk(EncoderDisk { held, room_bytes });
+            }
+            let due = async {
+                sleep(SCAN_PERIOD).await;
+                let _ = beat::timeout(RECHECK, changes.changed()).await;
+            };
+            tokio::select! {
+                () = due, if !seen.is_empty() => {}
+                is_running = async { log.wait_for(|log| encoders(log) != seen).await.is_ok() } => if !is_running { return },
+            }
+        }
+    }
+
+    /// Stores what `coel model restore` needs. Blocks.
+    fn keep_entry(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), Box<dyn std::error::Error>> {
+        let state = self.view.mesh();
+        if let Some(data) = self.view.registry().data_dir().filter(|_| state.models.contains_key(&model)) {
+            write_note(data, model, entry)?;
+        }
+        if state.is_embedder(model) && !self.blobs.has(&BlobId(model.0)) {
+            self.blobs.put(&entry.manifest().encode()?.0)?;
+        }
+        Ok(())
+    }
+
+    /// The blobs that this node should fetch from a live member.
+    fn missing(&self, census: &Census) -> Vec<(ModelId, BlobEntry)> {
+        let mut missing = Vec::new();
+        for (model, entry) in self.view.mesh().encoders().filter(|(_, entry)| !census.holders(entry).is_empty()) {
+            let is_planned = census.plan.models.get(&census_id(entry)).is_some_and(|plan| !plan.fetch.is_empty());
+            let weights = Some(&entry.weights).filter(|_| is_planned || self.view.offer().get().store_only);
+            let wanted = entry.files.iter().map(|file| &file.blob).chain(weights);
+            missing.extend(wanted.filter(|blob| !self.blobs.has(&blob.id)).map(|blob| (model, blob.clone())));
+        }
+        missing
+    }
+
+    /// Copies from peers only, and evicts nothing.
+    async fn replicate(&self) {
+        let (mut census, mut log, mut pause) = (self.view.watch_census(), self.view.watch_mesh(), SETTLE);
+        while log.wait_for(|log| log.encoders().next().is_some()).await.is_ok() {
+            sleep(pause).await;
+            census.mark_unchanged();
+            let (store, mut has_failed) = (self.clone(), false);
+            for (model, blob) in run_blocking(move || store.missing(&store.view.census())).await {
+                let (what, peers) = (self.describe(model), self.peers(model));
+                let is_listed = |log: &MeshState| log.encoders().any(|(_, it)| it.blobs().any(|it| it.id == blob.id));
+                let fetched = tokio::select! {
+                    biased;
+                    () = async { drop(log.wait_for(|log| !is_listed(log)).await) } => continue,
+                    fetched = self.fetcher.replace(what, &blob, &peers, Priority::Finer) => fetched,
+                };
+                match &fetched {
+                    Ok(()) => debug!(%model, size = %Size(blob.bytes), "copied a blob of {what} to this disk"),
+                    Err(error) => info!(%model, %error, "cannot copy {what} to this disk; retrying"),
+                }
+                has_failed |= fetched.is_err();
+            }
+            pause = if has_failed { RETRY_MAX.min(2 * pause) } else { SETTLE };
+            if !has_failed && census.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
