@@ -159,7 +159,7 @@ def errors() -> None:
     refused(400, "text only", lambda: client.generate(DEFAULT, FRANCE, images=[b"picture"]))
     refused(400, "does not support insert", lambda: client.generate(DEFAULT, "def f(", suffix="):"))
     refused(403, "--api-pull", lambda: client.pull("coel/absent"))
-    refused(501, "embeddings", lambda: client.embed(DEFAULT, FRANCE))
+    refused(400, "does not support embeddings", lambda: client.embed(SHORT, FRANCE))
 
 
 for check in (listing, chat, long_chat, generate, formats_and_tools, loading, pulling, options, errors):

@@ -9,6 +9,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use axum::response::Response;
+use coel_model::internal::ChatImages;
 use coel_model::text::grammar::Form;
 use futures::FutureExt;
 use serde_json::Value;
@@ -17,13 +18,16 @@ use tokio::time::{Instant, timeout};
 use super::body::Turn;
 use super::error::ApiError;
 use super::ignored::{abridge, is_tolerated};
-use super::models::Catalog;
+use super::images::Images;
+use super::models::{Catalog, check_kind};
 use super::openai::{Asked, Submission, tools};
 use super::reply::{self, Accepted, Callable, Completion, Reply, ReplyOptions, Shape, TokenBytes};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
-use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readiness, ServiceError, SubmitOptions};
+use crate::service::{
+    GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, Readiness, ServiceError, SubmitOptions,
+};
 
 /// How often a pending submission checks whether it is waiting for its model to load.
 const STATE_CHECK: Duration = Duration::from_millis(100);
@@ -35,6 +39,8 @@ pub(super) const CALLS_MAX: usize = 16_384;
 /// Maximum number of distinct unknown field names that are logged. The set is bounded because clients can invent any
 /// number of names.
 const IGNORED_LOGGED_MAX: usize = 256;
+/// Maximum number of tokens reserved for the reply, which otherwise gets a quarter of the context.
+const REPLY_TOKENS_MAX: usize = 2048;
 
 /// The API format of a request and its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,12 +122,15 @@ impl Target {
 pub(super) async fn answer(
     app: &App,
     dialect: Dialect,
-    (Submission { mut asked, options, include_progress, keeper }, turn): (Submission, Turn),
+    (Submission { mut asked, mut images, options, include_progress, keeper }, mut turn): (Submission, Turn),
 ) -> Result<Response, ApiError> {
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
+    images.limit(&mut asked);
+    let fitted = until_closing(app, images.fit(&*app.service, &target, (&mut asked, &mut turn))).await;
+    fitted.map_err(|error| target.refusal(app, &error))?;
     let reply = reply(app, dialect, &target, &mut asked, include_progress, keeper);
-    respond(app, &target, (asked, turn), options, reply, Framing::ServerSent).await
+    respond(app, &target, (asked, images, turn), options, reply, Framing::ServerSent).await
 }
 
 /// Runs the checks that do not need the service, and resolves the model.
@@ -133,7 +142,17 @@ pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Ask
     check_history(prompt_field, asked)?;
     tools::list_unenforced(asked.form.as_ref(), offered(&asked.prompts), &mut asked.ignored).await;
     abridge(&mut asked.ignored);
-    Target::find(app, asked.model.as_deref(), prompt_field).await
+    let target = Target::find(app, asked.model.as_deref(), prompt_field).await?;
+    // A request without a prompt loads or unloads a model of any kind.
+    if !asked.prompts.is_empty() {
+        check_kind(app, &target, ModelKind::Text)?;
+    }
+    Ok(target)
+}
+
+/// The length to which a prompt is shortened, so that the reply has space in the context.
+pub(super) fn prompt_tokens_max(context: usize, max_tokens: Option<usize>) -> usize {
+    context - (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX))
 }
 
 /// Submits a request, and sends its events through `reply`.
@@ -143,7 +162,7 @@ pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Ask
 pub(super) async fn respond(
     app: &App,
     target: &Target,
-    (asked, mut turn): (Asked, Turn),
+    (asked, images, mut turn): (Asked, Images, Turn),
     options: SubmitOptions,
     mut reply: Box<dyn Reply>,
     framing: Framing,
@@ -151,7 +170,9 @@ pub(super) async fn respond(
     let refused = |error: ServiceError| target.refusal(app, &error);
     let (is_streamed, silent_until) = (asked.stream, Instant::now() + LOAD_SILENCE.min(app.keepalive));
     let keepalive = if reply.reports_progress() { app.keepalive.min(PROGRESS_PERIOD) } else { app.keepalive };
-    let mut submission = submit(app.clone(), target.clone(), asked, options).boxed();
+    let may_load_tower = !images.files.is_empty();
+    let events = Events::new(app.closing.clone(), app.turns.hold(images.bytes())?);
+    let mut submission = submit(app.clone(), target.clone(), (asked, images.files), options, events).boxed();
     let source = loop {
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
             let (events, accepted) = submitted.map_err(refused)?;
@@ -163,9 +184,9 @@ pub(super) async fn respond(
             }
             break Source::Running(events);
         }
-        // Start the stream early only while the model loads. Tokenizing a long prompt is slow too, but a resulting
-        // error should get its own HTTP status.
-        if app.service.model_state(&target.id) != ModelState::Loaded {
+        // Start the stream early only while the model or its tower loads. Tokenizing a long prompt is slow too, but a
+        // resulting error should get its own HTTP status.
+        if may_load_tower || app.service.model_state(&target.id) != ModelState::Loaded {
             if let Some(turn) = &mut turn {
                 turn.park();
             }
@@ -185,11 +206,12 @@ pub(super) async fn respond(
 async fn submit(
     app: App,
     target: Target,
-    mut asked: Asked,
+    (mut asked, images): (Asked, ChatImages),
     options: SubmitOptions,
+    mut events: Events,
 ) -> Result<(Events, Accepted), ServiceError> {
     let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
-    let (mut events, mut first) = (Events::new(app.closing.clone()), None);
+    let mut first = None;
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = GenerateRequest {
             model: target.pinned_id.clone(),
@@ -200,7 +222,8 @@ async fn submit(
             sampling: asked.sampling,
             form: asked.form.clone(),
         };
-        let answers = events.read_during(until_closing(&app, app.service.submit_with(request, options))).await?;
+        let submitted = app.service.submit_with_images(request, options, images.clone());
+        let answers = events.read_during(until_closing(&app, submitted)).await?;
         first = first.or_else(|| answers.first().map(|answer| answer.prompt.clone()));
         events.add(answers);
     }
@@ -230,19 +253,27 @@ pub(super) async fn until_closing<T>(
     app.closing.run_until_cancelled(waiting).await.unwrap_or_else(|| Err(stream::shutting_down()))
 }
 
-/// Counts the tokens of a request's prompts.
+/// Counts the tokens of a request's prompts, and returns them with the entries of `coel.ignored`.
 ///
 /// # Errors
 /// As for [`answer`].
-pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, Turn)) -> Result<usize, ApiError> {
+pub(super) async fn count(
+    app: &App,
+    dialect: Dialect,
+    (Submission { mut asked, mut images, .. }, _turn): (Submission, Turn),
+) -> Result<(usize, Vec<String>), ApiError> {
     check_history(dialect.prompt_field(), &asked)?;
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
+    check_kind(app, &target, ModelKind::Text)?;
+    images.limit(&mut asked);
+    let excess = images.excess(&*app.service, &target, &asked).await;
+    images.omit(&mut asked, excess);
     let mut tokens = 0;
     for prompt in asked.prompts {
-        let counted = app.service.count_pinned(&target.id, &target.pinned_id, prompt).await;
+        let counted = app.service.count_with_images(&target.id, &target.pinned_id, prompt, images.files.clone()).await;
         tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
-    Ok(tokens)
+    Ok((tokens, asked.ignored))
 }
 
 /// The tools that the completions of a request may call.
@@ -300,7 +331,7 @@ fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
 }
 
 /// Refuses unknown fields in strict mode. Otherwise logs each unknown field name once.
-fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
+pub(super) fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
     let unknown = ignored.iter().filter(|name| !is_tolerated(name));
     if let (true, Some(name)) = (app.strict, unknown.clone().next()) {
         let message = format!("this API does not know `{name}`: check its spelling, or leave it out");

@@ -10,6 +10,7 @@ use serde_json::{Map, json};
 
 use super::error::ApiError;
 use super::fields::{Fields, missing, outside, quote, shorten, whole};
+use super::images::TakesImages;
 use super::openai::tools::{Choice, Offered, Tools};
 use super::openai::{Asked, Submission, memory_only, sampling};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
@@ -31,18 +32,18 @@ const LABELS: &[&str] = &[
 /// schema and the client cannot work if they are silently omitted.
 const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_editor_"];
 
-/// Reads the body of `POST /v1/messages`.
+/// Reads the body of `POST /v1/messages`, for a model that reads only text.
 ///
 /// # Errors
 /// 400, naming the field at fault.
 pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
-    Ok(read(body, seed)?.asked)
+    Ok(read(body, seed, &|_| false)?.asked)
 }
 
-/// Like [`messages`], and also returns the submit options.
-pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
+/// Like [`messages`], and also returns the images and the submit options.
+pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
-    let Chat { messages, omitted, .. } = Chat::take(&mut fields)?;
+    let Chat { messages, images, omitted, .. } = Chat::take(&mut fields, takes_images)?;
     let mut tools = Tools::take(&mut fields, tool)?;
     (tools.choice, tools.several) = choice(&mut fields)?;
     let mut variables = Map::new();
@@ -113,7 +114,7 @@ pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
         repeated: Map::new(),
         ignored,
     };
-    Ok(Submission::new(asked, budgets.into_iter().min(), memory_only))
+    Ok(Submission { images, ..Submission::new(asked, budgets.into_iter().min(), memory_only) })
 }
 
 /// Converts a tool to OpenAI's format, which templates expect.

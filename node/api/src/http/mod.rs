@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`openai`], [`responses`], [`anthropic`], `ollama` | Parse and validate each dialect's requests |
 //! | `models`, `answer` | Resolve the model, and submit the request |
+//! | `images`, `embeddings` | The images of a prompt; the routes for embeddings and reranking |
 //! | `reply`, `stream` | Build replies and chunks from tokens, and send them |
 //! | `connections`, `routes`, `body` | Connection limits, routing, and reading bodies |
 //! | `media_type`, `json`, `fields` | Decode a body, and read it field by field |
@@ -24,9 +25,11 @@ mod auth;
 mod body;
 mod connections;
 mod cors;
+mod embeddings;
 mod error;
 mod fields;
 mod ignored;
+mod images;
 mod json;
 mod media_type;
 mod models;

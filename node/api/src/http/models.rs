@@ -9,9 +9,10 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
+use super::answer::Target;
 use super::error::ApiError;
 use super::routes::App;
-use crate::service::{ALIASES, AdapterInfo, AdapterUsage, ModelInfo, Selected, ServiceError};
+use crate::service::{ALIASES, AdapterInfo, AdapterUsage, ModelInfo, ModelKind, Selected, ServiceError};
 
 /// An unknown model's name is quoted up to this length, in the reply and in the log.
 const MODEL_QUOTED_CHARS_MAX: usize = 256;
@@ -23,7 +24,7 @@ const HUB_PREFIXES: [&str; 2] = ["hf.co/", "huggingface.co/"];
 
 /// A snapshot of the models, aliases and adapters.
 pub(super) struct Catalog {
-    /// The models, with the default model first.
+    /// The models, with the default model first, and embedding models and rerankers last.
     pub models: Vec<ModelInfo>,
     /// The id of the default model.
     default: Option<String>,
@@ -36,7 +37,9 @@ pub(super) struct Catalog {
 impl Catalog {
     pub fn of(app: &App) -> Self {
         let (mut models, default) = (app.service.models(), app.service.default_model());
-        models.sort_by_key(|model| Some(&model.id) != default.as_ref());
+        models.sort_by_cached_key(|model| {
+            (Some(&model.id) != default.as_ref(), !app.service.model_kind(&model.id).generates())
+        });
         Self {
             models,
             default,
@@ -119,6 +122,12 @@ impl Catalog {
         Selected::all(&self.models, &self.adapters)
     }
 
+    /// The names of the models that serve the routes for `wanted`.
+    pub fn names_of_kind(&self, app: &App, wanted: ModelKind) -> Vec<String> {
+        let models = self.models.iter().filter(|model| serves(app.service.model_kind(&model.id), wanted));
+        models.map(|model| Selected { model, adapter: None }.public_id(&self.models)).collect()
+    }
+
     /// OpenAI's model object, with vLLM's `parent` for an adapter. Anthropic's clients get their fields as well.
     fn describe(&self, app: &App, one: Selected<'_>, id: &str, headers: &HeaderMap) -> Value {
         let created = one.adapter.map_or(app.started, |(_, version)| version.published_ms / 1000);
@@ -130,10 +139,12 @@ impl Catalog {
             "max_model_len": app.service.max_model_len(&one.model.id),
             "coel": { "id": one.model.id, "name": one.model.name },
         });
-        if let Some(default) = &self.default {
+        let kind = app.service.model_kind(&one.model.id);
+        model["coel"]["capabilities"] = kind.capabilities().into();
+        if self.default.is_some() || !kind.generates() {
             let aliases = self.aliases.iter().filter(|(_, id)| one.adapter.is_none() && **id == one.model.id);
             model["coel"]["aliases"] = aliases.map(|(alias, _)| alias.as_str()).collect();
-            model["coel"]["default"] = (one.adapter.is_none() && *default == one.model.id).into();
+            model["coel"]["default"] = (one.adapter.is_none() && self.default.as_ref() == Some(&one.model.id)).into();
             model["coel"]["state"] = json!(app.service.model_state(&one.model.id));
         }
         if let Some(source_type) = app.service.source_type(&one.model.id) {
@@ -153,6 +164,49 @@ impl Catalog {
             model["created_at"] = rfc3339(created).into();
         }
         model
+    }
+}
+
+/// Tells a parser whether to read images. It does so for a model that is unknown or generates no text, so that the
+/// client gets the error about the model.
+pub(super) fn takes_images(app: &App) -> impl Fn(Option<&str>) -> bool + Send + use<> {
+    let app = app.clone();
+    move |asked| {
+        let catalog = Catalog::of(&app);
+        !catalog.find(asked).is_ok_and(|found| app.service.model_kind(&found.model.id) == ModelKind::Text)
+    }
+}
+
+/// Refuses a model that does not serve the routes for `wanted`.
+pub(super) fn check_kind(app: &App, target: &Target, wanted: ModelKind) -> Result<(), ApiError> {
+    let kind = app.service.model_kind(&target.id);
+    if serves(kind, wanted) {
+        return Ok(());
+    }
+    let ((noun, _, route), (_, work, _)) = (wording(kind), wording(wanted));
+    let (name, remedy) = (&target.name, suggestion(app, wanted));
+    let message = format!("'{name}' does not support {work}, because it is {noun} (for {route}): {remedy}");
+    Err(ApiError::field("model", message).code("model_not_supported"))
+}
+
+/// Names the models of a kind, or says how to get one.
+pub(super) fn suggestion(app: &App, wanted: ModelKind) -> String {
+    match Catalog::of(app).names_of_kind(app, wanted) {
+        names if names.is_empty() => format!("add {} with `coel model pull`", wording(wanted).0),
+        names => format!("use {}", names.join(" or ")),
+    }
+}
+
+fn serves(kind: ModelKind, wanted: ModelKind) -> bool {
+    kind == wanted || kind.generates() && wanted.generates()
+}
+
+/// A kind's name, its work and its main route, for messages.
+fn wording(kind: ModelKind) -> (&'static str, &'static str, &'static str) {
+    match kind {
+        ModelKind::Text | ModelKind::Vision => ("a language model", "chat or completions", "/v1/chat/completions"),
+        ModelKind::Embedding => ("an embedding model", "embeddings", "/v1/embeddings"),
+        ModelKind::Reranker => ("a reranker", "reranking", "/v1/rerank"),
     }
 }
 

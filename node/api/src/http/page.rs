@@ -26,14 +26,14 @@ use super::routes::App;
 use super::stream::UNBUFFERED;
 use crate::service::{Audience, Overview};
 
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
-                      form-action 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const MESH: &str = "/v1/coel/mesh";
 /// The longest reply that is shown as Markdown.
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// The name and content of each file.
-const FILES: [(&str, &str); 15] = [
+const FILES: [(&str, &str); 16] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -48,6 +48,7 @@ const FILES: [(&str, &str); 15] = [
     ("models.js", include_str!("page/models.js")),
     ("markdown.js", include_str!("page/markdown.js")),
     ("api.js", include_str!("page/api.js")),
+    ("images.js", include_str!("page/images.js")),
     ("chat.js", include_str!("page/chat.js")),
 ];
 

@@ -18,11 +18,12 @@ use super::body::Size;
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, whole};
 use super::ignored::{Ignored, is_unset};
+use super::images::{self, Images, TakesImages};
 use super::openai::{self, Asked, Submission, common, sampling};
 use crate::service::Prompt;
 use items::History;
 use references::References;
-use store::{CONVERSATION_BYTES_MAX, Item, Store};
+use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item, Store};
 use tools::Offer;
 
 pub(super) use names::{Names, Target};
@@ -61,17 +62,17 @@ struct Input {
     stored: Option<Item>,
 }
 
-/// Reads the body of `POST /v1/responses`, as a node that has stored no response would.
+/// Reads the body of `POST /v1/responses`, for a model that reads only text and without stored responses.
 ///
 /// # Errors
 /// 400, naming the field at fault, or 404 for a reference.
 pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     let body = super::json::parse(body)?;
     let references = References::find(&body, &Store::default())?;
-    Ok(read(body, references, seed)?.submission.asked)
+    Ok(read(body, references, seed, &|_| false)?.submission.asked)
 }
 
-fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError> {
+fn read(body: Value, references: References, seed: u64, takes_images: TakesImages<'_>) -> Result<Read, ApiError> {
     let mut fields = Fields::of_request(body)?;
     let mut repeated = Map::from_iter(REPEATED.iter().map(|name| ((*name).to_owned(), fields.peek(name))));
     for (name, absent) in
@@ -99,10 +100,12 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
         Some(other) => return Err(mistyped("input", &other, "a string or an array of items")),
     };
     let mut input = references.expand(given, &fields.ignored);
-    input.iter_mut().for_each(|item| items::drop_data(&mut item.value));
+    let images = Images::new(&fields, takes_images);
+    for item in &mut input {
+        items::drop_data(&mut item.value, &mut |_| images.are_taken);
+    }
     let stores = fields.take("store").is_none_or(|store| store != false);
-    let item = |input: &Input| input.stored.clone().unwrap_or_else(|| Item::new(&input.value));
-    let conversation: Option<Vec<_>> = stores.then(|| input.iter().map(item).collect());
+    let conversation = stores.then(|| items_to_store(&input));
 
     let mut offer = Offer::new(&fields);
     if let Some(tools) = fields.take("tools") {
@@ -118,12 +121,13 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     // The reply derives the same names from this list.
     repeated.insert("tools".into(), offer.listed.into());
 
-    let mut history = History::default();
+    let mut history = History::new(images);
     history.messages.extend(fields.string("instructions")?.map(|text| Message::new("system", text)));
     // Do not report unread fields of stored items in `coel.ignored`, because the client did not send them.
     let unlisted = Ignored::default();
-    for Input { path, value, stored } in input {
-        history.add(value, &path, &names, if stored.is_some() { &unlisted } else { &fields.ignored })?;
+    for item in input {
+        let ignored = if item.stored.is_some() { &unlisted } else { &fields.ignored };
+        history.add(item, &names, ignored)?;
     }
     let mut chat = Conversation { messages: history.messages, ..Conversation::default() };
     let form = take_settings(&mut fields, &mut chat)?;
@@ -160,7 +164,27 @@ fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
     let memory_only = openai::memory_only(&mut fields)?;
     let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);
-    Ok(Read { submission, conversation, held_bytes })
+    Ok(Read { submission: Submission { images: history.images, ..submission }, conversation, held_bytes })
+}
+
+/// The conversation as it is stored. The oldest images lose their data if all of them exceed [`IMAGE_BYTES_MAX`].
+fn items_to_store(input: &[Input]) -> Vec<Item> {
+    let item = |input: &Input| input.stored.clone().unwrap_or_else(|| Item::new(&input.value));
+    let mut stored: Vec<_> = input.iter().map(item).collect();
+    if stored.iter().map(Item::bytes).sum::<usize>() > IMAGE_BYTES_MAX {
+        let mut image_bytes = 0;
+        let mut keeps = |image: &Value| {
+            image_bytes += images::source(image).len();
+            image_bytes <= IMAGE_BYTES_MAX
+        };
+        for item in stored.iter_mut().rev() {
+            let mut value = item.value();
+            if items::drop_data(&mut value, &mut keeps) {
+                *item = Item::new(&value);
+            }
+        }
+    }
+    stored
 }
 
 /// Reads `text` and `reasoning` into the chat's variables, and returns the structured output constraint.

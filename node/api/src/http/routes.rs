@@ -27,9 +27,8 @@ use super::answer::{Dialect, answer, count};
 use super::auth::{Auth, is_addressed_locally};
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
-use super::ignored::abridge;
 use super::responses::store::Store;
-use super::{Cors, Options, anthropic, models, ollama, openai, page, responses};
+use super::{Cors, Options, anthropic, embeddings, models, ollama, openai, page, responses};
 use crate::service::{Audience, Service};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -91,6 +90,7 @@ pub(super) fn router(
         .route("/v1/messages/count_tokens", post(message_tokens))
         .route("/v1/coel/nodes", get(other_nodes))
         .merge(responses::routes::routes())
+        .merge(embeddings::routes())
         .merge(ollama::routes())
         .merge(page::routes())
         .method_not_allowed_fallback(wrong_method)
@@ -133,7 +133,7 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
 }
 
 /// Sends errors in the format of the API that `path` belongs to.
-fn refuser(path: &str) -> fn(ApiError) -> Response {
+pub(super) fn refuser(path: &str) -> fn(ApiError) -> Response {
     match path {
         _ if path.starts_with("/v1/messages") => ApiError::into_anthropic,
         _ if path.starts_with(ollama::PREFIX) => ApiError::into_ollama,
@@ -146,8 +146,8 @@ async fn unknown_route(request: Request) -> Response {
         return ollama::unknown_route(request.uri().path()).into_ollama();
     }
     let message = format!(
-        "there is no {}: this API serves /v1/chat/completions, /v1/completions, /v1/responses, /v1/messages, /v1/models, /healthz, \
-         /readyz and /metrics",
+        "there is no {}: this API serves /v1/chat/completions, /v1/completions, /v1/responses, /v1/messages, \
+         /v1/embeddings, /v1/rerank, /v1/models, /healthz, /readyz and /metrics",
         request.uri().path()
     );
     refuser(request.uri().path())(ApiError::refused(StatusCode::NOT_FOUND, message).code("unknown_url"))
@@ -186,7 +186,9 @@ async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
 }
 
 async fn chat(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let asked = body::read(request, &app.turns, |body| openai::read_chat(body, rand::random())).await?;
+    let takes_images = models::takes_images(&app);
+    let asked =
+        body::read(request, &app.turns, move |body| openai::read_chat(body, rand::random(), &takes_images)).await?;
     answer(&app, Dialect::Chat, asked).await
 }
 
@@ -197,7 +199,9 @@ async fn completion(State(app): State<App>, request: Request) -> Result<Response
 
 async fn message(State(app): State<App>, request: Request) -> Response {
     let answered = async {
-        let asked = body::read(request, &app.turns, |body| anthropic::read(body, rand::random())).await?;
+        let takes_images = models::takes_images(&app);
+        let asked =
+            body::read(request, &app.turns, move |body| anthropic::read(body, rand::random(), &takes_images)).await?;
         answer(&app, Dialect::Message, asked).await
     };
     answered.await.unwrap_or_else(ApiError::into_anthropic)
@@ -205,11 +209,11 @@ async fn message(State(app): State<App>, request: Request) -> Response {
 
 async fn message_tokens(State(app): State<App>, request: Request) -> Response {
     let counted = async {
-        let (mut asked, turn) = body::read(request, &app.turns, |body| anthropic::messages(body, 0)).await?;
-        let mut ignored = std::mem::take(&mut asked.ignored);
-        let mut reply = json!({ "input_tokens": count(&app, Dialect::Message, (asked, turn)).await? });
+        let takes_images = models::takes_images(&app);
+        let read = body::read(request, &app.turns, move |body| anthropic::read(body, 0, &takes_images)).await?;
+        let (tokens, ignored) = count(&app, Dialect::Message, read).await?;
+        let mut reply = json!({ "input_tokens": tokens });
         if !ignored.is_empty() {
-            abridge(&mut ignored);
             reply["coel"] = json!({ "ignored": ignored });
         }
         Ok(Json(reply).into_response())

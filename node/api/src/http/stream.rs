@@ -20,6 +20,7 @@ use coel_model::text::sequence::FinishReason;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt, stream};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -56,12 +57,14 @@ pub(super) struct Events {
     read: VecDeque<(usize, Event)>,
     routes: Vec<Arc<OnceLock<RouteUsage>>>,
     closing: CancellationToken,
+    /// Reserves memory for the images, which the service keeps until the completions have ended.
+    _memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Events {
     /// Creates an empty set of completions. Cancelling `closing` ends them all with an error.
-    pub fn new(closing: CancellationToken) -> Self {
-        Self { answers: SelectAll::new(), read: VecDeque::new(), routes: Vec::new(), closing }
+    pub fn new(closing: CancellationToken, memory: Option<OwnedSemaphorePermit>) -> Self {
+        Self { answers: SelectAll::new(), read: VecDeque::new(), routes: Vec::new(), closing, _memory: memory }
     }
 
     /// Appends completions.

@@ -1,8 +1,8 @@
 //! The content of a tool result as text, in any dialect.
 //!
-//! The models accept only text. A tool's result stays in the client's history, so refusing an image in it would fail
-//! every later request of the session. A non-text part therefore becomes a placeholder that names its kind, and is
-//! listed in `coel.ignored`.
+//! A tool's result stays in the client's history, so refusing a part of it would fail every later request of the
+//! session. A part that the model does not take therefore becomes a placeholder that names its kind, and is listed in
+//! `coel.ignored`.
 
 use coel_model::text::chat::Message;
 use serde_json::{Value, json};
@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::fields::{mistyped, shorten};
 use super::ignored::Ignored;
+use super::images::Images;
 
 /// Maximum number of messages between a tool result and the user message that carries its attachments.
 const FOLLOWING_MAX: usize = 256;
@@ -37,9 +38,9 @@ pub(super) fn precedes(messages: &[Message]) -> bool {
     turn.is_some_and(|message| message.role == "tool" || !message.calls.is_empty())
 }
 
-/// Reads a string or an array of parts. Text parts are joined without a separator, and each placeholder for another
-/// part goes on its own line.
-pub(super) fn text(content: Value, path: &str, ignored: &Ignored) -> Result<String, ApiError> {
+/// Reads a string or an array of parts. Text and images are joined without a separator, and each placeholder for
+/// another part goes on its own line.
+pub(super) fn text(content: Value, path: &str, ignored: &Ignored, images: &mut Images) -> Result<String, ApiError> {
     let parts = match content {
         Value::String(text) => return Ok(text),
         Value::Array(parts) => parts,
@@ -48,6 +49,10 @@ pub(super) fn text(content: Value, path: &str, ignored: &Ignored) -> Result<Stri
     let (mut joined, mut after_placeholder) = (String::new(), false);
     for (index, part) in parts.iter().enumerate() {
         let path = format!("{path}[{index}]");
+        if let Some(image) = images.read_part(part, &path, true, ignored)? {
+            joined.push_str(&image);
+            continue;
+        }
         let text = plain(part, &path)?;
         if (text.is_none() || after_placeholder) && !joined.is_empty() && !joined.ends_with('\n') {
             joined.push('\n');
@@ -145,7 +150,7 @@ mod tests {
     use super::*;
 
     fn text(content: Value, path: &str) -> Result<String, ApiError> {
-        super::text(content, path, &Ignored::default())
+        super::text(content, path, &Ignored::default(), &mut Images::default())
     }
 
     #[test]

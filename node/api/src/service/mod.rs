@@ -7,6 +7,7 @@
 
 mod adapters;
 mod details;
+pub(crate) mod encoders;
 mod overview;
 mod prefill;
 pub(crate) mod prompt_usage;
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use coel_model::internal::ChatImages;
 use coel_model::kernels::is_batch_invariant;
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::chat::Conversation;
@@ -31,6 +33,7 @@ use tokio::sync::{mpsc, watch};
 
 pub use adapters::{AdapterInfo, AdapterUsage, Selected};
 pub use details::{ModelDetails, ModelState};
+pub(crate) use encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind};
 pub use overview::{Audience, Overview};
 pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub(crate) use prompt_usage::PrefillProgress;
@@ -277,6 +280,12 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// The kind of the model with this id. It is called for every request, so it must be cheap.
+    #[doc(hidden)]
+    fn model_kind(&self, _model: &str) -> ModelKind {
+        ModelKind::Text
+    }
+
     /// Gives the work on this model a fair share of the CPU, instead of the node's usual low priority, until the
     /// returned guard is dropped.
     #[doc(hidden)]
@@ -356,6 +365,27 @@ pub trait Service: Send + Sync + 'static {
         self.submit_traced(request)
     }
 
+    /// Like [`Self::submit_with`], with the images that the prompt refers to. Only a vision model gets any.
+    #[doc(hidden)]
+    fn submit_with_images(
+        &self,
+        request: GenerateRequest,
+        options: SubmitOptions,
+        _images: ChatImages,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit_with(request, options)
+    }
+
+    /// Runs a batch on an embedding model or a reranker, which is loaded if necessary. Dropping the future cancels it.
+    ///
+    /// # Errors
+    /// [`ServiceError::ContextExceeded`] for a long input that may not be truncated, and those of [`Self::submit`].
+    #[doc(hidden)]
+    fn embed(&self, _request: EmbedRequest) -> BoxFuture<'_, Result<Embeddings, ServiceError>> {
+        let message = "this node does not compute embeddings".into();
+        std::future::ready(Err(ServiceError::Invalid { param: Some("model"), message })).boxed()
+    }
+
     /// Downloads the model `name` from the Hugging Face Hub, and registers it so that requests can use that name.
     ///
     /// # Errors
@@ -397,6 +427,18 @@ pub trait Service: Send + Sync + 'static {
         prompt: Prompt,
     ) -> BoxFuture<'_, Result<usize, ServiceError>> {
         self.count(model, prompt)
+    }
+
+    /// Like [`Self::count_pinned`], with the images that the prompt refers to. None of them is decoded.
+    #[doc(hidden)]
+    fn count_with_images(
+        &self,
+        model: &str,
+        pinned_id: &str,
+        prompt: Prompt,
+        _images: ChatImages,
+    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        self.count_pinned(model, pinned_id, prompt)
     }
 
     /// The bytes of `token` in the vocabulary of `model` (an id or a name). They may be part of a character, and are

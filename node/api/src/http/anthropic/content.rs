@@ -2,8 +2,8 @@
 //!
 //! A client sends its whole history with every request, so refusing one block would fail every later request of its
 //! session. A block of an unknown type, such as a server tool's call, is therefore omitted and listed in
-//! `coel.ignored`. Only two kinds of block are refused: an image or file that a user attaches, and text in another
-//! API's format.
+//! `coel.ignored`. Only two kinds of block are refused: a user's attachment that the model cannot read, and text in
+//! another API's format.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +14,7 @@ use super::without_billing_line;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
 use crate::http::ignored::Ignored;
+use crate::http::images::{Images, TakesImages};
 use crate::http::tool_result;
 
 /// Maximum number of omitted block types that are listed in `coel.ignored`.
@@ -23,6 +24,7 @@ const OMITTED_NAMED_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Chat {
     pub messages: Vec<Message>,
+    pub images: Images,
     /// The path and type of the first omitted block of each type.
     pub omitted: Vec<String>,
     omitted_types: BTreeSet<String>,
@@ -31,8 +33,9 @@ pub(super) struct Chat {
 
 impl Chat {
     /// Reads `system` and `messages`.
-    pub fn take(fields: &mut Fields) -> Result<Self, ApiError> {
-        let mut chat = Self { ignored: fields.ignored.clone(), ..Self::default() };
+    pub fn take(fields: &mut Fields, takes_images: TakesImages<'_>) -> Result<Self, ApiError> {
+        let mut chat =
+            Self { images: Images::new(fields, takes_images), ignored: fields.ignored.clone(), ..Self::default() };
         if let Some(system) = fields.take("system") {
             chat.add("system", system, "system")?;
             chat.messages.retain(|message| !message.content.is_empty());
@@ -70,6 +73,10 @@ impl Chat {
         let (mut turn, mut thoughts, mut has_omitted) = (Message::new(role, ""), String::new(), false);
         for (index, block) in blocks.into_iter().enumerate() {
             let path = format!("{path}[{index}]");
+            if let Some(image) = self.images.read_part(&block, &path, may_attach, &self.ignored)? {
+                turn.content.push_str(&image);
+                continue;
+            }
             let kind = block["type"].as_str().unwrap_or_default();
             let has_text = kind == "search_result"
                 || kind == "document" && matches!(block["source"]["type"].as_str(), Some("text" | "content"));
@@ -95,12 +102,14 @@ impl Chat {
                 }),
                 "tool_result" => {
                     let path = block.path("content");
-                    let content =
-                        tool_result::text(block.take("content").unwrap_or_else(|| "".into()), &path, &self.ignored)?;
+                    let content = block.take("content").unwrap_or_else(|| "".into());
+                    let content = tool_result::text(content, &path, &self.ignored, &mut self.images)?;
                     self.messages
                         .push(Message { call_id: block.string("tool_use_id")?, ..Message::new("tool", content) });
                 }
-                other if tool_result::is_content(other) && !has_results => return Err(unreadable(other, &path)),
+                other if tool_result::is_content(other) && !has_results => {
+                    return Err(self.images.refusal(other, &block.path("type")));
+                }
                 other => {
                     block.discard();
                     self.omit(other, &path);
@@ -138,10 +147,4 @@ impl Chat {
             reply
         }));
     }
-}
-
-fn unreadable(kind: &str, path: &str) -> ApiError {
-    let kind = shorten(kind);
-    let message = format!("`{path}.type` is \"{kind}\", but models here read text only: send blocks of type text");
-    ApiError::unsupported(format!("{path}.type"), message)
 }

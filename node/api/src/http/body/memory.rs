@@ -7,7 +7,7 @@
 //! |---|---|
 //! | Receiving | A pool that is reserved as bytes arrive, plus a reserve for one whole body if the pool is exhausted |
 //! | Decompressing, parsing and expanding references, until the prompt is tokenized | One body at a time |
-//! | Waiting for a model to load, or held by a reply | A second pool |
+//! | Waiting for a model to load, or held by a reply, as images and embeddings are | A second pool |
 //!
 //! Small bodies are not counted and never wait for large ones. The connection limit bounds their memory.
 
@@ -25,7 +25,7 @@ use crate::http::error::ApiError;
 
 pub(in crate::http) const MEMORY_BYTES_MAX: usize = 512 << 20;
 pub(super) const ARRIVING_BYTES: usize = 32 << 20;
-const HELD_BYTES: usize = 128 << 20;
+pub(in crate::http) const HELD_BYTES: usize = 128 << 20;
 const PARSING_BYTES: usize = MEMORY_BYTES_MAX - ARRIVING_BYTES - BODY_BYTES_MAX - HELD_BYTES;
 /// Estimated memory of a parsed key or value apart from its text, including its container's spare capacity.
 const VALUE_BYTES: usize = 128;

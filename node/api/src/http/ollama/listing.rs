@@ -20,7 +20,7 @@ pub(super) fn tags(app: &App) -> Value {
         let mut entry = entry(&catalog, &name, one, &details);
         entry["modified_at"] = modified_at(app, one).into();
         entry["size"] = details.size_bytes.into();
-        entry["capabilities"] = capabilities(&details).into();
+        entry["capabilities"] = capabilities(app, one, &details).into();
         entry
     };
     json!({ "models": named.chain(aliases).map(entry).collect::<Vec<_>>() })
@@ -82,7 +82,7 @@ pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
         "template": template,
         "details": summary(catalog, one, &details),
         "model_info": info,
-        "capabilities": capabilities(&details),
+        "capabilities": capabilities(app, one, &details),
         "modified_at": modified_at(app, one),
     })
 }
@@ -124,15 +124,11 @@ fn summary(catalog: &Catalog, one: Selected<'_>, details: &ModelDetails) -> Valu
     })
 }
 
-fn capabilities(details: &ModelDetails) -> Vec<&'static str> {
+fn capabilities(app: &App, one: Selected<'_>, details: &ModelDetails) -> Vec<&'static str> {
     // Tools work with every chat template: coel describes them to a model whose template does not.
-    let all = [
-        ("completion", true),
-        ("tools", details.chats),
-        ("insert", details.infill.is_some()),
-        ("thinking", details.reasons),
-    ];
-    all.into_iter().filter_map(|(name, has)| has.then_some(name)).collect()
+    let all = [("tools", details.chats), ("insert", details.infill.is_some()), ("thinking", details.reasons)];
+    let of_kind = app.service.model_kind(&one.model.id).capabilities().iter().copied();
+    of_kind.chain(all.into_iter().filter_map(|(name, has)| has.then_some(name))).collect()
 }
 
 fn modified_at(app: &App, one: Selected<'_>) -> String {

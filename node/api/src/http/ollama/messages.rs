@@ -7,22 +7,23 @@ use serde_json::Value;
 
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside};
+use crate::http::images::{IMAGES_MAX, Images, PLACEHOLDER};
 use crate::http::openai::messages::{calls, read_each, text};
 use crate::http::tool_result;
 
 /// Reads `messages`, which may be absent or empty.
-pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
+pub(super) fn messages(fields: &mut Fields, images: &mut Images) -> Result<Vec<Message>, ApiError> {
     let items = match fields.take("messages") {
         None => Vec::new(),
         Some(Value::Array(items)) => items,
         Some(other) => return Err(mistyped("messages", &other, "an array of messages")),
     };
-    let mut messages = read_each(items, &fields.ignored, message)?;
+    let mut messages = read_each(items, &fields.ignored, images, message)?;
     pair_results(&mut messages);
     Ok(messages)
 }
 
-fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> {
+fn message(mut fields: Fields, follows_tool: bool, images: &mut Images) -> Result<Message, ApiError> {
     const ROLES: &str = "one of system, user, assistant, tool";
     let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?.to_lowercase();
     let role = match role.as_str() {
@@ -31,19 +32,13 @@ fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> 
         other => return Err(outside(&fields.path("role"), format_args!("\"{other}\""), ROLES)),
     };
     let path = fields.path("content");
-    // As in the other APIs, images from a tool become placeholders, so that an agent's session can continue.
+    // As in the other APIs, a tool's unreadable images become placeholders, so that an agent's session can continue.
     let is_from_tool = role == "tool" || role == "user" && follows_tool;
     let read = if is_from_tool { tool_result::text } else { text };
     // The Python client leaves out empty content.
-    let mut content =
-        fields.take("content").map_or(Ok(String::new()), |content| read(content, &path, &fields.ignored))?;
-    match refuse_images(&mut fields) {
-        Err(_) if is_from_tool => {
-            fields.ignored.omitted(&fields.path("images"), "image");
-            content.push_str(if content.is_empty() { "[image omitted]" } else { "\n[image omitted]" });
-        }
-        checked => checked?,
-    }
+    let content =
+        fields.take("content").map_or(Ok(String::new()), |content| read(content, &path, &fields.ignored, images))?;
+    let content = with_images(content, &mut fields, is_from_tool, images)?;
     let given = |text: &String| !text.is_empty();
     Ok(Message {
         name: fields.string("tool_name")?.filter(given).or(fields.string("name")?.filter(given)),
@@ -54,14 +49,42 @@ fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> 
     })
 }
 
-/// Refuses `images`, unless it is empty.
-pub(super) fn refuse_images(fields: &mut Fields) -> Result<(), ApiError> {
-    if fields.take("images").is_none_or(|images| images.as_array().is_some_and(Vec::is_empty)) {
-        return Ok(());
-    }
+/// Reads `images` into `text`. As in Ollama, an image replaces the tag `[img-N]` or `[img]`, or else precedes the text.
+pub(super) fn with_images(
+    mut text: String,
+    fields: &mut Fields,
+    is_from_tool: bool,
+    images: &mut Images,
+) -> Result<String, ApiError> {
     let path = fields.path("images");
-    let message = format!("`{path}` is not supported: models here read text only, so leave the images out");
-    Err(ApiError::unsupported(path, message))
+    let sources = match fields.take("images").filter(|given| !given.as_array().is_some_and(Vec::is_empty)) {
+        None => return Ok(text),
+        Some(Value::Array(sources)) if images.are_taken => sources,
+        Some(_) if is_from_tool => {
+            fields.ignored.omitted(&path, "image");
+            return Ok(format!("{text}{}{PLACEHOLDER}", if text.is_empty() { "" } else { "\n" }));
+        }
+        Some(other) if images.are_taken => return Err(mistyped(&path, &other, "an array of Base64 strings")),
+        Some(_) => {
+            let message = format!(
+                "`{path}` is not supported, because this model reads text only: leave the images out, or use a model \
+                 with the `vision` capability"
+            );
+            return Err(ApiError::unsupported(path, message));
+        }
+    };
+    // Each search reads the whole text, so their number is bounded.
+    let (mut leading, has_tags) = (String::new(), sources.len() <= IMAGES_MAX && text.contains("[img"));
+    for (index, source) in sources.into_iter().enumerate() {
+        let path = format!("{path}[{index}]");
+        let source = source.as_str().ok_or_else(|| mistyped(&path, &source, "a Base64 string"))?;
+        let image = images.read(source, &path, is_from_tool)?;
+        match [format!("[img-{index}]"), "[img]".into()].iter().find(|tag| has_tags && text.contains(*tag)) {
+            Some(tag) => text = text.replacen(tag, &image, 1),
+            None => leading.push_str(&image),
+        }
+    }
+    Ok(leading + &text)
 }
 
 /// Assigns ids to tool calls and their results. Some chat templates need them, but most Ollama clients omit them. A

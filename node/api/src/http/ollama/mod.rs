@@ -8,7 +8,7 @@ mod listing;
 mod messages;
 mod options;
 mod pull;
-mod request;
+pub(super) mod request;
 mod template;
 mod truncation;
 
@@ -30,8 +30,9 @@ use super::answer::{self, Target, until_closing};
 use super::body::{self, Turn};
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
+use super::images::PLACEHOLDER;
 use super::media_type::assume_json;
-use super::models::Catalog;
+use super::models::{self, Catalog};
 use super::reply::{Clock, Ollama, OllamaShape};
 use super::routes::App;
 use super::stream::Framing;
@@ -95,11 +96,10 @@ pub(super) fn unknown_route(path: &str) -> ApiError {
         "copy" => "give a model another name with `coel model alias`",
         "delete" => "remove a model with `coel model rm`",
         "push" => "it does not upload models to a registry",
-        "embed" | "embeddings" => "it does not compute embeddings, so use another server for them",
         _ => {
             let message = format!(
                 "there is no {}: of Ollama's API, coel serves /api/chat, /api/generate, /api/tags, /api/show, /api/ps, \
-                 /api/pull and /api/version",
+                 /api/embed, /api/embeddings, /api/pull and /api/version",
                 shorten(path)
             );
             return ApiError::refused(StatusCode::NOT_FOUND, message);
@@ -109,7 +109,7 @@ pub(super) fn unknown_route(path: &str) -> ApiError {
 }
 
 /// Reads a body of any content type as JSON, because Ollama's own examples omit the type.
-async fn read<T: Send + 'static>(
+pub(super) async fn read<T: Send + 'static>(
     app: &App,
     mut request: Request,
     parse: impl FnOnce(&[u8]) -> Result<T, ApiError> + Send + 'static,
@@ -138,24 +138,34 @@ fn with_remarks(mut reply: Value, remarks: Option<Value>) -> Value {
 }
 
 async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Response, ApiError> {
-    let (parse, prompt_field): (fn(&[u8], u64) -> _, _) = match endpoint {
-        Endpoint::Chat => (request::chat, "messages"),
-        Endpoint::Generate => (request::generate, "prompt"),
+    let takes_images = models::takes_images(app);
+    let parse = move |body: &[u8]| match endpoint {
+        Endpoint::Chat => request::chat(body, rand::random(), &takes_images),
+        Endpoint::Generate => request::generate(body, rand::random(), &takes_images),
     };
-    let (read, turn) = read(app, request, move |body| parse(body, rand::random())).await?;
-    let Read { mut asked, options, suffix, unloads, truncates } = read;
+    let (Read { mut asked, mut images, options, suffix, unloads, truncates }, mut turn) =
+        read(app, request, parse).await?;
+    let prompt_field = if endpoint == Endpoint::Chat { "messages" } else { "prompt" };
     let target = answer::check(app, prompt_field, &mut asked).await?;
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");
 
+    images.limit(&mut asked);
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
         if truncates {
-            let dropped = truncation::truncate(&*app.service, &target, chat, asked.params.max_tokens);
+            let dropped = truncation::truncate(&*app.service, &target, chat, &images.files, asked.params.max_tokens);
             let dropped = until_closing(app, dropped).await.map_err(|error| target.refusal(app, &error))?;
             let remark = format!("the oldest {dropped} messages (they do not fit the context)");
             asked.ignored.extend((dropped > 0).then_some(remark));
         }
-        history = (endpoint == Endpoint::Generate).then(|| chat.messages.clone());
+        // As in Ollama, `context` carries no images.
+        let as_text =
+            |turn: &Message| Message::new(&turn.role, images.files.replace(&turn.content, |_| PLACEHOLDER.into()));
+        history = (endpoint == Endpoint::Generate).then(|| chat.messages.iter().map(as_text).collect());
+    }
+    if truncates {
+        let fitted = until_closing(app, images.fit(&*app.service, &target, (&mut asked, &mut turn))).await;
+        fitted.map_err(|error| target.refusal(app, &error))?;
     }
     if let (Endpoint::Generate, Some(prompt)) = (endpoint, asked.prompts.first_mut()) {
         adapt(app, &target, prompt, suffix)?;
@@ -173,8 +183,9 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         return Ok(Json(reply.without_answer(reason)).into_response());
     }
     let is_streamed = asked.stream;
-    let response = answer::respond(app, &target, (asked, turn), options, Box::new(reply), Framing::Lines).await?;
-    match unloads.then(|| Unload { service: app.service.clone(), model: target.id.clone() }) {
+    let response =
+        answer::respond(app, &target, (asked, images, turn), options, Box::new(reply), Framing::Lines).await?;
+    match unloads.then(|| Unload::new(app, &target)) {
         Some(unload) if is_streamed => {
             let hold = move |_: &_| _ = &unload;
             Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
@@ -217,9 +228,15 @@ fn clock() -> Clock {
 }
 
 /// Unloads a model when dropped, which is when the reply has ended or its client has left.
-struct Unload {
+pub(super) struct Unload {
     service: Arc<dyn Service>,
     model: String,
+}
+
+impl Unload {
+    pub fn new(app: &App, target: &Target) -> Self {
+        Self { service: app.service.clone(), model: target.id.clone() }
+    }
 }
 
 impl Drop for Unload {

@@ -4,11 +4,12 @@ use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
 
-use super::messages::{messages, refuse_images};
+use super::messages::{messages, with_images};
 use super::{context, options, template};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, quote};
 use crate::http::ignored::{NO_EFFECT, abridge};
+use crate::http::images::{Images, TakesImages};
 use crate::http::openai::tools::{self, Tools};
 use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
@@ -18,6 +19,7 @@ use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 pub(super) struct Read {
     /// Without a prompt, the request only loads or unloads the model.
     pub asked: Asked,
+    pub images: Images,
     pub options: SubmitOptions,
     /// The text after the gap that the model fills. The prompt is the text before it.
     pub suffix: Option<String>,
@@ -31,12 +33,13 @@ pub(super) struct Read {
 ///
 /// # Errors
 /// 400, naming the field at fault.
-pub(super) fn chat(body: &[u8], seed: u64) -> Result<Read, ApiError> {
+pub(super) fn chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Read, ApiError> {
     let mut fields = Fields::parse(body)?;
-    let messages = messages(&mut fields)?;
+    let mut images = Images::new(&fields, takes_images);
+    let messages = messages(&mut fields, &mut images)?;
     let mut tools = Tools::take(&mut fields, tools::function)?;
     let mut variables = think(&mut fields)?;
-    let mut read = common(fields, seed)?;
+    let mut read = common(fields, seed, images)?;
     read.asked.ignored.append(&mut tools.ignored);
     if matches!(&messages[..], [_, .., last] if last.role == "assistant" && last.calls.is_empty()) {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
@@ -51,11 +54,12 @@ pub(super) fn chat(body: &[u8], seed: u64) -> Result<Read, ApiError> {
 ///
 /// # Errors
 /// 400, naming the field at fault.
-pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
+pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Read, ApiError> {
     let mut fields = Fields::parse(body)?;
-    refuse_images(&mut fields)?;
+    let mut images = Images::new(&fields, takes_images);
+    let prompt = with_images(fields.string("prompt")?.unwrap_or_default(), &mut fields, false, &mut images)?;
     let mut text = |name: &str| Ok::<_, ApiError>(fields.string(name)?.filter(|text| !text.is_empty()));
-    let (prompt, system, suffix, template) = (text("prompt")?, text("system")?, text("suffix")?, text("template")?);
+    let (system, suffix, template) = (text("system")?, text("suffix")?, text("template")?);
     let mut messages = fields.take("context").map_or(Ok(Vec::new()), |context| context::unpack(&context))?;
     let is_raw = fields.boolean("raw")?.unwrap_or(false);
     if is_raw && (system.is_some() || !messages.is_empty()) {
@@ -69,11 +73,10 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
         return Err(ApiError::unsupported("template", message));
     }
     let variables = think(&mut fields)?;
-    let mut read = common(fields, seed)?;
-    if prompt.is_none() && suffix.is_none() {
+    let mut read = common(fields, seed, images)?;
+    if prompt.is_empty() && suffix.is_none() {
         return Ok(read);
     }
-    let prompt = prompt.unwrap_or_default();
     read.asked.prompts.push(if is_raw || template.is_some() || suffix.is_some() {
         // These fields have no effect on a prompt that bypasses the chat template.
         let given = [
@@ -115,7 +118,7 @@ pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
 }
 
 /// Reads the fields of both endpoints, and lists the rest as ignored.
-fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
+fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiError> {
     let given = fields.take("options").unwrap_or_else(|| json!({}));
     let mut given = Fields::nested(given, "options", &fields.ignored)?;
     let (mut params, preferences, mut options) = options::read(&mut given, seed)?;
@@ -128,10 +131,7 @@ fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
     if top > 0 && params.logprobs.is_none() {
         fields.ignored.no_effect("top_logprobs");
     }
-    let unloads = fields.take("keep_alive").map(|duration| is_zero(&duration)).transpose()?;
-    if unloads == Some(false) {
-        fields.ignored.no_effect("keep_alive");
-    }
+    let unloads = unloads(&mut fields)?;
     let truncates = fields.boolean("truncate")?.unwrap_or(true);
     fields.labels(&["shift"]);
     let ignored = fields.ignored.clone();
@@ -149,7 +149,16 @@ fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
         repeated: Map::new(),
         ignored: [fields.unknown(), given.unknown(), ignored.take()].concat(),
     };
-    Ok(Read { asked, options, suffix: None, unloads: unloads == Some(true), truncates })
+    Ok(Read { asked, images, options, suffix: None, unloads, truncates })
+}
+
+/// Reads `keep_alive`, and returns whether it is 0.
+pub(in crate::http) fn unloads(fields: &mut Fields) -> Result<bool, ApiError> {
+    let unloads = fields.take("keep_alive").map(|duration| is_zero(&duration)).transpose()?;
+    if unloads == Some(false) {
+        fields.ignored.no_effect("keep_alive");
+    }
+    Ok(unloads == Some(true))
 }
 
 fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {

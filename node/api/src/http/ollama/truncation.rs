@@ -1,12 +1,10 @@
 //! Drops the oldest messages of a chat that outgrows the context, because Ollama's clients leave that to the server.
 
+use coel_model::internal::ChatImages;
 use coel_model::text::chat::{Conversation, Message};
 
-use crate::http::answer::Target;
+use crate::http::answer::{Target, prompt_tokens_max};
 use crate::service::{ModelState, Prompt, Service, ServiceError};
-
-/// Maximum number of tokens reserved for the reply, which otherwise gets a quarter of the context.
-const REPLY_TOKENS_MAX: usize = 2048;
 
 /// Drops the fewest messages needed to leave space for the reply, and returns how many were dropped. System messages,
 /// the last user message and the last step after it (an assistant message with its tool results) are always kept. If
@@ -18,13 +16,14 @@ pub(super) async fn truncate(
     service: &dyn Service,
     target: &Target,
     chat: &mut Conversation,
+    images: &ChatImages,
     max_tokens: Option<usize>,
 ) -> Result<usize, ServiceError> {
-    let mut kept = fitting(service, target, chat, max_tokens).await;
+    let mut kept = fitting(service, target, chat, images, max_tokens).await;
     // Until a model is loaded, only the minimum size of its KV cache is known.
     if kept.is_some() && service.model_state(&target.id) != ModelState::Loaded {
         service.load(&target.id).await?;
-        kept = fitting(service, target, chat, max_tokens).await;
+        kept = fitting(service, target, chat, images, max_tokens).await;
     }
     Ok(kept.map_or(0, |kept| std::mem::replace(&mut chat.messages, kept).len() - chat.messages.len()))
 }
@@ -34,17 +33,17 @@ async fn fitting(
     service: &dyn Service,
     target: &Target,
     chat: &Conversation,
+    images: &ChatImages,
     max_tokens: Option<usize>,
 ) -> Option<Vec<Message>> {
     let starts = starts(&chat.messages);
-    let context = service.max_model_len(&target.id)?;
-    let limit = context - (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX));
+    let limit = prompt_tokens_max(service.max_model_len(&target.id)?, max_tokens);
     // A binary search that tries the whole chat first, since most fit.
     let (mut low, mut high, mut tried) = (0, starts.len() - 1, 0);
     while low < high {
         let (tools, variables) = (chat.tools.clone(), chat.variables.clone());
         let prompt = Prompt::Chat(Conversation { messages: kept(&chat.messages, starts[tried]), tools, variables });
-        match service.count_pinned(&target.id, &target.pinned_id, prompt).await {
+        match service.count_with_images(&target.id, &target.pinned_id, prompt, images.clone()).await {
             Ok(tokens) if tokens <= limit => high = tried,
             Ok(_) => low = tried + 1,
             Err(_) => return None,

@@ -9,11 +9,12 @@ use serde_json::{Map, Value};
 
 use crate::http::anthropic::without_billing_line;
 use crate::http::error::ApiError;
-use crate::http::fields::{Fields, missing, mistyped, outside, quote};
+use crate::http::fields::{Fields, missing, mistyped, outside};
 use crate::http::ignored::Ignored;
+use crate::http::images::Images;
 use crate::http::tool_result;
 
-pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
+pub(super) fn messages(fields: &mut Fields, images: &mut Images) -> Result<Vec<Message>, ApiError> {
     const EXAMPLE: &str = r#"give at least one message, such as {"role": "user", "content": "Hello"}"#;
     let items = match fields.take("messages") {
         None => return Err(missing("messages", EXAMPLE)),
@@ -23,25 +24,30 @@ pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
     if items.is_empty() {
         return Err(ApiError::field("messages", format!("`messages` is empty: {EXAMPLE}")).code("empty_array"));
     }
-    read_each(items, &fields.ignored, message)
+    read_each(items, &fields.ignored, images, message)
 }
 
 /// Reads the items of `messages` in order. `read` is told whether its message follows a tool's result.
 pub(in crate::http) fn read_each(
     items: Vec<Value>,
     ignored: &Ignored,
-    read: fn(Fields, bool) -> Result<Message, ApiError>,
+    images: &mut Images,
+    read: fn(Fields, bool, &mut Images) -> Result<Message, ApiError>,
 ) -> Result<Vec<Message>, ApiError> {
     let mut messages = Vec::new();
     for (index, item) in items.into_iter().enumerate() {
         let fields = Fields::nested(item, &format!("messages[{index}]"), ignored)?;
-        messages.push(read(fields, tool_result::precedes(&messages))?);
+        messages.push(read(fields, tool_result::precedes(&messages), images)?);
     }
     Ok(messages)
 }
 
-/// Parses one message. In a user message that `follows_tool`, attachments become placeholders.
-pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> {
+/// Parses one message. In a user message that `follows_tool`, unreadable attachments become placeholders.
+pub(in crate::http) fn message(
+    mut fields: Fields,
+    follows_tool: bool,
+    images: &mut Images,
+) -> Result<Message, ApiError> {
     const ROLES: &str = "one of system, developer, user, assistant, tool";
     let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?;
     let role = match role.as_str() {
@@ -60,12 +66,12 @@ pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result
     let content = match content {
         Some(Value::Array(mut parts)) if role == "assistant" => {
             inline_reasoning = Some(take_reasoning(&mut parts, &path, &fields.ignored));
-            text(parts.into(), &path, &fields.ignored)?
+            text(parts.into(), &path, &fields.ignored, images)?
         }
         Some(content) if role == "tool" || role == "user" && follows_tool => {
-            tool_result::text(content, &path, &fields.ignored)?
+            tool_result::text(content, &path, &fields.ignored, images)?
         }
-        Some(content) => text(content, &path, &fields.ignored)?,
+        Some(content) => text(content, &path, &fields.ignored, images)?,
         // An assistant message may have only tool calls, and a tool result may be empty.
         None if matches!(role, "assistant" | "tool") => String::new(),
         None => return Err(missing(&path, "give the message's text")),
@@ -105,8 +111,13 @@ fn take_reasoning(parts: &mut [Value], path: &str, ignored: &Ignored) -> String 
     reasoning
 }
 
-/// A message's text: a string, or text parts joined without a separator.
-pub(in crate::http) fn text(content: Value, path: &str, ignored: &Ignored) -> Result<String, ApiError> {
+/// A message's text: a string, or text parts and images joined without a separator.
+pub(in crate::http) fn text(
+    content: Value,
+    path: &str,
+    ignored: &Ignored,
+    images: &mut Images,
+) -> Result<String, ApiError> {
     let parts = match content {
         Value::String(text) => return Ok(text),
         Value::Array(parts) => parts,
@@ -116,18 +127,17 @@ pub(in crate::http) fn text(content: Value, path: &str, ignored: &Ignored) -> Re
         if let Value::String(text) = part {
             return Ok(text);
         }
-        let mut part = Fields::nested(part, &format!("{path}[{index}]"), ignored)?;
+        let path = format!("{path}[{index}]");
+        if let Some(image) = images.read_part(&part, &path, false, ignored)? {
+            return Ok(image);
+        }
+        let mut part = Fields::nested(part, &path, ignored)?;
         match part.string("type")?.as_deref() {
             None | Some("text" | "input_text" | "output_text") => {
                 part.string("text")?.ok_or_else(|| missing(&part.path("text"), "give the part's text"))
             }
             Some("refusal") => Ok(part.string("refusal")?.unwrap_or_default()),
-            Some(kind) => {
-                let path = part.path("type");
-                let kind = quote(&Value::String(kind.to_owned()));
-                let message = format!("`{path}` is {kind}, but models here read text only: send parts of type text");
-                Err(ApiError::unsupported(path, message))
-            }
+            Some(kind) => Err(images.refusal(kind, &part.path("type"))),
         }
     };
     parts.into_iter().enumerate().map(part).collect()

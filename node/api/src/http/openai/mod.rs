@@ -21,6 +21,7 @@ use serde_json::{Map, Value};
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, outside, quote};
 use super::ignored::is_unset;
+use super::images::{Images, TakesImages};
 use super::responses::Keeper;
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 use tools::Tools;
@@ -98,6 +99,7 @@ pub struct Asked {
 #[derive(Debug)]
 pub(super) struct Submission {
     pub asked: Asked,
+    pub images: Images,
     pub options: SubmitOptions,
     /// Whether a stream's keep-alives report the progress of its prefill.
     pub include_progress: bool,
@@ -109,22 +111,23 @@ impl Submission {
     pub fn new(asked: Asked, reasoning_budget: Option<usize>, memory_only: bool) -> Self {
         let options =
             SubmitOptions { reasoning_budget, one_call: asked.one_call, memory_only, ..SubmitOptions::default() };
-        Self { asked, options, include_progress: false, keeper: Keeper::default() }
+        Self { asked, images: Images::default(), options, include_progress: false, keeper: Keeper::default() }
     }
 }
 
-/// Reads the body of `POST /v1/chat/completions`.
+/// Reads the body of `POST /v1/chat/completions`, for a model that reads only text.
 ///
 /// # Errors
 /// 400, naming the field at fault.
 pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
-    Ok(read_chat(body, seed)?.asked)
+    Ok(read_chat(body, seed, &|_| false)?.asked)
 }
 
-/// Like [`chat`], and also returns the submit options.
-pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
+/// Like [`chat`], and also returns the images and the submit options.
+pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
-    let messages = messages::messages(&mut fields)?;
+    let mut images = Images::new(&fields, takes_images);
+    let messages = messages::messages(&mut fields, &mut images)?;
     let mut variables = template_variables(&mut fields)?;
     if fields.boolean(CONTINUE_FINAL_MESSAGE)? == Some(true) {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
@@ -160,7 +163,7 @@ pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> 
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
     let memory_only = memory_only(&mut fields)?;
-    Ok(Submission { include_progress, ..Submission::new(finish(asked, fields)?, budget, memory_only) })
+    Ok(Submission { images, include_progress, ..Submission::new(finish(asked, fields)?, budget, memory_only) })
 }
 
 /// Reads the body of `POST /v1/completions`.
@@ -318,7 +321,7 @@ fn prompts(fields: &mut Fields) -> Result<Vec<Prompt>, ApiError> {
     items.into_iter().enumerate().map(one).collect()
 }
 
-fn token_ids(items: &[Value], path: &str) -> Result<Vec<u32>, ApiError> {
+pub(super) fn token_ids(items: &[Value], path: &str) -> Result<Vec<u32>, ApiError> {
     let id = |(index, value): (usize, &Value)| {
         let id = super::fields::whole(value).and_then(|id| u32::try_from(id).ok());
         id.ok_or_else(|| outside(&format!("{path}[{index}]"), quote(value), "a token id"))

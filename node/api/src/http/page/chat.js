@@ -1,5 +1,6 @@
 // A conversation over the API that every client uses.
 
+import { restoreImages, takeImages, thumbnail, withImages } from "./images.js";
 import { markdownView } from "./markdown.js";
 import { chosenModel, picker } from "./models.js";
 import { layerRange } from "./route.js";
@@ -14,11 +15,11 @@ let conversation = [];
 /** Ends the answer that is being written. */
 let running;
 
-form.addEventListener("submit", (event) => {
+form.addEventListener("submit", async (event) => {
   event.preventDefault();
   if (running) return running.abort();
-  const text = question.value.trim();
-  if (text) answer(text);
+  const images = await takeImages(), text = question.value.trim();
+  if (text || images.length) answer(text, images);
 });
 question.addEventListener("keydown", (event) => {
   if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
@@ -33,11 +34,11 @@ anew.addEventListener("click", () => {
   question.focus();
 });
 
-async function answer(text) {
-  const turns = conversation;
+async function answer(text, images) {
+  const turns = conversation, turn = { role: "user", content: text, images };
   const model = chosenModel();
   const waiting = model && model.state !== "loaded" ? `Loading ${model.name} …` : "…";
-  const [asked, said, note] = [element("p", { class: "user" }, printable(text)), element("div", { class: "assistant" }), element("p", { class: "note" }, waiting)];
+  const [asked, said, note] = [element("p", { class: "user" }, ...images.map(thumbnail), printable(text)), element("div", { class: "assistant" }), element("p", { class: "note" }, waiting)];
   log.append(asked, said, note);
   log.setAttribute("aria-busy", "true");
   log.scrollTop = log.scrollHeight;
@@ -47,19 +48,20 @@ async function answer(text) {
   const [appendThought, showReply] = [appender(), markdownView(said, scrolling)];
   let written = "";
   try {
-    const messages = [...turns, { role: "user", content: text }];
+    const { messages, omitted: unsent } = withImages([...turns, turn], model);
     const body = JSON.stringify({ model: model?.id, messages, stream: true, stream_options: { include_usage: true, include_progress: true } });
     const response = await ask("/v1/chat/completions", { method: "POST", headers: { "content-type": "application/json" }, body, signal });
     if (!response.ok) {
       const said = await response.json().catch(() => undefined);
       throw new Error(said?.error?.message ?? `Request failed with status ${response.status}.`);
     }
-    let thoughts, usage, began, finish;
+    let thoughts, usage, began, finish, omitted = unsent;
     for await (const data of events(response)) {
       if (!data || data === "[DONE]") continue;
       const chunk = JSON.parse(data);
       if (chunk.error) throw new Error(chunk.error.message);
       usage = chunk.usage ?? usage;
+      omitted += chunk.coel?.ignored?.filter((entry) => entry.endsWith("image omitted)")).length ?? 0;
       if (chunk.coel?.prefill) note.textContent = prefilling(chunk.coel.prefill);
       const [choice] = chunk.choices;
       finish = choice?.finish_reason ?? finish;
@@ -76,14 +78,18 @@ async function answer(text) {
       if (content) showReply((written += content));
     }
     if (!finish) throw new TypeError("the stream broke off");
-    turns.push({ role: "user", content: text }, { role: "assistant", content: written });
+    turns.push(turn, { role: "assistant", content: written });
     note.textContent = (model && !picker.hidden ? `${model.name}: ` : "") + summary(usage, performance.now() - began, finish);
+    if (omitted) note.append(`, ${count(omitted, "image")} omitted`);
   } catch (error) {
     const stopped = signal.aborted;
     note.textContent = stopped ? "Stopped." : error instanceof TypeError ? "Lost the connection to this node. Is it still running?" : printable(error.message);
     if (!stopped) note.className = "note error";
-    if (written) turns.push({ role: "user", content: text }, { role: "assistant", content: written });
-    else if (!stopped && !question.value) question.value = text;
+    if (written) turns.push(turn, { role: "assistant", content: written });
+    else if (!stopped && !question.value) {
+      question.value = text;
+      restoreImages(images);
+    }
   }
   await showReply(written);
   log.removeAttribute("aria-busy");

@@ -12,6 +12,8 @@ let models = [], steps = [];
 
 /** What the button of a model does, by its state. */
 const ACTIONS = { unloaded: "Load", unloading: "Load", loading: "Unload", loaded: "Unload" };
+/** How the table names a kind of model. */
+const KINDS = { vision: "reads images", embedding: "embeddings", reranker: "reranker" };
 /** By model id: the action that is running, or that failed with `error`. */
 const attempts = new Map();
 
@@ -30,9 +32,10 @@ export function showModels(part) {
   steps = part?.progress ?? [];
   if (part && !models.some(({ id }) => id === picked)) picked = undefined;
   const chosen = chosenModel();
-  picker.hidden = models.length < 2;
+  const chatting = models.filter(({ kind }) => kind !== "embedding" && kind !== "reranker");
+  picker.hidden = chatting.length < 2;
   document.querySelector("#model").hidden = !picker.hidden;
-  renew(picker, ...models.map(({ id, name }) => element("option", { value: id }, name)));
+  renew(picker, ...chatting.map(({ id, name }) => element("option", { value: id }, name)));
   if (chosen && picker.value !== chosen.id) picker.value = chosen.id;
   section.hidden = document.querySelector("nav [href='#models']").hidden = !models.length && !steps.length;
   showRows();
@@ -79,7 +82,7 @@ function failure(id, state) {
 }
 
 function modelRow(model, isChosen) {
-  const notes = [model.default && "default", model.pinned && "pinned", model.local && "local", model.unregistered && "unregistered", ...model.aliases.map((alias) => `alias ${alias}`)];
+  const notes = [model.default && "default", KINDS[model.kind], model.pinned && "pinned", model.local && "local", model.unregistered && "unregistered", ...model.aliases.map((alias) => `alias ${alias}`)];
   const name = element("th", { scope: "row" }, element("b", {}, model.name), element("small", {}, notes.filter(Boolean).join(", ")));
   const size = element("td", {}, model.size_bytes ? bytes(model.size_bytes) : "");
   return element("tr", { class: model.state, "aria-current": isChosen || undefined }, name, stateCell(model), size, actionCell(model));

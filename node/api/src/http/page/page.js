@@ -4,6 +4,7 @@ import { showApi } from "./api.js";
 import "./chat.js";
 import { showEvents } from "./events.js";
 import { showExperts } from "./experts.js";
+import { offerImages } from "./images.js";
 import { showMachines } from "./machines.js";
 import { read } from "./mesh.js";
 import { chosenModel, pickedId, picker, showModels } from "./models.js";
@@ -31,6 +32,7 @@ function show() {
   find("#model").textContent = words.model ?? "";
   document.title = words.names[mesh.self] ? `${words.names[mesh.self]} – coel` : "coel";
   showModels(mesh.models);
+  offerImages(chosenModel());
   showApi(chosenModel(), hasKey() || !find("#key").hidden);
   const idle = mesh.ready && IDLE[chosenModel()?.state];
   if (idle) say("", [idle]);

@@ -9,11 +9,13 @@ use std::collections::HashSet;
 use coel_model::text::chat::{Message, ToolCall};
 use serde_json::{Value, json};
 
+use super::Input;
 use super::names::{Names, Target};
 use super::tools::CUSTOM_INPUT;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, shorten};
 use crate::http::ignored::Ignored;
+use crate::http::images::{Images, is_image};
 use crate::http::openai::messages;
 use crate::http::tool_result;
 
@@ -21,6 +23,7 @@ use crate::http::tool_result;
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub messages: Vec<Message>,
+    pub images: Images,
     /// The paths of the items that were left out.
     pub ignored: Vec<String>,
     /// The ids of calls that were left out. Codex answers a `local_shell_call` with a `function_call_output`.
@@ -33,23 +36,46 @@ pub(super) fn take_tools(item: &mut Value) -> Option<Value> {
     item.get_mut("tools").filter(|tools| adds_tools && !tools.is_null()).map(Value::take)
 }
 
-/// Drops the data of an item's attachments, which no model reads.
-pub(super) fn drop_data(item: &mut Value) {
+/// Drops the data of an item's attachments, except that of the images for which `keeps` holds. It is called from the
+/// newest image to the oldest. Returns whether an image was dropped.
+pub(super) fn drop_data(item: &mut Value, keeps: &mut dyn FnMut(&Value) -> bool) -> bool {
+    let mut has_dropped = false;
     for name in ["content", "output"] {
-        item.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten().for_each(tool_result::drop_data);
+        for part in item.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten().rev() {
+            if !is_image(part) || !keeps(part) {
+                has_dropped |= is_image(part);
+                tool_result::drop_data(part);
+            }
+        }
     }
+    has_dropped
 }
 
 impl History {
-    pub fn add(&mut self, item: Value, path: &str, names: &Names, ignored: &Ignored) -> Result<(), ApiError> {
-        let mut fields = Fields::nested(item, path, ignored)?;
+    pub fn new(images: Images) -> Self {
+        Self { images, ..Self::default() }
+    }
+
+    pub fn add(
+        &mut self,
+        Input { path, value, stored }: Input,
+        names: &Names,
+        ignored: &Ignored,
+    ) -> Result<(), ApiError> {
+        let mut fields = Fields::nested(value, &path, ignored)?;
         match fields.string("type")?.as_deref().unwrap_or("message") {
             "message" => {
                 let follows_tool = !self.omitted_calls.is_empty() || tool_result::precedes(&self.messages);
-                self.push(messages::message(fields, follows_tool)?);
+                // A stored image may have lost its data, which the client cannot repair.
+                let may_omit = follows_tool || stored.is_some() && self.images.are_taken;
+                let message = messages::message(fields, may_omit, &mut self.images)?;
+                self.push(message);
             }
             // A message between two of Codex's agents.
-            "agent_message" => self.push(Message::user(text(&mut fields, "content")?)),
+            "agent_message" => {
+                let content = text(&mut fields, "content", &mut self.images)?;
+                self.push(Message::user(content));
+            }
             "reasoning" => {
                 // Use the summary only if the item has no reasoning content.
                 let mut texts = ["content", "summary"].into_iter().map(|name| joined(&mut fields, name));
@@ -67,7 +93,10 @@ impl History {
                     fields.discard();
                     self.ignored.push(format!("{path} ({kind})"));
                 }
-                call_id => self.push(Message { call_id, ..Message::new("tool", text(&mut fields, "output")?) }),
+                call_id => {
+                    let output = text(&mut fields, "output", &mut self.images)?;
+                    self.push(Message { call_id, ..Message::new("tool", output) });
+                }
             },
             "additional_tools" => fields.consume(&["role"]),
             kind if tool_result::is_content(kind) => {
@@ -129,10 +158,10 @@ fn call(mut fields: Fields, custom: bool, names: &Names) -> Result<ToolCall, Api
     Ok(ToolCall { id: fields.string("call_id")?.unwrap_or_default(), name, arguments })
 }
 
-/// A field's text, with placeholders for the parts that are not text.
-fn text(fields: &mut Fields, name: &str) -> Result<String, ApiError> {
+/// A field's text, with placeholders for the parts that the model does not take.
+fn text(fields: &mut Fields, name: &str, images: &mut Images) -> Result<String, ApiError> {
     let path = fields.path(name);
-    fields.take(name).map_or(Ok(String::new()), |content| tool_result::text(content, &path, &fields.ignored))
+    fields.take(name).map_or(Ok(String::new()), |content| tool_result::text(content, &path, &fields.ignored, images))
 }
 
 /// The text of a reasoning item's parts.

@@ -6,7 +6,7 @@
 //! conversation, are evicted.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -18,11 +18,13 @@ use crate::http::body::Size;
 use crate::http::error::ApiError;
 use crate::http::fields::shorten;
 
-/// Maximum memory of all entries. A conversation is counted in full for each of its responses, although they share it.
+/// Maximum memory of all entries. An item that several of them share is counted once.
 pub(in crate::http) const STORE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a stored conversation. A response to a longer one is not stored, because it would evict most other
 /// entries.
-pub(in crate::http) const CONVERSATION_BYTES_MAX: usize = STORE_BYTES_MAX / 4;
+pub(in crate::http) const CONVERSATION_BYTES_MAX: usize = STORE_BYTES_MAX / 2;
+/// Maximum size of the images of a stored conversation, in Base64.
+pub(in crate::http) const IMAGE_BYTES_MAX: usize = CONVERSATION_BYTES_MAX / 4 * 3;
 /// The time from an entry's last use until it expires.
 pub(in crate::http) const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often an idle node frees the entries that have expired.
@@ -63,9 +65,19 @@ struct Entry {
     item: Item,
     /// For a response, its input and output. Requests that continue it share the list.
     conversation: Arc<[Item]>,
-    bytes: usize,
     /// Its key in [`Entries::by_use`].
     used: Use,
+}
+
+impl Entry {
+    fn items(&self) -> impl Iterator<Item = &Item> {
+        self.conversation.iter().chain([&self.item])
+    }
+
+    /// Its memory without the text of its items.
+    fn overhead_bytes(&self) -> usize {
+        ENTRY_BYTES + (self.conversation.len() + 1) * ITEM_BYTES
+    }
 }
 
 /// The time of an entry's last use, with a counter that breaks ties.
@@ -76,6 +88,8 @@ type Use = (Instant, u64);
 struct Entries {
     by_key: BTreeMap<String, Entry>,
     by_use: BTreeMap<Use, String>,
+    /// The number of references to each item, by the address of its text.
+    references: HashMap<usize, usize>,
     bytes: usize,
     uses: u64,
 }
@@ -83,11 +97,15 @@ struct Entries {
 impl Entries {
     fn insert(&mut self, key: &str, item: Item, conversation: Vec<Item>, now: Instant) {
         self.remove(key);
-        let bytes = ENTRY_BYTES + item.bytes() + conversation.iter().map(Item::bytes).sum::<usize>();
         self.uses += 1;
-        self.bytes += bytes;
         self.by_use.insert((now, self.uses), key.to_owned());
-        let entry = Entry { item, conversation: conversation.into(), bytes, used: (now, self.uses) };
+        let entry = Entry { item, conversation: conversation.into(), used: (now, self.uses) };
+        self.bytes += entry.overhead_bytes();
+        for item in entry.items() {
+            let references = self.references.entry(item.json.as_ptr().addr()).or_default();
+            self.bytes += if *references == 0 { item.json.len() } else { 0 };
+            *references += 1;
+        }
         self.by_key.insert(key.to_owned(), entry);
         self.evict(now);
     }
@@ -105,7 +123,14 @@ impl Entries {
     fn remove(&mut self, key: &str) -> bool {
         let Some(entry) = self.by_key.remove(key) else { return false };
         self.by_use.remove(&entry.used);
-        self.bytes -= entry.bytes;
+        self.bytes -= entry.overhead_bytes();
+        for item in entry.items() {
+            let address = item.json.as_ptr().addr();
+            match self.references.remove(&address) {
+                Some(references @ 2..) => _ = self.references.insert(address, references - 1),
+                _ => self.bytes -= item.json.len(),
+            }
+        }
         true
     }
 
@@ -249,11 +274,19 @@ mod tests {
     }
 
     #[test]
+    fn an_item_of_many_responses_is_counted_once() {
+        let (mut entries, now, photo) = (Entries::default(), Instant::now(), text(STORE_BYTES_MAX / 64));
+        (0..100).for_each(|turn| entries.insert(&turn.to_string(), text(1), vec![photo.clone()], now));
+        assert!((1..100).all(|turn| entries.remove(&turn.to_string())) && entries.bytes > photo.bytes());
+        assert!(entries.remove("0") && entries.bytes == 0 && entries.references.is_empty());
+    }
+
+    #[test]
     fn old_responses_are_evicted_before_items_in_use() {
-        let (mut entries, now, long) = (Entries::default(), Instant::now(), text(STORE_BYTES_MAX / 64));
+        let (mut entries, now, long) = (Entries::default(), Instant::now(), text(STORE_BYTES_MAX / 64 * 15));
         entries.insert("0_0", text(1), Vec::new(), now);
         for turn in 0..10 {
-            entries.insert(&turn.to_string(), text(1), vec![long.clone(); 15], now);
+            entries.insert(&turn.to_string(), text(1), vec![Item { json: long.json().into(), ..long }], now);
             assert!(entries.get("0_0", now).is_some() && entries.bytes <= STORE_BYTES_MAX);
         }
         assert_eq!(Vec::from_iter(entries.by_key.keys()), ["0_0", "6", "7", "8", "9"]);

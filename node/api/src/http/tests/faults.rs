@@ -67,7 +67,7 @@ async fn another_content_type_is_refused() {
 #[tokio::test]
 async fn an_unknown_route_is_refused() {
     let server = Server::start(Script::default()).await;
-    for path in ["/v1/embeddings", "/pages", "/v1/model"] {
+    for path in ["/v1/moderations", "/pages", "/v1/model"] {
         let message = refused(server.get(path).await, 404, json!("unknown_url"), Value::Null).await;
         assert!(message.contains(path) && message.contains(CHAT), "{message}");
     }

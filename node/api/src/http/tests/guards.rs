@@ -110,7 +110,7 @@ async fn models_are_listed_and_found() {
     }
     let entry = |id: &str, hash: &str, name: &str| {
         json!({"id": id, "object": "model", "owned_by": "coel", "max_model_len": null,
-            "coel": {"id": hash, "name": name}})
+            "coel": {"id": hash, "name": name, "capabilities": ["completion"]}})
     };
     // A name that two models share identifies neither.
     let data = [

@@ -9,9 +9,11 @@ mod answers;
 mod client_fields;
 mod conventions;
 mod dialects;
+mod embeddings;
 mod faults;
 mod guards;
 mod history;
+mod images;
 mod lifetime;
 mod limits;
 mod messages;
@@ -32,6 +34,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
+use coel_model::internal::ChatImages;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::text::chat::Conversation;
 use coel_model::text::grammar::Form;
@@ -50,8 +53,9 @@ use tower::ServiceExt;
 use super::connections::Limits;
 use super::{Auth, Options, Timeouts, serve_with};
 use crate::service::{
-    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
-    PullRefusal, Readiness, RouteUsage, Service, ServiceError, SubmitOptions, TracedAnswer, Usage,
+    AdapterInfo, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo, ModelKind,
+    ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RouteUsage, Service, ServiceError,
+    SubmitOptions, TracedAnswer, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -59,6 +63,8 @@ const HANG: Duration = Duration::from_secs(60);
 /// Tokens of the scripted vocabulary: 2 and 3 are the halves of one character.
 const VOCABULARY: [&[u8]; 6] = [b"Par", b"is", &[0xc3], &[0xa9], b"!", b"<end>"];
 const END: u32 = 5;
+/// The tokens of an image. A message has one.
+const IMAGE_TOKENS: usize = 100;
 
 /// A service that follows a script.
 struct Script {
@@ -85,6 +91,8 @@ struct Script {
     default: Option<String>,
     aliases: BTreeMap<String, String>,
     adapters: Vec<AdapterInfo>,
+    /// By id, for models that do not just read text.
+    kinds: BTreeMap<&'static str, ModelKind>,
     details: Option<ModelDetails>,
     max_model_len: Option<usize>,
     /// The ids of the models that are not loaded. Each request for one of them waits on a receiver of this channel.
@@ -119,6 +127,7 @@ impl Default for Script {
             default: None,
             aliases: BTreeMap::new(),
             adapters: Vec::new(),
+            kinds: BTreeMap::new(),
             details: None,
             max_model_len: None,
             unloaded: watch::Sender::default(),
@@ -238,6 +247,34 @@ impl Service for Script {
         self.submit_traced(request)
     }
 
+    fn model_kind(&self, model: &str) -> ModelKind {
+        self.kinds.get(model).copied().unwrap_or_default()
+    }
+
+    fn submit_with_images(
+        &self,
+        request: GenerateRequest,
+        options: SubmitOptions,
+        images: ChatImages,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit_with(GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request }, options)
+    }
+
+    fn count_with_images(
+        &self,
+        model: &str,
+        _: &str,
+        prompt: Prompt,
+        images: ChatImages,
+    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        let (prompt, shown) = with_widths(prompt, &images);
+        self.count(model, prompt).map_ok(move |tokens| tokens + shown * IMAGE_TOKENS).boxed()
+    }
+
+    fn embed(&self, request: EmbedRequest) -> BoxFuture<'_, Result<Embeddings, ServiceError>> {
+        async move { embeddings::mock(request) }.boxed()
+    }
+
     fn pull(&self, _name: &str) -> Result<Pull, PullRefusal> {
         self.pull.lock().unwrap().take().unwrap_or(Err(PullRefusal::Disabled))
     }
@@ -263,6 +300,20 @@ impl Service for Script {
     fn overview(&self) -> watch::Receiver<Arc<Overview>> {
         self.overview.subscribe()
     }
+}
+
+/// Replaces each image of a chat with `<WIDTH>`, and counts them.
+fn with_widths(mut prompt: Prompt, images: &ChatImages) -> (Prompt, usize) {
+    let mut count = 0;
+    if let Prompt::Chat(chat) = &mut prompt {
+        for message in &mut chat.messages {
+            message.content = images.replace(&message.content, |index| {
+                count += 1;
+                format!("<{}>", images.get(index).unwrap().size().width)
+            });
+        }
+    }
+    (prompt, count)
 }
 
 fn model(id: &str, name: &str) -> ModelInfo {

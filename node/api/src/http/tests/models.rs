@@ -210,7 +210,7 @@ async fn shutdown_fails_a_request_that_waits_for_its_model() {
 #[tokio::test]
 async fn earlier_prompts_are_read_while_a_later_one_waits() {
     let (sender, receiver) = mpsc::channel(1);
-    let mut events = crate::http::stream::Events::new(Default::default());
+    let mut events = crate::http::stream::Events::new(Default::default(), None);
     events.add(vec![receiver.into()]);
     let drained = async {
         for event in paris(None) {

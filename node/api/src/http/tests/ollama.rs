@@ -396,7 +396,7 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
         ("/api/pull", json!({}), 400, "`model` is required"),
         ("/api/pull", json!({"model": "owner/new"}), 403, "--api-pull"),
         ("/api/create", json!({}), 501, "coel model import"),
-        ("/api/embed", json!({}), 501, "embeddings"),
+        ("/api/embed", json!({}), 400, "add an embedding model"),
         ("/api/nothing", json!({}), 404, "/api/chat"),
         ("/api/tags", json!({}), 405, "POST"),
     ] {

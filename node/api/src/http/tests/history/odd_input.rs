@@ -12,11 +12,13 @@ use super::*;
 use crate::http::answer::CALLS_MAX;
 use crate::http::body::memory::MEMORY_BYTES_MAX;
 use crate::http::body::{BODY_BYTES_MAX, BODY_TIMEOUT};
+use crate::http::embeddings::INPUTS_MAX;
+use crate::http::images::{IMAGES_MAX, RECEIVED_MAX};
 use crate::http::json::NESTING_MAX;
 use crate::http::openai::sampling::{BIASES_MAX, MAX_TOKENS_MAX};
 use crate::http::openai::tools::TOOLS_MAX;
 use crate::http::openai::{ANSWERS_MAX, CHAT_TOP_LOGPROBS_MAX, TEXT_LOGPROBS_MAX};
-use crate::http::responses::store::{CONVERSATION_BYTES_MAX, LIFETIME, STORE_BYTES_MAX};
+use crate::http::responses::store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, LIFETIME, STORE_BYTES_MAX};
 use crate::http::responses::tools::NAMESPACE_BYTES_MAX;
 
 /// Requests that use every field, and odd values as JSON text. `tests/it/history.rs` sends them to a node.
@@ -199,6 +201,10 @@ fn the_manual_states_the_limits() {
         ("Memory of all bodies in flight", format!("{} MiB", MEMORY_BYTES_MAX >> 20)),
         ("Stored responses", format!("{} MiB", STORE_BYTES_MAX >> 20)),
         ("Conversation of a stored response", format!("{} MiB", CONVERSATION_BYTES_MAX >> 20)),
+        ("Images of a stored response", format!("{} MiB", IMAGE_BYTES_MAX >> 20)),
+        ("Images that the model sees", IMAGES_MAX.to_string()),
+        ("Images in a request", RECEIVED_MAX.to_string()),
+        ("Inputs to embed or documents to rerank", INPUTS_MAX.to_string()),
         ("Time that an unused response is stored", format!("{} h", LIFETIME.as_secs() / 3600)),
         ("Pause within the body", format!("{} s", BODY_TIMEOUT.as_secs())),
         ("Time to send the headers", format!("{} s", Timeouts::default().limits.headers.as_secs())),

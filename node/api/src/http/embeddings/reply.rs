@@ -1,0 +1,103 @@
+//! Writes embeddings and rankings in each API's format.
+//!
+//! Vectors are three times as large in JSON, so each is formatted only when the client is ready to read it.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::Endpoint;
+use super::request::Settings;
+use crate::http::ignored::abridge;
+use crate::service::Embeddings;
+
+/// The reply of `model` after the time `took`. `memory` is released once it has been sent.
+pub(super) fn write(
+    endpoint: Endpoint,
+    (model, took): (&str, Duration),
+    mut settings: Settings,
+    Embeddings { vectors, tokens, truncated }: Embeddings,
+    memory: Option<OwnedSemaphorePermit>,
+) -> Response {
+    let usage = json!({ "prompt_tokens": tokens, "total_tokens": tokens });
+    let (list, mut fields) = match endpoint {
+        Endpoint::OpenAi => ("data", json!({ "object": "list", "model": model, "usage": usage })),
+        Endpoint::Rerank => {
+            let id = format!("rerank-{:032x}", rand::random::<u128>());
+            ("results", json!({ "id": id, "object": "list", "model": model, "usage": usage }))
+        }
+        Endpoint::Ollama => {
+            let took = took.as_nanos() as u64;
+            let fields =
+                json!({ "model": model, "total_duration": took, "load_duration": 0, "prompt_eval_count": tokens });
+            ("embeddings", fields)
+        }
+        Endpoint::OllamaLegacy => ("embedding", json!({})),
+    };
+    abridge(&mut settings.ignored);
+    if !settings.ignored.is_empty() {
+        fields["coel"]["ignored"] = std::mem::take(&mut settings.ignored).into();
+    }
+    if truncated > 0 {
+        fields["coel"]["truncated"] = truncated.into();
+    }
+    let mut vectors: Vec<_> = vectors.into_iter().enumerate().collect();
+    if endpoint == Endpoint::Rerank {
+        vectors.sort_by(|(_, left), (_, right)| right[0].total_cmp(&left[0]));
+        vectors.truncate(settings.top_n.unwrap_or(usize::MAX));
+    }
+    let items = vectors.into_iter().enumerate().map(move |(position, (index, vector))| {
+        let _reserved = &memory;
+        format!("{}{}", if position > 0 { "," } else { "" }, item(endpoint, &settings, index, vector))
+    });
+    // The list is the last field, so its items go before the final `]}`.
+    fields[list] = Value::Array(Vec::new());
+    let mut head = fields.to_string();
+    let tail = head.split_off(head.len() - "]}".len());
+    let pieces = [head].into_iter().chain(items).chain([tail]).map(Ok::<_, Infallible>);
+    ([(CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::iter(pieces))).into_response()
+}
+
+/// The JSON of one input's result.
+fn item(endpoint: Endpoint, settings: &Settings, index: usize, mut vector: Vec<f32>) -> String {
+    let width = vector.len();
+    vector.truncate(settings.dimensions.unwrap_or(width));
+    if endpoint == Endpoint::Ollama || vector.len() < width {
+        normalize(&mut vector);
+    }
+    let values = if settings.is_base64 {
+        let bytes: Vec<_> = vector.iter().flat_map(|value| value.to_le_bytes()).collect();
+        format!("\"{}\"", BASE64.encode(&bytes))
+    } else {
+        serde_json::to_string(&vector).expect("numbers are valid JSON")
+    };
+    match endpoint {
+        Endpoint::OpenAi => format!(r#"{{"object":"embedding","index":{index},"embedding":{values}}}"#),
+        Endpoint::Ollama => values,
+        // The reply's list is the vector itself.
+        Endpoint::OllamaLegacy => values.trim_matches(['[', ']']).to_owned(),
+        Endpoint::Rerank => {
+            // Clients expect scores from 0 to 1.
+            let score = 1.0 / (1.0 + f64::from(-vector[0]).exp());
+            let mut result = json!({ "index": index, "relevance_score": score });
+            if let Some(text) = settings.documents.get(index) {
+                result["document"] = json!({ "text": text });
+            }
+            result.to_string()
+        }
+    }
+}
+
+/// Scales to unit length. A vector that the model has normalized keeps its bits, so that all routes agree on it.
+fn normalize(vector: &mut [f32]) {
+    let length = vector.iter().map(|value| f64::from(*value) * f64::from(*value)).sum::<f64>().sqrt();
+    if length > 0.0 && (length - 1.0).abs() > 1e-6 {
+        vector.iter_mut().for_each(|value| *value = (f64::from(*value) / length) as f32);
+    }
+}

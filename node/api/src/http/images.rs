@@ -1,0 +1,164 @@
+//! Reads the images of a request, in any dialect. `omission` fits them to the context.
+//!
+//! An image becomes a reference in its message's text, and its file travels beside the prompt. Invariants: only data in
+//! the request is read, never a URL or a path; only an image's header is decoded here; and a tool's image that cannot
+//! be read becomes a placeholder, because it stays in the agent's history.
+
+mod omission;
+
+use std::sync::LazyLock;
+
+use coel_model::internal::ChatImages;
+use coel_model::internal::image::Image;
+use data_encoding::{BASE64_NOPAD, Encoding};
+use serde_json::Value;
+
+use super::error::ApiError;
+use super::fields::{Fields, shorten};
+use super::ignored::Ignored;
+pub(super) use omission::IMAGES_MAX;
+
+/// The text that replaces an image that the model does not get.
+pub(super) const PLACEHOLDER: &str = "[image omitted]";
+/// Maximum number of images in a request, including those that are omitted. Each one's header is parsed.
+pub(super) const RECEIVED_MAX: usize = 16_384;
+
+/// JSON pointers to an image's data or URL in the parts of OpenAI, Anthropic, MCP and the AI SDK.
+const SOURCES: [&str; 7] = ["/image_url/url", "/image_url", "/source/data", "/source/url", "/data", "/image", "/url"];
+/// The same for a file, which is read if it is the data URL of an image.
+const FILE_SOURCES: [&str; 2] = ["/file/file_data", "/file_data"];
+/// The fields of a part that hold or describe the image. Its format is detected from the data.
+const PART_FIELDS: [&str; 10] =
+    ["type", "image_url", "source", "data", "image", "url", "file", "file_data", "mimeType", "detail"];
+
+/// Base64 in either alphabet, with or without padding and line breaks.
+static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
+    let mut specification = BASE64_NOPAD.specification();
+    specification.ignore.push_str(" \t\r\n");
+    specification.translate.from.push_str("-_");
+    specification.translate.to.push_str("+/");
+    specification.encoding().expect("the symbols are distinct")
+});
+
+/// Tells whether the model of this name, or the default one, takes images.
+pub(super) type TakesImages<'a> = &'a dyn Fn(Option<&str>) -> bool;
+
+/// The images of one request. The default is for a model that reads only text.
+#[derive(Debug, Default)]
+pub(super) struct Images {
+    pub are_taken: bool,
+    pub files: ChatImages,
+    /// The request field of each file.
+    paths: Vec<String>,
+    /// Entries for `coel.ignored`.
+    unreadable: Vec<String>,
+}
+
+impl Images {
+    /// No images yet, for the model that the request names.
+    pub fn new(request: &Fields, takes_images: TakesImages<'_>) -> Self {
+        let are_taken = takes_images(request.peek("model").as_str().filter(|name| !name.is_empty()));
+        Self { are_taken, ..Self::default() }
+    }
+
+    /// The text that stands for a content part. `None` unless it is an image and the model takes images.
+    ///
+    /// # Errors
+    /// As for [`Self::read`].
+    pub fn read_part(
+        &mut self,
+        part: &Value,
+        path: &str,
+        is_from_tool: bool,
+        ignored: &Ignored,
+    ) -> Result<Option<String>, ApiError> {
+        if !self.are_taken || !is_image(part) {
+            return Ok(None);
+        }
+        ignored.unread(part.as_object(), path, &PART_FIELDS);
+        for (name, detail) in [("detail", &part["detail"]), ("image_url.detail", &part["image_url"]["detail"])] {
+            if !detail.is_null() && detail != "auto" {
+                ignored.no_effect(&format!("{path}.{name}"));
+            }
+        }
+        self.read(source(part), path, is_from_tool).map(Some)
+    }
+
+    /// The text that stands for the image in `source`, which is Base64 or a data URL.
+    ///
+    /// # Errors
+    /// 400 past [`RECEIVED_MAX`], or for an unreadable image that is not from a tool.
+    pub fn read(&mut self, source: &str, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
+        if self.paths.len() + self.unreadable.len() == RECEIVED_MAX {
+            let message = format!("a request may have at most {RECEIVED_MAX} images: leave out the oldest ones");
+            return Err(ApiError::field(path, message).code("context_length_exceeded"));
+        }
+        match decode(source) {
+            Ok(image) => {
+                self.paths.push(path.to_owned());
+                Ok(self.files.add(image))
+            }
+            Err(reason) if is_from_tool => {
+                self.unreadable.push(omitted(path, &reason));
+                Ok(PLACEHOLDER.into())
+            }
+            Err(reason) => Err(ApiError::field(path, format!("`{path}`: {reason}")).code("invalid_image")),
+        }
+    }
+
+    /// The error for a part of a type that the model does not take. `path` is that of its `type`.
+    pub fn refusal(&self, kind: &str, path: &str) -> ApiError {
+        let reads = match (self.are_taken, kind.contains("image")) {
+            (true, _) => "only text and images: send parts of those types",
+            (false, true) => "text only: leave the image out, or use a model with the `vision` capability",
+            (false, false) => "text only: send parts of type text",
+        };
+        ApiError::unsupported(path, format!("`{path}` is \"{}\", but this model reads {reads}", shorten(kind)))
+    }
+
+    /// The size of the files.
+    pub fn bytes(&self) -> usize {
+        (0..self.paths.len()).filter_map(|index| self.files.get(index)).map(|image| image.bytes().len()).sum()
+    }
+}
+
+/// Whether a content part is an image in any dialect.
+pub(super) fn is_image(part: &Value) -> bool {
+    match part["type"].as_str() {
+        Some("image" | "image_url" | "input_image") => true,
+        Some("file" | "input_file") => {
+            first_string(part, &FILE_SOURCES).is_some_and(|it| it.starts_with("data:image/"))
+        }
+        _ => false,
+    }
+}
+
+/// The data or URL in an image part, which is empty if it has neither.
+pub(super) fn source(part: &Value) -> &str {
+    first_string(part, &SOURCES).or_else(|| first_string(part, &FILE_SOURCES)).unwrap_or_default()
+}
+
+fn first_string<'a>(part: &'a Value, pointers: &[&str]) -> Option<&'a str> {
+    pointers.iter().find_map(|pointer| part.pointer(pointer)?.as_str())
+}
+
+/// An entry of `coel.ignored`.
+fn omitted(path: &str, reason: &str) -> String {
+    format!("{path} ({reason}; image omitted)")
+}
+
+fn decode(source: &str) -> Result<Image, String> {
+    const REMEDY: &str = "send the file itself in Base64, as in data:image/png;base64,DATA";
+    let data = match source.trim().split_once(':') {
+        Some((scheme, url)) if scheme.eq_ignore_ascii_case("data") => url.split_once(',').unwrap_or_default().1,
+        Some(_) => return Err(format!("coel does not fetch URLs or open files: {REMEDY}")),
+        None => source.trim(),
+    };
+    if data.is_empty() {
+        return Err(format!("the image has no data, and coel has no stored copy of it: {REMEDY}"));
+    }
+    let bytes = BASE64.decode(data.trim_end_matches(['=', '\r', '\n']).as_bytes()).map_err(|error| {
+        format!("the image is not valid Base64 ({error}), and coel does not fetch URLs or open files: {REMEDY}")
+    })?;
+    Image::new(bytes).map_err(|error| error.to_string())
+}

@@ -1,0 +1,132 @@
+//! Omits the oldest images of a prompt that has too many, and lists them in `coel.ignored`.
+//!
+//! Omitting an image invalidates the prefix cache from its position on. Images are therefore omitted several at a time,
+//! so that the following turns of the conversation omit the same ones.
+
+use coel_model::internal::ChatImages;
+
+use super::{Images, PLACEHOLDER, omitted};
+use crate::http::answer::{Target, prompt_tokens_max};
+use crate::http::body::Turn;
+use crate::http::ignored::abridge;
+use crate::http::openai::Asked;
+use crate::service::{ModelState, Prompt, Service, ServiceError};
+
+/// Maximum number of images that reach the model in one prompt.
+pub(in crate::http) const IMAGES_MAX: usize = 64;
+
+impl Images {
+    /// Omits the images beyond [`IMAGES_MAX`], and lists those that could not be read.
+    pub fn limit(&mut self, asked: &mut Asked) {
+        asked.ignored.append(&mut self.unreadable);
+        let counts = self.counts(asked);
+        self.omit(asked, counts.rounded(counts.all.saturating_sub(IMAGES_MAX)));
+    }
+
+    /// Omits images until the prompt leaves space for the reply.
+    ///
+    /// # Errors
+    /// If the model has to be loaded to learn its context length, and loading fails.
+    pub async fn fit(
+        &mut self,
+        service: &dyn Service,
+        target: &Target,
+        (asked, turn): (&mut Asked, &mut Turn),
+    ) -> Result<(), ServiceError> {
+        let mut excess = self.excess(service, target, asked).await;
+        // Until a model is loaded, only the minimum size of its KV cache is known.
+        if excess > 0 && service.model_state(&target.id) != ModelState::Loaded {
+            if let Some(turn) = turn {
+                turn.park();
+            }
+            service.load(&target.id).await?;
+            excess = self.excess(service, target, asked).await;
+        }
+        self.omit(asked, excess);
+        Ok(())
+    }
+
+    /// The number of images to omit for the context, which never includes the newest. It is 0 if the tokens cannot be
+    /// counted, so that the service reports the error.
+    pub async fn excess(&self, service: &dyn Service, target: &Target, asked: &Asked) -> usize {
+        let counts = self.counts(asked);
+        let Some(context) = (counts.all > 1).then(|| service.max_model_len(&target.id)).flatten() else { return 0 };
+        let limit = prompt_tokens_max(context, asked.params.max_tokens);
+        // A binary search that tries the whole prompt first, since most fit.
+        let (mut low, mut high, mut tried) = (0, counts.all - 1, 0);
+        while low < high {
+            let mut prompt = asked.prompts[0].clone();
+            let (files, _) = self.without_oldest(&mut prompt, tried);
+            match service.count_with_images(&target.id, &target.pinned_id, prompt, files).await {
+                // An image of the current turn matters more than space for a long reply.
+                Ok(tokens) if tokens <= limit || tokens < context && tried >= counts.earlier => high = tried,
+                Ok(_) => low = tried + 1,
+                Err(_) => return 0,
+            }
+            tried = low.midpoint(high);
+        }
+        counts.rounded(low)
+    }
+
+    /// Omits the oldest `count` images, and frees the files that the prompt no longer refers to.
+    pub fn omit(&mut self, asked: &mut Asked, count: usize) {
+        if let Some(prompt) = asked.prompts.first_mut().filter(|_| !self.files.is_empty()) {
+            (self.files, self.paths) = self.without_oldest(prompt, count);
+            asked.ignored.extend(self.paths.drain(..count).map(|path| omitted(&path, "too many images")));
+        }
+        abridge(&mut asked.ignored);
+    }
+
+    /// Replaces the first `count` images with placeholders. Returns the files of the others, and the paths of all.
+    fn without_oldest(&self, prompt: &mut Prompt, count: usize) -> (ChatImages, Vec<String>) {
+        let texts = match prompt {
+            Prompt::Chat(chat) => chat.messages.iter_mut().map(|message| &mut message.content).collect(),
+            Prompt::Text(text) => vec![text],
+            Prompt::Tokens(_) => Vec::new(),
+        };
+        let (mut kept, mut paths) = (ChatImages::default(), Vec::new());
+        for text in texts {
+            *text = self.files.replace(text, |index| {
+                paths.push(self.paths[index].clone());
+                let image = self.files.get(index).filter(|_| paths.len() > count);
+                image.map_or_else(|| PLACEHOLDER.into(), |image| kept.add(image.clone()))
+            });
+        }
+        (kept, paths)
+    }
+
+    fn counts(&self, asked: &Asked) -> Counts {
+        let Some(Prompt::Chat(chat)) = asked.prompts.first().filter(|_| !self.files.is_empty()) else {
+            return Counts { all: self.paths.len(), earlier: 0 };
+        };
+        let mut counts = Counts { all: 0, earlier: 0 };
+        for (index, message) in chat.messages.iter().enumerate() {
+            self.files.replace(&message.content, |_| {
+                counts.all += 1;
+                String::new()
+            });
+            // A final assistant message is the beginning of the reply.
+            if message.role == "assistant" && index + 1 < chat.messages.len() {
+                counts.earlier = counts.all;
+            }
+        }
+        counts
+    }
+}
+
+/// The numbers of images in a prompt.
+#[derive(Clone, Copy)]
+struct Counts {
+    all: usize,
+    /// Those that the model has already replied to.
+    earlier: usize,
+}
+
+impl Counts {
+    /// Rounds up the number of images that must be omitted, by less than half of those that fit and only among the
+    /// earlier ones. The step is a power of two, so that it rarely changes as the text grows.
+    fn rounded(self, needed: usize) -> usize {
+        let step = 1 << ((self.all - needed) / 2).max(1).ilog2();
+        needed.next_multiple_of(step).min(self.earlier).max(needed)
+    }
+}

@@ -1,0 +1,163 @@
+//! Images in every dialect: where they end up, which are refused, and which are omitted.
+
+use coel_model::internal::image::test_png;
+use data_encoding::{BASE64, BASE64_MIME, BASE64URL_NOPAD};
+
+use super::*;
+use crate::http::images::IMAGES_MAX;
+use crate::http::responses::store::IMAGE_BYTES_MAX;
+
+const RESPONSES: &str = "/v1/responses";
+const MESSAGES: &str = "/v1/messages";
+const OLLAMA: &str = "/api/chat";
+const DIALECTS: [&str; 4] = [CHAT, RESPONSES, MESSAGES, OLLAMA];
+
+fn vision(max_model_len: Option<usize>) -> Script {
+    Script { kinds: [("5eed", ModelKind::Vision)].into(), max_model_len, ..Script::default() }
+}
+
+/// An image that [`Script`] shows as `<WIDTH>`.
+fn png(width: usize) -> String {
+    BASE64.encode(&test_png(width as u32, 2, 0))
+}
+
+/// An image of this length in Base64, with padding after its end.
+fn large_png(width: usize, length: usize) -> String {
+    let mut file = test_png(width as u32, 2, 0);
+    file.resize(3000, 0);
+    BASE64.encode(&file) + &"A".repeat(length - 4000)
+}
+
+/// A user's message with one image, given as Base64 or as a URL, and a text.
+fn showing(path: &str, source: &str) -> Value {
+    let is_url = source.contains(':');
+    let url = if is_url { source.to_owned() } else { format!("data:image/jpeg;base64,{source}") };
+    let image = match path {
+        CHAT => json!({"type": "image_url", "image_url": {"url": url, "detail": "auto"}}),
+        RESPONSES => json!({"type": "input_image", "image_url": url}),
+        MESSAGES if is_url => json!({"type": "image", "source": {"type": "url", "url": url}}),
+        MESSAGES => json!({"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": source}}),
+        _ => return json!({"role": "user", "content": "Hi", "images": [source]}),
+    };
+    json!({"role": "user", "content": [image, {"type": "text", "text": "Hi"}]})
+}
+
+/// The same content as a tool's result.
+fn result(path: &str, source: &str) -> Value {
+    let message = showing(path, source);
+    match path {
+        RESPONSES => json!({"type": "function_call_output", "output": message["content"]}),
+        MESSAGES => json!({"role": "user", "content": [{"type": "tool_result", "content": message["content"]}]}),
+        _ => merge(message, json!({"role": "tool"})),
+    }
+}
+
+fn body(path: &str, turns: &[Value]) -> Value {
+    json!({if path == RESPONSES { "input" } else { "messages" }: turns, "stream": false})
+}
+
+/// A chat in which the user has sent images of the widths 1 to `count`, one in each turn.
+fn album(path: &str, count: usize) -> Value {
+    let turn = |width| [json!({"role": "assistant", "content": "Yes"}), showing(path, &png(width))];
+    body(path, &(1..=count).flat_map(turn).skip(1).collect::<Vec<_>>())
+}
+
+fn texts(direct: &Direct) -> Vec<String> {
+    direct.conversation().messages.into_iter().map(|message| message.content).collect()
+}
+
+#[tokio::test]
+async fn images_of_users_and_tools_keep_their_places() {
+    let direct = Direct::strict(vision(None));
+    for path in DIALECTS {
+        let turns = [showing(path, &png(1)), result(path, &png(2)), showing(path, &png(3))];
+        assert_eq!(direct.reply(path, &body(path, &turns)).await["coel"], Value::Null);
+        assert_eq!(texts(&direct), ["<1>Hi", "<2>Hi", "<3>Hi"], "{path}");
+    }
+    let file = test_png(50, 41, 0);
+    let parts = json!([
+        "a", {"type": "image_url", "image_url": BASE64_MIME.encode(&file)},
+        "b", {"type": "image", "mimeType": "image/png", "data": BASE64URL_NOPAD.encode(&file), "detail": "low"},
+        {"type": "file", "file": {"file_data": format!("data:image/png;base64,{}", png(4))}},
+    ]);
+    let reply = direct.reply(CHAT, &body(CHAT, &[json!({"role": "user", "content": parts})])).await;
+    assert_eq!(texts(&direct), ["a<50>b<50><4>"]);
+    assert_eq!(reply["coel"]["ignored"], json!(["messages[0].content[3].detail (no effect)"]));
+}
+
+#[tokio::test]
+async fn generate_places_images_at_their_tags_and_keeps_them_out_of_its_context() {
+    let direct = Direct::new(vision(None));
+    let asked = json!({"prompt": "a[img-1]b", "images": [png(1), png(2)], "stream": false});
+    let context = direct.reply("/api/generate", &asked).await["context"].take();
+    assert_eq!(texts(&direct), ["<1>a<2>b"]);
+    direct.reply("/api/generate", &json!({"images": [png(3)], "context": context, "stream": false})).await;
+    assert_eq!(texts(&direct), ["[image omitted]a[image omitted]b", "Parisé!", "<3>"]);
+}
+
+#[tokio::test]
+async fn an_unreadable_image_is_refused_unless_a_tool_sent_it() {
+    let direct = Direct::strict(vision(None));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/a.png", listener.local_addr().unwrap());
+    let cases =
+        [(url.as_str(), "does not fetch URLs"), ("a.png", "not valid Base64"), ("", "no data"), ("aGk=", "PNG")];
+    for path in DIALECTS {
+        for (source, cause) in cases {
+            let (status, refusal) = direct.post(path, body(path, &[showing(path, source)])).await;
+            assert!(status == 400 && refusal.contains(cause) && refusal.contains("[0]`"), "{path}: {refusal}");
+            let reply = direct.reply(path, &body(path, &[result(path, source)])).await;
+            assert!(reply["coel"]["ignored"][0].as_str().unwrap().contains(cause), "{reply}");
+            assert_eq!(texts(&direct), ["[image omitted]Hi"]);
+        }
+        let unknown = merge(body(path, &[showing(path, &png(1))]), json!({"model": "absent"}));
+        assert_eq!(direct.post(path, unknown).await.0, 404);
+    }
+    assert!(listener.into_std().unwrap().accept().is_err(), "the URL was fetched");
+}
+
+#[tokio::test]
+async fn the_oldest_images_are_omitted_in_steps() {
+    let omitted = async |direct: &Direct, path: &str, body: Value| {
+        let reply = direct.reply(path, &body).await;
+        let listed = reply["coel"]["ignored"].as_array().map_or(0, Vec::len);
+        let seen = texts(direct).concat();
+        assert_eq!(seen.matches("[image omitted]").count(), listed, "{reply}");
+        assert!(seen[seen.find('<').unwrap()..].starts_with(&format!("<{}>", listed + 1)), "{seen}");
+        listed
+    };
+    let direct = Direct::strict(vision(None));
+    for path in DIALECTS {
+        for (count, expected) in [(IMAGES_MAX, 0), (IMAGES_MAX + 1, 32), (IMAGES_MAX + 32, 32)] {
+            assert_eq!(omitted(&direct, path, album(path, count)).await, expected, "{path}");
+        }
+    }
+    // Eight images leave a quarter of this context for the reply, and eleven fit at all. The first request has to load
+    // the model to learn that.
+    let direct = Direct::new(vision(Some(12 * IMAGE_TOKENS)));
+    direct.script.unloaded.send_replace(vec!["5eed".into()]);
+    for (count, expected) in [(8, 0), (9, 4), (12, 4), (13, 8)] {
+        assert_eq!(omitted(&direct, CHAT, album(CHAT, count)).await, expected);
+        let counted = direct.reply("/v1/messages/count_tokens", &album(MESSAGES, count)).await;
+        assert_eq!(counted["input_tokens"], (count - expected) * IMAGE_TOKENS + 2 * count - 1);
+    }
+    for (count, expected) in [(11, 0), (12, 1)] {
+        let at_once = json!({"role": "user", "images": Vec::from_iter((1..=count).map(png))});
+        assert_eq!(omitted(&direct, OLLAMA, body(OLLAMA, &[at_once])).await, expected);
+    }
+    // Ollama's API drops whole turns.
+    direct.reply(OLLAMA, &album(OLLAMA, 9)).await;
+    assert_eq!(texts(&direct)[0], "<2>Hi");
+}
+
+#[tokio::test]
+async fn a_stored_response_keeps_its_newest_images() {
+    let (direct, mut reply) = (Direct::new(vision(None)), Value::Null);
+    let turns = [(png(1), "<1>"), (large_png(2, IMAGE_BYTES_MAX - 40), "<1><2>"), (png(3), "[image omitted]<2><3>")];
+    for (image, expected) in turns {
+        let asked = json!({"input": [showing(RESPONSES, &image)], "previous_response_id": reply["id"]});
+        reply = direct.reply(RESPONSES, &asked).await;
+        assert_eq!(texts(&direct).concat().replace("Hi", "").replace("Parisé!", ""), expected);
+    }
+    assert!(reply["coel"]["ignored"][0].as_str().unwrap().starts_with("previous_response_id[0].content[0]"), "{reply}");
+}
