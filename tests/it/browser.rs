@@ -131,6 +131,24 @@ impl Browser {
         }
     }
 
+    /// Drags a file from the desktop onto the page.
+    pub async fn drop_file(&mut self, file: &Path) {
+        let data = json!({ "items": [], "files": [file], "dragOperationsMask": 1 });
+        for kind in ["dragEnter", "dragOver", "drop"] {
+            self.call("Input.dispatchDragEvent", json!({ "type": kind, "x": 50, "y": 50, "data": data })).await;
+        }
+    }
+
+    /// Puts a PNG file on the headless browser's own clipboard, and pastes it into the focused element.
+    pub async fn paste_png(&mut self, file: &[u8]) {
+        let permissions = json!({ "permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"] });
+        self.call("Browser.grantPermissions", permissions).await;
+        self.call("Emulation.setFocusEmulationEnabled", json!({ "enabled": true })).await;
+        let blob = format!("new Blob([new Uint8Array({file:?})], {{ type: 'image/png' }})");
+        self.value(&format!("navigator.clipboard.write([new ClipboardItem({{ 'image/png': {blob} }})])")).await;
+        self.call("Input.dispatchKeyEvent", json!({ "type": "keyDown", "commands": ["paste"] })).await;
+    }
+
     /// Presses Enter and waits for the reload that follows, which would abort a running script.
     pub async fn submit(&mut self) {
         let before = self.navigations;

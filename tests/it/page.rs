@@ -175,6 +175,65 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
 }
 
 #[tokio::test]
+async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
+    let _turn = turn().await;
+    let Some(mut browser) = Browser::start().await else { return };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(coel_testnet::node::NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
+    let (data, models) = (mesh.nodes()[0].data(), Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("model"));
+    for (dir, name) in [("encoder/tests/text/bert", "bert"), ("tests/vision/idefics3", "smol")] {
+        coel_at(&data, ["model", "import", models.join(dir).to_str().unwrap(), "--name", name]).await.printed();
+    }
+    let [first, second, text] =
+        ["first.png", "second.png", "idefics3/config.json"].map(|name| models.join("tests/vision").join(name));
+    browser.resize(1280, 900, "light").await;
+    browser.open(&mesh.nodes()[0].api().unwrap()).await;
+    browser.until("document.querySelector('#add-image')?.hidden === false").await;
+    browser.until("document.querySelector('#models').textContent.includes('embeddings')").await;
+    assert_eq!(browser.value("[...picker.options].map((option) => option.text)").await, json!(["smol"]));
+
+    let shown = |within: &str, count: usize| {
+        format!("[...document.querySelectorAll('{within} img')].filter((it) => it.naturalWidth).length === {count}")
+    };
+    browser.drop_file(&text).await;
+    browser.until("document.querySelector('#image-problem').textContent.startsWith('config.json is not a PNG')").await;
+    browser.drop_file(&second).await;
+    browser.until(&shown("#attached", 1)).await;
+    browser.paste_png(&std::fs::read(&first).unwrap()).await;
+    browser.until(&shown("#attached", 2)).await;
+    browser.drop_file(&second).await;
+    browser.until(&shown("#attached", 3)).await;
+    browser.screenshot(&picture("attached.png")).await;
+    browser.value("document.querySelector('#attached button').click()").await;
+    add_to_requests(&mut browser, json!({ "temperature": 0, "max_tokens": 12 })).await;
+    for turns in 1..=2 {
+        browser.write(QUESTION).await;
+        browser.press("Enter").await;
+        browser
+            .until(&format!("document.querySelectorAll('.log:not([aria-busy]) .note:not(.error)').length === {turns}"))
+            .await;
+    }
+    browser.until(&format!("{} && {}", shown(".user", 2), shown("#attached", 0))).await;
+    browser.screenshot(&picture("images.png")).await;
+    let resent = browser.value("sent.messages[0].content.map((part) => part.type)").await;
+    assert_eq!(resent, json!(["image_url", "image_url", "text"]));
+    assert_eq!(browser.complaints, [] as [&str; 0]);
+
+    let chat = async |images: [&Path; 2]| {
+        let [one, other] = images.map(|path| path.to_str().unwrap());
+        coel_at(&data, ["chat", QUESTION, "--max-tokens", "12", "--image", one, "--image", other]).await
+    };
+    let reply = browser.value("sent.messages[1].content + '\\n'").await;
+    assert_eq!(chat([&first, &second]).await.printed(), reply);
+    assert_ne!(chat([&second, &first]).await.printed(), reply);
+    chat([&first, &text]).await.refused(1, &["config.json", "PNG"]);
+    for command in [&["chat"][..], &["launch", "codex", "--print"]] {
+        coel_at(&data, [command, &["--model", "bert"]].concat()).await.refused(1, &["is an embedding model"]);
+    }
+    assert!(coel_at(&data, ["launch", "codex", "--print"]).await.printed().contains(r#"["text","image"]"#));
+}
+
+#[tokio::test]
 async fn node_names_and_chat_require_the_api_key() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };

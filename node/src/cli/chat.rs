@@ -5,14 +5,16 @@
 
 pub(super) mod api;
 mod failover;
+mod images;
 mod input;
 mod prefill;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use coel_api::service::ModelInfo;
+use coel_model::weights::input::path::clean;
 use coel_os::signals::{Stop, StopSignals};
 use serde_json::{Value, json};
 
@@ -26,7 +28,8 @@ use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use failover::Failover;
 use input::{Line, LineEditor};
 
-const HELP: &str = "/clear  start a new conversation\n/exit   quit (or Ctrl-D)\nCtrl-C  stop the reply\n\
+const HELP: &str = "/clear  start a new conversation\n/image  attach a file to the next message: /image FILE\n\
+                    /exit   quit (or Ctrl-D)\nCtrl-C  stop the reply\n\
                     Up, Down and Ctrl-R recall earlier messages.";
 
 /// The arguments that `coel chat` and `coel run` share.
@@ -36,6 +39,12 @@ pub struct ChatArgs {
     ///
     /// Without a prompt the chat is interactive on a terminal; otherwise each line of stdin is a message.
     prompt: Option<String>,
+    /// Attach this PNG, JPEG, WebP or GIF file to the first message; may be repeated.
+    #[arg(long, value_name = "FILE")]
+    image: Vec<PathBuf>,
+    /// The files of `image` once they are read, as content parts.
+    #[arg(skip)]
+    attached: Vec<Value>,
     /// Reply with this LoRA adapter: NAME, or NAME@VERSION.
     #[arg(long, value_name = "NAME")]
     adapter: Option<String>,
@@ -54,8 +63,19 @@ pub struct ChatArgs {
     fallback: Vec<Node>,
 }
 
+impl ChatArgs {
+    /// Reads the files of `--image`, unless that has been done.
+    pub(super) fn read_images(&mut self) -> Result<(), Failure> {
+        for path in self.image.drain(..) {
+            self.attached.push(images::read(&path).map_err(Failure::new)?);
+        }
+        Ok(())
+    }
+}
+
 /// Chats with the scope's model.
-pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> Result<(), Failure> {
+pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>) -> Result<(), Failure> {
+    args.read_images()?;
     let data = scope.data;
     let status = match interruptible(async { Ok(scope.status().await) }).await? {
         Err(error) if !args.fallback.is_empty() && !matches!(error, ControlError::Refused(_)) => {
@@ -91,12 +111,20 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         (None, _) => {}
     }
     let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
+    // Refuse an embedding model before the user types a message. Other errors are left to the first request.
+    if let (None, Some(node), Some(id)) = (&args.prompt, &local, request["model"].as_str())
+        && let Ok(listed) = api.model(node, id).await
+    {
+        listed.check_chats(&model_name)?;
+    }
     let mut nodes = Failover::new(api, request, local, args.fallback.clone()).expect("a local node or a fallback");
     if args.prompt.is_none() {
         // Learn the fallback nodes now, in case the local node fails before the first message.
         nodes.learn_nodes().await;
     }
-    let mut conversation = Conversation { nodes, messages: Vec::new(), route: None, busy_nodes: Vec::new() };
+    let attached = std::mem::take(&mut args.attached);
+    let mut conversation =
+        Conversation { nodes, messages: Vec::new(), attached, omitted_images: 0, route: None, busy_nodes: Vec::new() };
     conversation.note_busy_nodes(status.map(|status| status.extra.deployment.busy_nodes).unwrap_or_default());
     if args.prompt.is_none() && io::stdin().is_terminal() {
         note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model_name));
@@ -163,8 +191,11 @@ async fn interactive(conversation: &mut Conversation, data: &Path) -> Result<(),
             "/help" | "/?" => note(HELP),
             "/clear" => {
                 conversation.messages.clear();
+                conversation.attached.clear();
                 note("Started a new conversation.");
             }
+            "/image" => note("Give a file: /image FILE"),
+            command if command.starts_with("/image ") => conversation.attach(command["/image ".len()..].trim()),
             message => match conversation.send(message).await {
                 Ok(()) | Err(ReplyError::Interrupted) => note(""),
                 Err(ReplyError::ContextFull(why)) => {
@@ -185,6 +216,10 @@ async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) 
 struct Conversation {
     nodes: Failover,
     messages: Vec<Value>,
+    /// The images of the next message.
+    attached: Vec<Value>,
+    /// The number of images that the node omitted from the previous prompt.
+    omitted_images: usize,
     /// The route of the previous reply, if it had several stages or a failover.
     route: Option<String>,
     /// The busy nodes that were last reported.
@@ -192,6 +227,16 @@ struct Conversation {
 }
 
 impl Conversation {
+    fn attach(&mut self, path: &str) {
+        match clean(path).map_err(|error| error.to_string()).and_then(|path| images::read(&path)) {
+            Ok(image) => {
+                self.attached.push(image);
+                note("The image goes with your next message.");
+            }
+            Err(why) => note(format_args!("error: {why}")),
+        }
+    }
+
     /// Reports the busy nodes that slow replies, whenever that set changes.
     fn note_busy_nodes(&mut self, busy_nodes: Vec<String>) {
         if let Some(slow) = slow_replies(&busy_nodes).filter(|_| busy_nodes != self.busy_nodes) {
@@ -203,7 +248,8 @@ impl Conversation {
     /// Prints the reply to `message` as it arrives, until Ctrl-C. A partial reply stays in the conversation; a message
     /// that got none is removed, because chat templates expect the roles to alternate.
     async fn send(&mut self, message: &str) -> Result<(), ReplyError> {
-        self.messages.push(json!({ "role": "user", "content": message }));
+        self.messages.push(images::message(std::mem::take(&mut self.attached), message));
+        let unsent_images = images::omit_oldest(&mut self.messages);
         let mut reply = ReplyPrinter::new();
         let streamed = until_ctrl_c(self.nodes.stream(&self.messages, |delta| reply.print(delta))).await;
         let streamed = streamed.unwrap_or(Err(ReplyError::Interrupted));
@@ -213,8 +259,11 @@ impl Conversation {
         } else {
             self.messages.pop();
         }
-        let Finished { was_cut_off, route } = streamed?;
+        let Finished { was_cut_off, route, omitted_images } = streamed?;
         ended.map_err(ReplyError::Output)?;
+        if omitted_images > std::mem::replace(&mut self.omitted_images, omitted_images) || unsent_images > 0 {
+            note("(The conversation has too many images, so the oldest were omitted.)");
+        }
         if was_cut_off && io::stderr().is_terminal() {
             note("(The reply reached its token limit.)");
         }

@@ -36,7 +36,9 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(mut self) -> Result<(), Failure> {
+        // A wrong file is reported before the model is downloaded.
+        self.chat.read_images()?;
         let wanted = WantedModel::parse(&self.model)?;
         let (flags, api_key) = (self.node.flags.clone(), self.node.args.api_key.clone());
         let mut startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;

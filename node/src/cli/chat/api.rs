@@ -48,6 +48,30 @@ pub struct Finished {
     /// Whether it reached a token limit.
     pub was_cut_off: bool,
     pub route: Option<RouteUsage>,
+    /// The number of the prompt's images that the model did not get.
+    pub omitted_images: usize,
+}
+
+/// A model's entry in `/v1/models`.
+pub struct ListedModel(Value);
+
+impl ListedModel {
+    /// The context length, once the node knows it.
+    pub fn context_tokens(&self) -> Option<u64> {
+        self.0["max_model_len"].as_u64()
+    }
+
+    pub fn has(&self, capability: &str) -> bool {
+        self.0["coel"]["capabilities"].as_array().is_some_and(|all| all.iter().any(|one| one == capability))
+    }
+
+    /// Refuses an embedding model or a reranker.
+    pub fn check_chats(&self, name: &str) -> Result<(), ReplyError> {
+        let kinds =
+            [("embedding", "an embedding model (for /v1/embeddings)"), ("rerank", "a reranker (for /v1/rerank)")];
+        let Some((_, kind)) = kinds.into_iter().find(|(capability, _)| self.has(capability)) else { return Ok(()) };
+        Err(ReplyError::Refused(format!("'{name}' does not support chat, because it is {kind}: use a language model")))
+    }
 }
 
 /// A piece of a reply.
@@ -143,12 +167,11 @@ impl ChatApi {
         Ok(ReplyStream { response: accepted(response, silence_max).await?, silence_max })
     }
 
-    /// The context length of the model with this id, once the node knows it.
-    pub async fn context_tokens(&self, node: &Node, id: &str) -> Result<Option<u64>, ReplyError> {
+    /// The model with this id.
+    pub async fn model(&self, node: &Node, id: &str) -> Result<ListedModel, ReplyError> {
         let request = self.request(Method::GET, node, &format!("/v1/models/{id}"));
         let response = accepted(unless_silent(SILENCE_TIMEOUT, request.send()).await?, SILENCE_TIMEOUT).await?;
-        let model: Value = unless_silent(SILENCE_TIMEOUT, response.json()).await?;
-        Ok(model["max_model_len"].as_u64())
+        unless_silent(SILENCE_TIMEOUT, response.json()).await.map(ListedModel)
     }
 }
 
@@ -234,6 +257,8 @@ impl EventReader {
                 return Err(refusal(&event));
             }
             self.prefill = serde_json::from_value(event["coel"]["prefill"].clone()).ok();
+            let ignored = event["coel"]["ignored"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            self.finished.omitted_images += ignored.filter(|entry| entry.ends_with("image omitted)")).count();
             let choice = &event["choices"][0];
             self.has_finish_reason |= choice["finish_reason"].is_string();
             self.finished.was_cut_off |= choice["finish_reason"] == "length";

@@ -68,7 +68,7 @@ impl Failover {
             let (mut not_ready, mut refused) = (None, None);
             for node in &nodes {
                 let Some(body) = partial.request(&self.request, messages) else {
-                    return Ok(Finished { was_cut_off: true, route: None });
+                    return Ok(Finished { was_cut_off: true, ..Finished::default() });
                 };
                 let error = match self.api.send(node, &body, nodes.len() > 1).await {
                     Err(error) => error,

@@ -85,12 +85,20 @@ impl Launch {
         let api_key = self.api_key.clone().or_else(|| Flags::in_file(data).ok()?.api_key);
         let api_key = api_key.map(|key| key.trim().to_owned()).filter(|key| !key.is_empty());
         let node = Node { name: status.name.clone(), url: format!("http://{address}") };
-        let context_tokens = ChatApi::new(api_key.clone())?.context_tokens(&node, &model.id).await?;
-        let context_tokens = context_tokens.ok_or_else(|| {
+        let listed = ChatApi::new(api_key.clone())?.model(&node, &model.id).await?;
+        listed.check_chats(&single_line(&model.name))?;
+        let context_tokens = listed.context_tokens().ok_or_else(|| {
             let name = single_line(&model.name);
             Failure::new(format!("this node does not know the context length of {name} yet; see `coel status`"))
         })?;
-        Ok(Target { address, api_key, model: model.clone(), context_tokens, data: std::path::absolute(data)? })
+        Ok(Target {
+            address,
+            api_key,
+            model: model.clone(),
+            context_tokens,
+            takes_images: listed.has("vision"),
+            data: std::path::absolute(data)?,
+        })
     }
 
     fn recipe(&self, target: &Target) -> Result<Recipe, Failure> {

@@ -62,6 +62,7 @@ pub(super) struct Target {
     pub api_key: Option<String>,
     pub model: ModelInfo,
     pub context_tokens: u64,
+    pub takes_images: bool,
     /// The node's data folder, as an absolute path.
     pub data: PathBuf,
 }
@@ -88,6 +89,11 @@ pub(super) fn reachable(listens: SocketAddr) -> SocketAddr {
 }
 
 impl Target {
+    /// Codex and opencode send images only to a model that lists them.
+    fn input_modalities(&self) -> &'static [&'static str] {
+        if self.takes_images { &["text", "image"] } else { &["text"] }
+    }
+
     fn reply_tokens(&self) -> u64 {
         (self.context_tokens / 4).clamp(1, REPLY_TOKENS_MAX)
     }
@@ -174,7 +180,7 @@ fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
         "base_instructions": CODEX_INSTRUCTIONS,
         "apply_patch_tool_type": "freeform",
         "shell_type": "unified_exec",
-        "input_modalities": ["text"],
+        "input_modalities": target.input_modalities(),
         "supported_reasoning_levels": [],
         "experimental_supported_tools": [],
         "support_verbosity": false,
@@ -256,6 +262,10 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
 
 fn opencode(target: &Target, args: &[OsString]) -> Recipe {
     let model = target.model_for(Agent::Opencode);
+    let mut entry = json!({ "limit": { "context": target.context_tokens, "output": target.reply_tokens() } });
+    if target.takes_images {
+        entry["modalities"] = json!({ "input": target.input_modalities(), "output": ["text"] });
+    }
     let config = json!({
         "model": format!("coel/{model}"),
         "small_model": format!("coel/{model}"),
@@ -269,7 +279,7 @@ fn opencode(target: &Target, args: &[OsString]) -> Recipe {
                 "headerTimeout": TIMEOUT_MS,
                 "chunkTimeout": TIMEOUT_MS,
             },
-            "models": { model: { "limit": { "context": target.context_tokens, "output": target.reply_tokens() } } },
+            "models": { model: entry },
         } },
     });
     // Escape `{env:` and `{file:`, which opencode expands before it parses the JSON. They can occur only in strings.

@@ -8,6 +8,7 @@ fn target(context_tokens: u64) -> Target {
         api_key: None,
         model: ModelInfo { id: "0a1b".into(), name: "org/Coder".into() },
         context_tokens,
+        takes_images: false,
         data: "/data".into(),
     }
 }
@@ -119,6 +120,19 @@ fn opencode_gets_its_configuration_in_a_variable() {
     });
     assert_eq!(opencode_config(&recipe), expected);
     assert_eq!(recipe.command(), ["opencode", "run", "hello"]);
+}
+
+#[test]
+fn agents_are_told_whether_the_model_takes_images() {
+    for takes_images in [false, true] {
+        let target = Target { takes_images, ..target(65_536) };
+        let [codex, _, opencode] = AGENTS.map(|agent| recipe(agent, &target, "", &[]));
+        let catalog: Value = serde_json::from_str(codex.files.values().next().unwrap()).unwrap();
+        let model = &opencode_config(&opencode)["provider"]["coel"]["models"]["org/Coder"];
+        for listed in [&catalog["models"][0]["input_modalities"], &model["modalities"]["input"]] {
+            assert_eq!(*listed == json!(["text", "image"]), takes_images);
+        }
+    }
 }
 
 #[test]
