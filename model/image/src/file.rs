@@ -1,0 +1,168 @@
+//! An image file whose header has been checked, and its decoding.
+
+use std::{fmt, io::Cursor, panic, sync::Arc};
+
+use image::{ImageDecoder, ImageEncoder, ImageFormat, Limits, codecs, metadata::Orientation};
+
+use crate::{
+    container,
+    pixels::{Pixels, Size},
+};
+
+/// Most pixels accepted. It admits the photos of 64-megapixel cameras.
+pub const PIXELS_MAX: u64 = 1 << 26;
+/// Longest side accepted, which is JPEG's and GIF's own limit. It bounds row buffers and filter tables.
+const SIDE_MAX: u32 = 65_535;
+
+/// Why a file is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageError {
+    #[error("the image is not a PNG, JPEG, WebP or GIF file")]
+    Format,
+    #[error(
+        "the image has {width} x {height} pixels, and the limit is {PIXELS_MAX} in total and {SIDE_MAX} on a side; \
+         scale it down"
+    )]
+    TooLarge { width: u32, height: u32 },
+    #[error("the image cannot be decoded: {0}")]
+    Damaged(String),
+}
+
+fn damaged(why: impl ToString) -> ImageError {
+    ImageError::Damaged(why.to_string().trim().to_owned())
+}
+
+/// A PNG, JPEG, WebP or GIF file of 1 to [`PIXELS_MAX`] pixels. Clones share the bytes.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Image {
+    hash: [u8; 32],
+    format: ImageFormat,
+    orientation: Orientation,
+    size: Size,
+    decode_bytes: u64,
+    bytes: Arc<Vec<u8>>,
+}
+
+impl fmt::Debug for Image {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Image({}, {} x {})", self.media_type(), self.size.width, self.size.height)
+    }
+}
+
+impl Image {
+    /// Detects the format from the content and checks the header, without decoding any pixels.
+    pub fn new(bytes: Vec<u8>) -> Result<Self, ImageError> {
+        let format = image::guess_format(&bytes).map_err(|_| ImageError::Format)?;
+        guarded(move || {
+            let mut decoder = open(&bytes, format)?;
+            let ((width, height), samples) = (decoder.dimensions(), decoder.total_bytes());
+            let exif = decoder.exif_metadata().ok().flatten().unwrap_or_default();
+            drop(decoder);
+            // Some writers of WebP and PNG keep the prefix that EXIF has in a JPEG.
+            let orientation = Orientation::from_exif_chunk(exif.strip_prefix(b"Exif\0\0").unwrap_or(&exif));
+            let orientation = orientation.unwrap_or(Orientation::NoTransforms);
+            let size = Size { width: width as usize, height: height as usize }.oriented(orientation);
+            // The decoder's own buffers, in bytes per pixel. An RGB copy takes their place afterwards.
+            let buffers = match format {
+                ImageFormat::Jpeg => {
+                    container::jpeg_coefficient_bytes(&bytes).ok_or_else(|| damaged("the JPEG file is truncated"))?
+                }
+                ImageFormat::WebP => 9,
+                ImageFormat::Gif => 5,
+                _ => 0,
+            };
+            let (pixels, rows) = (size.pixels() as u64, 512 * u64::from(width + height));
+            let decode_bytes = samples.max(3 * pixels) + buffers.max(3) * pixels + rows + metadata_bytes_max(&bytes);
+            Ok(Self { hash: blake3::hash(&bytes).into(), format, orientation, size, decode_bytes, bytes: bytes.into() })
+        })
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// BLAKE3 of the file.
+    pub fn hash(&self) -> [u8; 32] {
+        self.hash
+    }
+
+    /// The size after EXIF rotation.
+    pub fn size(&self) -> Size {
+        self.size
+    }
+
+    pub fn media_type(&self) -> &'static str {
+        self.format.to_mime_type()
+    }
+
+    /// Peak memory of decoding the image and scaling it down, without the scaled copy.
+    pub fn decode_bytes(&self) -> u64 {
+        self.decode_bytes
+    }
+
+    /// The upright pixels on a white background. An animation gives its first frame.
+    pub fn decode(&self) -> Result<Pixels, ImageError> {
+        guarded(|| {
+            let decoder = open(&self.bytes, self.format)?;
+            let (color, mut samples) = (decoder.color_type(), vec![0; decoder.total_bytes() as usize]);
+            decoder.read_image_boxed(&mut samples).map_err(damaged)?;
+            Ok(Pixels::from_samples(samples, color, self.orientation, self.size))
+        })
+    }
+}
+
+/// Turns a decoder's panic into an error.
+fn guarded<T>(run: impl FnOnce() -> Result<T, ImageError> + panic::UnwindSafe) -> Result<T, ImageError> {
+    panic::catch_unwind(run).unwrap_or_else(|_| Err(damaged("the file is malformed")))
+}
+
+/// The allowance for a decoder's tables, its copies of the file, and decompressed metadata.
+fn metadata_bytes_max(file: &[u8]) -> u64 {
+    3 * file.len() as u64 + (2 << 20)
+}
+
+fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, ImageError> {
+    let limits = |frame_bytes: u64| {
+        let mut limits = Limits::no_limits();
+        limits.max_alloc = Some(metadata_bytes_max(file) + frame_bytes);
+        limits
+    };
+    let mut decoder: Box<dyn ImageDecoder> = match format {
+        ImageFormat::Png => {
+            container::png_size(file).map_or(Ok(()), check_size)?;
+            container::is_whole_png(file).then_some(()).ok_or_else(|| damaged("the PNG file is truncated"))?;
+            Box::new(codecs::png::PngDecoder::with_limits(Cursor::new(file), limits(0)).map_err(damaged)?)
+        }
+        ImageFormat::Jpeg => Box::new(codecs::jpeg::JpegDecoder::new(Cursor::new(file)).map_err(damaged)?),
+        ImageFormat::Gif => Box::new(codecs::gif::GifDecoder::new(Cursor::new(file)).map_err(damaged)?),
+        ImageFormat::WebP => {
+            let file = container::checked_webp(file);
+            let file = file.ok_or_else(|| damaged("the WebP file is truncated, or its sizes disagree"))?;
+            Box::new(codecs::webp::WebPDecoder::new(Cursor::new(file)).map_err(damaged)?)
+        }
+        _ => return Err(ImageError::Format),
+    };
+    check_size(decoder.dimensions())?;
+    // A GIF's frame may claim to be larger than the image.
+    let frame_bytes = decoder.total_bytes();
+    decoder.set_limits(limits(frame_bytes)).map_err(damaged)?;
+    Ok(decoder)
+}
+
+fn check_size((width, height): (u32, u32)) -> Result<(), ImageError> {
+    match u64::from(width) * u64::from(height) {
+        0 => Err(damaged("it has no pixels")),
+        pixels if pixels > PIXELS_MAX || width.max(height) > SIDE_MAX => Err(ImageError::TooLarge { width, height }),
+        _ => Ok(()),
+    }
+}
+
+/// A PNG whose pattern depends on `seed`, for tests.
+pub fn test_png(width: u32, height: u32, seed: u8) -> Vec<u8> {
+    let pixel = |at| [at % width * 3, at / width * 5, at].map(|value| value as u8 ^ seed.wrapping_mul(101));
+    let (rgb, mut file): (Vec<u8>, _) = ((0..width * height).flat_map(pixel).collect(), Vec::new());
+    let written =
+        codecs::png::PngEncoder::new(&mut file).write_image(&rgb, width, height, image::ColorType::Rgb8.into());
+    written.expect("a test asks for a valid size");
+    file
+}

@@ -1,0 +1,64 @@
+//! Upright 8-bit RGB pixels, and their conversion from a decoder's samples.
+
+use image::{ColorType, metadata::Orientation};
+
+/// A size in pixels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Size {
+    pub width: usize,
+    pub height: usize,
+}
+
+impl Size {
+    pub fn pixels(self) -> usize {
+        self.width * self.height
+    }
+
+    /// The displayed size of a stored image, or the reverse.
+    pub(crate) fn oriented(self, orientation: Orientation) -> Self {
+        if orientation.to_exif() > 4 { Self { width: self.height, height: self.width } } else { self }
+    }
+}
+
+/// An image in memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pixels {
+    pub size: Size,
+    /// `[height, width, 3]`.
+    pub rgb: Vec<u8>,
+}
+
+impl Pixels {
+    /// The lines of one cell in a grid whose cells have the size `cell`.
+    pub fn lines(&self, [row, column]: [usize; 2], cell: Size) -> impl Iterator<Item = &[u8]> {
+        let lines = self.rgb.chunks_exact(3 * self.size.width).skip(row * cell.height).take(cell.height);
+        lines.map(move |line| &line[3 * column * cell.width..][..3 * cell.width])
+    }
+
+    /// `samples` are grey or RGB, with or without alpha, in 8 or 16 native-endian bits. `size` is the displayed one.
+    pub(crate) fn from_samples(samples: Vec<u8>, color: ColorType, orientation: Orientation, size: Size) -> Self {
+        if (color, orientation) == (ColorType::Rgb8, Orientation::NoTransforms) {
+            return Self { size, rgb: samples };
+        }
+        let (channels, pixel_bytes) = (usize::from(color.channel_count()), usize::from(color.bytes_per_pixel()));
+        let sample = |pixel: &[u8], channel: usize| match pixel_bytes == channels {
+            true => u32::from(pixel[channel]),
+            false => (u32::from(u16::from_ne_bytes([pixel[2 * channel], pixel[2 * channel + 1]])) + 128) / 257,
+        };
+        let exif = orientation.to_exif();
+        let mut rgb = vec![[0; 3]; size.pixels()];
+        for (row, pixels) in samples.chunks_exact(size.oriented(orientation).width * pixel_bytes).enumerate() {
+            for (column, pixel) in pixels.chunks_exact(pixel_bytes).enumerate() {
+                let (x, y) = if exif > 4 { (row, column) } else { (column, row) };
+                let x = if matches!(exif, 2 | 3 | 6 | 7) { size.width - 1 - x } else { x };
+                let y = if matches!(exif, 3 | 4 | 7 | 8) { size.height - 1 - y } else { y };
+                let alpha = if channels.is_multiple_of(2) { sample(pixel, channels - 1) } else { 255 };
+                for (channel, out) in rgb[y * size.width + x].iter_mut().enumerate() {
+                    let value = sample(pixel, if channels > 2 { channel } else { 0 });
+                    *out = ((value * alpha + 255 * (255 - alpha) + 127) / 255) as u8;
+                }
+            }
+        }
+        Self { size, rgb: rgb.into_flattened() }
+    }
+}

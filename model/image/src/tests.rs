@@ -1,0 +1,167 @@
+//! Tests against the files of `model/scripts/make_image_references.py`.
+
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    cell::Cell,
+    fs,
+    io::Cursor,
+    path::{Path, PathBuf},
+};
+
+use image::{DynamicImage, ImageFormat};
+
+use crate::internal::{Filter, Image, ImageError, Pixels, Size, test_png};
+
+thread_local! {
+    /// This thread's allocated bytes, and their peak.
+    static HEAP: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
+}
+
+struct Counting;
+
+fn count(bytes: isize) {
+    let (now, peak) = HEAP.get();
+    HEAP.set((now + bytes, peak.max(now + bytes)));
+}
+
+// SAFETY: every call is passed on to the system's allocator.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size() as isize);
+        // SAFETY: the caller's contract is the same.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+        count(-(layout.size() as isize));
+        // SAFETY: the caller's contract is the same.
+        unsafe { System.dealloc(memory, layout) }
+    }
+}
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+fn with_peak<T>(run: impl FnOnce() -> T) -> (T, u64) {
+    HEAP.set((0, 0));
+    (run(), HEAP.get().1 as u64)
+}
+
+fn path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(name)
+}
+
+fn files(folder: &str) -> Vec<(String, Vec<u8>)> {
+    let read = |entry: fs::DirEntry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap());
+    fs::read_dir(path(folder)).unwrap().map(|entry| read(entry.unwrap())).collect()
+}
+
+fn decode(file: Vec<u8>) -> Result<Pixels, ImageError> {
+    Image::new(file)?.decode()
+}
+
+/// A file with `bytes` written at `offset` from the first `tag`.
+fn patched(name: &str, tag: &[u8], offset: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut file = fs::read(path("files").join(name)).unwrap();
+    let at = file.windows(tag.len()).position(|window| window == tag).unwrap() + offset;
+    file[at..at + bytes.len()].copy_from_slice(bytes);
+    file
+}
+
+#[test]
+fn every_encoding_is_decoded_as_pillow_shows_it() {
+    for (name, file) in files("files") {
+        let expected = decode(fs::read(path(&format!("decoded/{name}.png"))).unwrap()).unwrap();
+        let image = Image::new(file).unwrap();
+        let found = image.decode().unwrap();
+        assert_eq!((image.size(), found.size), (expected.size, expected.size), "{name}");
+        let error = found.rgb.iter().zip(&expected.rgb).map(|(a, b)| a.abs_diff(*b)).max().unwrap();
+        // JPEG leaves rounding to the decoder.
+        assert!(error <= if name.ends_with(".jpg") { 2 } else { 0 }, "{name} is off by {error}");
+    }
+}
+
+#[test]
+fn resizing_gives_the_bytes_of_torchvision() {
+    let noise = decode(fs::read(path("noise.png")).unwrap()).unwrap();
+    for (name, file) in files("resized") {
+        let filters = [Filter::Bilinear, Filter::Bicubic, Filter::Lanczos];
+        let filter = filters.into_iter().find(|filter| name.starts_with(&format!("{filter:?}"))).unwrap();
+        let expected = decode(file).unwrap();
+        assert!(noise.clone().resized(expected.size, filter) == expected, "{name}");
+    }
+}
+
+#[test]
+fn extreme_scales_keep_a_plain_colour() {
+    let plain = |(width, height)| Pixels { size: Size { width, height }, rgb: [255, 0, 77].repeat(width * height) };
+    for (from, to) in [((1, 1), (64, 48)), ((65_535, 1), (32, 32)), ((1, 65_535), (2, 24))] {
+        assert!(plain(from).resized(plain(to).size, Filter::Lanczos) == plain(to), "{from:?}");
+    }
+}
+
+#[test]
+fn too_many_pixels_are_refused_from_the_header() {
+    for (file, width, height) in [
+        (patched("alpha.png", b"IHDR", 4, &[0, 0, 32, 1, 0, 0, 32, 0]), 8193, 8192),
+        (patched("alpha.png", b"IHDR", 4, &[0, 1, 0, 0]), 65_536, 13),
+        (patched("grey.jpg", b"\xFF\xC0", 5, &[255; 4]), 65_535, 65_535),
+        (patched("animated.gif", b"GIF", 6, &[255; 4]), 65_535, 65_535),
+        (patched("animated.webp", b"VP8X", 12, &[255, 63, 0, 255, 63, 0]), 16_384, 16_384),
+    ] {
+        let (result, peak) = with_peak(|| Image::new(file));
+        assert_eq!(result, Err(ImageError::TooLarge { width, height }));
+        assert!(peak < 1 << 20, "{peak}");
+    }
+    assert!(Image::new(patched("grey.jpg", b"\xFF\xC0", 5, &[32, 0, 32, 0])).is_ok());
+}
+
+#[test]
+fn false_sizes_inside_a_small_image_are_not_allocated() {
+    for file in [
+        patched("rotated-alpha.webp", b"EXIF", 4, &[0, 0, 0, 16]),
+        patched("rotated-alpha.webp", b"VP8 ", 14, &[255, 63, 255, 63]),
+        patched("animated.webp", b"VP8 ", 14, &[255, 63, 255, 63]),
+        patched("animated.gif", b",\0\0\0\0", 5, &[0, 32, 0, 32]),
+    ] {
+        let (result, peak) = with_peak(|| decode(file));
+        assert!(matches!(result, Err(ImageError::Damaged(_))) && peak < 1 << 20, "{result:?} after {peak} bytes");
+    }
+}
+
+#[test]
+fn a_truncated_file_never_gives_other_pixels_and_trailing_bytes_are_ignored() {
+    for (name, file) in files("files") {
+        let whole = decode(file.clone()).unwrap();
+        for length in 0..file.len() {
+            assert!(decode(file[..length].to_vec()).ok().is_none_or(|cut| cut == whole), "{length} bytes of {name}");
+        }
+        assert!(name.ends_with(".gif") || Image::new(file[..file.len() - 20].to_vec()).is_err(), "{name}");
+        assert_eq!(decode([&file[..], b"a video follows"].concat()), Ok(whole), "{name}");
+    }
+}
+
+#[test]
+fn other_formats_are_refused() {
+    for file in [&b""[..], b"<svg></svg>", b"BM\0\0\0\0\0\0", b"II*\0\0\0\0\0", b"\0\0\0\x18ftypheic"] {
+        assert_eq!(Image::new(file.to_vec()), Err(ImageError::Format));
+    }
+}
+
+#[test]
+fn the_memory_estimate_covers_decoding_and_resizing() {
+    let mut webp = Cursor::new(Vec::new());
+    DynamicImage::new_rgb8(2048, 1024).write_to(&mut webp, ImageFormat::WebP).unwrap();
+    for file in [
+        webp.into_inner(),
+        test_png(1024, 1024, 0),
+        patched("rotated.jpg", b"\xFF\xC0", 5, &[8, 0, 8, 0]),
+        patched("progressive.jpg", b"\xFF\xC2", 5, &[8, 0, 8, 0]),
+        patched("animated.gif", b"GIF", 6, &[0, 8, 0, 8]),
+    ] {
+        let image = Image::new(file).unwrap();
+        let (_, peak) =
+            with_peak(|| image.decode().unwrap().resized(Size { width: 1000, height: 8 }, Filter::Bilinear));
+        assert!(peak <= image.decode_bytes(), "{image:?} takes {peak} of {} bytes", image.decode_bytes());
+    }
+}
