@@ -11,6 +11,8 @@ use coel_gossip::membership::message::{Message, Stamp};
 use coel_gossip::membership::process::Incarnation;
 use coel_gossip::{Frame, Identity, PeerId, fuzzing as frames};
 use coel_model::internal::disk::{self, Stored, StoredModel};
+use coel_model::internal::encoder::vision::TowerConfig;
+use coel_model::internal::image::{self, Filter, Image, Size};
 use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
@@ -125,6 +127,13 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "safetensors", accepts: is_safetensors, samples: safetensors },
     Decoder { name: "gguf", accepts: |file| gguf::check(file.to_vec()).is_ok(), samples: gguf_files },
     Decoder { name: "model-config", accepts: is_config, samples: configs },
+    Decoder { name: "image", accepts: is_image, samples: images },
+    Decoder { name: "tower-config", accepts: is_tower_config, samples: tower_configs },
+    Decoder {
+        name: "encoder-call",
+        accepts: coel_node::internal::is_encoder_call,
+        samples: coel_node::internal::encoder_calls,
+    },
 ];
 
 /// The header of a run of 32 tokens with two records.
@@ -508,4 +517,41 @@ fn is_config(json: &[u8]) -> bool {
 
 fn configs() -> Vec<Vec<u8>> {
     vec![include_bytes!("../../model/fixture/config.json").to_vec()]
+}
+
+fn is_image(file: &[u8]) -> bool {
+    // Larger images would only slow the run down.
+    let image = Image::new(file.to_vec()).ok().filter(|image| image.size().pixels() <= 1 << 16);
+    let pixels = image.and_then(|image| image.decode().ok());
+    pixels.map(|pixels| pixels.resized(Size { width: 8, height: 16 }, Filter::Bicubic)).is_some()
+}
+
+fn images() -> Vec<Vec<u8>> {
+    vec![
+        include_bytes!("../../model/image/tests/files/palette.png").to_vec(),
+        include_bytes!("../../model/image/tests/files/rotated.jpg").to_vec(),
+        include_bytes!("../../model/image/tests/files/progressive.jpg").to_vec(),
+        include_bytes!("../../model/image/tests/files/cmyk.jpg").to_vec(),
+        include_bytes!("../../model/image/tests/files/lossless.webp").to_vec(),
+        include_bytes!("../../model/image/tests/files/rotated-alpha.webp").to_vec(),
+        include_bytes!("../../model/image/tests/files/animated.webp").to_vec(),
+        include_bytes!("../../model/image/tests/files/animated.gif").to_vec(),
+    ]
+}
+
+fn is_tower_config(json: &[u8]) -> bool {
+    static IMAGE: LazyLock<Image> = LazyLock::new(|| Image::new(image::test_png(90, 7, 0)).expect("a valid file"));
+    let Ok(Ok(config)) = std::str::from_utf8(json).map(TowerConfig::from_json) else { return false };
+    let cap = config.tokens_default();
+    assert!((1..=cap).contains(&config.layout(&IMAGE, cap).tokens()));
+    config.scratch_bytes(cap) > 0
+}
+
+fn tower_configs() -> Vec<Vec<u8>> {
+    let stored = |family| {
+        let json = format!(r#"{{"model_type": "{family}", "vision_config": {{"image_size": 256}}}}"#);
+        let config = TowerConfig::from_files(&|name| (name == "config.json").then(|| json.clone().into_bytes()));
+        config.ok().flatten().expect("a valid configuration").to_json().into_bytes()
+    };
+    ["qwen3_vl", "idefics3", "gemma4"].map(stored).into()
 }

@@ -1,0 +1,131 @@
+//! A tower's configuration from the header of an mmproj file, or of an Ollama file that has the tower beside the
+//! language model. Sizes that some writers omit or misstate are taken from the tensors.
+
+use coel_weights::gguf::{Header, Metadata};
+
+use super::{
+    config::{Family, GEMMA_TOKENS, QWEN_PIXELS, TowerConfig},
+    names::{Names, POSITIONS, STANDARDIZATION},
+};
+use crate::{Role, Spec};
+
+/// Metadata, and the prefix of the keys to read.
+struct Keys<'a>(&'a Metadata, String);
+
+impl Keys<'_> {
+    /// The full name of the first of `keys` that is set, or else of the first.
+    fn name(&self, keys: &[&str]) -> String {
+        let full = |key: &&str| format!("{}.{key}", self.1);
+        keys.iter().map(full).find(|name| self.0.get(name).is_some()).unwrap_or_else(|| full(&keys[0]))
+    }
+
+    /// Ollama writes 0 for a size that its source lacks.
+    fn size(&self, keys: &[&str], default: Option<usize>) -> Result<usize, String> {
+        let name = self.name(keys);
+        let value = self.0.integer(&name)?.and_then(|value| usize::try_from(value).ok()).filter(|value| *value > 0);
+        value.or(default).ok_or_else(|| format!("metadata key {name} is missing or not positive"))
+    }
+
+    fn list(&self, keys: &[&str]) -> Result<Vec<usize>, String> {
+        let name = self.name(keys);
+        let values = self.0.integers(&name)?.unwrap_or_default().into_iter().map(usize::try_from);
+        values.collect::<Result<_, _>>().map_err(|_| format!("metadata key {name} has a negative value"))
+    }
+
+    fn float(&self, key: &str, default: f32) -> Result<f32, String> {
+        Ok(self.0.float(&self.name(&[key]))?.unwrap_or(default))
+    }
+
+    fn channels(&self, key: &str, default: [f32; 3]) -> Result<[f32; 3], String> {
+        Ok(self.0.floats(&self.name(&[key]))?.and_then(|values| values.first_chunk().copied()).unwrap_or(default))
+    }
+}
+
+impl TowerConfig {
+    /// The tower in the file with the header `tower`, for the language model whose untranslated metadata is `model`.
+    /// `None` if the file has no vision tensors. A tower that was made for another model is an error.
+    pub fn from_gguf(tower: &Header, model: &Metadata) -> Result<Option<Self>, String> {
+        if !tower.tensors.iter().any(|tensor| tensor.name.starts_with("v.")) {
+            return Ok(None);
+        }
+        let architecture = model.string("general.architecture")?.unwrap_or_default();
+        let container = tower.metadata.string("general.architecture")?.unwrap_or("clip");
+        let (text, vision) = (Keys(model, architecture.into()), Keys(&tower.metadata, format!("{container}.vision")));
+        let shape_of = |name: &str| tower.tensors.iter().find(|one| one.name == name).map(|one| one.shape.clone());
+        let names = Names::new(&shape_of);
+        let family = family(architecture, &vision, &names)?;
+
+        let width = vision.size(&["embedding_length"], None)?;
+        let rows = |name: String| names.values(&name).map(|values| values / width);
+        let mlp_width = rows(names.layer(0, Role::Up) + ".weight")?;
+        let (layers, heads) = (vision.size(&["block_count"], None)?, vision.size(&["attention.head_count"], None)?);
+        let eps = vision.float("attention.layer_norm_epsilon", 1e-6)?;
+        let sizes = Spec { eps, ..Spec::plain(layers, width, heads, mlp_width) };
+        let output = text.size(&["embedding_length"], None)?;
+        let mut config = Self::new(family, sizes, vision.size(&["patch_size"], None)?, output);
+        config.merge = vision.size(&["spatial_merge_size", "projector.scale_factor"], Some(config.merge))?;
+        config.rope_theta = vision.float("rope.freq_base", config.rope_theta)?;
+        let positions = rows(names.tensor(POSITIONS))?;
+        if let Family::Gemma { .. } = config.family {
+            // No key records the mask. Only the models with per-layer embeddings, which coel refuses, are causal.
+            (config.positions, config.is_bidirectional) = (positions / 2, true);
+            config.spec.head_size = rows(names.layer(0, Role::Query) + ".weight")? / heads;
+            config.spec.kv_heads = rows(names.layer(0, Role::Key) + ".weight")? / config.spec.head_size.max(1);
+        } else {
+            config.positions = positions.isqrt();
+            config.mean = vision.channels("image_mean", config.mean)?;
+            config.std = vision.channels("image_std", config.std)?;
+        }
+        let is_vl = architecture.starts_with("qwen3vl");
+        if let Family::Qwen { .. } = config.family {
+            let sections = text.list(&["rope.dimension_sections", "rope.mrope_section", "mrope_sections"])?;
+            config.mrope = sections.first_chunk().copied().or(Some(if is_vl { [24, 20, 20] } else { [11, 11, 10] }));
+            let flags = vision.list(&["is_deepstack_layers"])?;
+            config.taps = vision.list(&["deepstack_visual_indexes"])?;
+            config.taps.extend((0..flags.len()).filter(|layer| flags[*layer] != 0));
+        }
+
+        let taps = config.taps.len();
+        let expected = text.size(&["n_deepstack_layers"], Some(if is_vl { taps } else { 0 }))?;
+        let (projected, placeholder) = (vision.size(&["projection_dim"], Some(output))?, config.placeholder());
+        let mismatch = if projected != output {
+            format!("its rows have {projected} values, and the model's have {output}")
+        } else if taps != expected {
+            format!("it has {taps} deepstack outputs, and the model takes {expected}")
+        } else if model.strings("tokenizer.ggml.tokens")?.is_some_and(|all| all.iter().all(|one| one != placeholder)) {
+            format!("the vocabulary has no {placeholder} token")
+        } else {
+            return config.validated().map(Some);
+        };
+        Err(format!("the vision tower belongs to another model: {mismatch}"))
+    }
+}
+
+fn family(architecture: &str, vision: &Keys<'_>, names: &Names<'_>) -> Result<Family, String> {
+    let projector = vision.0.string("clip.vision.projector_type")?.or(vision.0.string("clip.projector_type")?);
+    match (architecture, projector) {
+        ("qwen3vl" | "qwen3vlmoe" | "qwen35" | "qwen35moe" | "qwen4exp", None | Some("qwen3vl_merger")) => {
+            Ok(Family::Qwen {
+                frames: vision.size(&["temporal_patch_size"], Some(2))?,
+                pixels_min: vision.size(&["image_min_pixels", "shortest_edge"], Some(QWEN_PIXELS[0]))?,
+                pixels_max: vision.size(&["image_max_pixels", "longest_edge"], Some(QWEN_PIXELS[1]))?,
+            })
+        }
+        ("llama", Some("idefics3")) => {
+            let tile = vision.size(&["image_size"], None)?;
+            let edge = vision.size(&["preproc_image_size"], Some(tile.saturating_mul(4)))?.min(4096);
+            Ok(Family::Idefics { edge, tile, is_split: true })
+        }
+        ("gemma4", None | Some("gemma4v")) => {
+            let unsupported = ["v.clamp_data", "v.blk.0.attn_q.input_min", "v.blk.0.out_scale.weight"];
+            if let Some(name) = unsupported.iter().find(|name| names.has(name)) {
+                return Err(format!("the vision tower has the tensor {name}, which coel does not support"));
+            }
+            Ok(Family::Gemma { tokens: GEMMA_TOKENS, is_standardized: names.has(&names.tensor(STANDARDIZATION[0])) })
+        }
+        _ => {
+            let projector = projector.unwrap_or("unknown");
+            Err(format!("coel does not support a vision tower of type {projector:?} on a {architecture:?} model"))
+        }
+    }
+}
