@@ -11,10 +11,10 @@ use coel_transfer::wire;
 
 /// The protocol for remote expert calls. Like the log's RPC version, it is bumped whenever any version in [`spoken`]
 /// changes, so that different releases exchange no expert calls.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/10";
+pub const EXPERT_PROTOCOL: &str = "/coel/expert/11";
 
 /// The protocol that carries a request through a model's stages.
-pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/4";
+pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/5";
 
 /// The protocol for training layers on another node.
 pub(crate) const TRAINING_PROTOCOL: &str = "/coel/training/1";
@@ -62,6 +62,7 @@ mod tests {
             "log 14, gossip 3, expert calls 8, stages 2, training 1, weights 5, manifests 4, slices 3",
             "log 15, gossip 3, expert calls 9, stages 3, training 1, weights 5, manifests 4, slices 3",
             "log 16, gossip 3, expert calls 10, stages 4, training 1, weights 5, manifests 4, slices 3",
+            "log 17, gossip 3, expert calls 11, stages 5, training 1, weights 5, manifests 4, slices 3",
         ];
         assert_eq!(lines.last(), Some(&spoken().as_str()));
         for protocol in ["log", "expert calls"] {

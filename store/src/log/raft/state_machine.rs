@@ -31,9 +31,12 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// The format of new snapshots, stored as their first field. Format 5 has no per-model records, format 4 has only one
-/// loaded model, format 3 has no deployments, format 2 has no extensions, and format 1 has no format field.
-pub const SNAPSHOT_FORMAT: u32 = 6;
+/// The format of new snapshots, stored as their first field. Format 6 has no encoders, format 5 has no per-model
+/// records, format 4 has only one loaded model, format 3 has no deployments, format 2 has no extensions, and format 1
+/// has no format field.
+pub const SNAPSHOT_FORMAT: u32 = 7;
+/// The first format that encodes [`MeshState`] itself. Later ones only add fields with defaults.
+const RECORDS_FORMAT: u32 = 6;
 /// Maximum size of the encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
@@ -142,7 +145,7 @@ pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(Mes
     struct Stored(u32, StoredState, History, #[serde(default)] StoredExtensions);
 
     // The format is the second byte: CBOR encodes a short array's header in one byte, and a small number in another.
-    if bytes.get(1) == Some(&(SNAPSHOT_FORMAT as u8)) {
+    if bytes.get(1).is_some_and(|&format| (RECORDS_FORMAT..=SNAPSHOT_FORMAT).contains(&format.into())) {
         return cbor::from_slice::<(u32, _, _)>(bytes, SNAPSHOT_BYTES_MAX).map(|(_, state, history)| (state, history));
     }
     let Stored(format, state, history, mut extensions) = match cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX) {
