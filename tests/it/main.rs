@@ -26,6 +26,8 @@ mod disk_cache;
 mod disk_replicas;
 mod downloads;
 mod earlier_plans;
+mod embeddings;
+mod encoder_sources;
 mod entry_failover;
 mod executors;
 mod failover;
@@ -41,6 +43,7 @@ mod history;
 mod hostile;
 mod http_client;
 mod hub;
+mod images;
 mod import;
 #[cfg(target_os = "linux")]
 mod interfaces;

@@ -11,7 +11,7 @@ use toml::Table;
 const LEAVES: [&str; 3] = ["gossip", "model", "store"];
 const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
 /// The nested crates, each with its allowed dependencies.
-const INNER: [(&str, &[&str]); 17] = [
+const INNER: [(&str, &[&str]); 19] = [
     (OS, &[]),
     ("model/weights", &[]),
     ("model/kernels", &["weights"]),
@@ -22,7 +22,9 @@ const INNER: [(&str, &[&str]); 17] = [
     ("model/autodiff/cpu", &["kernels", "weights"]),
     ("model/autodiff", &["adapters", "autodiff-cpu", "burn", "gpu", "kernels", "weights"]),
     ("model/train", &["adapters", "autodiff", "model", "weights"]),
-    ("model", &["adapters", "burn", "common", "gpu", "kernels", "weights"]),
+    ("model/image", &[]),
+    ("model/encoder", &["image", "kernels", "weights"]),
+    ("model", &["adapters", "burn", "common", "encoder", "gpu", "image", "kernels", "weights"]),
     ("store/cloud", &[]),
     ("node/api", &["base", "model", "store"]),
     ("node/base", &["model", "store"]),
@@ -441,7 +443,7 @@ fn the_modules_of_a_node_import_only_lower_levels() {
 const SERVE: [(&str, &str); 6] = [
     (
         "types",
-        "ledger routed slots block_on prompt_watch ids device_name setup options lineage expert_source error results verify requests",
+        "ledger routed slots block_on prompt_watch ids device_name setup options lineage expert_source error results verify images requests",
     ),
     ("pools", "retention disk pages state_pool pools saved_rows"),
     ("admission", "admission"),

@@ -111,6 +111,7 @@ impl Driver {
             unleased_bytes,
             adapter_bytes: 0,
             adapter_bytes_loaded: 0,
+            encoders: Default::default(),
             has_unreadable_trunk: false,
             lost_engine: None,
         }
