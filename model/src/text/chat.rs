@@ -10,11 +10,12 @@
 //! - `repairs`: message orders that a template refuses. `thinking`: reasoning switches and efforts.
 //! - `markup`: adaptations for gpt-oss, Gemma 4, DeepSeek and Kimi.
 //! - `results`: the order and ids of tool results. `typescript`: Kimi K2.5's tool declarations.
-//! - `replacement`: the templates of users and adapters.
+//! - `replacement`: the templates of users and adapters. `parts`: content with images.
 
 mod conversation;
 mod jinja;
 mod markup;
+pub(crate) mod parts;
 mod repairs;
 pub(crate) mod replacement;
 mod results;
@@ -35,6 +36,7 @@ use crate::text::answer::{CallFormat, THOUGHT};
 use crate::text::markup::Markup;
 use crate::text::tokenizer::config::{CONFIG, ConfigError, Files, TokenizerConfig};
 use jinja::{Program, from_json};
+use parts::{Content, ImageMarks, as_text, text_part};
 use repairs::Repairs;
 use sources::Source;
 use thinking::Efforts;
@@ -103,6 +105,7 @@ struct Template {
     /// Detected on first use.
     tools: OnceLock<ToolSupport>,
     efforts: OnceLock<Efforts>,
+    needs_parts: OnceLock<bool>,
     /// Whether it writes `<think>` anywhere.
     has_reasoning: bool,
 }
@@ -113,6 +116,7 @@ impl Template {
             program: Program::compile(source).map_err(|error| error.to_string())?,
             tools: OnceLock::new(),
             efforts: OnceLock::new(),
+            needs_parts: OnceLock::new(),
             has_reasoning: source.contains(THOUGHT.0),
         })
     }
@@ -215,6 +219,19 @@ impl ChatTemplate {
         self.run(template, &repairs.apply(self.adapt_tools(template, conversation)), add_generation_prompt, now)
     }
 
+    /// Like [`render_at`](Self::render_at), for a conversation that refers to images.
+    pub(crate) fn render_images(
+        &self,
+        conversation: &Conversation,
+        repairs: &Repairs,
+        marks: ImageMarks<'_>,
+        now: NaiveDateTime,
+    ) -> Result<String, ChatError> {
+        let template = self.select(conversation)?;
+        let conversation = repairs.apply(self.adapt_tools(template, conversation));
+        marks.render(&|content| self.run_with(template, &conversation, content, true, now))
+    }
+
     fn adapt_tools<'a>(&self, template: &Template, conversation: &'a Conversation) -> Cow<'a, Conversation> {
         let uses_tools = !conversation.tools.is_empty()
             || conversation.messages.iter().any(|message| message.role == "tool" || !message.calls.is_empty());
@@ -228,8 +245,23 @@ impl ChatTemplate {
         add_generation_prompt: bool,
         now: NaiveDateTime,
     ) -> Result<String, ChatError> {
+        self.run_with(template, conversation, &as_text, add_generation_prompt, now)
+    }
+
+    fn run_with(
+        &self,
+        template: &Template,
+        conversation: &Conversation,
+        content: Content<'_>,
+        add_generation_prompt: bool,
+        now: NaiveDateTime,
+    ) -> Result<String, ChatError> {
+        let content = |message: &Message| match content(message) {
+            Json::String(text) if self.needs_parts(template) => vec![text_part(&text)].into(),
+            content => content,
+        };
         let render = |variables: &Map<String, Json>| {
-            template.program.render(self.variables(conversation, variables, add_generation_prompt), now)
+            template.program.render(self.variables(conversation, &content, variables, add_generation_prompt), now)
         };
         let is_off = thinking::is_off(&conversation.variables);
         let mut variables = markup::variables(self.markup, conversation, is_off);
@@ -281,16 +313,29 @@ impl ChatTemplate {
 
     fn efforts(&self, template: &Template) -> Efforts {
         let accepts = |variables: &Map<String, Json>| {
-            let variables = self.variables(&vec![Message::user("Hi")].into(), variables, true);
+            let variables = self.variables(&vec![Message::user("Hi")].into(), &as_text, variables, true);
             template.program.render(variables, NaiveDateTime::default()).is_ok()
         };
         *template.efforts.get_or_init(|| Efforts::detect(accepts))
+    }
+
+    /// Whether the template prints a message only if its content is a list of parts.
+    fn needs_parts(&self, template: &Template) -> bool {
+        const PROBE: &str = "probe text";
+        let prints = |content: Json| {
+            let variables = self.variables(&vec![Message::user("")].into(), &|_| content.clone(), &Map::new(), true);
+            template.program.render(variables, NaiveDateTime::default()).is_ok_and(|prompt| prompt.contains(PROBE))
+        };
+        let detect =
+            || template.program.mentions("text") && !prints(PROBE.into()) && prints(vec![text_part(PROBE)].into());
+        *template.needs_parts.get_or_init(detect)
     }
 
     /// The variables that transformers passes to a template. Later entries replace earlier ones.
     fn variables(
         &self,
         conversation: &Conversation,
+        content: Content<'_>,
         variables: &Map<String, Json>,
         add_generation_prompt: bool,
     ) -> Value {
@@ -299,7 +344,7 @@ impl ChatTemplate {
         let requested = variables.iter().filter(|(name, _)| *name != SELECTOR);
         let requested = requested.map(|(name, value)| (name.as_str(), from_json(value)));
         let fixed = [
-            ("messages", messages.iter().map(|message| from_json(&turn(message))).collect()),
+            ("messages", messages.iter().map(|message| from_json(&turn(message, content(message)))).collect()),
             ("tools", (!tools.is_empty()).then(|| tools.iter().map(from_json).collect::<Value>()).into()),
             ("add_generation_prompt", add_generation_prompt.into()),
         ];
@@ -308,13 +353,13 @@ impl ChatTemplate {
 }
 
 /// A message as transformers passes it to a template. Absent fields are undefined.
-fn turn(message: &Message) -> Json {
+fn turn(message: &Message, content: Json) -> Json {
     let text = |text: &Option<String>| text.as_deref().map(Json::from);
     let fields = [
         // The name under which gpt-oss templates read the reasoning.
         ("thinking", text(&message.reasoning)),
         ("role", Some(message.role.as_str().into())),
-        ("content", Some(message.content.as_str().into())),
+        ("content", Some(content)),
         ("name", text(&message.name)),
         ("reasoning_content", text(&message.reasoning)),
         ("tool_calls", (!message.calls.is_empty()).then(|| message.calls.iter().map(ToolCall::to_json).collect())),

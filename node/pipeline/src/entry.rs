@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
+use crate::images::Images;
 use crate::message::{AdapterVersion, Message, RequestId, Tally};
 use crate::route::{NoRoute, Occupancy, Route, Topology};
 use crate::settings::Settings;
@@ -214,6 +215,12 @@ impl Entry {
 
     pub(crate) fn keep_off_disk(&mut self, request: RequestId) {
         self.clients.get_mut(&request).into_iter().for_each(Client::keep_off_disk);
+    }
+
+    pub(crate) fn set_images(&mut self, request: RequestId, images: Arc<Images>) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.set_images(images);
+        }
     }
 
     pub(crate) fn position(&self, request: RequestId) -> Option<usize> {

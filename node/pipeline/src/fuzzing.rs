@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
+use crate::images::{Images, Span};
 use crate::wire::annex::read_annex;
 use crate::{
     Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome, Profile,
@@ -63,9 +64,11 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
     let tally =
         Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()], profile, ..Tally::default() };
     let (tokens, held) = (vec![5; 4], vec![4]);
+    let spans = vec![Span { start: 1, grid: [1, 2], key: [3; 32], first_row: 4 }];
     let open = Open {
         model: 0,
         adapter: Some([6; 32]),
+        images: Images { spans, mrope: Some([3, 2, 1]), deepstack: 3, bidirectional: true }.into(),
         hops: hops(),
         capacity: 64,
         standby: false,

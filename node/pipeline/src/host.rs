@@ -172,9 +172,7 @@ impl Host {
         }
         let serving = self.serving.as_ref().ok_or(Fault::NotServing)?;
         session::check_open(&open, serving)?;
-        if self.sessions.get(&request).is_some_and(|session| session.adapter != open.adapter) {
-            return Err(Fault::Internal("the request changed its adapter".into()));
-        }
+        self.sessions.get(&request).map_or(Ok(()), |session| session.check_reopen(&open))?;
         let width = serving.width;
         if !open.standby {
             // A real request evicts the standby sessions that are priming this stage.
@@ -188,7 +186,7 @@ impl Host {
         let session = self.sessions.entry(request).or_insert_with(|| {
             self.keys += 1;
             self.requests.insert(SessionKey(self.keys), request);
-            Session::new(SessionKey(self.keys), request, open.adapter, width, now)
+            Session::new(SessionKey(self.keys), request, &open, width, now)
         });
         session.heard_at = now;
         session.open(attempt, open, effects);

@@ -1,10 +1,12 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use coel_store::{NodeId, Slot};
 
+pub use crate::images::{Images, Span};
 pub use crate::message::Reuse;
 pub use crate::route::Occupancy;
 pub use crate::wire::annex::{ANNEXES_MAX, read_annex, write_annex};
@@ -25,6 +27,11 @@ pub fn note_held(entry: &mut Entry, request: RequestId, held: BTreeMap<Slot, usi
 /// Forbids the stages and standbys of a new request to cache it on disk.
 pub fn keep_off_disk(entry: &mut Entry, request: RequestId) {
     entry.keep_off_disk(request);
+}
+
+/// Gives a new request its images, before it is [placed](place).
+pub fn set_images(entry: &mut Entry, request: RequestId, images: Arc<Images>) {
+    entry.set_images(request, images);
 }
 
 /// The positions of a request that every stage has computed or found in its cache. `None` until that is known.

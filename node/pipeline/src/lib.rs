@@ -13,6 +13,7 @@ mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
 mod host;
+mod images;
 #[doc(hidden)]
 pub mod internal;
 mod message;

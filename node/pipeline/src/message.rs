@@ -1,10 +1,12 @@
 //! The messages between an entry node and its stages.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coel_store::NodeId;
 
+use crate::images::{Images, Span};
 use crate::route::Hop;
 
 /// Maximum number of kernel classes in a [`Tally`].
@@ -115,6 +117,8 @@ pub struct Open {
     pub model: u64,
     /// The adapter that every stage applies. It is the same in all attempts of a request.
     pub adapter: Option<AdapterVersion>,
+    /// All images of the request, including those beyond `tokens`.
+    pub(crate) images: Arc<Images>,
     /// The stages, from layer 0 on.
     pub hops: Vec<Hop>,
     /// The maximum length of the request, in tokens.
@@ -129,8 +133,7 @@ pub struct Open {
     pub lineage: u64,
     /// The engine's 256-bit form of `lineage`, or empty if there is none.
     pub(crate) provenance: Vec<u8>,
-    /// Whether stages may write the request's pages to disk. It is false once a member that predates the
-    /// [annex](crate::wire::annex) has sent or forwarded this.
+    /// Whether stages may write the request's pages to disk. It travels in the [annex](crate::wire::annex).
     pub(crate) may_store: bool,
     /// The kernel classes that computed the positions that earlier stages hold.
     pub tally: Tally,
@@ -144,7 +147,7 @@ pub struct Forward {
     pub number: u32,
     /// The absolute position of its first token.
     pub position: u32,
-    /// The hash of all tokens before `position`.
+    /// The hash of all tokens and images before `position`.
     pub digest: u64,
     /// Its tokens; never empty.
     pub tokens: Vec<u32>,
@@ -312,7 +315,9 @@ impl Body {
     pub(crate) fn bytes(&self) -> usize {
         let classes = |tally: &Tally| tally.classes.iter().map(String::len).sum::<usize>();
         128 + match self {
-            Self::Open(open) => 4 * open.tokens.len() + classes(&open.tally),
+            Self::Open(open) => {
+                4 * open.tokens.len() + size_of::<Span>() * open.images.spans.len() + classes(&open.tally)
+            }
             Self::Forward(chunk) => {
                 let query = chunk.query.as_ref().map_or(0, Vec::len);
                 4 * (chunk.tokens.len() + chunk.rows.len()) + query + classes(&chunk.tally)

@@ -3,6 +3,7 @@
 mod copies;
 mod drafts;
 mod guards;
+mod images;
 mod routes;
 mod world;
 

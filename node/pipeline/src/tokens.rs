@@ -2,15 +2,26 @@
 
 use std::sync::Arc;
 
+use crate::images::Images;
+
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     /// Shared with a running job, so that a decode step does not copy the sequence.
     tokens: Arc<Vec<u32>>,
-    /// `digests[i]` covers `tokens[..=i]`.
+    /// `digests[i]` covers `tokens[..=i]`, and the images that start among them.
     digests: Vec<u64>,
+    images: Arc<Images>,
 }
 
 impl Tokens {
+    pub fn new(images: Arc<Images>) -> Self {
+        Self { images, ..Self::default() }
+    }
+
+    pub fn images(&self) -> &Arc<Images> {
+        &self.images
+    }
+
     pub fn len(&self) -> usize {
         self.tokens.len()
     }
@@ -35,8 +46,8 @@ impl Tokens {
         tokens.extend_from_slice(more);
         self.digests.truncate(position);
         let mut digest = self.digests.last().copied().unwrap_or(0);
-        self.digests.extend(more.iter().map(|&token| {
-            digest = (digest ^ (u64::from(token) + 1)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.digests.extend(more.iter().zip(self.digests.len()..).map(|(&token, at)| {
+            digest = (digest ^ (u64::from(token) + 1) ^ self.images.salt(at)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             digest ^= digest >> 29;
             digest
         }));

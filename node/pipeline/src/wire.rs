@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coel_store::{NodeId, Slot};
 
+use crate::images::{Images, SPANS_MAX, Span};
 use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Reuse, Tally};
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
@@ -105,6 +106,16 @@ impl Writer<'_> {
         self.put([refuses_drafts, proposes].map(u8::from));
     }
 
+    fn images(&mut self, images: &Images) {
+        self.put([images.bidirectional, images.mrope.is_some()].map(u8::from));
+        let sizes = images.mrope.into_iter().flatten().chain([images.deepstack, images.spans.len()]);
+        sizes.for_each(|size| self.u32(size as u32));
+        for &Span { start, grid: [height, width], key, first_row } in &images.spans {
+            [start, height, width, first_row].into_iter().for_each(|size| self.u32(size as u32));
+            self.put(key);
+        }
+    }
+
     fn body(&mut self, body: &Body) {
         match body {
             Body::Open(open) => {
@@ -112,6 +123,7 @@ impl Writer<'_> {
                 self.put(open.model.to_le_bytes());
                 self.put([u8::from(open.adapter.is_some())]);
                 open.adapter.into_iter().for_each(|version| self.put(version));
+                self.images(&open.images);
                 self.u32(open.hops.len() as u32);
                 for hop in &open.hops {
                     self.put(hop.slot.node.0.to_le_bytes());
@@ -274,11 +286,30 @@ impl<'a> Reader<'a> {
         Ok(Hop::new(Slot::new(NodeId(self.u64()?), self.u8()?), self.u16()?..self.u16()?))
     }
 
+    fn size(&mut self) -> Result<usize, WireError> {
+        Ok(self.u32()? as usize)
+    }
+
+    fn span(&mut self) -> Result<Span, WireError> {
+        Ok(Span { start: self.size()?, grid: [self.size()?, self.size()?], first_row: self.size()?, key: self.take()? })
+    }
+
+    fn images(&mut self) -> Result<Images, WireError> {
+        let images = Images {
+            bidirectional: self.flag()?,
+            mrope: if self.flag()? { Some([self.size()?, self.size()?, self.size()?]) } else { None },
+            deepstack: self.size()?,
+            spans: (0..self.len("image spans", SPANS_MAX)?).map(|_| self.span()).collect::<Result<_, _>>()?,
+        };
+        if images.is_valid() { Ok(images) } else { Err(WireError::Invalid("image span")) }
+    }
+
     fn body(&mut self) -> Result<Body, WireError> {
         Ok(match self.u8()? {
             0 => Body::Open(Open {
                 model: self.u64()?,
                 adapter: if self.flag()? { Some(self.take()?) } else { None },
+                images: self.images()?.into(),
                 hops: (0..self.len("stages", HOPS_MAX)?).map(|_| self.hop()).collect::<Result<_, _>>()?,
                 capacity: self.u32()?,
                 standby: self.flag()?,

@@ -82,7 +82,8 @@ fn check(reference: &str) {
             let rendered = match is_complete {
                 true => model.render_at(&conversation, now),
                 false => {
-                    template.program.render(model.chat.variables(&conversation, &conversation.variables, true), now)
+                    let variables = model.chat.variables(&conversation, &as_text, &conversation.variables, true);
+                    template.program.render(variables, now)
                 }
             };
             match rendered {

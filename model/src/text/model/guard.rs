@@ -12,6 +12,7 @@ use chrono::NaiveDateTime;
 use serde_json::Value;
 
 use super::TextModel;
+use crate::text::chat::parts::ImageMarks;
 use crate::text::chat::{ChatError, Conversation};
 
 /// Surrounds a word in a trial rendering, to show where the template prints it. A Unicode noncharacter.
@@ -31,9 +32,21 @@ struct Site<'a> {
 
 impl TextModel {
     pub(crate) fn render_at(&self, conversation: &Conversation, now: NaiveDateTime) -> Result<String, ChatError> {
+        self.render_marked(conversation, None, now)
+    }
+
+    pub(crate) fn render_marked(
+        &self,
+        conversation: &Conversation,
+        images: Option<ImageMarks<'_>>,
+        now: NaiveDateTime,
+    ) -> Result<String, ChatError> {
         let tokenizer = &self.tokenizer;
         let repairs = self.chat.repairs(conversation)?;
-        let render = |conversation: &Conversation| self.chat.render_at(conversation, &repairs, true, now);
+        let render = |conversation: &Conversation| match images {
+            Some(marks) => self.chat.render_images(conversation, &repairs, marks, now),
+            None => self.chat.render_at(conversation, &repairs, true, now),
+        };
         let exact = conversation.map(|text| tokenizer.break_names(text));
         let mut prompt = render(&exact)?;
         let guarded = self.guard_all_but_mentioned(conversation);

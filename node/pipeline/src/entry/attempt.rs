@@ -151,7 +151,8 @@ impl Attempt {
             let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
             // A window of drafts shares no chunk with replayed positions, so that stages schedule it as a decode step.
             let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
-            let end = if is_last { goal.end } else { tail.min(position + rows) };
+            let end =
+                if is_last { goal.end } else { tail.min(goal.tokens.images().chunk_end(position, position + rows)) };
             let verified = goal.verified.filter(|&verified| is_last || verified <= end);
             if self.in_flight.len() >= window(self.hops.len(), verified.is_some()) {
                 break;

@@ -11,6 +11,7 @@ use super::attempt::{Attempt, Break, Goal, Progress};
 use super::router::{Needs, Router};
 use super::standby::Standby;
 use super::{Advance, Context, EntryEffect, Failure, Reply};
+use crate::images::Images;
 use crate::message::{AdapterVersion, Body, Fault, Message, Open, RequestId, Tally};
 use crate::route::{Candidate, Route};
 use crate::settings::{CHUNK_ROWS_MAX, TOKENS_MAX};
@@ -149,6 +150,10 @@ impl Client {
 
     pub fn keep_off_disk(&mut self) {
         (self.may_store, self.standby.may_store) = (false, false);
+    }
+
+    pub fn set_images(&mut self, images: Arc<Images>) {
+        self.tokens = Tokens::new(images);
     }
 
     pub fn position(&self) -> Option<usize> {
@@ -338,6 +343,7 @@ impl Client {
         let open = Open {
             model: self.model,
             adapter: self.adapter,
+            images: self.tokens.images().clone(),
             hops: self.route.hops.clone(),
             capacity: self.capacity.min(self.route.kv_tokens) as u32,
             standby: false,
@@ -458,7 +464,7 @@ impl Client {
             }
         }
         let stages = if is_opened { self.stages.as_slice() } else { &[] };
-        self.standby.tick(stages, &self.tokens.as_slice()[..self.cacheable], cx);
+        self.standby.tick(stages, &self.tokens.as_slice()[..self.cacheable], self.tokens.images(), cx);
     }
 
     /// Penalizes the stage or link that failed an attempt, and retries. An idle request retries at its next advance.

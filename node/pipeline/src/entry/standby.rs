@@ -5,12 +5,14 @@
 //! evictable and where a later `Open` finds it. Nothing depends on a priming: one that fails is dropped.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
 use super::Context;
 use super::attempt::{Attempt, Goal, Progress};
+use crate::images::Images;
 use crate::message::{AdapterVersion, Message, Open, RequestId, Tally};
 use crate::route::Candidate;
 use crate::tokens::Tokens;
@@ -103,7 +105,7 @@ impl Standby {
 
     /// Drives the current priming, or starts one. `route` has computed `tokens`, and is empty while the request has no
     /// open attempt.
-    pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], cx: &mut Context<'_>) {
+    pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], images: &Arc<Images>, cx: &mut Context<'_>) {
         // A restart explains a lost cache, so a replica's record is dropped while it is unusable.
         let stages = &cx.router.topology.stages;
         self.replicas.retain(|&slot, _| stages.iter().any(|stage| stage.hop.slot == slot && stage.is_usable));
@@ -119,7 +121,7 @@ impl Standby {
         if !cx.settings.standby || tokens.len() < cx.settings.standby_tokens_min {
             return;
         }
-        let end = tokens.len() - tokens.len() % cx.settings.page_tokens.max(1);
+        let end = images.floor(tokens.len() - tokens.len() % cx.settings.page_tokens.max(1));
         let replicas = (0..route.len()).filter_map(|hop| Some((hop, self.replica_of(route, hop, tokens.len(), cx)?)));
         let Some((hop, replica)) = replicas.min_by_key(|(_, replica)| self.primed(replica.hop.slot)) else { return };
         if self.primed(replica.hop.slot) + cx.settings.standby_lag_tokens.max(1) > end {
@@ -128,6 +130,7 @@ impl Standby {
         let open = Open {
             model: self.model,
             adapter: self.adapter,
+            images: images.clone(),
             hops: route[..hop].iter().chain([replica]).map(|stage| stage.hop.clone()).collect(),
             capacity: end as u32,
             standby: true,
@@ -186,7 +189,7 @@ impl Standby {
             Ok(None) => return,
             Ok(Some(Progress::Opened(_))) => {
                 let (&held, upstream) = priming.attempt.held.split_last().expect("a route has a stage");
-                priming.end = upstream.iter().copied().fold(priming.end, usize::min);
+                priming.end = tokens.images().floor(upstream.iter().copied().fold(priming.end, usize::min));
                 replica.forgets = held + cx.settings.page_tokens < replica.primed;
                 if replica.forgets || priming.end <= replica.primed {
                     replica.primed = held;

@@ -3,6 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use coel_store::NodeId;
+
+use crate::images::Images;
 use crate::message::{AdapterVersion, Profile, Reuse};
 
 /// Identifies an engine session. A host never uses one twice.
@@ -42,6 +45,12 @@ pub struct Resume {
     /// Whether the session's pages may be written to disk.
     #[doc(hidden)]
     pub may_store: bool,
+    /// They are the same in all jobs of a session.
+    #[doc(hidden)]
+    pub images: Arc<Images>,
+    /// The node that supplies the images' rows.
+    #[doc(hidden)]
+    pub entry: NodeId,
 }
 
 /// One chunk. Its outcome has the output rows of `saved`, followed by those of `compute`.

@@ -30,7 +30,7 @@ enum Work {
 pub(super) struct Session {
     pub key: SessionKey,
     request: RequestId,
-    pub adapter: Option<AdapterVersion>,
+    adapter: Option<AdapterVersion>,
     pub attempt: u32,
     hops: Vec<Hop>,
     /// This stage's index in `hops`.
@@ -80,17 +80,11 @@ pub(super) fn sender(request: RequestId, hops: &[Hop], hop: usize) -> NodeId {
 
 impl Session {
     /// A session that [`open`](Self::open) must be called on next.
-    pub fn new(
-        key: SessionKey,
-        request: RequestId,
-        adapter: Option<AdapterVersion>,
-        width: usize,
-        now: Instant,
-    ) -> Self {
+    pub fn new(key: SessionKey, request: RequestId, open: &Open, width: usize, now: Instant) -> Self {
         Self {
             key,
             request,
-            adapter,
+            adapter: open.adapter,
             attempt: 0,
             hops: Vec::new(),
             hop: 0,
@@ -99,7 +93,7 @@ impl Session {
             opened_tokens: 0,
             is_standby: false,
             heard_at: now,
-            tokens: Tokens::default(),
+            tokens: Tokens::new(open.images.clone()),
             lineage: 0,
             provenance: Vec::new(),
             received: 0,
@@ -109,6 +103,15 @@ impl Session {
             work: Work::Idle,
             fault: None,
         }
+    }
+
+    /// Checks that a further attempt would compute the same rows from the same tokens.
+    pub fn check_reopen(&self, open: &Open) -> Result<(), Fault> {
+        let changed = |what: &str| Err(Fault::Internal(format!("the request changed its {what}")));
+        if self.adapter != open.adapter {
+            return changed("adapter");
+        }
+        if *self.tokens.images() == open.images { Ok(()) } else { changed("images") }
     }
 
     pub fn sender(&self) -> NodeId {
@@ -235,8 +238,10 @@ impl Session {
         let (priority, stages) = (self.request.priority(), (!self.is_standby).then_some(self.hops.len()));
         let (capacity, adapter, tokens) = (self.capacity, self.adapter, self.tokens.share());
         let (provenance, may_store) = (mem::take(&mut open.provenance), open.may_store);
-        let job = Job::Resume(Resume { capacity, adapter, priority, stages, tokens, upstream, provenance, may_store });
-        effects.push(HostEffect::Start { session: self.key, job });
+        let (images, entry) = (open.images.clone(), self.request.entry);
+        let job =
+            Resume { capacity, adapter, priority, stages, tokens, upstream, provenance, may_store, images, entry };
+        effects.push(HostEffect::Start { session: self.key, job: Job::Resume(job) });
         self.work = Work::Resuming(open);
     }
 

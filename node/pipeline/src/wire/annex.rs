@@ -1,5 +1,5 @@
-//! The optional fields of messages, which travel in a frame's header. Members that predate them ignore that header and
-//! send an empty one, so the default of each field is its safe value.
+//! The optional fields of messages, which travel in a frame's header. The header may be empty, so the default of each
+//! field is its safe value.
 //!
 //! ```text
 //! header := annex*, one for each message of the payload

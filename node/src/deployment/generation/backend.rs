@@ -79,12 +79,13 @@ impl Completion {
     pub(super) async fn open(&mut self, sequence: &Sequence) -> Result<Backend, ServiceError> {
         let (tokens, tokens_max, own) = (sequence.tokens(), sequence.tokens_max(), self.node.view.node());
         let (stages, id, adapter) = (self.node.stages.clone(), self.meta.id, self.adapter.as_ref().map(|it| it.id.0));
-        let (prompt, may_store) = (Prompt { tokens, adapter }, self.may_store);
+        let images = self.images.clone();
+        let (prompt, may_store) = (Prompt { tokens, images: &images.layout, adapter }, self.may_store);
         let fits = self.node.loaded.whole().is_some_and(|model| tokens.len() <= model.engine.kv_tokens());
         let stays_home = fits && stages::stays_home(&self.node.view);
         // The last token never comes from the cache, so leave it out of the lookup. A scored prompt needs no lookup,
         // because it is computed in full. A prompt that opts out of the disk cache is not announced to other members.
-        let prefix = Prompt { tokens: &tokens[..tokens.len().saturating_sub(1)], adapter };
+        let prefix = Prompt { tokens: &tokens[..tokens.len().saturating_sub(1)], ..prompt };
         let seeks_prefix = may_store && self.scores.is_none() && !(stays_home && self.has_own_rows());
         let located = match stages.as_ref().filter(|_| seeks_prefix) {
             Some(stages) => stages.locate(prefix).await,
@@ -111,7 +112,7 @@ impl Completion {
                 Some(adapter) => SessionOptions::default().with_adapter(Some(adapter.load(&model).await?)),
                 None => SessionOptions::default().with_gate(self.gate.clone()),
             };
-            let options = with_turns(options, &self.meta.text, tokens).continuing(self.treatment);
+            let options = with_turns(images.add_to(options)?, &self.meta.text, tokens).continuing(self.treatment);
             let options = self.prefill.watch_session(if may_store { options } else { memory_only(options) });
             self.usage.gate_biased |= self.gate.is_some();
             // The pool may have shrunk while the request waited.
@@ -234,7 +235,8 @@ impl Completion {
                     computed.extend(tokens);
                     if let (Some(stages), Some((slot, _))) = (&self.node.stages, self.hops.first()) {
                         let adapter = self.adapter.as_ref().map(|adapter| adapter.id.0);
-                        stages.note_pages(slot.device, Prompt { tokens: computed, adapter }, position);
+                        let prompt = Prompt { tokens: computed, images: &self.images.layout, adapter };
+                        stages.note_pages(slot.device, prompt, position);
                     }
                     self.count_local(model, &advanced);
                     self.count_reduced(session.reduced());

@@ -21,6 +21,7 @@ use super::driver::NodeDriver;
 use super::form::Guide;
 use super::hits::{Fingerprint, Prefilled};
 use super::holds::Holds;
+use super::images::RequestImages;
 use super::prefill::Prefill;
 use super::{Queue, RequestHandles, Resubmit, SharedHitLog, Submission, internal, usage};
 use crate::base::ids;
@@ -39,6 +40,7 @@ pub(super) struct Completion {
     pub meta: Arc<ModelMeta>,
     /// The adapter that every backend of this completion is opened with.
     pub adapter: Option<Arc<RequestAdapter>>,
+    pub images: Arc<RequestImages>,
     /// Whether its prefix may be written to the prompt cache on disk.
     pub may_store: bool,
     /// The `--gate-kl` gate that every local session of this completion is opened with.
@@ -150,6 +152,7 @@ impl Completion {
             Ok(()) => {}
             Err(End::Cancelled) => info!("cancelled by the client"),
             Err(End::Failed(error)) => {
+                let error = self.images.explain(error);
                 warn!(%error, "failed");
                 self.node.metrics.requests_failed.inc();
                 let _ = events.send(Event::Failed(error)).await;
@@ -193,7 +196,9 @@ impl Completion {
             slot.backend = self.open(&sequence).await?;
             sequence.forget_cache();
         }
-        let gate = Some(self.node.gate.clone()).filter(|_| self.adapter.is_none());
+        // The gate is fitted on the base model, from tokens alone.
+        let gate =
+            Some(self.node.gate.clone()).filter(|_| self.adapter.is_none() && self.images.layout.spans().is_empty());
         let speculation = self.speculation();
         let mut driver = NodeDriver::new(self, queue, slot);
         let (sequence, reason) = generate_speculating(&mut driver, sequence, guide, None, speculation).await?;

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 use coel_base::internal::{MissReason, PromptMetrics};
-use coel_model::internal::{LONG_MISS_TOKENS, Lookup, Obstacle};
+use coel_model::internal::{ImageSpan, LONG_MISS_TOKENS, Lookup, Obstacle};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_store::{BlobId, Precision, Slot};
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ pub(crate) struct Miss {
 #[derive(Debug)]
 pub(super) struct Fingerprint {
     tokens: usize,
-    /// For each full page, a hash of the adapter and of all tokens up to its end.
+    /// For each full page, a hash of the adapter and of all tokens and images up to its end.
     pages: Vec<u64>,
     /// The number of prompts that had been recorded when this one arrived.
     arrival: u64,
@@ -78,11 +78,12 @@ impl HitLog {
     }
 
     /// The fingerprint of a prompt that arrives now.
-    pub fn fingerprint(&self, tokens: &[u32], adapter: Option<BlobId>) -> Fingerprint {
+    pub fn fingerprint(&self, tokens: &[u32], images: &[ImageSpan], adapter: Option<BlobId>) -> Fingerprint {
         let mut hasher = DefaultHasher::new();
         adapter.map(|version| version.0).hash(&mut hasher);
-        let pages = tokens.chunks_exact(PAGE_TOKENS).map(|page| {
+        let pages = tokens.chunks_exact(PAGE_TOKENS).enumerate().map(|(index, page)| {
             page.hash(&mut hasher);
+            images.iter().filter(|span| span.start / PAGE_TOKENS == index).for_each(|span| span.key.hash(&mut hasher));
             hasher.finish()
         });
         Fingerprint { tokens: tokens.len(), pages: pages.collect(), arrival: self.hits.prompts }
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     fn prefilled(log: &HitLog, tokens: impl Iterator<Item = u32>, cached_tokens: usize) -> Prefilled {
-        let prompt = log.fingerprint(&tokens.collect::<Vec<_>>(), None);
+        let prompt = log.fingerprint(&tokens.collect::<Vec<_>>(), &[], None);
         Prefilled { prompt, cached_tokens, lookup: Lookup::default(), hops: Vec::new(), precisions: BTreeSet::new() }
     }
 

@@ -14,6 +14,7 @@ mod driver;
 mod form;
 mod hits;
 mod holds;
+mod images;
 pub(crate) mod meter;
 mod overflow;
 mod permits;
@@ -32,7 +33,7 @@ use coel_api::service::{
     AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, SubmitOptions, TracedAnswer,
     Usage, take_final_message, take_prefill,
 };
-use coel_model::internal::{DraftCounts, DraftModel, Lookup, chat_reply_within, lenient_sequence};
+use coel_model::internal::{ChatImages, DraftCounts, DraftModel, Lookup, chat_reply_within, lenient_sequence};
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
 use coel_store::Precision;
@@ -42,6 +43,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{Instrument, info_span};
 
 use super::Admitter;
+use super::encoders::Encoders;
 use super::gate::OwnGate;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
@@ -96,6 +98,8 @@ pub(crate) struct RequestHandles {
     pub loaded: Loaded,
     /// The router for staged requests. Without it, only a node that runs all layers serves.
     pub stages: Option<Stages>,
+    /// Encodes images. Without it, only text is served.
+    pub encoders: Option<Encoders>,
     /// Whether a request would be served.
     pub readiness: ReadinessView,
     /// Keeps the model loaded for its requests.
@@ -206,7 +210,7 @@ impl Requests {
     }
 
     /// Counts a prompt's tokens, even if they do not fit.
-    pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
+    pub async fn count(&self, model: &str, mut prompt: Prompt, images: ChatImages) -> Result<usize, ServiceError> {
         self.wait_for_tokenizer().await;
         // Agents count the tokens of partial chats. A final message that cannot be continued is counted as complete.
         let prefill =
@@ -215,7 +219,8 @@ impl Requests {
             (meta, Some(adapter)) => adapter.adapt(meta).await?.meta,
             (meta, None) => meta,
         };
-        Ok(self.encoding.encode(meta, prompt, prefill, None).await?.tokens.len())
+        let images = self.node.image_prompt(&meta, images)?;
+        Ok(self.encoding.encode(meta, prompt, images, prefill, None).await?.tokens.len())
     }
 
     /// The bytes of a token. Empty for an unknown model or token.
@@ -290,6 +295,7 @@ impl Requests {
     pub async fn submit(
         &self,
         mut request: GenerateRequest,
+        images: ChatImages,
         options: SubmitOptions,
         resubmit: Option<Resubmit>,
     ) -> Result<Vec<TracedAnswer>, ServiceError> {
@@ -321,8 +327,9 @@ impl Requests {
         let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
         let calls = form::optional_calls(&request, options);
         let may_repeat_call = calls.is_some() && form::follows_tool_result(&request.prompt);
-        let Encoded { tokens: prompt, thinking } =
-            self.encoding.encode(meta.clone(), request.prompt, prefill, Some(limit)).await?;
+        let images = self.node.image_prompt(&meta, images)?;
+        let Encoded { tokens: prompt, thinking, images } =
+            self.encoding.encode(meta.clone(), request.prompt, images, prefill, Some(limit)).await?;
         let mut params = request.params;
         let prompt_alone = params.max_tokens.take_if(|tokens| *tokens == 0).is_some();
         if prompt_alone {
@@ -365,13 +372,15 @@ impl Requests {
             }
         };
         let answering = Arc::new(answering);
+        let images = Arc::new(images.map(|images| self.node.offer_images(meta.id, images)).unwrap_or_default());
         let scores = params.logprobs.filter(|_| request.scores_prompt);
         // The gate's KL bound was measured on the base model only.
         let gate = self.node.gate.current().filter(|_| adapter.is_none());
         // A prompt counts once, however many completions it has. Scoring needs every row, so it cannot hit the cache.
         let version = adapter.as_ref().map(|adapter| adapter.id);
-        let mut uncounted =
-            scores.is_none().then(|| (self.hits.clone(), self.hits.lock().fingerprint(&prompt, version)));
+        let mut uncounted = scores
+            .is_none()
+            .then(|| (self.hits.clone(), self.hits.lock().fingerprint(&prompt, images.layout.spans(), version)));
         let mut answers = Vec::new();
         for (index, sequence) in sequences.into_iter().enumerate() {
             let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
@@ -383,6 +392,7 @@ impl Requests {
                 holds: Some(Holds::new(hold.fork(), &self.node.loaded, kv.limit(sequence.tokens_max()))),
                 meta: meta.clone(),
                 adapter: adapter.clone(),
+                images: images.clone(),
                 may_store: !options.memory_only,
                 gate: gate.clone(),
                 events,

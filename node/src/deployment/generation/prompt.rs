@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use coel_model::internal::ImagePrompt;
 use coel_model::text::chat::{ChatError, Conversation, Message};
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -33,6 +34,7 @@ pub(super) struct Encoded {
     pub tokens: Vec<u32>,
     /// Whether the prompt ends inside a reasoning block.
     pub thinking: bool,
+    pub images: Option<ImagePrompt>,
 }
 
 /// Limits concurrent tokenizing, which takes about a second per megabyte, and grammar compilation. Long inputs run one
@@ -62,6 +64,7 @@ impl Encoding {
         &self,
         meta: Arc<ModelMeta>,
         prompt: Prompt,
+        images: Option<ImagePrompt>,
         prefill: Option<Message>,
         limit: Option<Limit>,
     ) -> Result<Encoded, ServiceError> {
@@ -74,7 +77,7 @@ impl Encoding {
         run_blocking(move || {
             let _turn = turn;
             let messages = if let Prompt::Chat(chat) = &prompt { chat.messages.len() } else { 0 };
-            let encoded = encode(&meta, prompt, prefill.as_ref(), limit)?;
+            let encoded = encode(&meta, prompt, images, prefill.as_ref(), limit)?;
             limit.map_or(Ok(()), |limit| limit.check(encoded.tokens.len(), messages))?;
             Ok(encoded)
         })
@@ -120,8 +123,14 @@ fn too_long(param: &'static str, bytes: usize) -> ServiceError {
     fault(param, format!("{source} of {bytes} bytes, but the limit is {RENDERED_BYTES_MAX}: {remedy}"))
 }
 
-fn render(meta: &ModelMeta, conversation: &Conversation, limit: Option<Limit>) -> Result<String, ServiceError> {
-    match (meta.text.render(conversation), limit) {
+fn render(
+    meta: &ModelMeta,
+    conversation: &Conversation,
+    images: Option<&ImagePrompt>,
+    limit: Option<Limit>,
+) -> Result<String, ServiceError> {
+    let text = images.map_or_else(|| meta.text.render(conversation), |images| images.render(&meta.text, conversation));
+    match (text, limit) {
         (Ok(text), _) if text.len() <= RENDERED_BYTES_MAX => Ok(text),
         (Ok(text), _) => Err(too_long("messages", text.len())),
         // Some templates take quadratic time, and exhaust the renderer's fuel on a chat far longer than the context.
@@ -142,6 +151,7 @@ fn render(meta: &ModelMeta, conversation: &Conversation, limit: Option<Limit>) -
 fn encode(
     meta: &ModelMeta,
     prompt: Prompt,
+    mut images: Option<ImagePrompt>,
     prefill: Option<&Message>,
     limit: Option<Limit>,
 ) -> Result<Encoded, ServiceError> {
@@ -149,16 +159,19 @@ fn encode(
         Prompt::Tokens(tokens) => {
             return match tokens.iter().find(|&&token| token as usize >= meta.config.vocab_size) {
                 Some(token) => Err(beyond_vocabulary("prompt", *token, meta)),
-                None => Ok(Encoded { tokens, thinking: false }),
+                None => Ok(Encoded { tokens, thinking: false, images: None }),
             };
         }
-        Prompt::Text(text) => ("prompt", text, true),
-        Prompt::Chat(conversation) => ("messages", render(meta, &conversation, limit)?, false),
+        Prompt::Text(text) => ("prompt", images.as_ref().map(|images| images.render_text(&text)).unwrap_or(text), true),
+        Prompt::Chat(conversation) => ("messages", render(meta, &conversation, images.as_ref(), limit)?, false),
     };
     let thinking = !add_special && meta.text.open_reply(&mut text, prefill);
-    let tokens = meta.text.tokenizer.encode_in_pieces(&text, add_special);
+    let tokens = match &mut images {
+        Some(images) => images.encode(&meta.text.tokenizer, &text, add_special),
+        None => meta.text.tokenizer.encode_in_pieces(&text, add_special),
+    };
     let tokens = tokens.map_err(|error| fault(param, error.to_string()))?;
-    Ok(Encoded { tokens, thinking })
+    Ok(Encoded { tokens, thinking, images })
 }
 
 pub(super) fn beyond_vocabulary(param: &'static str, token: u32, meta: &ModelMeta) -> ServiceError {

@@ -48,7 +48,8 @@ impl Completion {
             return Speculation::off();
         }
         let drafter = self.node.draft.as_ref().and_then(|draft| draft.drafter(&self.meta.text.tokenizer));
-        drafter.map_or_else(Speculation::on, |drafter| Speculation::on().with_drafter(drafter))
+        let on = || Speculation::on().without(self.images.placeholder);
+        drafter.map_or_else(on, |drafter| on().with_drafter(drafter))
     }
 
     /// Verifies one draft window on a local session.

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::prefixes::{Located, Prompt};
 use super::topology::model_tag;
-use super::{StageFailure, Stages};
+use super::{StageFailure, Stages, images};
 use crate::base::ids;
 use crate::deployment::experts::class;
 
@@ -86,6 +86,7 @@ impl Stages {
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
         let nonce = started_ns << 64 | u128::from(rand::random::<u64>());
         let id = self.switchboard().open(nonce, model_tag(model), prompt.adapter, capacity);
+        self.switchboard().set_images(id, images::describe(prompt.images));
         if !may_store {
             self.switchboard().keep_off_disk(id);
         }

@@ -24,7 +24,7 @@ use crate::base::ids;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 
 /// The timeout for a new stream's first frame, which names its model.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outgoing stream to one peer. Dropping it resets the stream.
 pub(super) struct Link {

@@ -5,6 +5,7 @@
 //! encoded.
 
 mod client;
+pub(crate) mod images;
 mod link;
 mod outbox;
 pub(crate) mod prefixes;
@@ -61,6 +62,7 @@ struct Inner {
     node: StageHandles,
     switchboard: Mutex<Switchboard>,
     prefixes: prefixes::Prefixes,
+    images: images::ImageStore,
     /// Signalled when a request or session begins.
     busy: Notify,
     uploads: OnceLock<Uploads>,
@@ -76,8 +78,8 @@ impl Stages {
         settings.standby = node.keeps_standby;
         settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
-        let (prefixes, busy, uploads, stopped) = Default::default();
-        Self(Arc::new(Inner { node, switchboard, prefixes, busy, uploads, stopped }))
+        let (prefixes, images, busy, uploads, stopped) = Default::default();
+        Self(Arc::new(Inner { node, switchboard, prefixes, images, busy, uploads, stopped }))
     }
 
     /// Follows the mesh and drives the timers, across any number of model loads. Dropping the future ends all links and
@@ -114,6 +116,7 @@ impl Stages {
             }
             if !is_loaded {
                 self.switchboard().close_idle_links();
+                self.images().clear();
             }
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,

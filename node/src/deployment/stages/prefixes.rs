@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{Frame, Incoming, Liveness, OpenError, PeerId, PeerView, Protocol, RequestError};
 use coel_model::internal::disk::ModelCache;
+use coel_model::internal::{ImageLayout, cache_tokens};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_os::sync::lock;
 use coel_pipeline::{AdapterVersion, Candidate, TOKENS_MAX};
@@ -92,10 +93,12 @@ impl Default for Prefixes {
     }
 }
 
-/// A request's tokens, and the adapter that they are computed with.
+/// A request's tokens and images, and the adapter that they are computed with.
 #[derive(Clone, Copy)]
 pub(crate) struct Prompt<'a> {
     pub tokens: &'a [u32],
+    /// Spans beyond the tokens have no effect.
+    pub images: &'a ImageLayout,
     pub adapter: Option<AdapterVersion>,
 }
 
@@ -131,13 +134,16 @@ impl Stages {
         view.prompt_cache().model(view.model().map(|id| id.0).unwrap_or_default())
     }
 
+    fn tags(&self, prompt: Prompt<'_>) -> Vec<u64> {
+        self.cache().tags(&cache_tokens(prompt.tokens, prompt.images, PAGE_TOKENS))
+    }
+
     /// Records that the engine of `device` has extended a session from `position` to the end of `prompt`.
     pub fn note_pages(&self, device: u8, prompt: Prompt<'_>, position: usize) {
         if prompt.tokens.len() / PAGE_TOKENS > position / PAGE_TOKENS
             && let Some(model) = self.0.node.loaded.stage(device)
         {
-            let (tags, pages) =
-                (adapted(&self.cache().tags(prompt.tokens), prompt.adapter), model.engine.activity().pages);
+            let (tags, pages) = (adapted(&self.tags(prompt), prompt.adapter), model.engine.activity().pages);
             lock(&self.0.prefixes.recent).entry(device).or_default().note(tags, pages);
         }
     }
@@ -238,21 +244,21 @@ impl Stages {
     }
 
     /// Looks the prompt up on this node only. Returns `None` if the prompt is short or the node has no peers.
-    fn locate_here(&self, Prompt { tokens, adapter }: Prompt<'_>) -> Option<Located> {
+    fn locate_here(&self, prompt @ Prompt { tokens, adapter, .. }: Prompt<'_>) -> Option<Located> {
         let StageHandles { view, loaded, .. } = &self.0.node;
         (tokens.len() >= GAIN_TOKENS_MIN && view.mesh().members.len() > 1).then(|| Located {
             topology: topology::of_served_model(view, loaded),
             tokens: tokens.len(),
-            nodes: [(view.node(), self.holdings(&self.cache().tags(tokens), adapter))].into(),
+            nodes: [(view.node(), self.holdings(&self.tags(prompt), adapter))].into(),
         })
     }
 
     /// Asks all peers concurrently. The timeout depends on the prefill time that their answers could save.
     async fn ask_peers(&self, located: &mut Located, prompt: Prompt<'_>) {
-        let (view, cache) = (&self.0.node.view, self.cache());
+        let view = &self.0.node.view;
         let at_stake = |it: &Located| it.at_stake(0..it.topology.layers);
         let Some(wait) = at_stake(located).map(|time| time.mul_f64(WAIT_FRACTION)) else { return };
-        let question = &Question::Holdings { tags: cache.tags(prompt.tokens), adapter: prompt.adapter };
+        let question = &Question::Holdings { tags: self.tags(prompt), adapter: prompt.adapter };
         let (began, mut replies) = (Instant::now(), FuturesUnordered::new());
         for &node in view.mesh().members.keys() {
             if let Some((_, peer)) = self.live_peer(node)
@@ -294,7 +300,7 @@ impl Stages {
         let (began, deadline) = (Instant::now(), saves + TRANSFER_SLACK);
         let copy = async {
             let _alone = self.0.prefixes.transferring.lock().await;
-            located.nodes.insert(slot.node, self.holdings(&cache.tags(prompt.tokens), prompt.adapter));
+            located.nodes.insert(slot.node, self.holdings(&self.tags(prompt), prompt.adapter));
             located.discount_memory(slot.node);
             let mut sources = BTreeSet::new();
             let pieces = plan(&located).map(|transfer| transfer.pieces).unwrap_or_default();

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coel_pipeline::internal::{keep_off_disk, note_computed, note_held, occupancy, place, position, prefer};
+use coel_pipeline::internal::{
+    Images, keep_off_disk, note_computed, note_held, occupancy, place, position, prefer, set_images,
+};
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
     RequestId, Route, Serving, SessionKey, Settings, Topology,
@@ -98,6 +100,10 @@ impl Locked<'_> {
 
     pub fn keep_off_disk(&mut self, id: RequestId) {
         keep_off_disk(&mut self.board.entry, id);
+    }
+
+    pub fn set_images(&mut self, id: RequestId, images: Images) {
+        set_images(&mut self.board.entry, id, images.into());
     }
 
     pub fn note_held(&mut self, id: RequestId, held: BTreeMap<Slot, usize>, preferred: &[Slot]) {

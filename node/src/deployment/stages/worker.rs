@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{Provenance, memory_only, with_turns};
+use coel_model::internal::{ImageLayout, Provenance, memory_only, with_turns};
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -28,9 +28,9 @@ use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Stages;
 use super::prefixes::Prompt;
 use super::topology::{layers_of, model_tag};
+use super::{Stages, images};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::deployment::hosting::{KvHold, LoadedModel};
@@ -59,6 +59,7 @@ struct Work {
     serving: Serving,
     session: Option<StageSession>,
     adapter: Option<AdapterVersion>,
+    images: ImageLayout,
     /// Keeps the pool large enough for the session.
     kv: Option<KvHold>,
     /// The step that the next job will probably ask for. Cleared when its computation starts.
@@ -98,6 +99,7 @@ impl Worker {
             serving,
             session: None,
             adapter: None,
+            images: ImageLayout::default(),
             kv: None,
             expected: None,
             ahead: None,
@@ -201,9 +203,10 @@ impl Work {
 
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
         let engine = &model.engine;
-        (self.ahead, self.adapter) = (None, job.adapter);
+        (self.ahead, self.adapter, self.images) = (None, job.adapter, images::layout(&job.images).map_err(internal)?);
+        let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter };
         if job.may_store && job.stages.is_some() && self.session.is_none() {
-            self.stages.gather(self.device, Prompt { tokens: &job.tokens, adapter: job.adapter }, None).await;
+            self.stages.gather(self.device, prompt, None).await;
         }
         job.stages.into_iter().for_each(|stages| engine.set_pipeline_depth(stages));
         let kv = self.stages.0.node.loaded.hold_kv();
@@ -214,7 +217,8 @@ impl Work {
         let session = match self.session.take().filter(|session| session.capacity() >= capacity) {
             Some(session) => session,
             None => {
-                let mut options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
+                let options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
+                let mut options = self.stages.with_images(options, &job).map_err(Fault::Internal)?;
                 if !job.may_store {
                     options = memory_only(options);
                 }
@@ -238,7 +242,7 @@ impl Work {
             earlier_tokens: lookup.earlier_tokens as u32,
             miss: lookup.obstacle as u8,
         };
-        self.stages.note_pages(self.device, Prompt { tokens: &job.tokens[..resumed.held], adapter: job.adapter }, 0);
+        self.stages.note_pages(self.device, Prompt { tokens: &job.tokens[..resumed.held], ..prompt }, 0);
         outcome.classes = classes(model, resumed.origin.classes, &resumed.origin.precisions);
         Ok(outcome)
     }
@@ -289,7 +293,7 @@ impl Work {
             _ => (session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?, None, Duration::ZERO),
         };
         computed.inc_by(tokens.len() as u64);
-        let prompt = Prompt { tokens: &job.tokens[..compute.end], adapter: self.adapter };
+        let prompt = Prompt { tokens: &job.tokens[..compute.end], images: &self.images, adapter: self.adapter };
         self.stages.note_pages(self.device, prompt, compute.start);
         if !job.is_standby {
             self.stages.0.node.traffic.note_routes(&session.take_decoded_routes());

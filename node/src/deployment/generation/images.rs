@@ -1,0 +1,93 @@
+//! A request's images on its entry node, from its model's tower to the error for one that cannot be encoded.
+
+use std::sync::Arc;
+
+use coel_api::service::ServiceError;
+use coel_model::internal::encoder::vision::TowerConfig;
+use coel_model::internal::image::Image;
+use coel_model::internal::{ChatImages, ImageLayout, ImagePrompt, Vision, with_images};
+use coel_model::serve::session::SessionOptions;
+use coel_store::ModelId;
+use coel_store::internal::EncoderEntry;
+use futures::FutureExt;
+
+use super::RequestHandles;
+use crate::catalog::registry::ModelMeta;
+use crate::deployment::stages::images::{ImageStore, Offer};
+
+/// The images of one request, which its completions share. Engines can fetch their rows until it is dropped.
+#[derive(Default)]
+pub(super) struct RequestImages {
+    pub layout: ImageLayout,
+    pub placeholder: Option<u32>,
+    store: ImageStore,
+    /// In the order of the prompt.
+    offers: Vec<Offer>,
+}
+
+fn refusal(why: String) -> ServiceError {
+    ServiceError::Invalid { param: Some("messages"), message: format!("this model cannot read images: {why}") }
+}
+
+impl RequestHandles {
+    fn tower(&self, model: ModelId) -> Option<Arc<EncoderEntry>> {
+        self.view.mesh().record(model).details.tower.clone()
+    }
+
+    /// Pairs a request's images with its model's tower. `None` if it has no images.
+    pub(super) fn image_prompt(
+        &self,
+        meta: &ModelMeta,
+        images: ChatImages,
+    ) -> Result<Option<ImagePrompt>, ServiceError> {
+        if images.is_empty() {
+            return Ok(None);
+        }
+        let tower = self.tower(meta.id).ok_or_else(|| refusal("it has no vision tower".into()))?;
+        let config = TowerConfig::from_json(&tower.config).map_err(refusal)?;
+        let vision = Vision::new(config, tower.weights.id.0, &meta.text.tokenizer).map_err(refusal)?;
+        Ok(Some(ImagePrompt::new(vision, images)))
+    }
+
+    /// Makes the images of a tokenized prompt available to engines. Nothing is encoded yet.
+    pub(super) fn offer_images(&self, model: ModelId, prompt: ImagePrompt) -> RequestImages {
+        let ImagePrompt { vision, layout, files, .. } = prompt;
+        let store = self.stages.as_ref().map(|stages| stages.images().clone()).unwrap_or_default();
+        let offer = |(key, image): ([u8; 32], Image)| {
+            let (node, vision) = (self.clone(), vision.clone());
+            store.offer(key, Box::new(move || node.clone().encode(model, vision.clone(), image.clone()).boxed()))
+        };
+        let offers = files.into_iter().map(offer).collect();
+        RequestImages { layout, placeholder: Some(vision.placeholder), store, offers }
+    }
+
+    async fn encode(self, model: ModelId, vision: Vision, image: Image) -> Result<Vec<f32>, ServiceError> {
+        let encoders = self.encoders.as_ref().ok_or_else(|| refusal("this node runs no encoders".into()))?;
+        let rows = encoders.encode_image(model, image, vision.tokens_max).await?;
+        // The rows of another tower must not be cached under this one's keys.
+        if self.tower(model).is_none_or(|tower| tower.weights.id.0 != vision.weights) {
+            return Err(ServiceError::NotReady("the model's vision tower was replaced; send the request again".into()));
+        }
+        Ok(rows)
+    }
+}
+
+impl RequestImages {
+    /// Gives the images to a local session.
+    pub fn add_to(&self, options: SessionOptions) -> Result<SessionOptions, ServiceError> {
+        with_images(options, self.layout.style(), self.layout.spans().into(), Arc::new(self.store.clone()))
+            .map_err(ServiceError::Internal)
+    }
+
+    /// Replaces an engine's or a stage's error with its cause, if an image could not be encoded.
+    pub fn explain(&self, error: ServiceError) -> ServiceError {
+        let failure = self.offers.iter().zip(1..).find_map(|(offer, number)| Some((number, offer.failure()?)));
+        match failure.filter(|_| matches!(error, ServiceError::Internal(_))) {
+            Some((number, ServiceError::Invalid { param, message })) => {
+                ServiceError::Invalid { param, message: format!("image {number} of {}: {message}", self.offers.len()) }
+            }
+            Some((_, cause)) => cause,
+            None => error,
+        }
+    }
+}

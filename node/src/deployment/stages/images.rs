@@ -1,0 +1,158 @@
+//! Brings the rows of a request's images from its entry node to the engines that compute their positions.
+//!
+//! An engine asks by key, and only for an image that its prefix cache does not cover. A stage on another node opens a
+//! stream for each image. The wait has no timeout, since encoding can take minutes: it ends with the session or the link.
+
+mod store;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
+use coel_model::internal::{ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, with_images};
+use coel_model::serve::session::SessionOptions;
+use coel_pipeline::Resume;
+use coel_pipeline::internal::{Images, Span};
+use coel_store::{ModelId, NodeId};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::Stages;
+use super::link::HEADER_TIMEOUT;
+use crate::base::ids;
+use crate::mesh::MeshView;
+use crate::mesh::rpc::fan_out::{model_header, model_of};
+pub(crate) use store::{ImageStore, Offer};
+
+/// The question's header names the model. Its payload is a byte that allows encoding if it is 1, then the key. The reply
+/// is the rows as little-endian `f32` in frames without a header, then a frame with [`END`] and the error, if any.
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/image-rows/1", 4 * FRAME_VALUES as u32 + 64);
+const FRAME_VALUES: usize = 1 << 16;
+const END: &[u8] = b"end";
+/// Twice the values of 1,024 tokens with three deepstack outputs, for a hidden size of 8,192.
+const VALUES_MAX: usize = 1 << 26;
+/// A stream that breaks is opened again this many times.
+const RETRIES_MAX: usize = 30;
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The stage protocol's form of a request's images.
+pub(super) fn describe(layout: &ImageLayout) -> Images {
+    let ImageStyle { mrope, deepstack, bidirectional } = layout.style();
+    let span = |&ImageSpan { start, grid, key, first_row }: &ImageSpan| Span { start, grid, key, first_row };
+    Images { spans: layout.spans().iter().map(span).collect(), mrope, deepstack, bidirectional }
+}
+
+/// The inverse of [`describe`].
+pub(super) fn layout(images: &Images) -> Result<ImageLayout, String> {
+    let Images { ref spans, mrope, deepstack, bidirectional } = *images;
+    let span = |&Span { start, grid, key, first_row }: &Span| ImageSpan { start, grid, key, first_row };
+    ImageLayout::new(ImageStyle { mrope, deepstack, bidirectional }, spans.iter().map(span).collect())
+}
+
+impl Stages {
+    /// The images of the requests whose entry is this node.
+    pub fn images(&self) -> &ImageStore {
+        &self.0.images
+    }
+
+    /// Gives a stage's session the images of its request.
+    pub(super) fn with_images(&self, options: SessionOptions, job: &Resume) -> Result<SessionOptions, String> {
+        let layout = layout(&job.images)?;
+        let source = FromEntry {
+            view: self.0.node.view.clone(),
+            own: self.images().clone(),
+            entry: job.entry,
+            // A standby is not worth encoding an image again.
+            may_encode: job.stages.is_some(),
+            runtime: Handle::current(),
+        };
+        with_images(options, layout.style(), layout.spans().into(), Arc::new(source))
+    }
+}
+
+/// The source of one stage session's rows.
+#[derive(Clone)]
+struct FromEntry {
+    view: MeshView,
+    own: ImageStore,
+    entry: NodeId,
+    may_encode: bool,
+    runtime: Handle,
+}
+
+impl ImageSource for FromEntry {
+    fn fetch(&self, key: [u8; 32], mut reply: ImageReply) {
+        if self.entry == self.view.node() {
+            return self.own.ask(key, self.may_encode, reply);
+        }
+        let source = self.clone();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                rows = source.pull(key) => drop(reply.send(rows)),
+                () = reply.closed() => {}
+            }
+        });
+    }
+}
+
+impl FromEntry {
+    async fn pull(&self, key: [u8; 32]) -> Result<ImageRows, String> {
+        let mut retries = 0..RETRIES_MAX;
+        loop {
+            match self.pull_once(key).await {
+                Ok(answer) => return answer,
+                Err(_) if retries.next().is_some() => sleep(RETRY_AFTER).await,
+                Err(error) => return Err(format!("cannot get an image from the request's entry node: {error}")),
+            }
+        }
+    }
+
+    /// The outer error is that of the link.
+    async fn pull_once(&self, key: [u8; 32]) -> Result<Result<ImageRows, String>, String> {
+        let view = &self.view;
+        let peer = view.mesh().members.get(&self.entry).and_then(|it| ids::peer_id(&it.peer)).ok_or("not a member")?;
+        let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+        let question = Frame::new(model_header(view.model()), [&[u8::from(self.may_encode)][..], &key].concat());
+        stream.send(&question).await.map_err(|error| error.to_string())?;
+        let mut rows = Vec::new();
+        while rows.len() <= VALUES_MAX {
+            let frame = stream.recv().await.map_err(|error| error.to_string())?.ok_or("it closed the stream")?;
+            match (&frame.header[..], &frame.payload[..]) {
+                (END, []) => return Ok(Ok(rows.into())),
+                (END, why) => return Ok(Err(String::from_utf8_lossy(why).replace(char::is_control, " "))),
+                (_, values) => rows.extend(values.as_chunks().0.iter().map(|value| f32::from_le_bytes(*value))),
+            }
+        }
+        Ok(Err(format!("an image has more than {VALUES_MAX} values")))
+    }
+}
+
+/// Answers stages until the swarm stops. `find` returns the stages of a model.
+pub(crate) async fn serve(mut incoming: Incoming, find: impl Fn(ModelId) -> Option<Stages> + Clone + Send + 'static) {
+    let mut answers = JoinSet::new();
+    while let Some((_, stream)) = incoming.next().await {
+        while answers.try_join_next().is_some() {}
+        answers.spawn(answer(stream, find.clone()));
+    }
+}
+
+async fn answer(mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
+    let question = timeout(HEADER_TIMEOUT, stream.recv()).await.ok()?.ok()??;
+    let ((&may_encode, key), (reply, rows)) = (question.payload.split_first()?, oneshot::channel());
+    find(model_of(&question)?)?.images().ask(key.try_into().ok()?, may_encode == 1, reply);
+    // The stage writes nothing more, so `recv` returns when it has dropped the stream.
+    let rows = tokio::select! {
+        rows = rows => rows.ok()?,
+        _ = stream.recv() => return None,
+    };
+    for values in rows.as_deref().unwrap_or_default().chunks(FRAME_VALUES) {
+        let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
+        stream.send(&Frame::new(Bytes::new(), bytes)).await.ok()?;
+    }
+    stream.send(&Frame::new(END, rows.err().unwrap_or_default())).await.ok()?;
+    // Dropping the stream now could discard frames in flight.
+    stream.recv().await.ok().map(drop)
+}
