@@ -1,1 +1,50 @@
-//! Bidirectional encoders: vision towers, embedding models and rerankers.
+//! Encoders: vision towers, embedding models and rerankers.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `spec` | the shape and kind of an encoder's layers |
+//! | `rotary` | rotary tables for one or two axes |
+//! | `cpu` | the tuned loops: matmul, attention, norms and activations |
+//! | `layer` | a layer's weights, read in place |
+//! | `encoder` | the forward pass |
+//! | `definition` | the same pass in burn's operations, which tests use as the oracle |
+//! | `text`, `vision` | the families, each a stem and a head around the encoder |
+//!
+//! A sequence's output has the same bits alone, in any batch, on any number of threads and on any CPU. See
+//! `docs/design/encoders.md`.
+
+use self::internal::*;
+
+mod cpu;
+#[cfg(test)]
+mod definition;
+mod encoder;
+mod layer;
+mod rotary;
+mod spec;
+#[cfg(test)]
+mod tests;
+mod text;
+mod vision;
+
+/// Items that are public only for coel's other crates. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        cpu::Cpu,
+        encoder::{Batch, Cancelled, Encoded, Encoder, Proceed},
+        layer::{Linear, Names, Norm},
+        rotary::{angles, frequencies},
+        spec::{Activation, NormKind, NormPlace, Role, Spec},
+    };
+
+    /// Embedding models and rerankers.
+    pub mod text {
+        pub use crate::text::*;
+    }
+
+    /// Vision towers.
+    pub mod vision {
+        pub use crate::vision::*;
+    }
+}

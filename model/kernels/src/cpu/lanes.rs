@@ -383,7 +383,7 @@ mod x86 {
 }
 
 #[cfg(target_arch = "aarch64")]
-pub(super) use arm::Neon;
+pub use arm::Neon;
 
 #[cfg(target_arch = "aarch64")]
 mod arm {
@@ -395,7 +395,7 @@ mod arm {
     use super::Lanes;
 
     #[derive(Clone, Copy)]
-    pub(in super::super) struct Neon([float32x4_t; 4]);
+    pub struct Neon([float32x4_t; 4]);
 
     impl Lanes for Neon {
         #[inline(always)]

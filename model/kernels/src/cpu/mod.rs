@@ -46,7 +46,7 @@ pub mod isa;
 pub mod kv_cache;
 pub(crate) mod lanes;
 pub(crate) mod low_rank;
-mod packed;
+pub(crate) mod packed;
 mod pooling;
 pub mod primitives;
 mod product;

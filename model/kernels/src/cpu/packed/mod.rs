@@ -79,7 +79,7 @@ type Kernel = unsafe fn(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sum
 
 /// Computes output rows `16 * block..` of `matrix` for `rows` of `x` into `sums`. Outputs past the matrix's last row
 /// are zero, or NaN if the input row is not finite.
-pub(super) fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     // SAFETY: an `Isa` proves CPU support.
     unsafe { block_with(kernel(isa, matrix.encoding(), rows.len()), matrix, block, x, rows, sums) }
 }
