@@ -60,7 +60,8 @@ def main() -> None:
             timing = rf"([\d.]+) ms / +{sum(LENGTHS)} tokens"
             coel = [args.coel, args.threads, "text", args.embedder, *LENGTHS]
             llama = [args.llama / "llama-embedding", "-m", args.embedder, "-f", passages, *flags]
-            llama += ["-b", args.batch, "-ub", args.batch, "-c", args.batch]
+            # Printing vectors can delay its logger so much that the timings are lost at exit.
+            llama += ["-b", args.batch, "-ub", args.batch, "-c", args.batch, "--embd-output-format", "none"]
             compare("passages", (coel, timing, 1), (llama, "prompt eval time = +" + timing, 1), args.rounds)
         if args.smolvlm:
             model, mmproj = args.smolvlm

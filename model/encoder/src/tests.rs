@@ -189,7 +189,7 @@ fn every_instruction_set_gives_the_recorded_bits() {
         cpu.simd.may_widen = may_widen;
         let rows = cases.iter().flat_map(|(model, length)| model.run(&mut cpu, &[3, *length], &[]).rows);
         let digest = blake3::hash(&stored(rows, DType::F32)).to_hex();
-        assert_eq!(&digest[..16], "0000000000000000", "{:?}", cpu.simd);
+        assert_eq!(&digest[..16], "5a1acce031f799c8", "{:?}", cpu.simd);
     }
 }
 
