@@ -62,17 +62,16 @@ impl Image {
             let orientation = Orientation::from_exif_chunk(exif.strip_prefix(b"Exif\0\0").unwrap_or(&exif));
             let orientation = orientation.unwrap_or(Orientation::NoTransforms);
             let size = Size { width: width as usize, height: height as usize }.oriented(orientation);
-            // The decoder's own buffers, in bytes per pixel. An RGB copy takes their place afterwards.
+            let (pixels, rows) = (size.pixels() as u64, 512 * u64::from(width + height));
+            // The decoder's own buffers. An RGB copy takes their place afterwards.
             let buffers = match format {
-                ImageFormat::Jpeg => {
-                    container::jpeg_coefficient_bytes(&bytes).ok_or_else(|| damaged("the JPEG file is truncated"))?
-                }
-                ImageFormat::WebP => 9,
-                ImageFormat::Gif => 5,
+                ImageFormat::Jpeg => container::jpeg_coefficient_bytes(&bytes).map_err(damaged)? * pixels,
+                // A lossy partition is allocated at its stated size, which has 24 bits.
+                ImageFormat::WebP => 9 * pixels + (1 << 24),
+                ImageFormat::Gif => 5 * pixels,
                 _ => 0,
             };
-            let (pixels, rows) = (size.pixels() as u64, 512 * u64::from(width + height));
-            let decode_bytes = samples.max(3 * pixels) + buffers.max(3) * pixels + rows + metadata_bytes_max(&bytes);
+            let decode_bytes = samples.max(3 * pixels) + buffers.max(3 * pixels) + rows + metadata_bytes_max(&bytes);
             Ok(Self { hash: blake3::hash(&bytes).into(), format, orientation, size, decode_bytes, bytes: bytes.into() })
         })
     }

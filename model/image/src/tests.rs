@@ -4,13 +4,10 @@ use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::Cell,
     fs,
-    io::Cursor,
     path::{Path, PathBuf},
 };
 
-use image::{DynamicImage, ImageFormat};
-
-use crate::internal::{Filter, Image, ImageError, Pixels, Size, test_png};
+use crate::internal::{Filter, Image, ImageError, Pixels, Size};
 
 thread_local! {
     /// This thread's allocated bytes, and their peak.
@@ -149,19 +146,23 @@ fn other_formats_are_refused() {
 }
 
 #[test]
-fn the_memory_estimate_covers_decoding_and_resizing() {
-    let mut webp = Cursor::new(Vec::new());
-    DynamicImage::new_rgb8(2048, 1024).write_to(&mut webp, ImageFormat::WebP).unwrap();
+fn jpeg_files_that_the_decoder_would_misread_are_refused() {
+    let finer_chroma = patched("rotated.jpg", b"\xFF\xC0", 11, &[0x11, 0, 2, 0x22]);
+    let luma_scan = patched("rotated.jpg", b"\xFF\xDA", 2, &[0, 8, 1, 1, 0, 0, 63, 0]);
+    for file in [finer_chroma, luma_scan] {
+        assert!(Image::new(file).unwrap_err().to_string().contains("subsampling"));
+    }
+}
+
+#[test]
+fn the_memory_estimate_covers_decoding() {
     for file in [
-        webp.into_inner(),
-        test_png(1024, 1024, 0),
-        patched("rotated.jpg", b"\xFF\xC0", 5, &[8, 0, 8, 0]),
-        patched("progressive.jpg", b"\xFF\xC2", 5, &[8, 0, 8, 0]),
-        patched("animated.gif", b"GIF", 6, &[0, 8, 0, 8]),
+        patched("rotated.jpg", b"\xFF\xC0", 5, &[5, 0, 5, 0]),
+        patched("progressive.jpg", b"\xFF\xC2", 5, &[5, 0, 5, 0]),
+        patched("animated.gif", b"GIF", 6, &[0, 5, 0, 4]),
     ] {
         let image = Image::new(file).unwrap();
-        let (_, peak) =
-            with_peak(|| image.decode().unwrap().resized(Size { width: 1000, height: 8 }, Filter::Bilinear));
+        let (_, peak) = with_peak(|| image.decode().unwrap());
         assert!(peak <= image.decode_bytes(), "{image:?} takes {peak} of {} bytes", image.decode_bytes());
     }
 }

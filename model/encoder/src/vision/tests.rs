@@ -62,7 +62,7 @@ fn check_tower(name: &str, config: &TowerConfig, tensors: &Tensors) {
         let scale = expected.iter().map(|value| value.abs()).fold(0.0, f32::max);
         let error = rows.iter().zip(&expected).map(|(a, b)| (a - b).abs()).max_by(f32::total_cmp).unwrap();
         println!("{name}, {file}: off by {error:e} in values up to {scale}");
-        assert!(error < 1e-5 * scale, "{name}, {file}");
+        assert!(error < 1e-5, "{name}, {file}");
     }
 }
 
@@ -294,9 +294,11 @@ fn the_key_changes_with_the_image_its_size_and_the_tower() {
 fn images_of_any_shape_fill_their_layout_within_the_memory_estimate() {
     for (name, architecture) in [("qwen3-vl-moe", "qwen3vlmoe"), ("idefics3", "llama"), ("gemma4", "gemma4")] {
         let config = TowerConfig::from_gguf(&header(&mmproj(name).to_bytes()), &language_model(architecture));
-        let (config, cap, mut cpu) = (config.unwrap().unwrap(), 150, Cpu::new(1));
+        let (config, mut cpu) = (config.unwrap().unwrap(), Cpu::new(1));
         let tower = Tower::load(&config, &checkpoint(name).1).unwrap();
-        for (width, height) in [(1, 1), (900, 1), (2, 900), (120, 80)] {
+        // Qwen's tokens are the cheapest, so it alone gets enough for two steps of merging.
+        let most = if config.mrope.is_some() { 140 } else { 45 };
+        for (width, height, cap) in [(1, 1, 6), (200, 1, 6), (2, 200, 6), (104, 80, most)] {
             let (image, mut rows) = (Image::new(test_png(width, height, 0)).unwrap(), Vec::new());
             let peak = peak_bytes(|| rows = tower.encode(&image, cap, &mut cpu, &mut || true).unwrap());
             assert_eq!(rows.len(), config.layout(&image, cap).tokens() * config.row_width());
