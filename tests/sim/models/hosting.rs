@@ -439,6 +439,7 @@ fn idle_node_reconciles_again_only_after_a_change_or_a_failure() {
         unleased_bytes: 0,
         adapter_bytes: 0,
         adapter_bytes_loaded: 0,
+        encoders: Default::default(),
         has_unreadable_trunk: false,
         lost_engine: None,
     };
