@@ -32,6 +32,7 @@ use coel_model::{
         tensors::Tensors,
     },
 };
+use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;
 
 use crate::{
@@ -49,8 +50,12 @@ fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vision").join(name)
 }
 
+/// A file's tensors, except for pixels.
 fn tensors(file: &Path) -> Tensors {
-    Tensors::parse(WeightBytes::map(file).unwrap(), "reference").unwrap()
+    let bytes = WeightBytes::map(file).unwrap();
+    let all = SafeTensors::deserialize(bytes.as_slice()).unwrap();
+    let floats = safetensors::serialize(all.iter().filter(|(_, tensor)| tensor.dtype() != Dtype::U8), None).unwrap();
+    Tensors::parse(floats.into(), "reference").unwrap()
 }
 
 #[derive(Deserialize)]
