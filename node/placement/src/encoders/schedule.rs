@@ -26,6 +26,8 @@ pub struct EncoderNode {
     /// Whether the weights are on its disk.
     pub is_stored: bool,
     pub is_loaded: bool,
+    /// The memory that it keeps set aside because it has run the encoder.
+    pub aside_bytes: u64,
     /// The entry node's unfinished calls to it in the request's lane.
     pub calls: usize,
     /// 0 for the entry node itself.
@@ -72,9 +74,10 @@ pub struct Schedule {
 impl Schedule {
     pub fn new(lane: Lane, mut nodes: Vec<EncoderNode>, chunks: usize) -> Self {
         nodes.sort_by_key(|it| {
-            // Encoding an image takes long enough to repay a download to a faster node.
-            let threads = Reverse(if lane == Lane::Image { it.threads } else { 0 });
-            (it.is_impaired, threads, !it.is_stored, it.calls, !it.is_loaded, it.round_trip_us, it.node)
+            // Encoding an image takes long enough to repay a download to a faster node. Among equal nodes, keep the
+            // one whose KV pools have already made room.
+            let for_image = Reverse((lane == Lane::Image).then_some((it.threads, it.aside_bytes)));
+            (it.is_impaired, for_image, !it.is_stored, it.calls, !it.is_loaded, it.round_trip_us, it.node)
         });
         let (full, hosts) = Default::default();
         Self { candidates: nodes.into(), full, hosts, asked: 0, unfinished: (0..chunks).collect() }

@@ -160,7 +160,11 @@ impl Encoders {
         if self.loaded(&encoder, 0).is_none() {
             node.store.fetch(model, &encoder.entry).await.map_err(Fault::Unavailable)?;
         }
-        let _turn = node.borrowing.lock().await;
+        // An encoder whose memory is free passes one that waits for a chat model, if both fit.
+        let now = node.loans.accounts();
+        let passes =
+            !displaces && now.awaited_bytes > 0 && now.held_bytes + now.awaited_bytes + bytes <= now.room(true);
+        let _turn = if passes { None } else { Some(node.borrowing.lock().await) };
         let left = self.check_room(model, bytes, displaces)?;
         // A tower gets a margin, so that each larger photo does not resize the KV pool again.
         let peak = bytes + if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
@@ -222,9 +226,9 @@ impl Encoders {
         let allowance = *node.view.offer().allowance().borrow();
         let used_bytes = accounts.budget_bytes - accounts.unused_bytes() + accounts.held_bytes;
         let is_pressed = allowance.critical || allowance.memory_bytes.is_some_and(|allowed| allowed < used_bytes);
+        let is_orphan = |id| !state.is_embedder(id) && state.resident(id).is_none();
         let stays = |id: &ModelId, hosted: &Arc<Hosted>| {
-            let is_orphan = !state.is_embedder(*id) && state.resident(*id).is_none();
-            let idle_max = match is_orphan || accounts.held_bytes > accounts.room(false) {
+            let idle_max = match is_orphan(*id) || accounts.held_bytes > accounts.room(false) {
                 _ if is_pressed => SWEEP_PERIOD,
                 true => IDLE_MAX_UNWELCOME,
                 false => IDLE_MAX,
@@ -235,17 +239,21 @@ impl Encoders {
         };
         node.hosted.send_if_modified(|all| all.extract_if(.., |id, hosted| !stays(id, hosted)).count() > 0);
 
-        let embedders = known.values().filter(|it| it.kind() != ModelKind::Vision);
-        let needs = embedders.filter_map(|it| Some((it.model, it.memory_bytes(&Job::Load { decode_bytes: 0 }).ok()?)));
+        let needs = known.values().filter_map(|it| Some((it.model, it.expected_bytes()?)));
         let (unused, mut aside_bytes) = (set_aside(accounts.budget_bytes, needs.collect()), 0u64);
         lock(&node.records).retain(|id, _| known.contains_key(id));
         for &id in known.keys() {
-            let used = self.record(id).change(|it| {
+            let record = self.record(id);
+            let (is_loading, is_loaded) = (record.loading.try_lock().is_err(), self.memory_bytes(id) > 0);
+            let used = record.change(|it| {
+                if is_orphan(id) && !is_loading && !is_loaded {
+                    it.aside_bytes = 0;
+                }
                 it.tokenizer.take_if(|(_, used_at)| used_at.elapsed() >= IDLE_MAX);
                 it.aside_bytes
             });
             aside_bytes = aside_bytes.saturating_add(used.max(unused.get(&id).copied().unwrap_or(0)));
-            let advert = EncoderAdvert { threads: compute_threads(), is_loaded: self.memory_bytes(id) > 0 };
+            let advert = EncoderAdvert { threads: compute_threads(), is_loaded, aside_bytes: used };
             node.view.offer().for_model(id).set_encoder(advert);
         }
         node.loans.change(|accounts| accounts.aside_bytes = aside_bytes);

@@ -13,6 +13,9 @@ use coel_store::internal::{EncoderEntry, MeshState};
 use coel_store::{BlobId, ModelId};
 use serde::{Deserialize, Serialize};
 
+/// Memory is set aside for inputs up to this length. Longer ones are rare, and can need gigabytes.
+const EXPECTED_TOKENS_MAX: usize = 8192;
+
 /// One call to a host. Its result is a list of floats.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Job {
@@ -67,6 +70,12 @@ pub(super) enum Weights {
     Embedder(Box<Embedder>),
 }
 
+/// An embedding model's memory beside its blob, while it runs a query and a bulk job of `tokens`.
+fn working_bytes(config: &EmbedderConfig, tokens: usize) -> u64 {
+    let passes = [Lane::Query.chunk_tokens(), tokens.max(Lane::Bulk.chunk_tokens())];
+    config.vector_bytes() + passes.map(|tokens| config.scratch_bytes(tokens)).iter().sum::<u64>()
+}
+
 fn wrong_kind() -> Fault {
     Fault::Invalid("the model does not take this kind of input".into())
 }
@@ -98,19 +107,15 @@ impl Registered {
 
     /// The weights, and the working memory of `job` beside any job of another lane. Fails for a job that no host runs.
     pub fn memory_bytes(&self, job: &Job) -> Result<u64, Fault> {
-        let embedder = |config: &EmbedderConfig, tokens: usize| {
-            let passes = [Lane::Query.chunk_tokens(), tokens.max(Lane::Bulk.chunk_tokens())];
-            config.vector_bytes() + passes.map(|tokens| config.scratch_bytes(tokens)).iter().sum::<u64>()
-        };
         let scratch = match (&self.config, job) {
-            (Config::Embedder(config), Job::Load { .. }) => embedder(config, 0),
+            (Config::Embedder(config), Job::Load { .. }) => working_bytes(config, 0),
             (Config::Embedder(config), Job::Embed { lane, inputs }) if *lane != Lane::Image => {
                 inputs.iter().try_for_each(|input| config.check(input)).map_err(Fault::Invalid)?;
                 let tokens: usize = inputs.iter().map(|input| input.tokens.len()).sum();
                 if tokens > lane.chunk_tokens() && (*lane, inputs.len()) != (Lane::Bulk, 1) {
                     return Err(Fault::Invalid(format!("a chunk of {tokens} tokens is too long")));
                 }
-                embedder(config, tokens)
+                working_bytes(config, tokens)
             }
             (Config::Tower(config), Job::Load { decode_bytes }) => {
                 config.scratch_bytes(config.tokens_default()).saturating_add(*decode_bytes)
@@ -121,6 +126,12 @@ impl Registered {
             _ => return Err(wrong_kind()),
         };
         Ok(self.entry.weights.bytes.saturating_add(scratch))
+    }
+
+    /// The memory to set aside before the first use. `None` for a tower, which many users never need.
+    pub fn expected_bytes(&self) -> Option<u64> {
+        let Config::Embedder(config) = &self.config else { return None };
+        Some(self.entry.weights.bytes.saturating_add(working_bytes(config, config.tokens_max.min(EXPECTED_TOKENS_MAX))))
     }
 
     /// The number of floats that `job` returns.

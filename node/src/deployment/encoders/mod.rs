@@ -82,8 +82,6 @@ struct Usage {
     tokenizer: Option<(Arc<OnceCell<Arc<EmbeddingTokenizer>>>, Instant)>,
     /// The memory that stays set aside for it because it has run here.
     aside_bytes: u64,
-    /// The decoding memory of the largest image that [`Encoders::prepare_tower`] has prepared for.
-    prepared_bytes: u64,
 }
 
 impl Record {
@@ -146,18 +144,18 @@ impl Encoders {
         Ok(rows.swap_remove(0))
     }
 
-    /// Loads the tower before this node admits a request with its largest image so far. That may shrink a KV pool,
-    /// which would otherwise wait for that request. A failure is left to the request, whose images may all be cached.
+    /// Loads the tower before a request is admitted, unless some node has set enough memory aside for `images`. That
+    /// may shrink a KV pool, which would otherwise wait for that request. A failure is left to the request, whose
+    /// images may all be cached.
     pub async fn prepare_tower(&self, model: ModelId, images: &ChatImages) {
         let largest = (0..images.len()).filter_map(|index| images.get(index)).map(Image::decode_bytes).max();
         let Some((decode_bytes, tower)) = largest.and_then(|bytes| Some((bytes, self.find(model).ok()?))) else {
             return;
         };
-        let record = self.record(model);
-        if decode_bytes > record.change(|it| it.prepared_bytes)
-            && self.dispatch(&tower, Lane::Image, vec![Job::Load { decode_bytes }]).await.is_ok()
-        {
-            record.change(|it| it.prepared_bytes = it.prepared_bytes.max(decode_bytes));
+        let job = Job::Load { decode_bytes };
+        let aside_bytes = self.0.view.encoder_nodes(model).iter().map(|it| it.aside_bytes).max();
+        if tower.memory_bytes(&job).ok() > aside_bytes {
+            let _ = self.dispatch(&tower, Lane::Image, vec![job]).await;
         }
     }
 

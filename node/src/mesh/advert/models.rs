@@ -41,6 +41,8 @@ pub(crate) struct EncoderAdvert {
     /// The CPU threads that it would compute on.
     pub threads: usize,
     pub is_loaded: bool,
+    /// The memory that it keeps set aside because it has run the encoder.
+    pub aside_bytes: u64,
 }
 
 /// A member's offer to one model, and its activity for it.

@@ -163,7 +163,7 @@ impl MeshView {
             self.node_budget(node, peer).filter(|budget| budget.memory_bytes > 0)?;
             let ModelAdvert { encoder, encoder_disk, allowance, .. } =
                 self.advert_for(Some(model), node, peer).unwrap_or_default();
-            let EncoderAdvert { threads, is_loaded } = encoder.unwrap_or_default();
+            let EncoderAdvert { threads, is_loaded, aside_bytes } = encoder.unwrap_or_default();
             let is_leaving = state.members.get(&node)?.leaving;
             Some(EncoderNode {
                 node,
@@ -171,6 +171,7 @@ impl MeshView {
                 threads,
                 is_stored: is_loaded || encoder_disk.is_some_and(|disk| disk.held == Some(entry.weights.id)),
                 is_loaded,
+                aside_bytes,
                 calls: 0,
                 round_trip_us: peer.map_or(0, |_| round_trips.get(&node).copied().unwrap_or(u32::MAX)),
             })
