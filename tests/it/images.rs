@@ -105,8 +105,10 @@ async fn check_chat(mesh: &Mesh, entry: usize, alone: &Client, seed: u8) -> Valu
     assert_eq!(other.usage["prompt_tokens"], first.usage["prompt_tokens"]);
     assert!(other.cached_tokens() <= PAGE_TOKENS && other.tokens != first.tokens, "{}", other.usage);
 
-    let file = test_png(90, 60, seed);
-    let damaged = request(json!([image(&file), image(&file[..file.len() / 2])]), 8);
+    // Damage within the pixel data is found only by the node that encodes the image.
+    let [whole, mut file] = [seed; 2].map(|seed| test_png(90, 60, seed));
+    file[60..100].fill(0xff);
+    let damaged = request(json!([image(&whole), image(&file)]), 8);
     let error = format!("{:#}", entry.complete(damaged).await.unwrap_err());
     assert!(error.contains("image 2 of 2"), "{error}");
     first.usage

@@ -162,12 +162,17 @@ fn encode(
                 None => Ok(Encoded { tokens, thinking: false, images: None }),
             };
         }
-        Prompt::Text(text) => ("prompt", images.as_ref().map(|images| images.render_text(&text)).unwrap_or(text), true),
+        Prompt::Text(text) => ("prompt", text, true),
         Prompt::Chat(conversation) => ("messages", render(meta, &conversation, images.as_ref(), limit)?, false),
     };
+    let templated = if add_special { 0 } else { text.len() };
     let thinking = !add_special && meta.text.open_reply(&mut text, prefill);
     let tokens = match &mut images {
-        Some(images) => images.encode(&meta.text.tokenizer, &text, add_special),
+        Some(images) => {
+            // No template has written the markers of images in a plain prompt or in the beginning of a reply.
+            let rest = images.render_text(&text.split_off(text.floor_char_boundary(templated)));
+            images.encode(&meta.text.tokenizer, &(text + rest.as_str()), add_special)
+        }
         None => meta.text.tokenizer.encode_in_pieces(&text, add_special),
     };
     let tokens = tokens.map_err(|error| fault(param, error.to_string()))?;
