@@ -114,8 +114,10 @@ pub(crate) async fn converse_with(
             return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
         }
         Incoming::Adapter(request) => {
+            let state = node.view.mesh();
+            let has_others = state.models.keys().any(|id| Some(*id) != state.default);
             let reply = match request {
-                AdapterRequest::List { only: None } if asked.is_none() && node.view.mesh().models.len() > 1 => {
+                AdapterRequest::List { only: None } if asked.is_none() && has_others => {
                     adapters::list_all(&node.of_each_model(deployments)).await
                 }
                 request => async { adapters::handle(&mut conversation, &scoped()?, request).await }.await,

@@ -22,7 +22,7 @@ use super::ollama::OllamaModel;
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
 use super::turn::Turn;
-use crate::base::system::run_blocking;
+use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoder_files::{Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
 use crate::config::Size;
@@ -99,6 +99,8 @@ pub(super) async fn register_embedder(
     mut context: ImportContext,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
+    // Checking a multilingual tokenizer leaves hundreds of megabytes in the heap.
+    run_blocking(trim_heap).await;
     let (state, manifest) = (importer.view.mesh(), entry.manifest());
     let (config, id) = (EmbedderConfig::from_json(entry.config.as_bytes())?, id_of(&manifest)?);
     context.provenance.replaces = predecessor(&state, &context.origin);

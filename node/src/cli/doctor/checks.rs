@@ -172,11 +172,11 @@ pub fn relays(status: &Status) -> Option<Finding> {
     (!names.is_empty()).then(|| passed("network", found))
 }
 
-/// Reports the node's warnings, relays and readiness.
-pub fn mesh(status: &Status) -> Vec<Finding> {
+/// Reports the node's warnings, relays and readiness. A mesh that `only_embeds` is healthy without a chat model.
+pub fn mesh(status: &Status, only_embeds: bool) -> Vec<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
     let answers = match &status.readiness.waiting_for {
-        Some(why) if own.is_some_and(|own| own.store_only) => passed(SERVING, why),
+        Some(why) if only_embeds || own.is_some_and(|own| own.store_only) => passed(SERVING, why),
         None => passed(SERVING, "this node serves requests"),
         Some(why) => failed(SERVING, format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
     };

@@ -32,14 +32,18 @@ fn entry(model: &CloudCheckpoint, source: &CloudCheckpoint, weights: BlobEntry) 
 
 /// The weights in `source`, if they were pulled from the same version of its files before and a live member has them.
 async fn pulled_before(importer: &Importer, model: &CloudCheckpoint, source: &CloudCheckpoint) -> Option<BlobEntry> {
-    let (state, found, version) = (importer.view.mesh(), source.encoder()?, version_of(source)?);
-    let (part, read) = (&found.part, found.entry(BlobEntry::default()));
-    // On the Hub, a version is a hash of the content. Elsewhere it is meaningful only at one address.
+    let (state, found, version) = (importer.view.mesh(), source.encoder()?, version_of(source));
+    let (bytes, read) = (found.part.header().len() as u64 + found.part.data_bytes(), found.entry(BlobEntry::default()));
+    // On the Hub, a version is a hash of the content. Elsewhere it is meaningful only at one address. A mirror may
+    // list no versions, but the files of one commit do not change.
     let is_same = |entry: &&Arc<EncoderEntry>| {
-        (entry.version, entry.weights.bytes) == (Some(version), part.header().len() as u64 + part.data_bytes())
+        let is_from_there = entry.source.is_some() && entry.source == source_of(model);
+        let has_version =
+            version.is_some() && entry.version == version && (is_from_there || model.location().is_on_hub());
+        (has_version || (is_from_there && version.is_none() && model.location().is_pinned()))
+            && (&entry.weight_type, entry.weights.bytes) == (&read.weight_type, bytes)
             // These come from a GGUF file's header, which is checked only with the whole file.
             && (!read.is_gguf || (&entry.config, &entry.files) == (&read.config, &read.files))
-            && (model.location().is_on_hub() || (entry.source.is_some() && entry.source == source_of(model)))
     };
     let weights = state.encoders().map(|(_, entry)| entry).find(is_same)?.weights.clone();
     let (blobs, id) = (importer.blobs.clone(), weights.id);
