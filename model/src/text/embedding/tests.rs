@@ -140,3 +140,10 @@ fn damaged_and_foreign_tokenizers_are_refused() {
         assert!(message.contains(words), "{message}");
     }
 }
+
+#[test]
+fn the_generated_file_that_is_part_of_a_models_id_is_stable() {
+    for (model, hash) in [("bert", "21bb356c708fe37b"), ("xlm-roberta", "e34900a48fdb716a")] {
+        assert_eq!(&blake3::hash(&embedder_tokenizer(&header(model).0).unwrap()).to_hex()[..16], hash, "{model}");
+    }
+}
