@@ -223,7 +223,7 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
         let [one, other] = images.map(|path| path.to_str().unwrap());
         coel_at(&data, ["chat", QUESTION, "--max-tokens", "12", "--image", one, "--image", other]).await
     };
-    let reply = browser.value("sent.messages[1].content + '\\n'").await;
+    let reply = browser.value("sent.messages[1].content.trim()").await;
     assert_eq!(chat([&first, &second]).await.printed(), reply);
     assert_ne!(chat([&second, &first]).await.printed(), reply);
     chat([&first, &text]).await.refused(1, &["config.json", "PNG"]);

@@ -34,7 +34,7 @@ VISION = "HuggingFaceTB/SmolVLM-256M-Instruct"
 EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 MANUAL = Path(__file__).resolve().parents[2] / "docs"
 QUERIES = {
-    "How do I train a LoRA adapter on my own dataset?": "fine-tuning.md",
+    "How do I serve a LoRA adapter?": "adapters.md",
     "Run on an NVIDIA graphics card with CUDA": "gpu.md",
     "Connect machines behind a NAT through a relay": "networking.md",
     "Make the reply follow a JSON schema": "structured-output.md",

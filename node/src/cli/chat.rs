@@ -112,8 +112,8 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
     }
     let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
     // Refuse an embedding model before the user types a message. Other errors are left to the first request.
-    if let (None, Some(node), Some(id)) = (&args.prompt, &local, request["model"].as_str())
-        && let Ok(listed) = api.model(node, id).await
+    if let (Some(node), Some(id)) = (&local, request["model"].as_str())
+        && let Ok(Ok(listed)) = tokio::time::timeout(api::LISTING_TIMEOUT, api.model(node, id)).await
     {
         listed.check_chats(&model_name)?;
     }
@@ -146,6 +146,9 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
 pub(super) fn selected_model(status: &FullStatus) -> Result<&ModelInfo, Failure> {
     status.selected_model().ok_or_else(|| match status.any_import() {
         Some(import) => Failure::new(format!("no model is ready yet; {}", import.with_model())),
+        None if !status.models.is_empty() => {
+            Failure::new("no chat model is registered in this mesh; start one with `coel run MODEL`")
+        }
         None => Failure::new("no model is registered in this mesh; start one with `coel run MODEL`"),
     })
 }

@@ -172,6 +172,10 @@ pub(super) async fn respond(
     let keepalive = if reply.reports_progress() { app.keepalive.min(PROGRESS_PERIOD) } else { app.keepalive };
     let may_load_tower = !images.files.is_empty();
     let events = Events::new(app.closing.clone(), app.turns.hold(images.bytes())?);
+    if let Some(turn) = &mut turn {
+        // The files have replaced their Base64 text.
+        turn.discount(images.bytes() / 3 * 4);
+    }
     let mut submission = submit(app.clone(), target.clone(), (asked, images.files), options, events).boxed();
     let source = loop {
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {

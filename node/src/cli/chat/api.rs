@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest gap between chunks before a node counts as lost. A healthy node sends a chunk at least every 5 s. The
 /// timeout is needed because a machine that loses power does not close its connections.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
-const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's API.
 #[derive(Debug, Clone, PartialEq, Eq)]

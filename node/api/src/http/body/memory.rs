@@ -238,6 +238,11 @@ pub(in crate::http) struct Parsed {
 }
 
 impl Parsed {
+    /// Stops counting `bytes` of the body that have been freed.
+    pub fn discount(&mut self, bytes: usize) {
+        self.size.bytes = self.size.bytes.saturating_sub(bytes);
+    }
+
     /// Releases the parsing lock while this body waits for its model to load, and reserves its memory in the pool for
     /// kept data instead. Does nothing if that pool is too full.
     pub fn park(&mut self) {

@@ -46,7 +46,8 @@ function attach(files) {
 async function read(file) {
   const model = chosenModel(), name = inline(file.name);
   if (model && model.kind !== "vision") throw new Error(`${model.name} reads only text.`);
-  if (!TYPES.includes(file.type)) throw new Error(`${name} is not a PNG, JPEG, WebP or GIF image.`);
+  // A file without an extension has no type, and is left to the node.
+  if (file.type && !TYPES.includes(file.type)) throw new Error(`${name} is not a PNG, JPEG, WebP or GIF image.`);
   if (file.size > FILE_BYTES_MAX) throw new Error(`${name} is larger than ${bytes(FILE_BYTES_MAX)}.`);
   const url = await new Promise((resolve, reject) => {
     const reader = new FileReader();
@@ -95,7 +96,7 @@ export function withImages(turns, model) {
     omitted++;
     return { type: "text", text: "[image omitted]" };
   };
-  const message = ({ role, content, images }) => ({ role, content: images?.length ? [...images.toReversed().map(part).reverse(), { type: "text", text: content }] : content });
+  const message = ({ role, content, images }) => ({ role, content: images?.length ? [...[...images].reverse().map(part).reverse(), { type: "text", text: content }] : content });
   const messages = [...turns].reverse().map(message).reverse();
   return { messages, omitted };
 }
