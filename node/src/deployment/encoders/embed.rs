@@ -64,8 +64,8 @@ impl Encoders {
         let lengths: Vec<_> = inputs.iter().map(|input| input.tokens.len()).collect();
         let (lane, mut inputs) = (Lane::of(&lengths, config.is_reranker()), inputs.into_iter());
         let mut jobs = Vec::new();
-        for chunk in chunks(&lengths, lane.chunk_tokens()) {
-            jobs.push(Job::Embed { lane, inputs: inputs.by_ref().take(chunk.len()).collect() });
+        for count in job_sizes(&lengths, lane.chunk_tokens(), self.hosts(model).len()) {
+            jobs.push(Job::Embed { lane, inputs: inputs.by_ref().take(count).collect() });
         }
         let mut vectors = Vec::with_capacity(lengths.len());
         for floats in self.dispatch(&encoder, lane, jobs).await? {
@@ -85,6 +85,17 @@ impl Encoders {
         details.context_tokens = config.tokens_max;
         Some(details)
     }
+}
+
+/// The number of inputs in each job of up to `tokens`. With several `hosts`, the last job of each is cut into quarters,
+/// so that they finish together.
+fn job_sizes(lengths: &[usize], tokens: usize, hosts: usize) -> Vec<usize> {
+    let mut jobs = chunks(lengths, tokens);
+    if hosts > 1 && jobs.len() > 1 {
+        let tail = jobs.split_off(jobs.len().saturating_sub(hosts));
+        jobs.extend(chunks(&lengths[tail[0].start..], tokens / 4));
+    }
+    jobs.into_iter().map(|job| job.len()).collect()
 }
 
 /// The inputs with at most `limit` tokens each, and how many were truncated. Stops early once the request is `dropped`.
@@ -116,4 +127,17 @@ fn tokenize(
         inputs.push(input);
     }
     Ok((inputs, truncated))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::job_sizes;
+
+    #[test]
+    fn the_last_jobs_are_smaller_only_if_several_hosts_share_a_batch() {
+        assert_eq!(job_sizes(&[1; 19], 8, 1), [8, 8, 3]);
+        assert_eq!(job_sizes(&[1; 19], 8, 2), [8, 2, 2, 2, 2, 2, 1]);
+        assert_eq!(job_sizes(&[1, 9, 1], 8, 5), [1, 1, 1]);
+        assert_eq!(job_sizes(&[1; 8], 8, 2), [8]);
+    }
 }
