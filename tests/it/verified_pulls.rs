@@ -101,6 +101,7 @@ async fn damage_in_a_gguf_header_or_in_the_cache_is_repaired() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_checked_pull_survives_the_loss_of_a_helper() {
     let _turn = turn().await;
     let hub = hub().await;
@@ -120,6 +121,27 @@ async fn a_checked_pull_survives_the_loss_of_a_helper() {
     let model: ModelInfo = guarded(coel_node::internal::add_model(&data, &request, true, &mut kill)).await.unwrap();
     assert!(is_killed);
     assert_eq!(model.id, id(&coel_at(&data, ["model", "import", fixture().to_str().unwrap()]).await));
+}
+
+#[tokio::test]
+async fn a_helper_that_leaves_waits_for_the_pull_and_hands_over_its_share() {
+    let _turn = turn().await;
+    let hub = hub().await;
+    let mut mesh = mesh(&hub, &["a", "b"]).await;
+    let ([puller, helper], (weights, described)) = ([0, 1].map(|node| mesh.nodes()[node].data()), bytes());
+    hub.limit(weights / 120);
+    let leaving = async {
+        until(&mut mesh, 1, "it helps", |status| status.importing.as_ref().is_some_and(|it| it.done > 0)).await;
+        let mut leave = start(&helper, ["leave"]);
+        let mut said = BufReader::new(leave.stderr.take().unwrap()).lines();
+        while !said.next_line().await.unwrap().expect("it waits").contains("waiting for a running import") {}
+        hub.limit(0);
+        while said.next_line().await.unwrap().is_some() {}
+        assert!(leave.wait().await.unwrap().success());
+    };
+    tokio::join!(coel_at(&puller, ["model", "pull", REPOSITORY]), guarded(leaving)).0.printed();
+    coel_at(&puller, ["chat", QUESTION]).await.printed();
+    assert!(hub.bytes_sent() <= weights + 2 * described, "{} bytes for {weights}", hub.bytes_sent());
 }
 
 #[tokio::test]

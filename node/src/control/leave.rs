@@ -11,6 +11,7 @@ use tracing::warn;
 use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
 use super::handover::Handover;
 use super::weights::{self, Talk};
+use crate::catalog::imports::Imports;
 use crate::catalog::inventory::checks::Checks;
 use crate::deployment::Deployments;
 use crate::mesh::{MeshView, prompt_cache};
@@ -19,6 +20,9 @@ use crate::mesh::{MeshView, prompt_cache};
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
 /// Time limit for draining running requests. Those that take longer are aborted with an error to their clients.
 const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for an import that starts after the requests were drained.
+const LATE_IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 /// The residency of the view's model, if that is loaded.
 pub(super) fn resident(view: &MeshView) -> Option<Resident> {
@@ -87,6 +91,17 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
     }
 }
 
+/// Waits for the imports and pulls that this node takes part in. It may have the only copy of their weights, which can
+/// be handed over only once the model is registered.
+async fn until_imported(imports: &Imports, talk: &Talk) {
+    let mut idle = std::pin::pin!(imports.until_idle());
+    while timeout(PROGRESS_PERIOD, &mut idle).await.is_err() {
+        if let Some(import) = imports.progress() {
+            talk.progress("waiting for a running import or pull", import.done, import.total);
+        }
+    }
+}
+
 /// Copies to other nodes the weights and adapters that only this one has.
 async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, talk: &Talk) -> Result<(), String> {
     for model in models {
@@ -144,6 +159,7 @@ pub(super) async fn leave(
                     status` shows why"
             .into());
     }
+    until_imported(&handles.importer.imports, &talk).await;
     // Drain before leaving: peers compute for this node's requests only while it is a member.
     handles.answers.close();
     if timeout(REQUEST_DRAIN_TIMEOUT, handles.answers.idle()).await.is_err() {
@@ -157,7 +173,15 @@ pub(super) async fn leave(
         hand_over_last_copies(&handles.of_each_model(deployments), &mut checks, &talk)
             .await
             .inspect_err(|_| handles.answers.open())?;
-        if view.unscoped().mesh().models.keys().eq(before.models.keys()) {
+        let (is_importing, now) = (handles.importer.imports.is_running(), view.unscoped().mesh());
+        if is_importing {
+            // The API is closed by now, so this wait must be short.
+            if timeout(LATE_IMPORT_TIMEOUT, handles.importer.imports.until_idle()).await.is_err() {
+                handles.answers.open();
+                return Err("an import or a pull has started on this node; run `coel leave` again".into());
+            }
+            view.catch_up().await;
+        } else if now.models.keys().eq(before.models.keys()) && now.encoders().eq(before.encoders()) {
             break;
         }
     }

@@ -110,6 +110,8 @@ pub enum Bug {
     ImportsDuringARemoval,
     /// Hosting keeps its stored trunk as if the other nodes had space for the experts.
     OverratesOtherDisks,
+    /// A node leaves with its share of a pull that is not registered yet.
+    LeavesDuringAPull,
 }
 
 /// One history.

@@ -203,6 +203,9 @@ impl Driver {
             (self.now() - began < HANDOVER_DEADLINE).then_some(())?;
             self.sleep(TICK).await;
         }
+        while self.guards().is_importing() && !self.scene.has(Bug::LeavesDuringAPull) {
+            self.sleep(TICK).await;
+        }
         strands_nobody()?;
         loop {
             let before = self.whole();

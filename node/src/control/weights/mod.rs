@@ -256,7 +256,7 @@ impl Talk {
     }
 
     /// Reports progress. Only the latest value matters, so it is dropped if the channel is full.
-    fn progress(&self, what: &str, done: u64, total: u64) {
+    pub(super) fn progress(&self, what: &str, done: u64, total: u64) {
         let _ = self.to.try_send(Reply::Progress { what: what.to_owned(), done, total });
     }
 

@@ -80,6 +80,10 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
     let bytes = checkpoint.parts().iter().map(Part::data_bytes).sum();
     let helping = &*helping.insert(helper.imports.help(&location.to_string(), bytes));
     if wants_kept(&first) {
+        // A leaving node may be gone before this pull is registered, and would take its share along.
+        if helper.parts.is_leaving() {
+            return Err("it is leaving the mesh".into());
+        }
         let kept = helper.parts.kept(&checkpoint).await.map_err(|error| error.to_string())?;
         info!(%location, "pulling a model together with other nodes");
         send(stream, encode_kept(kept, helper.parts.space_bytes(&checkpoint).await)).await?;

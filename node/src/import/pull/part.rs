@@ -87,6 +87,10 @@ impl PartPuller {
         Self { disk: Some(Arc::new(disk)), ..self }
     }
 
+    pub(super) fn is_leaving(&self) -> bool {
+        self.disk.as_deref().is_some_and(Disk::is_leaving)
+    }
+
     /// The disk, if the mesh has models that share it.
     pub(super) fn shared_disk(&self) -> Option<&Disk> {
         self.disk.as_deref().filter(|disk| disk.has_others(None))

@@ -108,6 +108,11 @@ impl Disk {
         let _ = self.view.update(Update::Sync).await;
     }
 
+    /// Whether this node has begun to leave the mesh.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.view.mesh().members.get(&self.view.node()).is_some_and(|member| member.leaving)
+    }
+
     /// The disk budget to offer for `model`.
     pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
         let budget = self.blobs.usage().budget_bytes?;

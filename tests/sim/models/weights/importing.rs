@@ -156,8 +156,8 @@ impl Driver {
     async fn pull(&self, id: ModelId, damaged_downloads: u8, links: &mut Vec<Link>) -> Option<()> {
         let (own, mut lanes) = (self.log.node_id(), Vec::new());
         for node in self.members().up() {
-            let greet = move |peer: Driver| async move { (peer.pin(id, own), peer.disk(|disk| disk.free_bytes())) };
-            if let Some((link, free_bytes)) = self.call(node, greet).await {
+            let greet = move |peer: Driver| async move { (peer.help(id, own), peer.disk(|disk| disk.free_bytes())) };
+            if let Some((Some(link), free_bytes)) = self.call(node, greet).await {
                 links.push(link);
                 lanes.extend((free_bytes > 0).then_some(node));
             }

@@ -309,6 +309,12 @@ fn a_host_that_cannot_store_its_next_trunk_is_planned_around() {
 }
 
 #[test]
+fn a_helper_that_leaves_during_a_pull_hands_over_its_share() {
+    assert_eq!(history(5472, None).0.violation, None);
+    assert_caught(history, Bug::LeavesDuringAPull, 5472, "left with the last copy");
+}
+
+#[test]
 fn a_seed_with_disks_replays_exactly() {
     crate::seeds(8).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
 }

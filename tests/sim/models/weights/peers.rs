@@ -23,6 +23,8 @@ pub struct Guards {
     pub promised: Promises,
     /// The versions that are being imported, pulled or staged.
     pinned: Vec<ModelId>,
+    /// The pulls that this node has helped with. Each runs while its stream is open.
+    helped: Vec<Weak<()>>,
     /// The numbers of running imports and of running `gc` commands.
     pub imports: usize,
     pub collections: usize,
@@ -31,6 +33,10 @@ pub struct Guards {
 }
 
 impl Guards {
+    pub fn is_importing(&self) -> bool {
+        self.imports > 0 || self.helped.iter().any(|pull| pull.strong_count() > 0)
+    }
+
     pub fn is_pinned(&self, id: &BlobId) -> bool {
         self.pinned.iter().any(|model| catalog::facts(*model).manifest.blobs().any(|blob| blob.id == *id))
     }
@@ -86,6 +92,17 @@ impl Driver {
             pinned.remove(pinned.iter().position(|it| *it == model).expect("it was pinned"));
         });
         link
+    }
+
+    /// Joins a pull, unless this node is leaving.
+    pub fn help(&self, model: ModelId, importer: NodeId) -> Option<Link> {
+        let own = self.log.node_id();
+        if own != importer && self.whole().members.get(&own).is_some_and(|member| member.leaving) {
+            return None;
+        }
+        let link = self.pin(model, importer);
+        self.guards().helped.push(link.far.clone());
+        Some(link)
     }
 
     pub fn is_staying(&self, node: NodeId) -> bool {
