@@ -149,7 +149,9 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     let stored = renamed.as_str();
     let inner = stored.strip_prefix("model.").unwrap_or(stored);
     let (module, rest) = inner.split_once('.').unwrap_or((inner, ""));
-    if spec.family().is_multimodal() {
+    // These two are text models in their own right, so a tower belongs to them only under a multimodal configuration.
+    let is_plain = matches!(spec.family(), Family::Llama | Family::Qwen3) && !spec.is_wrapped;
+    if spec.family().is_multimodal() && !is_plain {
         return match module {
             "language_model" | "text_model" => Some(format!("model.{rest}")),
             _ => (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),

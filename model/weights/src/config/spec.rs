@@ -39,7 +39,7 @@ pub struct ModelSpec {
     logit_softcap: Option<f32>,
     storage: Storage,
     source: Source,
-    /// Whether the model is the `text_config` of a multimodal one. This affects only tensor names in PEFT adapters, so
+    /// Whether the model is the `text_config` of a multimodal one. This affects only how tensors are named in files, so
     /// equality ignores it.
     pub(crate) is_wrapped: bool,
 }
