@@ -37,6 +37,8 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(3);
 const FREEING_MAX: Duration = Duration::from_secs(600);
 /// How often a job starts before it gives up on a node whose chat models keep taking their memory back.
 const STARTS_MAX: usize = 4;
+/// Enough to decode a JPEG file of 16 megapixels.
+const PHOTO_DECODE_BYTES: u64 = 128 << 20;
 
 /// An encoder in memory. Each of its jobs holds a reference.
 pub(super) struct Hosted {
@@ -49,6 +51,12 @@ pub(super) struct Hosted {
 
 fn idle_time(hosted: &Arc<Hosted>) -> Duration {
     if Arc::strong_count(hosted) > 1 { Duration::ZERO } else { lock(&hosted.used_at).elapsed() }
+}
+
+/// The most memory that stays set aside for an unloaded encoder, so that one huge input does not keep a KV pool small.
+fn idle_aside_max(encoder: &Registered) -> u64 {
+    let photo = || encoder.memory_bytes(&Job::Load { decode_bytes: PHOTO_DECODE_BYTES }).ok();
+    encoder.expected_bytes().or_else(|| photo().map(|bytes| bytes.saturating_add(bytes / 4))).unwrap_or(0)
 }
 
 fn unavailable(why: &str) -> Fault {
@@ -242,12 +250,12 @@ impl Encoders {
         let needs = known.values().filter_map(|it| Some((it.model, it.expected_bytes()?)));
         let (unused, mut aside_bytes) = (set_aside(accounts.budget_bytes, needs.collect()), 0u64);
         lock(&node.records).retain(|id, _| known.contains_key(id));
-        for &id in known.keys() {
+        for (&id, encoder) in &known {
             let record = self.record(id);
             let (is_loading, is_loaded) = (record.loading.try_lock().is_err(), self.memory_bytes(id) > 0);
             let used = record.change(|it| {
-                if is_orphan(id) && !is_loading && !is_loaded {
-                    it.aside_bytes = 0;
+                if !is_loading && !is_loaded {
+                    it.aside_bytes = if is_orphan(id) { 0 } else { it.aside_bytes.min(idle_aside_max(encoder)) };
                 }
                 it.tokenizer.take_if(|(_, used_at)| used_at.elapsed() >= IDLE_MAX);
                 it.aside_bytes

@@ -53,19 +53,32 @@ impl RequestHandles {
     pub(super) fn offer_images(&self, model: ModelId, prompt: ImagePrompt) -> RequestImages {
         let ImagePrompt { vision, layout, files, .. } = prompt;
         let store = self.stages.as_ref().map(|stages| stages.images().clone()).unwrap_or_default();
+        let tower = self.tower(model).filter(|tower| tower.weights.id.0 == vision.weights);
         let offer = |(key, image): ([u8; 32], Image)| {
-            let (node, vision) = (self.clone(), vision.clone());
-            store.offer(key, Box::new(move || node.clone().encode(model, vision.clone(), image.clone()).boxed()))
+            let (node, tower, tokens_max) = (self.clone(), tower.clone(), vision.tokens_max);
+            store.offer(
+                key,
+                Box::new(move || node.clone().encode(model, tower.clone(), image.clone(), tokens_max).boxed()),
+            )
         };
         let offers = files.into_iter().map(offer).collect();
         RequestImages { layout, placeholder: Some(vision.placeholder), store, offers }
     }
 
-    async fn encode(self, model: ModelId, vision: Vision, image: Image) -> Result<Vec<f32>, ServiceError> {
+    async fn encode(
+        self,
+        model: ModelId,
+        tower: Option<Arc<EncoderEntry>>,
+        image: Image,
+        tokens_max: usize,
+    ) -> Result<Vec<f32>, ServiceError> {
         let encoders = self.encoders.as_ref().ok_or_else(|| refusal("this node runs no encoders".into()))?;
-        let rows = encoders.encode_image(model, image, vision.tokens_max).await?;
+        let rows = encoders.encode_image(model, image, tokens_max).await?;
         // The rows of another tower must not be cached under this one's keys.
-        if self.tower(model).is_none_or(|tower| tower.weights.id.0 != vision.weights) {
+        if tower
+            .zip(self.tower(model))
+            .is_none_or(|(old, new)| old.weights.id != new.weights.id || old.config != new.config)
+        {
             return Err(ServiceError::NotReady("the model's vision tower was replaced; send the request again".into()));
         }
         Ok(rows)
