@@ -47,6 +47,7 @@ fn render(template: &str, messages: Vec<Message>) -> String {
 #[test]
 fn tokens_and_spans_equal_those_of_transformers() {
     let files = fs::read_dir(path("references")).unwrap().map(|entry| entry.unwrap().path());
+    let files = files.filter(|file| !file.ends_with("sizes.json"));
     let files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|extension| extension == "json")));
     assert!(files.len() >= 3);
     for file in files {
