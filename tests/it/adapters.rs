@@ -257,6 +257,7 @@ async fn a_staged_request_keeps_its_adapter_across_adapter_removal_and_a_stage_r
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_later_member_serves_an_adapter_after_a_restart_without_the_node_that_published_it() {
     let _turn = turn().await;
     let node = |name| spec(name, 2 * shares().whole(), &shares());

@@ -153,6 +153,7 @@ async fn a_flipped_bit_is_found_and_named() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_missing_expert_is_named() {
     let _turn = turn().await;
     testnet(["--once", "--fault", "missing-expert"]).await.refused(1, &["expert 5.23"]);

@@ -99,6 +99,7 @@ async fn check_roles(api: &Api) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn an_agents_chats_work_through_stages() {
     let _turn = turn().await;
     let copy = Copy::new();

@@ -68,6 +68,7 @@ async fn both_splits_reply_like_one_node_and_survive_a_kill() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn compressed_attention_and_hash_routing_work_in_both_splits() {
     check_family("deepseek-v4").await;
 }

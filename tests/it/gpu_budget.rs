@@ -16,6 +16,7 @@ use coel_testnet::settle::Wanted;
 use crate::support::{MODEL, QUESTION, fixture, launcher, skip, turn};
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn scratch_memory_counts_towards_vram_and_the_rest_is_offloaded() {
     let _turn = turn().await;
     let device = Device::Vulkan(0);

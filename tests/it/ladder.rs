@@ -173,6 +173,7 @@ async fn an_imported_ladder_takes_a_further_rung_and_refuses_a_fine_tune() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn pulling_again_repairs_a_lowest_rung_that_was_added_to_a_model() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();

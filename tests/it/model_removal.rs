@@ -130,6 +130,7 @@ async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn models_take_turns_on_a_disk_that_holds_only_one_of_them() {
     let _turn = turn().await;
     let other = Copy::new();

@@ -73,6 +73,7 @@ async fn a_prefix_is_found_from_another_node_after_restarts_and_under_a_new_layo
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn in_the_expert_split_a_request_goes_to_the_peer_that_has_the_prefix() {
     let _turn = turn().await;
     let (model, shares) = (fixture(), shares(&fixture()));

@@ -148,6 +148,7 @@ async fn a_moved_file_is_found_by_run_and_its_ladder_is_updated_twice() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_update_of_a_ladder_copies_the_higher_rung_first() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;

@@ -112,11 +112,13 @@ async fn stages_verify_drafts_through_a_failover() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn hosts_of_experts_verify_drafts_through_a_failover() {
     check_split(Split::Experts, shares(&fixture()).percent(60), Goal::SERVING).await;
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn drafts_are_verified_with_experts_on_disk() {
     let _turn = turn().await;
     let (model, shares) = (fixture(), shares(&fixture()));

@@ -42,6 +42,7 @@ async fn the_page_shows_the_route(api: &str, layout: &Layout) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn stages_are_shown_kept_by_gc_and_handed_over() {
     let _turn = turn().await;
     let shares = Shares::of(&fixture(), Precision::Exact, 512).unwrap();

@@ -80,6 +80,7 @@ async fn send(mesh: &Mesh, index: usize, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn precision_follows_traffic_unless_it_is_frozen() {
     let _turn = exclusive_turn().await;
     let (mut mesh, _, _) = expert_mesh(3, 20).await;

@@ -235,6 +235,7 @@ async fn two_stages_train_like_one_process_and_keep_serving() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn with_an_expert_split_the_training_node_fetches_its_missing_experts() {
     let _turn = turn().await;
     let (work, bytes) = (Work::new(), shares().percent(70));
