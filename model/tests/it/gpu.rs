@@ -66,6 +66,7 @@ fn the_bundled_model_matches_the_reference() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn sliding_windows_yarn_multipliers_and_normed_sums_match_the_reference() {
     if gpu().is_none() {
         return;
