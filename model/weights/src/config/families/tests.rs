@@ -301,6 +301,8 @@ fn only_the_text_model_is_loaded() {
         (deepseek_v4(), "mtp.0.attn.wkv.scale", None),
         (kimi_k25(), "language_model.lm_head.weight", own("lm_head.weight")),
         (kimi_k25(), "mm_projector.proj.0.weight", None),
+        (json!({"model_type": "idefics3", "text_config": {}}), "model.connector.x", None),
+        (json!({"model_type": "qwen3_vl", "text_config": {}}), "model.visual.x", None),
         // These names are not skipped, so that the checkpoint is refused for having unused tensors.
         (deepseek_v3(), "model.layers.62.mlp.gate.weight", own("model.layers.62.mlp.gate.weight")),
         (json!({"model_type": "llama"}), "model.layers.32.x", own("model.layers.32.x")),
