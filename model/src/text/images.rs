@@ -48,7 +48,7 @@ impl ChatImages {
     }
 }
 
-/// What a prompt needs to know about a model's vision tower.
+/// The settings of a model's vision tower that lay out a prompt.
 #[derive(Debug, Clone)]
 pub struct Vision {
     tower: TowerConfig,

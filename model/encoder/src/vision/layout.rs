@@ -79,7 +79,7 @@ impl TowerConfig {
         }
     }
 
-    /// What the published chat template writes for an image.
+    /// The image marker of the published chat template.
     pub fn marker(&self) -> &'static str {
         match self.family {
             Family::Qwen { .. } => "<|vision_start|><|image_pad|><|vision_end|>",

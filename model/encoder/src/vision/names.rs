@@ -33,7 +33,7 @@ pub(super) const STANDARDIZATION: [&[&str]; 2] = [&["std_bias"], &["std_scale"]]
 /// Resolves aliases against the tensors of one source.
 pub(super) struct Names<'a> {
     shape_of: &'a dyn Fn(&str) -> Option<Vec<usize>>,
-    /// What precedes a layer's index.
+    /// The prefix of a layer's tensor names, up to its index.
     layers: String,
     /// Whether `ffn_up` and `ffn_down` have each other's names, as in the first mmproj files of SmolVLM.
     is_swapped: bool,

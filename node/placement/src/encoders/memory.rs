@@ -8,7 +8,7 @@ const ASIDE_PARTS: u64 = 4;
 /// A chat model's memory on one node, in bytes. Each of the last four is at most the one before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Occupancy {
-    /// What it uses, or will use once its running action ends.
+    /// The bytes in use, including those that its running action will allocate.
     pub used: u64,
     /// Its budget.
     pub budget: u64,
@@ -58,7 +58,7 @@ impl Accounts {
         self.budget_bytes.saturating_sub(self.total(|it| it.used))
     }
 
-    /// What the model with this `lease` has to leave free of its budget.
+    /// The part of its budget that the model with this `lease` must leave free.
     pub fn reserve(&self, lease: u64) -> Reserve {
         let wanted = self.held_bytes + self.awaited_bytes;
         Reserve { bytes: self.part(lease, wanted), aside_bytes: self.part(lease, wanted.max(self.aside_bytes)) }

@@ -53,7 +53,7 @@ fn run(hosts: &[Host], chunks: usize) -> Option<(usize, Vec<usize>)> {
             }
         }
     }
-    panic!("the request hangs on {hosts:?}");
+    panic!("the request never ends with {hosts:?}");
 }
 
 #[test]

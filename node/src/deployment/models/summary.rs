@@ -71,7 +71,7 @@ pub struct ModelSummary {
     pub id: String,
     /// The name that it is registered under.
     pub name: String,
-    /// What it takes and returns.
+    /// Its input and output modalities.
     pub(crate) kind: ModelKind,
     /// Its other names.
     pub aliases: Vec<String>,
