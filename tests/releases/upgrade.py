@@ -12,6 +12,7 @@ other as incompatible, or with --same-protocols, serve and commit together.
 import argparse
 import itertools
 import random
+import re
 import shutil
 import tempfile
 import time
@@ -21,6 +22,8 @@ from pathlib import Path
 from nodes import ROOT, Json, Node, is_settled, mesh
 
 SUGGESTS_LOSS = ("coel recover", "coel forget", "diverged")
+# A CBOR map whose first keys are `format` and `architecture`.
+MANIFEST_START = re.compile(rb".\x66format.\x6carchitecture", re.DOTALL)
 
 
 def require(holds: object, what: str) -> None:
@@ -52,6 +55,26 @@ def restore(node: Node, old_folders: Path) -> None:
         link.hardlink_to(blob)
 
 
+def manifests(data: Path) -> dict[str, int]:
+    """The sizes of the manifests among a data folder's blobs, by id."""
+    sizes = {}
+    for blob in data.glob("blobs/??/*"):
+        with blob.open("rb") as file:
+            if MANIFEST_START.match(file.read(32)):
+                sizes[blob.name] = blob.stat().st_size
+    return sizes
+
+
+def check_importer(fetched: int, nodes: Sequence[Node], old_folder: Path) -> None:
+    """The importer has all weights, as references into the checkpoint.
+
+    If it stops before it has sliced the model, a peer takes over. It then fetches the manifest that lists the slices.
+    """
+    known = manifests(old_folder)
+    attached = [size for node in nodes for blob, size in manifests(node.data).items() if blob not in known]
+    require(fetched in (0, *attached), f"the importer fetched {fetched} bytes, and new manifests have {attached}")
+
+
 def check_upgraded(nodes: Sequence[Node], old_folders: Path, before: Json, text: str) -> None:
     fetched = 0
     nodes[0].until("a leader", lambda status: status["leader"] and is_settled(status, 3))
@@ -64,8 +87,8 @@ def check_upgraded(nodes: Sequence[Node], old_folders: Path, before: Json, text:
         for blob in (old_folders / node.name).glob("blobs/*/*"):
             now = node.data / blob.relative_to(old_folders / node.name)
             require(now.exists() and now.samefile(blob), f"{node.name} lost or replaced {blob.name}")
-        # The importer has every blob, as a reference into the checkpoint.
-        require(node.name != "a" or status["own"]["bytes_fetched"] == 0, "the importer fetched weights")
+        if node.name == "a":
+            check_importer(status["own"]["bytes_fetched"], nodes, old_folders / node.name)
         fetched += status["own"]["bytes_fetched"]
         require(not status["warnings"], f"{node.name} warns: {status['warnings']}")
         require(node.complete(before["model"]["id"]) == text, f"{node.name} generates other text")
