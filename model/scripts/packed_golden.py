@@ -8,6 +8,7 @@ import torch
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
 
 TYPES = "Q4_0 Q4_1 Q5_0 Q5_1 Q8_0 Q2_K Q3_K Q4_K Q5_K Q6_K IQ4_NL IQ4_XS MXFP4 IQ1_S IQ1_M IQ2_XXS IQ2_XS IQ2_S IQ3_XXS IQ3_S"
+TYPES += " Q1_0 Q2_0 TQ1_0 TQ2_0 NVFP4"
 ELEMENTS = 1 << 18
 MASK = (1 << 64) - 1
 

@@ -14,7 +14,7 @@ use cubecl::Runtime;
 
 use crate::{
     arena::{Arena, SlabRange},
-    device::{blocks, codebook, exact},
+    device::{blocks, codebook, exact, low_bit},
     queue::{Queue, Words},
     ranges::ALIGNED,
 };
@@ -48,9 +48,10 @@ impl Form {
 /// The block layout of a packed matrix.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Blocks {
-    /// For ggml's types, the kernels' encoding id and the block size in bytes.
+    /// For ggml's types, the kernels' encoding id and the block size in bytes and in groups.
     pub(crate) code: usize,
     pub(crate) bytes: usize,
+    pub(crate) groups: usize,
     /// For FP8, the rows and columns that share a scale, and the number of scales.
     pub(crate) scaled: [usize; 2],
     scales: usize,
@@ -81,10 +82,15 @@ impl Blocks {
             Encoding::IQ4_NL => blocks::IQ4_NL,
             Encoding::IQ4_XS => blocks::IQ4_XS,
             Encoding::MXFP4 => blocks::MXFP4,
+            Encoding::Q1_0 => low_bit::Q1_0,
+            Encoding::Q2_0 => low_bit::Q2_0,
+            Encoding::TQ1_0 => low_bit::TQ1_0,
+            Encoding::TQ2_0 => low_bit::TQ2_0,
+            Encoding::NVFP4 => low_bit::NVFP4,
             Encoding::FP8 => return Self::of_fp8(matrix),
             _ => return None,
         };
-        Some(Self { code, bytes: encoding.block_bytes(), ..Self::default() })
+        Some(Self { code, bytes: encoding.block_bytes(), groups: encoding.block_cols() / GROUP, ..Self::default() })
     }
 
     /// `None` unless rows and scale blocks consist of whole groups, since the kernel applies one scale per group.
@@ -154,6 +160,7 @@ pub struct GpuMatrix {
     pub(crate) form: Form,
     pub(crate) parts: Vec<MatrixPart>,
     pub(crate) activation: Activation,
+    pub(crate) global_scale: f32,
     has_bias: bool,
     source: Source,
 }
@@ -187,7 +194,11 @@ impl GpuMatrix {
             },
         };
         let (rows, cols, activation) = (weight.rows(), weight.cols(), weight.activation());
-        Self { id: Id::new(), rows, cols, form, parts, activation, has_bias, source }
+        let global_scale = match (weight, form) {
+            (Weight::Exact(matrix), Form::Packed) => matrix.global_scale(),
+            _ => 1.0,
+        };
+        Self { id: Id::new(), rows, cols, form, parts, activation, global_scale, has_bias, source }
     }
 
     /// All zeros unless the matrix is packed.
@@ -235,7 +246,8 @@ impl GpuMatrix {
                 }
                 let matrix = match encoding {
                     Encoding::FP8 => Matrix::fp8(bytes.into(), *rows, *cols, scales, blocks.scaled),
-                    _ => Matrix::packed(bytes.into(), encoding, *rows, *cols),
+                    _ => Matrix::packed(bytes.into(), encoding, *rows, *cols)
+                        .map(|matrix| matrix.with_global_scale(self.global_scale)),
                 };
                 Weight::Exact(matrix.expect("the shape is unchanged since upload"))
             }

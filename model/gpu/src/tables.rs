@@ -10,8 +10,8 @@ use coel_weights::slices::GROUP;
 
 use crate::{
     device::product::{
-        AT, BIAS, BLOCK_BYTES, COLUMNS, ENCODING, ENTRY, FIRST, HEAD, HEADS, LAUNCH, NONE, OFFSET, OUTPUTS, OWN_BIAS,
-        REFINE_AT, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, SLAB, UNIT_HEAD, WIDTH,
+        AT, BIAS, BLOCK_BYTES, BLOCK_GROUPS, COLUMNS, ENCODING, ENTRY, FIRST, GLOBAL_SCALE, HEAD, HEADS, LAUNCH, NONE,
+        OFFSET, OUTPUTS, OWN_BIAS, REFINE_AT, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, SLAB, UNIT_HEAD, WIDTH,
     },
     matrix::{Form, GpuMatrix, MatrixPart},
 };
@@ -110,6 +110,8 @@ impl Table<Vec<u32>> {
                         (SKIPPED, rows.start - part.first),
                         (ENCODING, blocks.code),
                         (BLOCK_BYTES, blocks.bytes),
+                        (BLOCK_GROUPS, blocks.groups),
+                        (GLOBAL_SCALE, matrix.global_scale.to_bits() as usize),
                         (SCALES_AT, part.floats_at as usize),
                         (SCALE_ROWS, blocks.scaled[0]),
                         (SCALE_COLUMNS, blocks.scaled[1]),

@@ -36,7 +36,8 @@ enum Form {
 #[derive(Debug)]
 enum Elements {
     Floats(DType),
-    Blocks(Encoding),
+    /// With their global scale.
+    Blocks(Encoding, f32),
     Fp8(BlockScales),
 }
 
@@ -57,7 +58,7 @@ impl Embedding {
             Weight::Exact(matrix) => {
                 let elements = match (matrix.scales(), matrix.encoding()) {
                     (Some(scales), _) => Elements::Fp8(scales.clone()),
-                    (None, Some(encoding)) => Elements::Blocks(encoding),
+                    (None, Some(encoding)) => Elements::Blocks(encoding, matrix.global_scale()),
                     (None, None) => Elements::Floats(matrix.dtype()),
                 };
                 Form::Exact { elements, row_bytes: matrix.row_bytes(), at: region(matrix.place())? }
@@ -88,7 +89,9 @@ impl Stored {
                 let (bytes, cols) = (at.read(row as u64 * *row_bytes as u64, *row_bytes)?, self.cols);
                 let matrix = match elements {
                     Elements::Floats(dtype) => Matrix::new(bytes, *dtype, 1, cols),
-                    Elements::Blocks(encoding) => Matrix::packed(bytes, *encoding, 1, cols),
+                    Elements::Blocks(encoding, scale) => {
+                        Matrix::packed(bytes, *encoding, 1, cols).map(|row| row.with_global_scale(*scale))
+                    }
                     Elements::Fp8(scales) => Matrix::fp8(bytes, 1, cols, scales.of_row(row).to_vec(), scales.block()),
                 };
                 matrix.expect("the bytes are exactly one row").widen_row(0, out);

@@ -96,7 +96,8 @@ pub(crate) struct Epilogue {
 #[derive(Clone, Debug)]
 enum Elements {
     Floats(DType),
-    Blocks(Encoding),
+    /// ggml's blocks, and the global scale that multiplies all their values.
+    Blocks(Encoding, f32),
     Fp8(BlockScales),
 }
 
@@ -121,7 +122,7 @@ impl Matrix {
     /// for [`Encoding::FP8`], which needs [`Self::fp8`].
     pub fn packed(bytes: WeightBytes, encoding: Encoding, rows: usize, cols: usize) -> Option<Self> {
         let row_bytes = encoding.row_bytes(cols).filter(|_| encoding != Encoding::FP8)?;
-        Self::checked(bytes, Elements::Blocks(encoding), [rows, cols], row_bytes)
+        Self::checked(bytes, Elements::Blocks(encoding, 1.0), [rows, cols], row_bytes)
     }
 
     /// A matrix of E4M3 bytes. `scales` has a factor for each `block` of rows and columns, row-major; the last blocks
@@ -136,7 +137,8 @@ impl Matrix {
         let blocks = encoding.row_bytes(cols)?.checked_mul(rows)? / encoding.block_bytes();
         let bytes = encoding.random_blocks(blocks, seed).into();
         if encoding != Encoding::FP8 {
-            return Self::packed(bytes, encoding, rows, cols);
+            let scale = if encoding == Encoding::NVFP4 { 0.7 } else { 1.0 };
+            return Some(Self::packed(bytes, encoding, rows, cols)?.with_global_scale(scale));
         }
         let scales = (0..rows.div_ceil(128) * cols.div_ceil(128)).map(|block| (5 + block % 7) as f32 * 2e-5);
         Self::fp8(bytes, rows, cols, scales.collect(), [128, 128])
@@ -163,7 +165,7 @@ impl Matrix {
     pub fn dtype(&self) -> DType {
         match self.elements {
             Elements::Floats(dtype) => dtype,
-            Elements::Blocks(_) | Elements::Fp8(_) => DType::F32,
+            Elements::Blocks(..) | Elements::Fp8(_) => DType::F32,
         }
     }
 
@@ -172,7 +174,7 @@ impl Matrix {
     pub fn encoding(&self) -> Option<Encoding> {
         match self.elements {
             Elements::Floats(_) => None,
-            Elements::Blocks(encoding) => Some(encoding),
+            Elements::Blocks(encoding, _) => Some(encoding),
             Elements::Fp8(_) => Some(Encoding::FP8),
         }
     }
@@ -182,8 +184,27 @@ impl Matrix {
     pub fn scales(&self) -> Option<&BlockScales> {
         match &self.elements {
             Elements::Fp8(scales) => Some(scales),
-            Elements::Floats(_) | Elements::Blocks(_) => None,
+            Elements::Floats(_) | Elements::Blocks(..) => None,
         }
+    }
+
+    /// The factor on all values of ggml blocks, such as NVFP4's per-tensor scale. It is 1 in most matrices. Only for
+    /// coel's other crates.
+    #[doc(hidden)]
+    #[inline]
+    pub fn global_scale(&self) -> f32 {
+        if let Elements::Blocks(_, scale) = self.elements { scale } else { 1.0 }
+    }
+
+    /// Sets the [global scale](Self::global_scale). Only for coel's other crates.
+    ///
+    /// # Panics
+    /// Unless the matrix consists of ggml blocks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_global_scale(self, scale: f32) -> Self {
+        let Elements::Blocks(encoding, _) = self.elements else { panic!("only ggml blocks have a global scale") };
+        Self { elements: Elements::Blocks(encoding, scale), ..self }
     }
 
     #[inline]
@@ -274,9 +295,12 @@ impl Matrix {
         let bytes = self.rows_bytes(row..row + 1);
         match &self.elements {
             Elements::Floats(dtype) => dtype.widen(&bytes[cols.start * dtype.size()..cols.end * dtype.size()], out),
-            Elements::Blocks(encoding) => {
+            Elements::Blocks(encoding, scale) => {
                 let [start, end] = [cols.start, cols.end].map(|col| encoding.row_bytes(col).expect("whole blocks"));
                 encoding.decode(&bytes[start..end], out);
+                if *scale != 1.0 {
+                    out.iter_mut().for_each(|value| *value *= scale);
+                }
             }
             Elements::Fp8(scales) => scales.decode(row, bytes, cols, out),
         }

@@ -19,7 +19,7 @@ use crate::{
     layout::{self, ExpertId, TensorSpec},
     matrix::DType,
     packed::Encoding,
-    tensors::{ElementType, HEADER_BYTES_MAX, Packing, Tensors},
+    tensors::{ElementType, GLOBAL_SCALE, HEADER_BYTES_MAX, Packing, Tensors},
 };
 
 /// Alignment of a blob's data in bytes, so that mapped blobs are aligned for vector loads.
@@ -75,6 +75,12 @@ impl TensorRange {
     /// The tensor's name in the layout.
     pub fn plain_name(&self) -> &str {
         self.packing().map_or(&self.name, |(_, plain)| plain)
+    }
+
+    /// Whether this is the global scale of the ggml blocks that precede it in a part. Only for coel's other crates.
+    #[doc(hidden)]
+    pub fn is_global_scale(&self) -> bool {
+        self.name.ends_with(GLOBAL_SCALE)
     }
 
     pub(crate) fn packing(&self) -> Option<(Packing, &str)> {

@@ -15,7 +15,7 @@ use std::{
 
 use safetensors::{Dtype, tensor::Metadata};
 
-pub(crate) use self::packing::Packing;
+pub(crate) use self::packing::{GLOBAL_SCALE, Packing};
 use crate::{
     error::LoadError,
     layout::{self, Pieces, TensorSpec},
@@ -248,6 +248,10 @@ impl Tensors {
         let (Some(packing), Some((scales, [down, across]))) = (self.packing(&whole.name), scales) else {
             return self.cut_one(&whole.name, pieces);
         };
+        if let Packing::Blocks(_) = packing {
+            let why = format!("tensor {} holds several matrices, so it cannot have the scale {scales}", whole.name);
+            return Err(LoadError::invalid(&self.sources[view.source], why));
+        }
         // The rows of one matrix of the stack. Its last block of rows may be partial.
         let height = whole.shape[whole.shape.len() - 2];
         let pieces: Vec<_> = pieces.collect();
@@ -299,7 +303,8 @@ impl Tensors {
 
     /// The name of the tensor that holds the scales of `name`, if it is quantized and they are separate.
     pub(crate) fn scales_name(&self, name: &str) -> Option<String> {
-        self.packing(name)?.scales_name(name)
+        let packing = self.packing(name)?;
+        packing.scales_name(name).filter(|scales| !matches!(packing, Packing::Blocks(_)) || self.get(scales).is_some())
     }
 
     /// The encoding of the tensor `name`; `None` for floats and slices.

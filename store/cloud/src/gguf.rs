@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const EXTENSION: &str = ".gguf";
 /// The order of preference if no tag is given and there are several models.
-const DEFAULT_TAGS: [&str; 5] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0"];
+const DEFAULT_TAGS: [&str; 6] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0", "NVFP4"];
 /// Prefixes of files that are not models: draft heads, importance matrices and macOS attributes.
 const COMPANIONS: [&str; 6] = ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"];
 /// Words that mark a draft model anywhere in its path.
@@ -94,7 +94,8 @@ fn is_model(name: &str) -> bool {
     let file = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
     // Tell an importance matrix from a model quantized with one: the model has a quantization tag, while the matrix has
     // no tag or only a float tag.
-    let is_matrix = file.ends_with(".imatrix.gguf") && !tag(&file).is_some_and(|tag| tag.contains('q'))
+    let is_matrix = file.ends_with(".imatrix.gguf")
+        && !tag(&file).is_some_and(|tag| tag.contains('q') || tag.contains("fp4"))
         || file.contains("imatrix") && tag(name).is_none();
     is_gguf(name) && !is_matrix && !file.contains("mmproj") && !COMPANIONS.iter().any(|start| file.starts_with(start))
 }

@@ -224,7 +224,8 @@ impl Quantized<'_> {
                     let (group, half) =
                         (encoding.levels(matrix.rows_bytes(row..row + 1), col / GROUP), col / LANES % 2);
                     let levels = &group.levels[half * LANES..][..LANES];
-                    *line = std::array::from_fn(|at| group.scales[half] * f32::from(levels[at]) - group.minimums[half]);
+                    let (scale, minimum, global) = (group.scales[half], group.minimums[half], matrix.global_scale());
+                    *line = std::array::from_fn(|at| (scale * f32::from(levels[at]) - minimum) * global);
                 }
                 None => matrix.widen_columns(row, col..col + cols, &mut line[..cols]),
             }

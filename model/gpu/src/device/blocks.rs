@@ -19,8 +19,9 @@ use cubecl::prelude::*;
 
 use super::{
     codebook::{self, IQ1_M, IQ1_S, IQ2_S, IQ2_XS},
+    low_bit::{self, NVFP4, Q1_0},
     numbers::{byte, half_to_f32, signed, spread_nibble, word},
-    product::{AT, BLOCK_BYTES, COLUMNS, ENCODING, OUTPUTS, Product, SKIPPED, Tile, fetch, field},
+    product::{AT, BLOCK_BYTES, BLOCK_GROUPS, COLUMNS, ENCODING, OUTPUTS, Product, SKIPPED, Tile, fetch, field},
     quantize::GROUP,
 };
 
@@ -32,7 +33,7 @@ pub const Q5_1: usize = 3;
 pub const IQ4_NL: usize = 4;
 pub const MXFP4: usize = 5;
 pub const Q8_0: usize = 6;
-/// Encodings whose block is eight groups. Those of [`codebook`] follow.
+/// Encodings whose block is eight groups. Those of [`codebook`] and [`low_bit`] follow.
 pub const Q2_K: usize = 7;
 pub const Q3_K: usize = 8;
 pub const Q4_K: usize = 9;
@@ -76,9 +77,9 @@ pub struct Layout {
 #[cube]
 pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     let (encoding, block_bytes) = (field(product, tile, ENCODING), field(product, tile, BLOCK_BYTES));
-    let (small, lane) = (encoding < Q2_K, UNIT_POS as usize % SPAN);
-    let (block, group) = (select(small, lane * block_bytes, 0usize), select(small, 0usize, lane));
-    let span_bytes = select(small, SPAN * block_bytes, block_bytes);
+    let (groups, lane) = (field(product, tile, BLOCK_GROUPS), UNIT_POS as usize % SPAN);
+    let (block, group) = (lane / groups * block_bytes, lane % groups);
+    let span_bytes = SPAN / groups * block_bytes;
     let row_bytes = field(product, tile, COLUMNS) / GROUP * span_bytes / SPAN;
     let row = (field(product, tile, SKIPPED) + min(output, field(product, tile, OUTPUTS) - 1usize)) * row_bytes;
     let g = group as u32;
@@ -92,7 +93,8 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     let mut high_mask = 0u32;
     let mut low_bits = 4u32;
     let mut zero = select(encoding == Q4_0, 8u32, select(encoding == Q5_0, 16u32, 0u32));
-    let mut terms = select(encoding == IQ1_M || encoding == IQ2_XS || encoding == IQ2_S, 2usize, 1usize);
+    let mut terms =
+        select(encoding == IQ1_M || encoding == IQ2_XS || encoding == IQ2_S || encoding == NVFP4, 2usize, 1usize);
     if encoding == Q8_0 {
         low = block_bytes - GROUP;
         low_mask = 0xFFFF_FFFFu32;
@@ -162,7 +164,7 @@ pub fn fetch_groups(
 
 /// Reads `count` words starting at byte `at`, which need not be aligned.
 #[cube]
-fn unaligned(words: &SharedMemory<u32>, at: usize, #[comptime] count: usize) -> Array<u32> {
+pub fn unaligned(words: &SharedMemory<u32>, at: usize, #[comptime] count: usize) -> Array<u32> {
     let (first, shift) = (at / 4usize, (8usize * (at % 4usize)) as u32);
     // Multiply instead of shifting left by `32 - shift`. A shift by 32 is undefined, while this factor wraps to zero.
     let factor = 2u32 << (31u32 - shift);
@@ -288,13 +290,15 @@ pub fn decode(
     let mut levels = Array::<u32>::new(8usize);
     let mut constants = Array::<f32>::new(4usize);
     let block = span + layout.block;
-    if layout.encoding >= IQ1_S {
+    if layout.encoding >= Q1_0 {
+        low_bit::decode(words, codebooks, block, layout.group, layout.encoding, &mut levels, &mut constants);
+    } else if layout.encoding >= IQ1_S {
         codebook::decode(words, codebooks, block, layout.group, layout.encoding, &mut levels, &mut constants);
     } else {
         read_levels(words, codebooks, layout, block, &mut levels);
         read_constants(words, block, layout.group, layout.encoding, &mut constants);
     }
-    // Both differences are exact, because each is an f16 times an integer of at most nine bits.
+    // Both differences are exact, because each is an f16 times an integer of at most nine bits, or has NVFP4's 18.
     let (scales, offsets) = (constants[0usize] - constants[1usize], constants[2usize] - constants[OFFSET]);
     constants[0usize] = constants[1usize];
     constants[1usize] = scales;

@@ -25,6 +25,7 @@ pub(crate) mod dot;
 pub(crate) mod elementwise;
 pub(crate) mod exact;
 pub(crate) mod indexer;
+pub(crate) mod low_bit;
 pub(crate) mod low_rank;
 pub(crate) mod memory;
 pub(crate) mod mix;
@@ -53,6 +54,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("elementwise.rs"),
     include_str!("exact.rs"),
     include_str!("indexer.rs"),
+    include_str!("low_bit.rs"),
     include_str!("low_rank.rs"),
     include_str!("memory.rs"),
     include_str!("mix.rs"),

@@ -13,7 +13,7 @@ pub type Quad = Vector<u32, Const<4>>;
 pub const BLOCK: usize = 16;
 
 /// Words per table entry. An entry describes one part of a matrix, and the constants below index its fields.
-pub const ENTRY: usize = 19;
+pub const ENTRY: usize = 21;
 /// The launch that computes the part, or [`NONE`] if the expert is not on the device.
 pub const LAUNCH: usize = 0;
 /// The index of the part's slab among that launch's bindings.
@@ -44,6 +44,10 @@ pub const BLOCK_BYTES: usize = 15;
 pub const SCALES_AT: usize = 16;
 pub const SCALE_ROWS: usize = 17;
 pub const SCALE_COLUMNS: usize = 18;
+/// For block types: the groups in a block.
+pub const BLOCK_GROUPS: usize = 19;
+/// The bits of the f32 that multiplies every sum.
+pub const GLOBAL_SCALE: usize = 20;
 pub const NONE: u32 = u32::MAX;
 
 /// Matmul stages: a projection of every row, the experts' gate and up, and the experts' down.
@@ -180,7 +184,7 @@ pub fn bias(product: &Product, tile: &Tile, output: usize) -> f32 {
     f32::reinterpret(bits)
 }
 
-/// Writes `sum` plus its [`bias`], unless `row` or `output` is outside the tile.
+/// Writes `sum` times the [`GLOBAL_SCALE`] plus its [`bias`], unless `row` or `output` is outside the tile.
 #[cube]
 pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32, bias: f32, out: &mut Array<f32>) {
     if row < tile.rows && output < field(product, tile, OUTPUTS) {
@@ -190,7 +194,8 @@ pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32
             at = product.pairs[2usize * pair + 1usize] as usize;
         }
         let output = field(product, tile, FIRST) + output;
-        out[field(product, tile, OFFSET) * product.stride as usize + at + output] = sum + bias;
+        let scale = f32::reinterpret(product.table[tile.entry + GLOBAL_SCALE]);
+        out[field(product, tile, OFFSET) * product.stride as usize + at + output] = fma(sum, scale, bias);
     }
 }
 

@@ -30,7 +30,8 @@ fn fp8(rows: usize, cols: usize, block: [usize; 2]) -> Matrix {
 
 /// A matrix of every encoding. Its rows need several iterations of the kernel's loop and are not word-aligned.
 fn matrices() -> Vec<Weight> {
-    let cols = |encoding: Encoding| if encoding.block_cols() == 256 { 13 * 256 } else { 35 * 32 };
+    let cols =
+        |encoding: Encoding| if encoding.block_cols() == 256 { 13 * 256 } else { 35 * encoding.block_cols().max(32) };
     let all = Encoding::ALL.iter().map(|encoding| packed(*encoding, 19, cols(*encoding)));
     // Partial blocks, a per-tensor scale, rows that begin inside a block, and two shapes that are uploaded as F32.
     let scaled = [
@@ -81,7 +82,8 @@ fn tensor_cores_and_shuffles_change_no_bit_of_any_encoding() {
     for mut kernels in [TensorCores::Emulated, TensorCores::Auto].into_iter().filter_map(gpu_with) {
         let mut rng = rng(28);
         for encoding in Encoding::ALL {
-            let cols = if encoding.block_cols() == 256 { 512 } else { 11 * 32 };
+            let cols =
+                if encoding.block_cols() == 256 { 512 } else { (11 * 32usize).next_multiple_of(encoding.block_cols()) };
             let (weight, x) = (packed(*encoding, 37, cols), rows(35, cols, &mut rng));
             let expected = linear(&mut *ordinary, &x, &weight);
             for n in [1, 7, 35] {

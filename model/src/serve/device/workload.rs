@@ -40,7 +40,8 @@ impl TensorType {
     /// trunk in a wider type than their name says.
     fn infer(quantization: &str, bytes: Option<f64>) -> Self {
         use Encoding::{IQ2_S, IQ3_S, Q2_K, Q3_K, Q4_K, Q5_K, Q6_K, Q8_0};
-        let mut names = Encoding::ALL.iter().map(|it| (it.name(), *it)).chain([("IQ2", IQ2_S), ("IQ3", IQ3_S)]);
+        // Reversed, so that TQ1_0 and TQ2_0 come before Q1_0 and Q2_0, whose names they contain.
+        let mut names = Encoding::ALL.iter().rev().map(|it| (it.name(), *it)).chain([("IQ2", IQ2_S), ("IQ3", IQ3_S)]);
         let float = Self::Float(DType::BF16);
         let named = names.find(|(name, _)| quantization.contains(*name)).map_or(float, |(_, it)| Self::Packed(it));
         let Some(bytes) = bytes.filter(|bytes| !(0.8..1.25).contains(&(bytes / named.bytes()))) else { return named };

@@ -21,7 +21,9 @@ pub fn is_model_name(name: &str) -> bool {
     let name = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
     // A name with a quantization type, such as `NAME.IQ2_M.imatrix.gguf`, is a model quantized with an importance
     // matrix.
-    let is_quantization = |word: &str| matches!(word.trim_start_matches('i').as_bytes(), [b'q', b'1'..=b'8', ..]);
+    let is_quantization = |word: &str| {
+        word.ends_with("fp4") || matches!(word.trim_start_matches(['i', 't']).as_bytes(), [b'q', b'1'..=b'8', ..])
+    };
     let is_companion = name.contains("mmproj")
         || ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
         || name.ends_with(".imatrix.gguf") && !name.split(['-', '.', '_']).any(is_quantization);
@@ -108,9 +110,15 @@ mod tests {
 
     #[test]
     fn mmproj_mtp_and_imatrix_files_are_not_models() {
-        for name in
-            ["a-Q4_K_M.gguf", "mmproj/A.GGUF", "a-MTP-Q4_0.gguf", "a-IQ4_XS-imatrix.gguf", "a.IQ2_M.imatrix.gguf"]
-        {
+        for name in [
+            "a-Q4_K_M.gguf",
+            "mmproj/A.GGUF",
+            "a-MTP-Q4_0.gguf",
+            "a-IQ4_XS-imatrix.gguf",
+            "a.IQ2_M.imatrix.gguf",
+            "a.TQ1_0.imatrix.gguf",
+            "a.NVFP4.imatrix.gguf",
+        ] {
             assert!(is_model_name(name), "{name}");
         }
         for name in [

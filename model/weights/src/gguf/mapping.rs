@@ -46,7 +46,7 @@ pub(super) fn tensors(
     let is_skipped = |name: &str| {
         // `exp_probs_b_vl.bias` is used only to route image tokens.
         let is_unused = |(layer, rest)| (spec.layers().len()..blocks).contains(&layer) || rest == "exp_probs_b_vl.bias";
-        name == ROPE_FREQS || layer_of(name).is_some_and(is_unused)
+        name == ROPE_FREQS || scales_activations(name) || layer_of(name).is_some_and(is_unused)
     };
     match table.tensors.iter().find(|(name, _)| !mapper.used.contains(name.as_str()) && !is_skipped(name)) {
         Some((name, (shard, _))) => {
@@ -75,10 +75,18 @@ pub(super) fn mtp_tensors(mtp: &MtpSpec, architecture: &str, table: &Table) -> R
 /// The tensors that `keep` accepts, under their GGUF names.
 pub(super) fn stored_tensors(table: &Table, keep: &dyn Fn(&str) -> bool) -> Result<Tensors, LoadError> {
     let mut mapper = Mapper::new(table);
-    for (name, (_, info)) in table.tensors.iter().filter(|(name, _)| keep(name)) {
-        mapper.whole(name, TensorSpec { name: name.clone(), shape: info.shape.clone() })?;
+    // In reverse order, `NAME.weight` claims `NAME.scale` before that is reached.
+    for (name, (_, info)) in table.tensors.iter().rev().filter(|(name, _)| keep(name) && !scales_activations(name)) {
+        if !mapper.used.contains(name.as_str()) {
+            mapper.whole(name, TensorSpec { name: name.clone(), shape: info.shape.clone() })?;
+        }
     }
     Ok(mapper.tensors)
+}
+
+/// Whether the tensor is a scale for FP4 activations or an FP8 KV cache, neither of which coel uses.
+fn scales_activations(name: &str) -> bool {
+    [".input_scale", ".k_scale", ".v_scale"].iter().any(|end| name.ends_with(end))
 }
 
 struct Mapper<'a> {
@@ -177,11 +185,19 @@ impl<'a> Mapper<'a> {
                  reads F32, F16, BF16, {known})"
             )));
         };
+        let global_scales = self.global_scales(info, shape)?;
         let (whole, mut start) = (self.table.bytes(*shard, info), 0);
         for TensorSpec { name, shape } in pieces {
             let length = kind.bytes(&shape).map_err(invalid)? as usize;
             let bytes = whole.slice(start..start + length).expect("the pieces make up the whole");
             let (element, offset) = (ElementType::Weight(dtype), info.offset + start as u64);
+            if let Some((scales, name)) = global_scales.as_ref().and_then(|it| Some((it, packing?.scales_name(&name)?)))
+            {
+                let at = start / (whole.len() / scales.shape[0]) * size_of::<f32>();
+                let bytes = scales.bytes.slice(at..at + size_of::<f32>()).expect("one scale for each matrix");
+                let scale = TensorView { shape: vec![1], bytes, offset: scales.offset + at as u64, ..scales.clone() };
+                self.tensors.insert(name, scale, None)?;
+            }
             self.tensors.insert(
                 name,
                 TensorView { element, shape, bytes, refine: None, offset, source: *shard },
@@ -191,6 +207,22 @@ impl<'a> Mapper<'a> {
         }
         self.used.insert(&info.name);
         Ok(())
+    }
+
+    /// The tensor `NAME.scale` of a quantized `NAME.weight`, with a factor for each matrix of `shape`. `None` if the
+    /// file has none, or the layer already applies it, as Gemma 4's router does with `ffn_down_exps.scale`.
+    fn global_scales(&mut self, weight: &TensorInfo, shape: &[usize]) -> Result<Option<TensorView>, LoadError> {
+        let stem = weight.name.strip_suffix(".weight").filter(|_| weight.kind.encoding().is_some());
+        let found = stem.and_then(|stem| self.table.tensors.get(format!("{stem}.scale").as_str()));
+        let Some((shard, info)) = found.filter(|(_, info)| self.used.insert(&info.name)) else { return Ok(None) };
+        let shape = vec![if weight.name.ends_with("_exps.weight") { shape[0] } else { 1 }];
+        let TensorInfo { name, kind, shape: found, offset, .. } = info;
+        if kind.dtype() != Some(DType::F32) || !is_same_shape(found, &shape) {
+            let why = format!("tensor {name} is {kind} of shape {found:?}, not F32 of shape {shape:?}");
+            return Err(LoadError::invalid(&self.table.shards[*shard].0, why));
+        }
+        let (element, bytes) = (ElementType::Weight(DType::F32), self.table.bytes(*shard, info));
+        Ok(Some(TensorView { element, shape, bytes, refine: None, offset: *offset, source: *shard }))
     }
 }
 

@@ -174,8 +174,11 @@ fn unsupported_features_are_refused_by_name() {
     check_change_refused(set("general.architecture", "clip"), &["mmproj"]);
     check_change_refused(set("general.type", "adapter"), &["\"adapter\", not a model"]);
     check_change_refused(set("llama.rope.scaling.type", "longrope"), &["longrope"]);
-    let nvfp4 = |writer: &mut Writer| tensor(writer, "blk.0.attn_q.weight").kind = TensorType::of(40).unwrap();
-    check_change_refused(nvfp4, &["blk.0.attn_q.weight has type NVFP4", "Q4_K_M"]);
+    let q8_1 = |writer: &mut Writer| {
+        let tensor = tensor(writer, "blk.0.attn_q.weight");
+        (tensor.kind, tensor.bytes) = (TensorType::of(9).unwrap(), tensor.bytes.repeat(2));
+    };
+    check_change_refused(q8_1, &["blk.0.attn_q.weight has type Q8_1", "Q4_K_M"]);
 }
 
 #[test]
@@ -239,16 +242,59 @@ fn generated_configuration_and_blob_headers_are_pinned() {
     assert_eq!((name.as_str(), &hash.finalize().to_hex()[..16]), ("config.json", "58aeb32e4a94f76a"));
 }
 
+/// Adds a tensor with the values 2, 3 and so on.
+fn add_scales(writer: &mut Writer, name: &str, count: usize) {
+    writer.add(name, &[count], DType::F32, (0..count).flat_map(|at| (at as f32 + 2.0).to_le_bytes()).collect());
+}
+
+#[test]
+fn global_scales_multiply_their_own_matrices() {
+    let mut writer = quantized("qwen3-moe");
+    let plain = read(&writer).unwrap().tensors;
+    for (name, count) in
+        [("ffn_up_exps.scale", 8), ("attn_k.scale", 1), ("attn_q.input_scale", 1), ("attn_v.v_scale", 1)]
+    {
+        add_scales(&mut writer, &format!("blk.1.{name}"), count);
+    }
+    let scaled = read(&writer).unwrap().tensors;
+    assert_eq!(scaled.len(), plain.len());
+    for (module, scale) in [
+        ("mlp.experts.0.up_proj", 2.0),
+        ("mlp.experts.7.up_proj", 9.0),
+        ("mlp.experts.7.gate_proj", 1.0),
+        ("self_attn.k_proj", 2.0),
+        ("self_attn.q_proj", 1.0),
+    ] {
+        let name = format!("model.layers.1.{module}.weight");
+        let expected = Vec::from_iter(plain.floats(&name).unwrap().1.iter().map(|value| value * scale));
+        assert!(scaled.select([name.as_str()]).floats(&name).unwrap().1 == expected, "{module}");
+    }
+    check_change_refused(|it| add_scales(it, "blk.0.ffn_up_exps.scale", 3), &["ffn_up_exps.scale is F32 of shape [3]"]);
+    check_change_refused(|it| add_scales(it, "blk.0.attn_norm.scale", 1), &["attn_norm.scale is not part"]);
+}
+
+#[test]
+fn gemma_applies_its_experts_scales_only_in_the_router() {
+    let mut writer = golden("gemma4");
+    let plain = read(&writer).unwrap().tensors.data_bytes();
+    let down = tensor(&mut writer, "blk.0.ffn_down_exps.weight");
+    let blocks = Encoding::Q4_0.random_blocks(down.shape.iter().product::<usize>() / 32, 1);
+    let saved = (down.bytes.len() - blocks.len()) as u64;
+    (down.kind, down.bytes) = (TensorType::packed(Encoding::Q4_0).unwrap(), blocks);
+    assert_eq!(read(&writer).unwrap().tensors.data_bytes(), plain - saved);
+}
+
 #[test]
 fn blobs_and_exported_folders_keep_every_encoding() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = quantized("qwen3-moe");
-    let encodings = [Encoding::Q4_1, Encoding::IQ4_NL, Encoding::MXFP4];
+    let encodings = [Encoding::NVFP4, Encoding::Q2_0, Encoding::MXFP4];
     for (word, encoding) in ["gate", "up", "down"].into_iter().zip(encodings) {
         let tensor = tensor(&mut writer, &format!("blk.1.ffn_{word}_exps.weight"));
         let blocks = tensor.shape.iter().product::<usize>() / encoding.block_cols();
         (tensor.kind, tensor.bytes) = (TensorType::packed(encoding).unwrap(), encoding.random_blocks(blocks, 1));
     }
+    add_scales(&mut writer, "blk.1.ffn_gate_exps.scale", 8);
     writer.metadata.insert("general.file_type", 15u32);
     writer.write(&dir.path().join("a.gguf")).unwrap();
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
@@ -270,7 +316,7 @@ fn blobs_and_exported_folders_keep_every_encoding() {
         }
     }
     let last = parts.iter().find(|part| part.expert() == Some(ExpertId { layer: 1, index: 7 })).unwrap();
-    assert_eq!(last.tensors.iter().map(|range| range.encoding().unwrap()).collect::<Vec<_>>(), encodings);
+    assert_eq!(last.tensors.iter().filter_map(|range| range.encoding()).collect::<Vec<_>>(), encodings);
 
     let entries: Vec<_> = parts.iter().flat_map(|part| &part.tensors).map(Entry::of).collect();
     let data = parts.iter().zip(&stored).map(|(part, blob)| &blob[part.header().len()..]);

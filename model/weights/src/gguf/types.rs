@@ -6,7 +6,7 @@ use crate::{matrix::DType, packed::Encoding};
 
 /// The types that coel cannot decode: id, name, and the elements and bytes of a block. Their sizes are still needed to
 /// validate a file and to skip unused tensors.
-const OTHERS: [(u32, &str, usize, usize); 13] = [
+const OTHERS: [(u32, &str, usize, usize); 8] = [
     (9, "Q8_1", 32, 36),
     (15, "Q8_K", 256, 292),
     (24, "I8", 1, 1),
@@ -14,11 +14,6 @@ const OTHERS: [(u32, &str, usize, usize); 13] = [
     (26, "I32", 1, 4),
     (27, "I64", 1, 8),
     (28, "F64", 1, 8),
-    (34, "TQ1_0", 256, 54),
-    (35, "TQ2_0", 256, 66),
-    (40, "NVFP4", 64, 36),
-    (41, "Q1_0", 128, 18),
-    (42, "Q2_0", 64, 18),
     (43, "F8_E4M3", 1, 1),
 ];
 
@@ -62,8 +57,15 @@ const CODEBOOK_FILE_TYPES: [(u32, &str); 10] = [
     (31, "IQ1_M"),
 ];
 
+/// File types that are reported only if the file has a tensor of that type, for the same reason.
+const TENSOR_FILE_TYPES: [(i64, Encoding); 5] =
+    [(36, Encoding::TQ1_0), (37, Encoding::TQ2_0), (39, Encoding::NVFP4), (40, Encoding::Q1_0), (41, Encoding::Q2_0)];
+
 /// The name of a value of `general.file_type`, such as `Q4_K_M`, in a file with these encodings.
 pub(super) fn file_type(number: i64, mut encodings: impl Iterator<Item = Encoding>) -> Option<&'static str> {
+    if let Some((_, named)) = TENSOR_FILE_TYPES.iter().find(|(known, _)| *known == number) {
+        return encodings.find(|encoding| encoding == named).map(Encoding::name);
+    }
     let more = if encodings.any(Encoding::has_codebook) { &CODEBOOK_FILE_TYPES[..] } else { &[] };
     FILE_TYPES.iter().chain(more).find(|(known, _)| i64::from(*known) == number).map(|(_, name)| *name)
 }
@@ -139,7 +141,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn iq_file_types_require_a_codebook_tensor() {
+    fn low_bit_file_types_require_a_tensor_of_their_kind() {
+        assert_eq!(file_type(41, [Encoding::Q6_K, Encoding::Q2_0].into_iter()), Some("Q2_0"));
+        assert_eq!(file_type(41, [Encoding::Q6_K, Encoding::Q4_0].into_iter()), None);
         assert_eq!(file_type(27, [Encoding::Q4_K, Encoding::IQ3_S].into_iter()), Some("IQ3_M"));
         assert_eq!(file_type(27, [Encoding::Q4_K, Encoding::IQ4_NL].into_iter()), None);
     }

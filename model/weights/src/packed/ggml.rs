@@ -11,7 +11,7 @@ use super::{Encoding, codebooks};
 
 /// The levels that the nibbles of IQ4_NL and IQ4_XS stand for.
 pub const IQ4_LEVELS: [i8; 16] = [-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113];
-/// Twice the E2M1 value of each nibble of MXFP4.
+/// Twice the E2M1 value of each nibble of MXFP4 and NVFP4.
 pub const FP4_LEVELS: [i8; 16] = [0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12];
 
 /// 32 consecutive elements. Element `j` is `scales[j / 16] * levels[j] - minimums[j / 16]`.
@@ -54,6 +54,14 @@ impl Encoding {
             Self::Q8_0 => (less(run(2), 0), [half(0); 2], [0.0; 2]),
             Self::IQ4_NL => (table(nibbles(2), &IQ4_LEVELS), [half(0); 2], [0.0; 2]),
             Self::MXFP4 => (table(nibbles(1), &FP4_LEVELS), [half_of_e8m0(block[0]); 2], [0.0; 2]),
+            Self::NVFP4 => {
+                let codes = from_fn(|j| block[4 + 16 * g + j / 16 * 8 + j % 8] >> (j / 8 % 2 * 4));
+                (table(codes, &FP4_LEVELS), from_fn(|h| half_of_ue4m3(block[2 * g + h])), [0.0; 2])
+            }
+            Self::Q1_0 => (less(from_fn(|j| 2 * (block[2 + 4 * g + j / 8] >> (j % 8) & 1)), 1), [half(0); 2], [0.0; 2]),
+            Self::Q2_0 => (less(from_fn(|j| block[2 + 8 * g + j / 4] >> (j % 4 * 2) & 3), 1), [half(0); 2], [0.0; 2]),
+            Self::TQ1_0 => (less(from_fn(|j| ternary_digit(block, 32 * g + j)), 1), [half(52); 2], [0.0; 2]),
+            Self::TQ2_0 => (less(run(32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3), 1), [half(64); 2], [0.0; 2]),
             Self::Q2_K => {
                 let levels = run(16 + 32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3);
                 let pair = [block[2 * g], block[2 * g + 1]];
@@ -158,6 +166,24 @@ fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
 #[inline(always)]
 fn half_of_e8m0(code: u8) -> f32 {
     f32::from_bits(if code < 2 { 1 << (21 + code) } else { u32::from(code - 1) << 23 })
+}
+
+/// Half of an unsigned E4M3 scale. As in ggml, NaN counts as zero and the sign bit is ignored.
+#[inline(always)]
+fn half_of_ue4m3(code: u8) -> f32 {
+    if code == 0x7F { 0.0 } else { f16::from_bits(u16::from(code & 0x7F) << 7).to_f32_const() * 128.0 }
+}
+
+/// The code of column `col` of a TQ1_0 block. A byte is a fraction of 256 with up to five base-3 digits. The bytes form
+/// runs of 32, 16 and 4, and a run's columns are the first digits of all its bytes, then the second, and so on.
+#[inline(always)]
+fn ternary_digit(block: &[u8], col: usize) -> u8 {
+    let (at, digit) = match col {
+        0..160 => (col % 32, col / 32),
+        160..240 => (32 + col % 16, (col - 160) / 16),
+        _ => (48 + col % 4, (col - 240) / 4),
+    };
+    ((u16::from(block[at].wrapping_mul([1, 3, 9, 27, 81][digit])) * 3) >> 8) as u8
 }
 
 pub(super) fn decode(encoding: Encoding, bytes: &[u8], out: &mut [f32]) {

@@ -46,6 +46,13 @@ pub enum Encoding {
     IQ2_S,
     IQ3_XXS,
     IQ3_S,
+    Q1_0,
+    Q2_0,
+    TQ1_0,
+    TQ2_0,
+    /// In ggml's layout: four unsigned E4M3 scales, then 8 bytes for each of them with columns `j` and `j + 8` in byte
+    /// `j`. The matrix holds the tensor's global scale separately.
+    NVFP4,
 }
 
 /// One row of the table of encodings.
@@ -79,6 +86,11 @@ impl Encoding {
         Self::IQ2_S,
         Self::IQ3_XXS,
         Self::IQ3_S,
+        Self::Q1_0,
+        Self::Q2_0,
+        Self::TQ1_0,
+        Self::TQ2_0,
+        Self::NVFP4,
     ];
 
     #[inline]
@@ -105,6 +117,11 @@ impl Encoding {
             Self::IQ2_S => ("IQ2_S", Some(22), 256, 82),
             Self::IQ3_XXS => ("IQ3_XXS", Some(18), 256, 98),
             Self::IQ3_S => ("IQ3_S", Some(21), 256, 110),
+            Self::Q1_0 => ("Q1_0", Some(41), 128, 18),
+            Self::Q2_0 => ("Q2_0", Some(42), 64, 18),
+            Self::TQ1_0 => ("TQ1_0", Some(34), 256, 54),
+            Self::TQ2_0 => ("TQ2_0", Some(35), 256, 66),
+            Self::NVFP4 => ("NVFP4", Some(40), 64, 36),
         };
         Row { name, ggml_type, block_cols, block_bytes }
     }
@@ -160,7 +177,7 @@ impl Encoding {
         matches!(self, IQ1_S | IQ1_M | IQ2_XXS | IQ2_XS | IQ2_S | IQ3_XXS | IQ3_S)
     }
 
-    /// Decodes `bytes`, a whole number of blocks, into `out`. FP8 values are not multiplied by their scales.
+    /// Decodes `bytes`, a whole number of blocks, into `out`. Scales outside the blocks are not applied.
     ///
     /// # Panics
     /// If `out` does not have one value for each element of `bytes`.

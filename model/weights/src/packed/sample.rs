@@ -36,7 +36,11 @@ impl Encoding {
             Self::IQ1_S => &[(0, 17.0)],
             Self::IQ2_XXS | Self::IQ2_XS | Self::IQ2_S => &[(0, 167.0)],
             Self::IQ3_XXS | Self::IQ3_S => &[(0, 481.0)],
-            Self::IQ1_M | Self::MXFP4 | Self::FP8 => &[],
+            Self::Q1_0 => &[(0, 1.0)],
+            Self::Q2_0 => &[(0, 2.0)],
+            Self::TQ1_0 => &[(52, 1.0)],
+            Self::TQ2_0 => &[(64, 2.0)],
+            Self::IQ1_M | Self::MXFP4 | Self::NVFP4 | Self::FP8 => &[],
         };
         for block in bytes.chunks_exact_mut(self.block_bytes()) {
             for (at, factor) in halves {
@@ -45,6 +49,7 @@ impl Encoding {
             }
             match self {
                 Self::MXFP4 => block[0] = 118 + block[0] % 4,
+                Self::NVFP4 => block[..4].iter_mut().for_each(|scale| *scale %= 12),
                 // Fix the top three exponent bits of the scale, so that it is below 2^-7. The sign stays random.
                 Self::IQ1_M => block[55] = block[55] & 0x8F | 0x10,
                 Self::FP8 if block[0] & 0x7F == 0x7F => block[0] -= 1,

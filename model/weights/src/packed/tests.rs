@@ -28,6 +28,11 @@ const DIGESTS: &[(&str, Option<u32>, u64)] = &[
     ("IQ2_S", Some(22), 0xf485e281a644ed0d),
     ("IQ3_XXS", Some(18), 0x0b36f3ef0d416425),
     ("IQ3_S", Some(21), 0xe13f06e1132ddcd5),
+    ("Q1_0", Some(41), 0x2d244b93a6a953a5),
+    ("Q2_0", Some(42), 0x1b0f6657b897e225),
+    ("TQ1_0", Some(34), 0xa680e20f785d7d25),
+    ("TQ2_0", Some(35), 0x45576fededb76725),
+    ("NVFP4", Some(40), 0x9fb455a3163a2325),
     ("FP8", None, 0xec57b334b3727194),
 ];
 

@@ -3,6 +3,7 @@
 //! | source | stored as |
 //! |---|---|
 //! | ggml blocks, in blobs and exported folders | `NAME@Q4_K`: U8, with a row's bytes as the last dimension |
+//! | their global scale, if any | `NAME_global_scale`: one float |
 //! | block FP8 | `NAME`: F8_E4M3, and `NAME_scale_inv`: one float or F8_E8M0 per block |
 //! | MXFP4 | `NAME_blocks`: U8 `[.., cols / 32, 16]`, and `NAME_scales`: U8 `[.., cols / 32]` |
 //! | DeepSeek's MXFP4 | `NAME`: I8 `[.., cols / 2]`, and `NAME_scale_inv`: F8_E8M0 `[.., cols / 32]` |
@@ -22,6 +23,7 @@ use crate::{
     packed::Encoding,
 };
 
+pub(crate) const GLOBAL_SCALE: &str = "_global_scale";
 const FP8_SCALES: &str = "_scale_inv";
 const MXFP4_VALUES: &str = "_blocks";
 const MXFP4_SCALES: &str = "_scales";
@@ -35,7 +37,7 @@ const MXFP4_BLOCK: usize = 32;
 /// The storage form of a tensor that is neither floats nor slices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Packing {
-    /// ggml's blocks, which contain their scales.
+    /// ggml's blocks, which contain their scales, except for an optional global one.
     Blocks(Encoding),
     Fp8,
     /// MXFP4 values, with two consecutive values per byte.
@@ -156,13 +158,14 @@ impl Packing {
         }
     }
 
-    /// The name of the tensor with the scales of `plain`, if they are separate.
+    /// The name of the tensor with the scales of `plain`, if they can be separate.
     pub fn scales_name(self, plain: &str) -> Option<String> {
         match self {
             Self::Fp8 | Self::Fp4 => Some(format!("{plain}{FP8_SCALES}")),
             Self::Mxfp4 => Some(format!("{plain}{MXFP4_SCALES}")),
             Self::Int4 => Some(format!("{plain}{INT4_SCALES}")),
-            Self::Blocks(_) | Self::Exponents | Self::E8m0 | Self::I32 | Self::I64 => None,
+            Self::Blocks(_) => Some(format!("{plain}{GLOBAL_SCALE}")),
+            Self::Exponents | Self::E8m0 | Self::I32 | Self::I64 => None,
         }
     }
 
@@ -189,7 +192,8 @@ pub(super) struct Scales<'a> {
 impl Tensors {
     /// Whether `name` holds the scales of another of these tensors.
     pub(super) fn is_scales(&self, name: &str) -> bool {
-        let mut scaled = [FP8_SCALES, MXFP4_SCALES, INT4_SCALES].into_iter().filter_map(|end| name.strip_suffix(end));
+        let ends = [FP8_SCALES, MXFP4_SCALES, INT4_SCALES, GLOBAL_SCALE];
+        let mut scaled = ends.into_iter().filter_map(|end| name.strip_suffix(end));
         scaled.any(|of| self.scales_name(of).is_some_and(|scales| scales == name))
     }
 
@@ -199,7 +203,7 @@ impl Tensors {
     /// scales determine it.
     pub(super) fn scales(&self, name: &str) -> Result<Option<Scales<'_>>, LoadError> {
         let (Some(packing), Some(values)) = (self.packing(name), self.get(name)) else { return Ok(None) };
-        let Some(scales) = packing.scales_name(name) else { return Ok(None) };
+        let Some(scales) = self.scales_name(name) else { return Ok(None) };
         let view = self.get(&scales).ok_or_else(|| self.missing(&scales))?;
         let (fits, accepted) = match (packing, self.packing(&scales)) {
             (Packing::Mxfp4, found) => (found == Some(Packing::Exponents), "U8"),
@@ -220,7 +224,12 @@ impl Tensors {
             }
             _ => None,
         };
-        match block.filter(|block| packing == Packing::Fp8 || *block == [1, MXFP4_BLOCK]) {
+        let block = match packing {
+            Packing::Blocks(_) => (view.shape == [1]).then_some([usize::MAX; 2]),
+            Packing::Fp8 => block,
+            _ => block.filter(|block| *block == [1, MXFP4_BLOCK]),
+        };
+        match block {
             Some(block) => Ok(Some(Scales { name: scales, view, block })),
             None => {
                 let (found, shape) = (&view.shape, &values.shape);
@@ -257,7 +266,10 @@ impl Tensors {
     ) -> Result<Matrix, LoadError> {
         let bytes = view.bytes.as_slice();
         let matrix = match (self.packing(name), self.scales(name)?) {
-            (Some(Packing::Blocks(encoding)), _) => Matrix::packed(view.bytes.clone(), encoding, rows, cols),
+            (Some(Packing::Blocks(encoding)), scales) => {
+                let scale = scales.map_or(Ok(1.0), |scales| self.floats(&scales.name).map(|(_, values)| values[0]))?;
+                Matrix::packed(view.bytes.clone(), encoding, rows, cols).map(|matrix| matrix.with_global_scale(scale))
+            }
             (Some(Packing::Fp8), Some(scales)) if view.shape.len() == 2 => {
                 Matrix::fp8(view.bytes.clone(), rows, cols, self.floats(&scales.name)?.1, scales.block)
             }

@@ -18,7 +18,8 @@ pub(super) struct Offered<'a> {
 }
 
 impl Offered<'_> {
-    /// The nominal bits of a supported quantization type, and a factor for its quality per byte.
+    /// The nominal bits of a supported quantization type, and a factor for its quality per byte. The bits are 0 for a
+    /// type of last resort.
     fn kind(&self) -> Option<(u32, f64)> {
         let tag = self.tag.to_ascii_uppercase();
         let (family, rest) = tag.trim_start_matches("UD-").split_once(|c: char| c.is_ascii_digit())?;
@@ -27,6 +28,8 @@ impl Offered<'_> {
             ("Q", 8, "_0") | ("Q", 2..=6, "_K" | "_K_M" | "_K_XL") => 1.0,
             ("Q", 2..=6, "_K_S" | "_K_L") | ("IQ", 1..=4, "_XXS" | "_XS" | "_S" | "_M" | "_NL") => 0.93,
             ("Q", 4 | 5, "_0" | "_1") | ("MXFP", 4, "" | "_MOE") => 0.85,
+            // Binary and ternary types suit only models trained for them, and NVFP4 comes from a separate checkpoint.
+            ("Q" | "TQ", 1 | 2, "_0") | ("NVFP", 4, "" | "_MOE") => return Some((0, 0.5)),
             _ => return None,
         };
         Some((bits, merit))
@@ -89,9 +92,9 @@ pub(super) fn lowest(files: &[Offered], memory: Memory) -> Option<usize> {
 fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<usize> {
     let (low, high) = (files[*rungs.first()?], files[*rungs.last()?]);
     let target = (low.bytes as f64 * high.bytes as f64).sqrt().min(bytes_max).max(low.bytes as f64);
-    best(files, |file, _| {
+    best(files, |file, bits| {
         let ratio = file.bytes as f64 / target;
-        (low.is_well_below(file) && file.is_well_below(&high)).then(|| ratio.min(1.0 / ratio))
+        (bits > 0 && low.is_well_below(file) && file.is_well_below(&high)).then(|| ratio.min(1.0 / ratio))
     })
 }
 
@@ -161,7 +164,8 @@ mod tests {
         assert_eq!(auto(&[95], &[]), "UD-IQ1_S IQ2_XXS Q8_0");
         assert_eq!(auto(&[160], &[10]), "Q2_K Q5_K_M Q8_0");
         assert_eq!(auto(&[95], &[3, 7, 12]), "Q2_K Q4_K_M Q8_0");
-        assert_eq!(lowest(&files, Memory::new(&[85], 10)), None);
+        assert_eq!(lowest(&files, Memory::new(&[85], 10)), Some(0));
+        assert_eq!(lowest(&files, Memory::new(&[75], 10)), None);
         assert_eq!(lowest(&files, Memory::new(&[85], 10).with_tables(30, 100)), Some(2));
     }
 }

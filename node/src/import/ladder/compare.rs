@@ -27,8 +27,11 @@ const ROUNDED_FLOATS: f64 = 2e-5;
 /// and importance matrices raise the unweighted error.
 const MEDIAN_EXCESS_MAX: f64 = 4.0;
 const EXCESS_MAX: f64 = 16.0;
-/// Absolute limit on the distance, for any types. Unrelated weights are at a distance of 2.
+/// Absolute limit on the distance. Unrelated weights are at a distance of 2.
 const DISTANCE_MAX: f64 = 1.0;
+/// The same limit for types whose nominal errors add up to more than [`COARSE`]. Q1_0 is at 1.3 from TQ1_0.
+const COARSE_DISTANCE_MAX: f64 = 1.6;
+const COARSE: f64 = 0.65;
 /// The squared error tolerated per element for tiny weights, which become zero when their block's F16 scale underflows.
 const UNDERFLOW: f64 = 1e-8;
 
@@ -52,8 +55,15 @@ pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Res
     if matches!(file("tokenizer.json"), [one, other] if one != other) {
         return Err("their tokenizers differ".into());
     }
+    // Gemma 4's router holds these scales, so its NVFP4 experts are correct only with their own file's trunk.
+    let all = || parts.into_iter().flatten().flat_map(|part| &part.tensors);
+    if all().any(|it| it.name.ends_with("per_expert_scale"))
+        && all().any(|it| it.name.contains("experts.") && it.encoding() == Some(Encoding::NVFP4))
+    {
+        return Err("the scales of the NVFP4 experts are folded into the routers, so that file runs only alone".into());
+    }
     let [one, other] = parts.map(|parts| {
-        parts.iter().flat_map(|part| part.tensors.iter().map(move |it| (&part.kind, it.plain_name(), &it.shape)))
+        parts.iter().flat_map(|part| without_scales(part).map(move |(_, it)| (&part.kind, it.plain_name(), &it.shape)))
     });
     if one.eq(other) { Ok(()) } else { Err("their tensors have different names or shapes".into()) }
 }
@@ -71,6 +81,7 @@ enum Group {
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
     pub part: usize,
+    /// An index into [`without_scales`].
     tensor: usize,
     elements: Range<u64>,
     group: Group,
@@ -82,15 +93,27 @@ fn is_table(part: &Part) -> bool {
     table_layer(&part.kind.to_string()).is_some()
 }
 
+/// The tensors of a part and their indices, without global scales, which only some quantizations have.
+fn without_scales(part: &Part) -> impl Iterator<Item = (usize, &TensorRange)> {
+    part.tensors.iter().enumerate().filter(|(_, tensor)| !tensor.is_global_scale())
+}
+
 fn elements(tensor: &TensorRange) -> u64 {
     tensor.shape.iter().map(|side| *side as u64).product()
 }
 
-/// The relative mean squared error of a tensor's type on normally distributed weights. It falls by 6 dB per stored bit.
+/// The relative mean squared error of a tensor's type on normally distributed weights. In most types it falls by 6 dB
+/// per stored bit.
 fn nominal_error(tensor: &TensorRange) -> f64 {
     let bits = 8.0 * tensor.bytes as f64 / elements(tensor) as f64;
-    let has_wide_minimum = matches!(tensor.encoding(), Some(Encoding::Q4_1 | Encoding::Q5_1));
-    (if has_wide_minimum { 6.0 } else { 3.0 }) * 0.25f64.powf(bits)
+    match tensor.encoding() {
+        Some(Encoding::Q1_0) => 0.36,
+        // These round to zero or to the block's largest magnitude.
+        Some(Encoding::Q2_0) => 0.52,
+        Some(Encoding::TQ1_0 | Encoding::TQ2_0) => 0.65,
+        Some(Encoding::Q4_1 | Encoding::Q5_1) => 6.0 * 0.25f64.powf(bits),
+        _ => 3.0 * 0.25f64.powf(bits),
+    }
 }
 
 impl Sample {
@@ -98,14 +121,19 @@ impl Sample {
     pub fn choose(files: &[&[Part]]) -> Vec<Self> {
         let mut groups: [Vec<Self>; 4] = Default::default();
         for (part, own) in files[0].iter().enumerate().filter(|(_, own)| !is_table(own)) {
-            for (tensor, range) in own.tensors.iter().enumerate() {
-                let group = match files.iter().any(|parts| parts[part].tensors[tensor].is_packed()) {
+            for (tensor, (_, range)) in without_scales(own).enumerate() {
+                let whole = Self { part, tensor, elements: 0..elements(range), group: Group::Trunk };
+                let group = match files.iter().any(|parts| whole.tensor(parts).is_packed()) {
                     true if own.expert().is_some() => Group::Experts,
                     true => Group::Trunk,
                     false if range.shape.len() > 1 => Group::FloatMatrices,
                     false => Group::FloatVectors,
                 };
-                let start = elements(range) / SAMPLE_ELEMENTS / 2 * SAMPLE_ELEMENTS;
+                // A global scale follows its tensor, so one range covers it and the last elements.
+                let start = match files.iter().any(|parts| whole.scale_bytes(parts) > 0) {
+                    true => elements(range).saturating_sub(SAMPLE_ELEMENTS),
+                    false => elements(range) / SAMPLE_ELEMENTS / 2 * SAMPLE_ELEMENTS,
+                };
                 let elements = start..elements(range).min(start + SAMPLE_ELEMENTS);
                 groups[group as usize].push(Self { part, tensor, elements, group });
             }
@@ -119,28 +147,40 @@ impl Sample {
         groups.iter().flat_map(spread).collect()
     }
 
+    fn index(&self, parts: &[Part]) -> usize {
+        without_scales(&parts[self.part]).nth(self.tensor).expect("the headers agree").0
+    }
+
+    /// The size of the tensor's global scale, or 0 if it has none.
+    fn scale_bytes(&self, parts: &[Part]) -> u64 {
+        parts[self.part].tensors.get(self.index(parts) + 1).filter(|it| it.is_global_scale()).map_or(0, |it| it.bytes)
+    }
+
     fn tensor<'a>(&self, parts: &'a [Part]) -> &'a TensorRange {
-        &parts[self.part].tensors[self.tensor]
+        &parts[self.part].tensors[self.index(parts)]
     }
 
     /// The sample's byte range in its part's blob.
     pub fn range(&self, parts: &[Part]) -> Range<u64> {
         let (part, tensor) = (&parts[self.part], self.tensor(parts));
-        let start = part.header().len() as u64 + part.tensors[..self.tensor].iter().map(|it| it.bytes).sum::<u64>();
+        let start =
+            part.header().len() as u64 + part.tensors[..self.index(parts)].iter().map(|it| it.bytes).sum::<u64>();
         let (cols, bytes) =
             tensor.encoding().map_or((1, tensor.dtype.size()), |it| (it.block_cols(), it.block_bytes()));
         let at = |element: u64| start + element / cols as u64 * bytes as u64;
-        at(self.elements.start)..at(self.elements.end)
+        at(self.elements.start)..at(self.elements.end) + self.scale_bytes(parts)
     }
 
     /// Dequantizes the bytes of [`Self::range`].
     pub fn decode(&self, parts: &[Part], bytes: &[u8]) -> Vec<f32> {
         let (tensor, mut values) = (self.tensor(parts), vec![0.0; (self.elements.end - self.elements.start) as usize]);
+        let (bytes, scale) = bytes.split_at(bytes.len() - self.scale_bytes(parts) as usize);
+        let scale = scale.try_into().map_or(1.0, f32::from_le_bytes);
         match tensor.encoding() {
             Some(encoding) => encoding.decode(bytes, &mut values),
             None => tensor.dtype.widen(bytes, &mut values),
         }
-        values.into_iter().map(|value| if value.is_finite() { value } else { 0.0 }).collect()
+        values.into_iter().map(|value| value * scale).map(|value| if value.is_finite() { value } else { 0.0 }).collect()
     }
 }
 
@@ -167,8 +207,10 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
             let is_packed = a.is_packed() || b.is_packed();
             let found = distance(&one.values[index], &other.values[index], if is_packed { UNDERFLOW } else { 0.0 });
             if is_packed {
-                let excess = found / (nominal_error(a) + nominal_error(b));
-                outliers += usize::from(excess > EXCESS_MAX || found > DISTANCE_MAX);
+                let nominal = nominal_error(a) + nominal_error(b);
+                let (excess, limit) =
+                    (found / nominal, if nominal > COARSE { COARSE_DISTANCE_MAX } else { DISTANCE_MAX });
+                outliers += usize::from(excess > EXCESS_MAX || found > limit);
                 excesses.push(excess);
                 worst = if excess > worst.0 { (excess, a.plain_name()) } else { worst };
             } else if found > if a.dtype == b.dtype { SAME_FLOATS } else { ROUNDED_FLOATS } {
@@ -204,9 +246,38 @@ pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32;
 mod tests {
     use std::path::Path;
 
+    use coel_model::weights::matrix::DType;
     use coel_model::weights::parts::parts;
 
     use super::*;
+
+    #[test]
+    fn samples_include_global_scales_that_only_one_file_has() {
+        let fixture = Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture")).unwrap();
+        let plain = fixture.to_gguf(|name, _| name.contains("_exps").then_some(Encoding::Q8_0)).unwrap();
+        let (mut scaled, dir) = (plain.clone(), tempfile::tempdir().unwrap());
+        for tensor in plain.tensors.iter().filter(|it| it.name.contains("_exps")) {
+            let (name, count) = (tensor.name.replace(".weight", ".scale"), tensor.shape[0]);
+            scaled.add(name, &[count], DType::F32, 3f32.to_le_bytes().repeat(count));
+        }
+        let files = [("a.gguf", &plain), ("b.gguf", &scaled)].map(|(name, file)| {
+            file.write(&dir.path().join(name)).unwrap();
+            Checkpoint::open(&dir.path().join(name)).unwrap()
+        });
+        let (all, bytes) = (files.each_ref().map(parts), [plain.to_bytes(), scaled.to_bytes()]);
+        let all = all.each_ref().map(Vec::as_slice);
+        check_headers(files.each_ref(), all).unwrap();
+        for sample in Sample::choose(&all) {
+            let [plain, scaled] = [0, 1].map(|file| {
+                let (part, range) = (&all[file][sample.part], sample.range(all[file]));
+                let mut blob = part.header();
+                part.tensors.iter().for_each(|it| blob.extend(&bytes[file][it.offset as usize..][..it.bytes as usize]));
+                sample.decode(all[file], &blob[range.start as usize..range.end as usize])
+            });
+            let factor = if sample.group == Group::Experts { 3.0 } else { 1.0 };
+            assert!(plain.iter().map(|value| value * factor).eq(scaled), "{sample:?}");
+        }
+    }
 
     #[test]
     fn ngram_tables_are_not_sampled_and_add_no_error() {

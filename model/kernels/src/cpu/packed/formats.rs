@@ -213,7 +213,7 @@ formats! {
 const IQ4_UNSIGNED: [u8; 16] = unsigned(IQ4_LEVELS, 128);
 pub(super) const FP4_UNSIGNED: [u8; 16] = unsigned(FP4_LEVELS, 12);
 
-const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
+pub(super) const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
     let (mut table, mut at) = ([0; 16], 0);
     while at < 16 {
         table[at] = zero.wrapping_add_signed(levels[at]);

@@ -40,6 +40,7 @@ macro_rules! kernel {
                 Block, Sums, View, codebook_formats,
                 formats::{self, Format},
                 loops::{self, CHUNK, Chunk, Prefetch},
+                low_bit_formats,
             };
 
             type V = <$dot as Dot>::Vector;
@@ -67,6 +68,11 @@ macro_rules! kernel {
                     Encoding::IQ4_NL => typed::<formats::Iq4Nl>,
                     Encoding::IQ4_XS => typed::<formats::Iq4Xs>,
                     Encoding::MXFP4 => typed::<formats::Mxfp4>,
+                    Encoding::Q1_0 => typed::<low_bit_formats::Q10>,
+                    Encoding::Q2_0 => typed::<low_bit_formats::Q20>,
+                    Encoding::TQ1_0 => typed::<low_bit_formats::Tq10>,
+                    Encoding::TQ2_0 => typed::<low_bit_formats::Tq20>,
+                    Encoding::NVFP4 => typed::<low_bit_formats::Nvfp4>,
                     other => unreachable!("{other} has no integer kernel"),
                 };
                 // SAFETY: the caller upholds this function's contract; the format is the block's.

@@ -10,11 +10,11 @@
 //! acc = fma(o, d * sum, acc)     where o = -m, or -z * s in a type without minimums
 //! ```
 //!
-//! IQ2_XXS and IQ3_XXS have `z = 0` and omit the second line. In IQ1_S and the IQ3 types every `level + z` is even, and
-//! the first line uses `D / 2` and `2 * s`.
+//! IQ2_XXS and IQ3_XXS have `z = 0` and omit the second line. In Q1_0, IQ1_S and the IQ3 types every `level + z` is
+//! even, and the first line uses `D / 2` and `2 * s`.
 //!
-//! Q3_K, Q6_K and the other codebook types have a scale for each half of a group. With `D0` and `D1` the halves' dot
-//! products over the signed levels, each group computes
+//! Q3_K, Q6_K, NVFP4 and the other codebook types have a scale for each half of a group. With `D0` and `D1` the halves'
+//! dot products over the signed levels, each group computes
 //!
 //! ```text
 //! acc = fma(fma(D1, s1, D0 * s0), d, acc)
@@ -26,6 +26,8 @@
 //! ```text
 //! acc = fma(fma(n0 * S0 + n1 * S1, -v, (c0 * D0 + c1 * D1) * u), d, acc)
 //! ```
+//!
+//! The accumulator is then multiplied by the matrix's global scale.
 //!
 //! The dot products are below 2^24, so they convert exactly. No result depends on the batch or the instruction set.
 //! [`portable`] is the reference. The other sets transpose rows into vector lanes ([`formats`]) and share their loops
@@ -46,6 +48,8 @@ mod codebook_formats;
 mod formats;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod loops;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod low_bit_formats;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;
@@ -91,7 +95,15 @@ pub(super) fn stripe(isa: Isa, stripe: Stripe<'_>, next: Option<&Matrix>, x: Vie
     let block = Block { encoding: checked_encoding(matrix, x, &[row]), rows: stripe.rows(), ahead };
     // SAFETY: an `Isa` proves CPU support, a stripe's rows are in its matrix, and shapes are checked.
     unsafe { kernel(isa, Some(block.encoding), 1)(block, x, &[row], &mut sums) };
+    apply_global_scale(matrix, &mut sums);
     sums[0]
+}
+
+fn apply_global_scale(matrix: &Matrix, sums: &mut [Sums]) {
+    let scale = matrix.global_scale();
+    if scale != 1.0 {
+        sums.as_flattened_mut().iter_mut().for_each(|sum| *sum *= scale);
+    }
 }
 
 fn blocks_ahead(matrix: &Matrix) -> usize {
@@ -150,5 +162,6 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
     let ahead = if first + blocks_ahead * BLOCK_ROWS < matrix.rows() { blocks_ahead * len } else { 0 };
     let own = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
     // SAFETY: shapes and rows agree by the assertions, and the caller guarantees the instruction set.
-    unsafe { kernel(Block { encoding, rows: own, ahead: own.at(ahead) }, x, rows, sums) }
+    unsafe { kernel(Block { encoding, rows: own, ahead: own.at(ahead) }, x, rows, sums) };
+    apply_global_scale(matrix, sums);
 }

@@ -11,6 +11,7 @@ use super::{Block, Sums, View};
 /// A [`Kernel`](super::Kernel) for any machine.
 pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     let zero: i16 = match block.encoding {
+        Encoding::Q1_0 | Encoding::Q2_0 | Encoding::TQ1_0 | Encoding::TQ2_0 => 1,
         Encoding::Q4_0 => 8,
         Encoding::IQ1_S => 9,
         Encoding::MXFP4 => 12,
@@ -19,7 +20,8 @@ pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [
         Encoding::Q8_0 | Encoding::IQ4_NL | Encoding::IQ4_XS => 128,
         _ => 0,
     };
-    let shift = u8::from(matches!(block.encoding, Encoding::IQ1_S | Encoding::IQ3_XXS | Encoding::IQ3_S));
+    let shift =
+        u8::from(matches!(block.encoding, Encoding::Q1_0 | Encoding::IQ1_S | Encoding::IQ3_XXS | Encoding::IQ3_S));
     sums.fill([0.0; BLOCK_ROWS]);
     let row_bytes = block.encoding.row_bytes(32 * x.groups()).expect("whole blocks");
     for lane in 0..BLOCK_ROWS {
@@ -35,7 +37,12 @@ pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [
                 let (first, second) = (dot(&levels[..16], &values[..16]), dot(&levels[16..], &values[16..]));
                 sums[lane] = match block.encoding {
                     Encoding::Q2_K => q2_k(bytes, group, [first, second], values).mul_add(scale.step, sums[lane]),
-                    Encoding::Q3_K | Encoding::Q6_K | Encoding::IQ1_M | Encoding::IQ2_XS | Encoding::IQ2_S => {
+                    Encoding::Q3_K
+                    | Encoding::Q6_K
+                    | Encoding::IQ1_M
+                    | Encoding::IQ2_XS
+                    | Encoding::IQ2_S
+                    | Encoding::NVFP4 => {
                         (second as f32).mul_add(scales[1], first as f32 * scales[0]).mul_add(scale.step, sums[lane])
                     }
                     Encoding::IQ2_XXS | Encoding::IQ3_XXS => {

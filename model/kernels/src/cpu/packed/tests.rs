@@ -54,7 +54,7 @@ fn batch(cols: usize) -> Quantized {
 
 /// A column count that gives one whole chunk and a partial one.
 fn cols(encoding: Encoding) -> usize {
-    if encoding.block_cols() == 32 { 19 * 32 } else { 768 }
+    (19 * 32usize).next_multiple_of(encoding.block_cols())
 }
 
 #[track_caller]
@@ -93,7 +93,9 @@ fn extreme_levels_and_scales_give_the_portable_bits() {
             // Keep these rows' scales finite.
             for block in row.chunks_mut(size).filter(|_| fill > 1) {
                 match encoding {
-                    Encoding::Q3_K | Encoding::Q6_K | Encoding::IQ1_M => block[size - 1] = 0x20,
+                    Encoding::Q3_K | Encoding::Q6_K | Encoding::IQ1_M | Encoding::TQ1_0 | Encoding::TQ2_0 => {
+                        block[size - 1] = 0x20
+                    }
                     Encoding::Q2_K => (block[81], block[83]) = (0x20, 0x20),
                     Encoding::MXFP4 => block[0] = 120,
                     Encoding::Q4_1 | Encoding::Q5_1 | Encoding::Q4_K | Encoding::Q5_K => {
