@@ -254,6 +254,17 @@ FAMILIES = {
              heads_per_ngram=2, ple_conv_kernel_size=3, seed=7, hc_count=2, indexer_budget=6, indexer_compress_ratio=2,
              norm_topk_prob=False, tie_word_embeddings=True),
     ),
+    # Both have the default size of an indexer head.
+    "qwen4": (
+        "Qwen4TextConfig",
+        dict(DELTA_NET, intermediate_size=64, head_dim=32, linear_num_key_heads=2, linear_num_value_heads=4,
+             full_attention_interval=2, hc_lowrank=32, indexer_n_heads=6, indexer_budget=8, rope_theta=1e4, rope=MROPE),
+    ),
+    "qwen4-moe": (
+        "Qwen4MoeTextConfig",
+        dict(QWEN4_EXP, full_attention_interval=2, ple_layer_ids=[1], heads_per_ngram=1, hc_count=2, indexer_n_heads=4,
+             indexer_head_dim=256, indexer_budget=12),
+    ),
     # Too few Sinkhorn iterations to converge and a large epsilon, so that both show.
     "deepseek-v4": (
         "DeepseekV4Config",
@@ -275,6 +286,8 @@ MULTIMODAL: dict[str, tuple[str, dict[str, Any]]] = {
     "qwen3_5": ("Qwen3_5Config", QWEN_VISION),
     "qwen3-vl-moe": ("Qwen3VLMoeConfig", dict(QWEN_VISION, deepstack_visual_indexes=[0])),
     "qwen4-exp": ("Qwen4ExpConfig", QWEN_VISION),
+    "qwen4": ("Qwen4Config", QWEN_VISION),
+    "qwen4-moe": ("Qwen4MoeConfig", QWEN_VISION),
     "kimi-k25": (
         "Kimi_K25Config",
         dict(num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1, patch_size=2,
@@ -479,6 +492,7 @@ PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "kimi-k2-int4": publish_kimi_int4,
     "minimax-m2": publish_minimax,
     "qwen4-exp": publish_qwen4_exp,
+    "qwen4-moe": publish_qwen4_exp,
     "deepseek-v4": publish_deepseek_v4,
     "deepseek-v4-fp4": publish_deepseek_v4_fp4,
 }
@@ -505,7 +519,7 @@ def draw_weights(model: torch.nn.Module, seed: int) -> None:
     buffers = [(name, buffer) for name, buffer in model.named_buffers() if name.endswith(drawn)]
     for name, parameter in sorted([*model.named_parameters(), *buffers]):
         values = torch.randn(parameter.shape, generator=generator)
-        if "norm" in name and family.startswith(("qwen3_5", "qwen3_next", "qwen4_exp")) and "linear_attn" not in name:
+        if "norm" in name and family.startswith(("qwen3_5", "qwen3_next", "qwen4")) and "linear_attn" not in name:
             # Stored as offsets from 1.
             values = 0.3 * values
         elif "q_norm" in name and family.startswith("gemma4"):

@@ -292,8 +292,10 @@ mod tests {
         "qwen3-vl-moe",
         "qwen3_5",
         "qwen3_5-moe",
+        "qwen4",
         "qwen4-exp",
         "qwen4-exp-text",
+        "qwen4-moe",
         "deepseek-v4-fp4",
         "kimi-k2-int4",
     ];

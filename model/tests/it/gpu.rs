@@ -99,6 +99,7 @@ fn the_newer_families_match_transformers() {
         ("kimi-k2", 1e-4),
         ("kimi-k25", 1e-4),
         ("minimax-m2", 1e-4),
+        ("qwen4", 1e-4),
         ("qwen4-exp", 1e-4),
         ("qwen4-exp-text", 1e-4),
         ("deepseek-v4", 1e-4),

@@ -23,7 +23,9 @@ mod qwen3_5_moe;
 mod qwen3_moe;
 mod qwen3_next;
 mod qwen3_vl_moe;
+mod qwen4;
 mod qwen4_exp;
+mod qwen4_moe;
 #[cfg(test)]
 mod tests;
 
@@ -82,6 +84,8 @@ families! {
     MinimaxM2 => minimax_m2,
     Qwen4Exp => qwen4_exp,
     DeepseekV4 => deepseek_v4,
+    Qwen4 => qwen4,
+    Qwen4Moe => qwen4_moe,
 }
 
 /// Everything specific to one family.

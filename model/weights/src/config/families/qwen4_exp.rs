@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::{
-    Common, ConfigError, Definition, Description, Dialect, Indexer, Mixer, Mixing, Pool, Pooling, RotaryKeys, invalid,
-    product, qwen3_5_moe, qwen3_next, refuse_if, size,
+    Common, ConfigError, Definition, Description, Dialect, FeedForward, Indexer, Mixer, Mixing, Pool, Pooling,
+    RotaryKeys, invalid, product, qwen3_5_moe, qwen3_next, refuse_if, size,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -33,12 +33,28 @@ struct Keys {
 }
 
 fn describe(common: &Common) -> Result<Description, ConfigError> {
-    let keys: Keys = common.keys()?;
+    on_streams(common, qwen3_next::experts(common)?, None)
+}
+
+/// Qwen3.5's mixers and `feed_forward` on gated streams. With `indexer_heads`, the indexer's keys have Qwen4's defaults.
+/// Only a model with experts can have n-gram embeddings.
+pub(super) fn on_streams(
+    common: &Common,
+    feed_forward: FeedForward,
+    indexer_heads: Option<usize>,
+) -> Result<Description, ConfigError> {
+    let (mut keys, is_sparse) = (common.keys::<Keys>()?, matches!(feed_forward, FeedForward::Sparse(_)));
+    if let Some(heads) = indexer_heads {
+        keys.indexer_n_heads.get_or_insert(heads);
+        keys.indexer_head_dim.get_or_insert(256);
+        keys.indexer_budget.get_or_insert(2048);
+        keys.indexer_compress_ratio.get_or_insert(4);
+    }
     let gate = keys.output_gate_type.as_deref().filter(|name| *name != "silu");
     refuse_if("output_gate_type", gate.filter(|name| *name != "sigmoid"), "it computes silu and sigmoid")?;
     let mixing = Mixing::Gated { rank: size("hc_lowrank", keys.hc_lowrank.unwrap_or(320))? };
     let streams = common.streams("hc_count", keys.hc_count.unwrap_or(4), mixing)?;
-    let mut description = qwen3_5_moe::hybrid(common, qwen3_next::experts(common)?)?;
+    let mut description = qwen3_5_moe::hybrid(common, feed_forward)?;
     for layer in &mut description.layers {
         layer.streams = Some(streams);
         match &mut layer.mixer {
@@ -49,7 +65,9 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
             _ => {}
         }
     }
-    common.add_ngrams(&mut description.layers, streams.count * common.hidden_size)?;
+    if is_sparse {
+        common.add_ngrams(&mut description.layers, streams.count * common.hidden_size)?;
+    }
     description.storage.fused_indexer = !common.source.is_gguf();
     description.storage.prediction_layers = 0;
     Ok(description)

@@ -133,6 +133,8 @@ fn every_parameter_is_in_the_layout() {
         (minimax_m2(), Family::MinimaxM2, 228_689_764_864),
         (qwen4_exp(), Family::Qwen4Exp, 125_743_653_760),
         (deepseek_v4(), Family::DeepseekV4, 284_334_567_511),
+        (json!({"architectures": ["Qwen4ForCausalLM"], "model_type": "qwen4_text"}), Family::Qwen4, 5_838_298_752),
+        (json!({"model_type": "qwen4_moe", "text_config": {}}), Family::Qwen4Moe, 67_347_848_832),
     ] {
         let spec = parse(&config);
         let experts = layout::experts(spec.config()).flat_map(|id| layout::expert_tensors(&spec, id));
