@@ -156,7 +156,7 @@ pub(super) fn delta_net(
     assert!(layer < layers && rows.map(<[f32]>::len) == widths.map(|width| n * width));
     for (index, span) in spans.iter().enumerate() {
         let is_used = |(at, other): (usize, &StateSpan)| {
-            other.read == Some(span.write) || (at != index && other.write == span.write)
+            at != index && (other.read == Some(span.write) || other.write == span.write)
         };
         assert!(!spans.iter().enumerate().any(is_used), "slot {} is written while it is in use", span.write);
         assert!(span.rows > 0 && span.read.into_iter().chain([span.write]).all(|slot| (slot as usize) < slots));
@@ -167,13 +167,16 @@ pub(super) fn delta_net(
     let (matrix, window) = (head_values(shape), shape.window_values());
     scratch.resize_with(pool.threads().max(scratch.len()), Scratch::default);
     let mut out = vec![0.0; rows[1].len()];
+    let copies = Vec::from_iter(spans.iter().map(|span| {
+        (span.read == Some(span.write)).then(|| states.values()[start(span.write)..][..layer_values(shape)].to_vec())
+    }));
     let (scratch, shares, states) = (Shares::of(scratch), Shares::of(&mut out), Shares::of(states.values()));
     pool.each(spans.len() * heads, 1, |worker, index| {
         let (span, first, head) = (spans[index / heads], firsts[index / heads], index % heads);
-        // SAFETY: no span writes a slot that is read, as asserted above.
-        let before = span.read.map(start).map(|start| unsafe {
-            (states.shared(start + heads * matrix, window), states.shared(start + head * matrix, matrix))
-        });
+        // SAFETY: a slot that is read is written only by the same span, as asserted above, and then has a copy.
+        let stored = || span.read.map(|slot| unsafe { states.shared(start(slot), layer_values(shape)) });
+        let before = copies[index / heads].as_deref().or_else(stored);
+        let before = before.map(|all| (&all[heads * matrix..][..window], &all[head * matrix..][..matrix]));
         let rows = std::array::from_fn(|at| &rows[at][first * widths[at]..][..span.rows * widths[at]]);
         let unit = Unit { shape, weights, head, rows, before };
         // SAFETY: each worker has its own scratch and is in one unit at a time.

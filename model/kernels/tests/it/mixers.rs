@@ -108,13 +108,15 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
         let layer = Delta::new(shape, tiled);
         let whole = layer.run(&mut oracle(), &[&[span(0, Delta::ROWS, None, 0)]]).remove(0);
         check_near(&whole, &layer.reference());
-        // Used slots are overwritten, a step is repeated, and two spans continue from one snapshot.
-        let batches: [&[_]; 5] = [
+        // Used slots are overwritten, a step is repeated, two spans continue from one snapshot, and one stays in place.
+        let batches: [&[_]; 7] = [
             &[span(0, 7, None, 0), span(0, 1, None, 1)],
             &[span(1, 1, Some(1), 0)],
             &[span(1, 1, Some(1), 0), span(0, 3, None, 2)],
             &[span(2, 4, Some(0), 1), span(2, 1, Some(0), 3), span(0, 2, None, 2)],
             &[span(6, 3, Some(1), 0), span(3, 6, Some(3), 2)],
+            &[span(3, 2, Some(3), 3)],
+            &[span(5, 4, Some(3), 3)],
         ];
         let width = whole.len() / Delta::ROWS;
         for mut kernels in all_kernels() {
@@ -129,8 +131,9 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
 
 #[test]
 #[should_panic = "slot 0 is written while it is in use"]
-fn a_step_cannot_overwrite_the_state_that_it_reads() {
-    Delta::new(DeltaShape::new(1, 1, 4, 4, 2), false).run(&mut oracle(), &[&[(0, StateSpan::new(1, Some(0), 0))]]);
+fn a_span_cannot_overwrite_the_state_that_another_reads() {
+    let spans = [(0, StateSpan::new(1, Some(0), 1)), (0, StateSpan::new(1, None, 0))];
+    Delta::new(DeltaShape::new(1, 1, 4, 4, 2), false).run(&mut oracle(), &[&spans]);
 }
 
 const TOKENS: usize = 11;
