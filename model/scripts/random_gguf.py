@@ -9,6 +9,7 @@ Qwen3.6 and Qwen3-Coder-Next have the types of a Q4_K_M file, and Qwen1.5
 is Q4_0. gpt-oss and DeepSeek-V4 have MXFP4 experts and Q8_0 elsewhere. Four layers include every kind of layer, and
 three do in DeepSeek-V4, at 3.6 GB each. `tiny-N` is no published model: it has N experts of 13 kB in each layer.
 `qwen3.6-small` has Qwen3.6's kinds of layers at a fraction of their size, for counting cached tokens.
+`qwen3.6-quarter` has a quarter of its weights, and as many rows for each expert in a prefill.
 Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
 """
 
@@ -17,17 +18,22 @@ import math
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import numpy as np
 from gguf import GGML_QUANT_SIZES, ExpertGatingFuncType, GGMLQuantizationType, GGUFWriter, RopeScalingType
 
-Kind = Literal["F32", "I32", "Q4_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4"]
+Kind = Literal["F32", "I32", "Q4_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4", "IQ3_XXS", "BF16"]
 RNG = np.random.default_rng(1)
 
 
 def half(value: float) -> np.ndarray:
     return np.frombuffer(np.float16(value).tobytes(), np.uint8)
+
+
+def stored_bytes(kind: Kind, shape: tuple[int, ...]) -> int:
+    cols, size = GGML_QUANT_SIZES[GGMLQuantizationType[kind]]
+    return int(math.prod(shape) // cols * size)
 
 
 def blocks(kind: Kind, shape: tuple[int, ...], spread: float) -> np.ndarray:
@@ -41,12 +47,19 @@ def blocks(kind: Kind, shape: tuple[int, ...], spread: float) -> np.ndarray:
         data[:, :2], data[:, 2:4] = half(spread / 4.6), half(7.5 * spread / 4.6)
         data[:, 4:12], data[:, 12:16] = 1, 0x11
     elif kind == "Q6_K":
-        data[:, 192:208], data[:, 208:] = np.array([1, 255] * 8, np.uint8), half(spread / 18.5)
+        data[:, 192:208], data[:, 208:] = (np.array([1, 255] * 8, np.uint8), half(spread / 18.5))
     elif kind == "Q4_0":
         # The codes have a mean of -0.5, so the scales alternate in sign.
         data[::2, :2], data[1::2, :2] = half(spread / 4.6), half(-spread / 4.6)
     elif kind == "Q8_0":
         data[:, :2] = half(spread / 74)
+    elif kind == "IQ3_XXS":
+        data[:, :2] = half(spread / 150)
+    elif kind == "BF16":
+        # Random signs and mantissas, with one exponent.
+        bits = data.view(np.uint16)
+        bits &= 0x807F
+        bits |= (127 + round(math.log2(spread / 1.5))) << 7
     else:
         data[:, 0] = 128 + round(math.log2(spread / 5.9))
     return data.reshape(*shape[:-1], -1)
@@ -57,8 +70,7 @@ class Model:
 
     def __init__(self, path: str, architecture: str, layers: int, hidden: int, vocab: int) -> None:
         self.writer: Any = GGUFWriter(path, architecture)
-        self.tensors: list[tuple[Kind, tuple[int, ...], float, float]] = []
-        self.size = 0
+        self.tensors: list[tuple[str, Kind, tuple[int, ...], float, float]] = []
         self.writer.add_block_count(layers)
         self.writer.add_embedding_length(hidden)
         self.writer.add_context_length(32768)
@@ -80,20 +92,30 @@ class Model:
         self.writer.add_eos_token_id(end)
 
     def add(self, name: str, kind: Kind, *shape: int, spread: float = 0.008, mean: float = 0.0) -> None:
-        raw = GGMLQuantizationType[kind]
-        cols, size = GGML_QUANT_SIZES[raw]
-        self.writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // cols * size, raw)
-        self.tensors.append((kind, shape, spread, mean))
-        self.size += math.prod(shape) // cols * size
+        self.tensors.append((name, kind, shape, spread, mean))
+
+    def retype(self, kind: Kind) -> None:
+        """Gives every quantized tensor this type, if its rows are whole blocks of it."""
+        cols, _ = GGML_QUANT_SIZES[GGMLQuantizationType[kind]]
+        for index, (name, old, shape, spread, mean) in enumerate(self.tensors):
+            if old not in ("F32", "I32") and shape[-1] % cols == 0:
+                self.tensors[index] = (name, kind, shape, spread, mean)
+
+    @property
+    def size(self) -> int:
+        return sum(stored_bytes(kind, shape) for _, kind, shape, _, _ in self.tensors)
 
     def add_norm(self, name: str, width: int) -> None:
         self.add(f"{name}.weight", "F32", width, mean=1.0)
 
     def write(self) -> None:
+        for name, kind, shape, _, _ in self.tensors:
+            raw = GGMLQuantizationType[kind]
+            self.writer.add_tensor_info(name, shape, np.dtype(np.float32), stored_bytes(kind, shape), raw)
         self.writer.write_header_to_file()
         self.writer.write_kv_data_to_file()
         self.writer.write_ti_data_to_file()
-        for kind, shape, spread, mean in self.tensors:
+        for _, kind, shape, spread, mean in self.tensors:
             if kind == "F32":
                 self.writer.write_tensor_data(RNG.normal(mean, spread, shape).astype(np.float32))
             elif kind == "I32":
@@ -112,12 +134,14 @@ def add_attention_keys(writer: Any, heads: int, kv_heads: int, head_dim: int) ->
     writer.add_value_length(head_dim)
 
 
-def qwen(architecture: str, path: str, layers: int, vocab: int, *, is_small: bool = False) -> Model:
+def qwen(architecture: str, path: str, layers: int, vocab: int, *, size: str = "full") -> Model:
     hidden, width, is_next = 2048, 512, architecture == "qwen3next"
     experts, used, theta = (512, 10, 5e6) if is_next else (256, 8, 1e7)
     heads, head, key_heads, state = 16, 256, 16, 128
-    if is_small:
-        hidden, width, experts, used, heads, head, key_heads, state = 256, 256, 16, 2, 4, 64, 4, 32
+    if size == "quarter":
+        hidden, experts, used, heads, key_heads = 1024, 128, 4, 8, 8
+    elif size == "small":
+        hidden, width, experts, used, heads, head, key_heads, state = (256, 256, 16, 2, 4, 64, 4, 32)
     value_heads = 2 * key_heads
     inner = value_heads * state
     model = Model(path, architecture, layers, hidden, vocab)
@@ -348,7 +372,8 @@ def deepseek_v4(path: str, layers: int, vocab: int) -> Model:
 # Each shape's builder, and the layers and vocabulary of the published model.
 SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
     "qwen3.6-35b-a3b": (partial(qwen, "qwen35moe"), 40, 248320),
-    "qwen3.6-small": (partial(qwen, "qwen35moe", is_small=True), 40, 1024),
+    "qwen3.6-small": (partial(qwen, "qwen35moe", size="small"), 40, 1024),
+    "qwen3.6-quarter": (partial(qwen, "qwen35moe", size="quarter"), 40, 124160),
     "qwen3-coder-next": (partial(qwen, "qwen3next"), 48, 151936),
     "deepseek-v4-flash": (deepseek_v4, 43, 129280),
     "qwen1.5-moe-a2.7b": (qwen15, 24, 151936),
@@ -367,6 +392,7 @@ def main() -> None:
         action="store_true",
         help="by default the vocabulary shrinks with the layers, so that the output head keeps its share of the work",
     )
+    parser.add_argument("--type", choices=get_args(Kind)[2:], help="use this type for all quantized tensors")
     parser.add_argument("--chat-template", type=Path, metavar="FILE", help="a Jinja template to store in the file")
     parser.add_argument("--size", action="store_true", help="print the bytes of the tensors, and write nothing")
     args = parser.parse_args()
@@ -376,6 +402,8 @@ def main() -> None:
     if not args.full_vocabulary:
         vocab = max(1024, vocab * args.layers // layers // 64 * 64)
     model = build(args.out, args.layers, vocab)
+    if args.type:
+        model.retype(args.type)
     if args.chat_template:
         model.writer.add_chat_template(args.chat_template.read_text(encoding="utf-8"))
     if args.size:
