@@ -10,7 +10,7 @@
 //! same cache sets. A quantized group depends on its own 32 values alone.
 
 use super::{
-    isa::{Isa, Level},
+    isa::{Isa, Level, fetch_far},
     threads::{Pool, Shares},
 };
 use coel_weights::slices::GROUP;
@@ -20,6 +20,8 @@ const TINY: f32 = 1e-35;
 
 /// Rows per work item. Fewer are not worth a second thread.
 const ROWS_PER_TASK: usize = 8;
+/// Prefetch distance in each of those rows.
+const GROUPS_AHEAD: usize = 2;
 
 /// Rows of a batch, quantized.
 #[derive(Debug, Default)]
@@ -161,6 +163,9 @@ impl Quantized {
             // Iterate in layout order, so that whole cache lines are written.
             for group in 0..cols / GROUP {
                 for row in part * ROWS_PER_TASK..slots.rows.min((part + 1) * ROWS_PER_TASK) {
+                    let ahead = x.as_ptr().wrapping_add(row * cols + (group + GROUPS_AHEAD) * GROUP).cast::<u8>();
+                    fetch_far(ahead);
+                    fetch_far(ahead.wrapping_add(64));
                     // SAFETY: each row goes to one worker, and nothing is read until all have finished.
                     unsafe { slots.put(isa, group, row, &x[row * cols..].as_chunks().0[group]) };
                 }
@@ -284,7 +289,15 @@ pub fn quantize(isa: Isa, x: &[f32; GROUP], values: &mut Values) -> Scale {
 #[target_feature(enable = "avx2")]
 fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
     use std::{arch::x86_64::*, mem::transmute};
-    let Some((step, scale)) = scales(x.iter().fold(0, |most, x| most.max(x.to_bits() & MAGNITUDE))) else {
+    // SAFETY: both are 128 bytes, and every bit pattern is valid.
+    let [a, b, c, d] = unsafe { transmute::<[f32; GROUP], [__m256i; 4]>(*x) };
+    let mask = _mm256_set1_epi32(MAGNITUDE as i32);
+    let larger = |a, b| _mm256_max_epi32(_mm256_and_si256(a, mask), _mm256_and_si256(b, mask));
+    let most = _mm256_max_epi32(larger(a, b), larger(c, d));
+    let most = _mm_max_epi32(_mm256_castsi256_si128(most), _mm256_extracti128_si256::<1>(most));
+    let most = _mm_max_epi32(most, _mm_shuffle_epi32::<0b1110>(most));
+    let most = _mm_cvtsi128_si32(_mm_max_epi32(most, _mm_shuffle_epi32::<1>(most)));
+    let Some((step, scale)) = scales(most as u32) else {
         return quantize_body(x, values);
     };
     // SAFETY: each load is eight of the array's floats, and the transmuted types are 32 bytes, and every bit pattern is

@@ -3,7 +3,7 @@
 //! The loops are generic over [`Lanes`]. A unit of work is a few consecutive rows of one session against one KV head,
 //! with the query heads that share it, so each key and value is loaded once for several dot products. Stored keys and
 //! values are converted to f32 in registers. A session's pages are scattered, which defeats hardware prefetch, so each
-//! page is prefetched while earlier ones are computed.
+//! page is prefetched while earlier ones are computed. Units with many queries are computed in [`bands`].
 //!
 //! A row's result is a fixed sequence of operations on its own query and visible positions: scores are summed in 16
 //! lanes, exponentials in lanes by position, and values in position order. Its bits therefore do not depend on the unit
@@ -17,7 +17,7 @@ use std::ops::Range;
 use super::{
     isa::{Isa, fetch_far, per_isa},
     kv_cache::{CpuCache, F16, F32, Half, Q8, Stored},
-    lanes::{LANES, Lanes, totals},
+    lanes::{LANES, Lanes, Line, totals},
     primitives::load_at,
     stripe::STREAMS,
     threads::{Pool, Shares},
@@ -28,9 +28,13 @@ use crate::{
     math,
 };
 
-/// Target number of (row, head) queries in a unit: enough to reuse loaded keys, few enough that the scores stay in the
-/// L2 cache at long contexts.
-const UNIT_ROWS: usize = 12;
+mod bands;
+
+/// The fewest and the most (row, head) queries in a unit that is computed in [`bands`].
+const BANDED_MIN: usize = 12;
+const BANDED_MAX: usize = 4 * LANES;
+/// At long contexts a unit has fewer bands, down to one, so that its scores stay within this size.
+const SCORES_BYTES: usize = 2 << 20;
 
 /// Limits on query heads per unit. If more than the maximum share a KV head, they are split into equal parts of at
 /// least the minimum.
@@ -44,37 +48,16 @@ const LINE: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     /// `[rows, head_dim]`, each row padded with zeros to whole lanes.
-    q: Aligned,
-    /// `[rows, positions]`, over the positions that any row of the unit sees.
-    scores: Vec<f32>,
+    q: Vec<Line>,
+    /// `[rows, positions]` or `[bands, positions]`, over the positions that any row of the unit sees.
+    scores: Vec<Line>,
     /// Sums of the exponentials, by row.
     sums: Vec<f32>,
     /// Weighted sums of values, `[rows, value_dim]` padded like `q`.
-    mixed: Aligned,
+    mixed: Vec<Line>,
     /// `[rows, value_dim]`
     out: Vec<f32>,
-}
-
-/// An f32 buffer aligned to a cache line, so that no 16-lane load crosses a line boundary.
-#[derive(Debug, Default)]
-struct Aligned {
-    values: Vec<f32>,
-    start: usize,
-}
-
-impl Aligned {
-    /// Replaces the contents by `len` zeros.
-    fn zeros(&mut self, len: usize) -> &mut [f32] {
-        self.values.clear();
-        self.values.reserve(LANES + len);
-        self.start = self.values.as_ptr().align_offset(LINE).min(LANES);
-        self.values.resize(self.start + len, 0.0);
-        &mut self.values[self.start..]
-    }
-
-    fn as_slice(&self) -> &[f32] {
-        &self.values[self.start..]
-    }
+    bands: bands::Scratch,
 }
 
 /// A unit of work: a few consecutive rows of one session against one KV head.
@@ -152,11 +135,15 @@ fn unit_heads(shape: CacheShape, rows: usize, threads: usize) -> usize {
 }
 
 /// Splits a call into units, with each session's longest units first.
-fn units<'a>(shape: CacheShape, heads: usize, window: usize, spans: &[Span<'a>]) -> Vec<Unit<'a>> {
-    let (together, group) = ((UNIT_ROWS / heads).max(1), shape.heads / shape.kv_heads);
+fn units<'a>(shape: CacheShape, heads: usize, window: usize, threads: usize, spans: &[Span<'a>]) -> Vec<Unit<'a>> {
+    let (n, group) = (spans.iter().map(|span| span.rows).sum::<usize>(), shape.heads / shape.kv_heads);
+    let per_thread = n * (shape.heads / heads) / threads;
     let mut units = Vec::new();
     let mut first = 0;
     for span in spans {
+        let bands = SCORES_BYTES / size_of::<Line>() / window.min(span.past + span.rows).max(1);
+        let most = ((bands * LANES).clamp(LANES, BANDED_MAX) / heads).min(per_thread).max(1);
+        let together = span.rows.div_ceil(span.rows.div_ceil(most).max(1)).max(1);
         for offset in (0..span.rows).step_by(together).rev() {
             let rows = together.min(span.rows - offset);
             let end = span.past + offset + 1;
@@ -204,7 +191,7 @@ pub(super) fn attention_with(
     let call = Call { cache, layer, scale: how.scale, sinks: how.sinks.map(Vec::as_slice), value_dim };
     scratch.resize_with(pool.threads().max(scratch.len()), Scratch::default);
     let together = unit_heads(cache.shape(), n, pool.threads());
-    let units = units(cache.shape(), together, how.window.unwrap_or(usize::MAX), spans);
+    let units = units(cache.shape(), together, how.window.unwrap_or(usize::MAX), pool.threads(), spans);
     let (mut out, piece) = (vec![0.0; n * heads * value_dim], together * value_dim);
     let (scratch, shares) = (Shares::of(scratch), Shares::of(&mut out));
     pool.each(units.len(), 1, |worker, index| {
@@ -212,13 +199,16 @@ pub(super) fn attention_with(
         // SAFETY: each worker has its own scratch and is in one unit at a time.
         let scratch = unsafe { &mut scratch.part(worker, 1)[0] };
         let padded = head_dim.next_multiple_of(LANES);
-        for (at, to) in scratch.q.zeros(unit.rows * together * padded).chunks_exact_mut(padded).enumerate() {
+        let queries = unit.rows * together;
+        for (at, to) in Line::zeros(&mut scratch.q, queries * padded / LANES).chunks_exact_mut(padded).enumerate() {
             let (row, head) = (unit.first + at / together, unit.head + at % together);
             to[..head_dim].copy_from_slice(&q[(row * heads + head) * head_dim..][..head_dim]);
         }
         scratch.out.resize(unit.rows * piece, 0.0);
-        scratch.scores.resize(unit.rows * together * unit.positions(), 0.0);
-        attend(isa, unit, &call, scratch);
+        match unit.span.rows > 1 && queries >= BANDED_MIN {
+            true => bands::attend(isa, unit, &call, scratch),
+            false => attend(isa, unit, &call, scratch),
+        }
         for (row, values) in (unit.first..).zip(scratch.out.chunks_exact(piece)) {
             // SAFETY: units cover disjoint (row, head) pairs, so no other worker writes here.
             unsafe { shares.part((row * heads + unit.head) * value_dim, piece) }.copy_from_slice(values);
@@ -255,7 +245,7 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
 ) {
     let Call { cache, layer, scale, sinks, value_dim } = *call;
     let (CacheShape { page_tokens, head_dim: dim, .. }, group) = (cache.shape(), unit.heads);
-    let Scratch { q, scores, sums, mixed, out } = scratch;
+    let Scratch { q, scores, sums, mixed, out, .. } = scratch;
     let (stride, start) = (unit.positions(), unit.seen(0).start);
     let (rows, padded, row_bytes) = (unit.rows * group, value_dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
     let pages = start / page_tokens..(start + stride).div_ceil(page_tokens);
@@ -270,7 +260,8 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
     let order = [Half::Keys, Half::Values].into_iter().flat_map(|half| pages.clone().map(move |index| (index, half)));
     let mut upcoming = order.map(|(index, half)| head(index, half).as_ptr()).skip(1);
     let mut ahead = Prefetch::new(head(pages.start, Half::Keys), rows, &mut upcoming);
-    let (q, mixed) = (q.as_slice(), mixed.zeros(rows * padded));
+    let (q, mixed) = (Line::values(q), Line::zeros(mixed, rows * padded / LANES));
+    let scores = Line::values(Line::grow(scores, (rows * stride).div_ceil(LANES)));
     let seen = |row: usize| unit.seen(row / group);
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {

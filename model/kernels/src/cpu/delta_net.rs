@@ -12,8 +12,8 @@ use std::ops::Range;
 use coel_weights::memory::Buffer;
 
 use super::{
-    isa::{Isa, fetch, fetch_far, per_isa},
-    lanes::{LANES, Lanes},
+    isa::{Isa, fetch_far, per_isa},
+    lanes::{LANES, Lanes, Line},
     primitives::tile,
     threads::{Pool, Shares},
 };
@@ -110,7 +110,7 @@ impl StatePool {
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     /// The head's convolved query, key and padded value, for each row.
-    inputs: Vec<f32>,
+    inputs: Vec<Line>,
     gates: Vec<Gates>,
     /// The delta rule's outputs, `[rows, padded value_dim]`.
     outputs: Vec<f32>,
@@ -212,27 +212,53 @@ impl Unit<'_> {
         }
     }
 
-    /// Computes the SiLU of the convolution at `row`, for `out.len()` channels starting at `first`.
+    /// The inputs and weights of one tap at `row`, for `len` channels starting at `first`.
     #[inline(always)]
-    fn convolve(&self, row: usize, first: usize, out: &mut [f32]) {
+    fn tap(&self, row: usize, tap: usize, first: usize, len: usize) -> Option<(&[f32], &[f32])> {
+        let input = self.input(row, self.shape.taps - 1 - tap)?;
+        Some((&input[first..][..len], &self.weights.convolution[tap * self.shape.channels() + first..][..len]))
+    }
+
+    /// Computes the convolution at `row`, for `out.len()` channels starting at `first`.
+    #[inline(always)]
+    unsafe fn convolve<V: Lanes>(&self, row: usize, first: usize, out: &mut [f32]) {
+        const RUN: usize = 4;
         let (channels, taps) = (self.shape.channels(), self.shape.taps);
         prefetch(self.rows[0], (row + ROWS_AHEAD) * channels + first, out.len());
-        out.fill(0.0);
-        for tap in 0..taps {
-            let Some(input) = self.input(row, taps - 1 - tap) else { continue };
-            let weights = &self.weights.convolution[tap * channels + first..];
-            for ((out, x), weight) in out.iter_mut().zip(&input[first..]).zip(weights) {
-                *out += x * weight;
+        let (runs, rest) = out.as_chunks_mut::<{ RUN * LANES }>();
+        for (run, out) in runs.iter_mut().enumerate() {
+            // SAFETY: the caller enables the instruction set of `V`, and all slices have `RUN` vectors.
+            unsafe {
+                let mut sums = [V::zero(); RUN];
+                for index in 0..taps {
+                    let Some((x, weights)) = self.tap(row, index, first + run * out.len(), out.len()) else { continue };
+                    for c in 0..RUN {
+                        let (x, weights) =
+                            (V::load(x.as_ptr().add(c * LANES)), V::load(weights.as_ptr().add(c * LANES)));
+                        sums[c] = sums[c].plus(x.times(weights));
+                    }
+                }
+                for c in 0..RUN {
+                    sums[c].store(out.as_mut_ptr().add(c * LANES));
+                }
             }
         }
-        out.iter_mut().for_each(|value| *value = math::silu(*value));
+        if !rest.is_empty() {
+            rest.fill(0.0);
+            for index in 0..taps {
+                let Some((x, weights)) = self.tap(row, index, first + runs.len() * RUN * LANES, rest.len()) else {
+                    continue;
+                };
+                rest.iter_mut().zip(x).zip(weights).for_each(|((out, x), weight)| *out += x * weight);
+            }
+        }
     }
 }
 
 #[inline(always)]
 fn prefetch(values: &[f32], first: usize, count: usize) {
     for at in (first..values.len().min(first + count)).step_by(LANES) {
-        fetch(values.as_ptr().wrapping_add(at).cast());
+        fetch_far(values.as_ptr().wrapping_add(at).cast());
     }
 }
 
@@ -244,7 +270,7 @@ unsafe fn dot<V: Lanes>(a: &[f32], b: &[f32]) -> f32 {
 
 per_isa! {
     /// Writes the unit's outputs to `scratch.outputs` and its new state matrix to `after`.
-    fn run(unit: &Unit<'_>, after: &mut [f32], scratch: &mut Scratch) = run_body
+    fn run(unit: &Unit<'_>, after: &mut [f32], scratch: &mut Scratch) = run_body, is_batch: unit.rows[2].len() > 4 * unit.shape.value_heads
 }
 
 #[inline(always)]
@@ -257,16 +283,19 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     let DeltaShape { key_heads, value_heads: heads, key_dim, value_dim, .. } = shape;
     let (rows, key_head, padded) = (b.len() / heads, weights.key_head(shape, head), value_dim.next_multiple_of(STRIP));
     let Scratch { inputs, gates, outputs } = scratch;
-    inputs.resize(rows * (2 * key_dim + padded), 0.0);
+    let len = rows * (2 * key_dim + padded);
+    let inputs = &mut Line::values(Line::grow(inputs, len.div_ceil(LANES)))[..len];
     outputs.resize(rows * padded, 0.0);
     gates.clear();
     for (row, inputs) in inputs.chunks_exact_mut(2 * key_dim + padded).enumerate() {
-        let (q, rest) = inputs.split_at_mut(key_dim);
-        let (k, v) = rest.split_at_mut(key_dim);
-        unit.convolve(row, key_head * key_dim, q);
-        unit.convolve(row, (key_heads + key_head) * key_dim, k);
-        unit.convolve(row, 2 * key_heads * key_dim + head * value_dim, &mut v[..value_dim]);
-        v[value_dim..].fill(0.0);
+        let firsts = [key_head * key_dim, (key_heads + key_head) * key_dim, 2 * key_heads * key_dim + head * value_dim];
+        for (part, len) in [key_dim, key_dim, value_dim].into_iter().enumerate() {
+            // SAFETY: the caller enables the instruction set of `V`.
+            unsafe { unit.convolve::<V>(row, firsts[part], &mut inputs[part * key_dim..][..len]) };
+        }
+        inputs[2 * key_dim + value_dim..].fill(0.0);
+        inputs.iter_mut().for_each(|value| *value = math::silu(*value));
+        let (q, k) = inputs[..2 * key_dim].split_at_mut(key_dim);
         for (values, length) in [(&mut *q, 1.0 / (key_dim as f32).sqrt()), (&mut *k, 1.0)] {
             // SAFETY: the caller enables the instruction set of `V`.
             let scale = length / (unsafe { dot::<V>(values, values) } + L2_EPS).sqrt();
@@ -278,16 +307,30 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
         gates.push(Gates { decay, beta, overlap: unsafe { dot::<V>(q, k) } });
     }
     for (index, strip) in after.chunks_exact_mut(key_dim * STRIP).enumerate() {
-        let mut from = before.map(|(_, matrix)| &matrix[index * strip.len()..][..strip.len()]);
+        let from = before.map(|(_, matrix)| &matrix[index * strip.len()..][..strip.len()]);
         if from.is_none() {
             strip.fill(0.0);
         }
-        let rows = inputs.chunks_exact(2 * key_dim + padded).zip(outputs.chunks_exact_mut(padded));
-        for ((inputs, out), gates) in rows.zip(&*gates) {
-            let (q, k, v) = (&inputs[..key_dim], &inputs[key_dim..2 * key_dim], &inputs[2 * key_dim..]);
-            let columns = index * STRIP..(index + 1) * STRIP;
-            // SAFETY: as above.
-            unsafe { advance::<V>(from.take(), strip, [q, k, &v[columns.clone()]], *gates, &mut out[columns]) };
+        let row = |row: usize| {
+            let inputs = &inputs[row * (2 * key_dim + padded)..];
+            [&inputs[..key_dim], &inputs[key_dim..][..key_dim], &inputs[2 * key_dim + index * STRIP..][..STRIP]]
+        };
+        let to = strip.as_mut_ptr();
+        let mut from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
+        // SAFETY: as above. Both strips have `key_dim` rows.
+        unsafe {
+            let mut products = pass::<V, VECTORS>(from, to, key_dim, None, Some(row(0)));
+            for (at, gates) in gates.iter().enumerate() {
+                let update =
+                    Some(products.output(row(at), *gates, &mut outputs[at * padded + index * STRIP..][..STRIP]));
+                products = match at + 1 < rows {
+                    true if C > VECTORS => pass::<V, VECTORS>(from, to, key_dim, update, Some(row(at + 1))),
+                    // Narrower registers do not hold the sums and the update of a whole strip.
+                    true => pass::<V, 1>(from, to, key_dim, update, Some(row(at + 1))),
+                    false => pass::<V, VECTORS>(from, to, key_dim, update, None),
+                };
+                from = to;
+            }
         }
     }
     for (row, out) in outputs.chunks_exact_mut(padded).enumerate() {
@@ -301,47 +344,78 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Applies one row's state update to a strip. The old state is read from `from` if given, otherwise from `strip`.
+/// A row's query and key, and its value's columns in a strip.
+type Row<'a> = [&'a [f32]; 3];
+
+/// `k^T S` and `q^T S` for one row and a strip of the state `S` before it.
+struct Products<V> {
+    recalled: [V; VECTORS],
+    read: [V; VECTORS],
+}
+
+/// One row's change to a strip: `S' = decay * S + k delta^T`.
+#[derive(Clone, Copy)]
+struct Update<'a, V> {
+    decay: V,
+    k: &'a [f32],
+    delta: [V; VECTORS],
+}
+
+impl<V: Lanes> Products<V> {
+    /// Writes the row's output `q^T S'`, computed as `decay * q^T S + (q . k) delta`.
+    #[inline(always)]
+    unsafe fn output<'a>(&self, [_, k, v]: Row<'a>, gates: Gates, out: &mut [f32]) -> Update<'a, V> {
+        assert!(v.len() == STRIP && out.len() == STRIP);
+        // SAFETY: the caller enables the instruction set of `V`, and the assertion checks the bounds.
+        unsafe {
+            let (mut delta, negated, decay) = ([V::zero(); VECTORS], V::splat(-gates.decay), V::splat(gates.decay));
+            for c in 0..VECTORS {
+                let (v, out) = (V::load(v.as_ptr().add(c * LANES)), out.as_mut_ptr().add(c * LANES));
+                delta[c] = v.add_product(negated, self.recalled[c]).times(V::splat(gates.beta));
+                delta[c].times(V::splat(gates.overlap)).add_product(decay, self.read[c]).store(out);
+            }
+            Update { decay, k, delta }
+        }
+    }
+}
+
+/// One pass over the strip at `from`. Writes it to `to` with one row's `update`, and multiplies it with the `next` row.
+/// It takes `W` vectors of columns at a time.
 ///
-/// The output is `q^T S'` for the new state `S' = decay * S + k d^T`. It is computed as `decay * q^T S + (q . k) d`, so
-/// that one pass over `S` gives both products and the second pass has no chain of additions.
+/// # Safety
+/// As [`Lanes`]. The strips, queries and keys have `key_dim` rows.
 #[inline(always)]
-unsafe fn advance<V: Lanes>(
-    from: Option<&[f32]>,
-    strip: &mut [f32],
-    [q, k, v]: [&[f32]; 3],
-    Gates { decay, beta, overlap }: Gates,
-    out: &mut [f32],
-) {
-    assert!(strip.len() == k.len() * STRIP && from.is_none_or(|from| from.len() == strip.len()));
-    assert!(q.len() == k.len() && v.len() == STRIP && out.len() == STRIP);
-    let (to, is_cold) = (strip.as_mut_ptr(), from.is_some());
-    let from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
-    // SAFETY: the caller enables the instruction set of `V`, and all offsets are in bounds by the assertions.
+unsafe fn pass<V: Lanes, const W: usize>(
+    from: *const f32,
+    to: *mut f32,
+    key_dim: usize,
+    update: Option<Update<'_, V>>,
+    next: Option<Row<'_>>,
+) -> Products<V> {
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let (mut recalled, mut read) = ([V::zero(); VECTORS], [V::zero(); VECTORS]);
-        for index in 0..k.len() {
-            let (q, k) = (V::splat(q[index]), V::splat(k[index]));
-            for c in 0..VECTORS {
-                if is_cold {
-                    fetch_far(to.add(index * STRIP + c * LANES).cast());
+        for part in 0..VECTORS / W {
+            for index in 0..key_dim {
+                let written = V::splat(update.as_ref().map_or(0.0, |update| *update.k.get_unchecked(index)));
+                let [q, k] = next.map_or([0.0; 2], |[q, k, _]| [*q.get_unchecked(index), *k.get_unchecked(index)]);
+                for c in part * W..(part + 1) * W {
+                    let at = index * STRIP + c * LANES;
+                    let mut state = V::load(from.add(at));
+                    match &update {
+                        Some(update) => {
+                            state = written.times(update.delta[c]).add_product(update.decay, state);
+                            state.store(to.add(at));
+                        }
+                        None => fetch_far(to.add(at).cast()),
+                    }
+                    if next.is_some() {
+                        recalled[c] = recalled[c].add_product(V::splat(k), state);
+                        read[c] = read[c].add_product(V::splat(q), state);
+                    }
                 }
-                let state = V::load(from.add(index * STRIP + c * LANES));
-                recalled[c] = recalled[c].add_product(k, state);
-                read[c] = read[c].add_product(q, state);
             }
         }
-        let (mut delta, negated, decay) = ([V::zero(); VECTORS], V::splat(-decay), V::splat(decay));
-        for c in 0..VECTORS {
-            delta[c] = V::load(v.as_ptr().add(c * LANES)).add_product(negated, recalled[c]).times(V::splat(beta));
-            delta[c].times(V::splat(overlap)).add_product(decay, read[c]).store(out.as_mut_ptr().add(c * LANES));
-        }
-        for index in 0..k.len() {
-            let k = V::splat(k[index]);
-            for c in 0..VECTORS {
-                let at = index * STRIP + c * LANES;
-                k.times(delta[c]).add_product(decay, V::load(from.add(at))).store(to.add(at));
-            }
-        }
+        Products { recalled, read }
     }
 }

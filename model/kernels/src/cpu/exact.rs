@@ -6,8 +6,7 @@
 //! for some rows of a batch. It is computed in register tiles of `R` rows by `C` outputs. Results do not depend on
 //! tiles or batches.
 //!
-//! For a single row, FP8 is converted in registers. For a batch, a few weight rows at a time are decoded once and
-//! reused by all rows.
+//! For a single row, FP8 is converted in registers. For a batch, the block is decoded once and reused by all rows.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -16,8 +15,8 @@ use std::cell::RefCell;
 
 use super::{
     isa::{Isa, fetch, per_isa},
-    lanes::{LANES, Lanes, totals},
-    sliced::{Sums, tile_rows},
+    lanes::{LANES, Lanes, Line, totals},
+    sliced::Sums,
     stripe::{Rows, STREAMS, Stripe},
 };
 use coel_weights::{
@@ -26,28 +25,38 @@ use coel_weights::{
     slices::BLOCK_ROWS,
 };
 
-/// Rows of a packed matrix that are decoded at a time: whole tiles, and few enough to stay in cache.
+mod batch;
+
+/// Up to this many input rows are memory-bound, and weight rows are then fastest to read one by one.
+const FEW_ROWS: usize = 2;
+/// Rows of a packed matrix that are decoded at a time for [`FEW_ROWS`].
 const ROWS_DECODED: usize = 4;
 
 /// Computes output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]` into `sums`. Outputs past the matrix's
 /// last row are left unchanged. A packed matrix gives the same bits as its F32 copy.
 pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) {
     thread_local! {
-        static DECODED: RefCell<Vec<f32>> = const { RefCell::new(Vec::new()) };
+        static DECODED: RefCell<Vec<Line>> = const { RefCell::new(Vec::new()) };
     }
     let len = matrix.cols();
     let range = block * BLOCK_ROWS..matrix.rows().min((block + 1) * BLOCK_ROWS);
+    let is_batch = rows.len() > FEW_ROWS;
+    let mut multiply = |weights: (DType, &[u8]), lane| match is_batch {
+        true => batch::floats(isa, weights, len, x, rows, sums),
+        false => floats(isa, weights, len, x, rows, lane, sums),
+    };
     if matrix.encoding().is_none() {
-        return floats(isa, (matrix.dtype(), matrix.rows_bytes(range)), len, x, rows, 0, sums);
+        return multiply((matrix.dtype(), matrix.rows_bytes(range)), 0);
     }
+    let together = if is_batch { BLOCK_ROWS } else { ROWS_DECODED };
     DECODED.with_borrow_mut(|decoded| {
-        decoded.resize(decoded.len().max(ROWS_DECODED * len), 0.0);
-        for first in range.clone().step_by(ROWS_DECODED) {
-            let decoded = &mut decoded[..ROWS_DECODED.min(range.end - first) * len];
+        let decoded = Line::values(Line::grow(decoded, (together * len).div_ceil(LANES)));
+        for first in range.clone().step_by(together) {
+            let decoded = &mut decoded[..together.min(range.end - first) * len];
             decode(isa, matrix, first, decoded);
             // SAFETY: the same memory, and any f32 is four valid bytes.
             let bytes = unsafe { std::slice::from_raw_parts(decoded.as_ptr().cast(), size_of_val(decoded)) };
-            floats(isa, (DType::F32, bytes), len, x, rows, first - range.start, sums);
+            multiply((DType::F32, bytes), first - range.start);
         }
     });
 }
@@ -59,7 +68,7 @@ per_isa! {
 
 per_isa! {
     /// Multiplies weight rows of length `len` by `rows` of `x [n, len]`, and writes the results to lanes `lane..` of
-    /// `sums`.
+    /// `sums`. There are at most [`FEW_ROWS`].
     fn floats(weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], lane: usize, sums: &mut [Sums]) = floats_body
 }
 
@@ -200,15 +209,15 @@ unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
     // enables the instruction set of `V`.
     unsafe {
         match dtype {
-            DType::BF16 => typed::<V, BF16, R, C>(weights, len, x, rows, lane, sums),
-            DType::F16 => typed::<V, F16, R, C>(weights, len, x, rows, lane, sums),
-            DType::F32 => typed::<V, F32, R, C>(weights, len, x, rows, lane, sums),
+            DType::BF16 => typed::<V, BF16>(weights, len, x, rows, lane, sums),
+            DType::F16 => typed::<V, F16>(weights, len, x, rows, lane, sums),
+            DType::F32 => typed::<V, F32>(weights, len, x, rows, lane, sums),
         }
     }
 }
 
 #[inline(always)]
-unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
+unsafe fn typed<V: Lanes, E: Element>(
     weights: &[u8],
     len: usize,
     x: &[f32],
@@ -216,62 +225,18 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
     lane: usize,
     sums: &mut [Sums],
 ) {
-    let row_bytes = len * E::BYTES;
-    // One or two rows are memory-bound, and weight rows are then fastest to read sequentially.
-    let one_by_one = rows.len() <= 2;
-    let mut first = 0;
-    while first < rows.len() {
-        let last = first + tile_rows(rows.len() - first, R);
-        let (rows, sums) = (&rows[first..last], &mut sums[first..last]);
-        let mut column = 0;
-        while column < weights.len() / row_bytes {
-            let weights = &weights[column * row_bytes..];
-            // SAFETY: the caller's contract covers any subset of its rows, and a tile never exceeds the remaining
-            // weight rows.
-            unsafe {
-                if !one_by_one && weights.len() >= C * row_bytes {
-                    sized::<V, E, R, C>(weights, len, x, rows, lane + column, sums);
-                    column += C;
-                } else {
-                    sized::<V, E, R, 1>(weights, len, x, rows, lane + column, sums);
-                    column += 1;
-                }
+    let from = |row: &u32| x.as_ptr().wrapping_add(*row as usize * len);
+    for (lane, weights) in (lane..).zip(weights.chunks_exact(len * E::BYTES)) {
+        let weights = Rows::consecutive(weights.as_ptr(), weights.len());
+        // SAFETY: the caller enables the instruction set of `V`, and `x` has these rows.
+        unsafe {
+            match rows {
+                [a] => [[sums[0][lane]]] = tile::<V, E, 1, 1>([from(a)], weights, len),
+                [a, b] => [[sums[0][lane]], [sums[1][lane]]] = tile::<V, E, 2, 1>([from(a), from(b)], weights, len),
+                _ => assert!(rows.is_empty()),
             }
         }
-        first = last;
     }
-}
-
-/// Dispatches to the tile for `rows.len()` rows, at most `R`.
-#[inline(always)]
-unsafe fn sized<V: Lanes, E: Element, const R: usize, const C: usize>(
-    weights: &[u8],
-    len: usize,
-    x: &[f32],
-    rows: &[u32],
-    column: usize,
-    sums: &mut [Sums],
-) {
-    let weights = Rows::consecutive(weights.as_ptr(), len * E::BYTES);
-    macro_rules! by_len {
-        ($($len:literal)*) => {
-            match rows.len() {
-                $($len if $len <= R => {
-                    let mut from = [x.as_ptr(); $len];
-                    for r in 0..$len {
-                        from[r] = from[r].wrapping_add(rows[r] as usize * len);
-                    }
-                    // SAFETY: `from` points at rows of `x` and `weights` has `C` rows, as the caller promises.
-                    let tile = unsafe { tile::<V, E, $len, C>(from, weights, len) };
-                    for (sums, tile) in sums.iter_mut().zip(tile) {
-                        sums[column..column + C].copy_from_slice(&tile);
-                    }
-                })*
-                _ => unreachable!("unsupported tile size"),
-            }
-        };
-    }
-    by_len!(1 2 3 4 5 6)
 }
 
 /// Dot products of the rows at `x` with the first `C` rows of `w`, all of length `len`.
@@ -291,9 +256,7 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
             for c in 0..C {
                 let from = w.row(c).add(at * E::BYTES);
                 weights[c] = E::load(from);
-                if C == 1 || R == 1 {
-                    fetch(from.wrapping_add(BYTES_AHEAD));
-                }
+                fetch(from.wrapping_add(BYTES_AHEAD));
             }
             for r in 0..R {
                 let row = V::load(x[r].add(at));

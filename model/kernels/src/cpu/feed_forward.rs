@@ -18,7 +18,10 @@ use super::{
     lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
     primitives,
-    product::{Batch, CHUNK_ROWS, CHUNK_ROWS_LARGE, CHUNK_ROWS_SMALL, block, blocks, columns, reads_int8, striped},
+    product::{
+        Batch, CHUNK_ROWS, CHUNK_ROWS_LARGE, CHUNK_ROWS_SMALL, Held, block, blocks, columns, pass_rows, reads_int8,
+        striped,
+    },
     threads::{Pool, Shares},
 };
 use coel_weights::{
@@ -42,7 +45,7 @@ pub(super) struct Scratch {
 }
 
 /// A contiguous copy of the input rows of a worker's current expert. Scattered rows touch more cache lines and pages,
-/// and defeat hardware prefetch.
+/// defeat hardware prefetch, and cannot share a tile of a packed matrix.
 #[derive(Debug, Default)]
 struct Gathered {
     expert: Option<usize>,
@@ -79,6 +82,16 @@ pub(super) fn experts(
     work: &[ExpertWork<'_, Weight>],
     pairs: &[Option<&GatedPairs>],
 ) -> Vec<f32> {
+    assert!(pairs.is_empty() || pairs.len() == work.len());
+    // An expert with many rows becomes one item for each pass, which leaves the order of the outputs unchanged.
+    let (mut passes, mut their_pairs) = (Vec::with_capacity(work.len()), Vec::new());
+    for (index, &ExpertWork { expert, rows }) in work.iter().enumerate() {
+        for rows in rows.chunks(pass_rows(rows.len(), &expert.gate)) {
+            passes.push(ExpertWork { expert, rows });
+            their_pairs.extend(pairs.get(index).copied());
+        }
+    }
+    let (work, pairs) = (&passes[..], &their_pairs[..]);
     let Some(first) = work.first() else {
         return Vec::new();
     };
@@ -92,7 +105,6 @@ pub(super) fn experts(
         false => input.reset(0, 0),
     }
     let batch = Batch { x, quantized: input.view() };
-    assert!(pairs.is_empty() || pairs.len() == work.len());
     let terms: Vec<OnceLock<Terms>> = match most > CHUNK_ROWS_SMALL {
         true => gate_up_terms(Some(pool), isa, batch, work, pairs).into_iter().map(OnceLock::from).collect(),
         false => vec![OnceLock::new(); pairs.len()],
@@ -126,9 +138,7 @@ pub(super) fn experts(
             terms: [&[]; 2],
             outputs: &outputs[index],
         });
-        if rows > 0 {
-            pieces.extend((0..width.div_ceil(GROUP)).map(|piece| (index, piece)));
-        }
+        pieces.extend((0..width.div_ceil(GROUP)).map(|piece| (index, piece)));
     }
     let rows: Vec<u32> = (0..most as u32).collect();
     gathered.resize_with(pool.threads(), Gathered::default);
@@ -142,8 +152,7 @@ pub(super) fn experts(
             item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
         }
         let ExpertWork { expert, rows: chosen } = item.work;
-        let is_scattered =
-            (CHUNK_ROWS_SMALL + 1..=CHUNK_ROWS_LARGE).contains(&chosen.len()) && chosen.len() < x.len() / d;
+        let is_scattered = (2..x.len() / d).contains(&chosen.len());
         if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
             // SAFETY: each worker has its own buffer and runs one piece at a time.
             let own = unsafe { &mut gathered.part(worker, 1)[0] };
@@ -171,9 +180,7 @@ pub(super) fn experts(
         // SAFETY: `columns` only writes.
         parts.push(unsafe { Shares::uninit(own) });
         rest = others;
-        if !work.rows.is_empty() {
-            pieces.extend((0..blocks(&work.expert.down)).map(|block| (index, block)));
-        }
+        pieces.extend((0..blocks(&work.expert.down)).map(|block| (index, block)));
     }
     drop(free);
     let hidden = &*hidden;
@@ -273,11 +280,11 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
     let expert = item.work.expert;
     let width = expert.gate.rows();
     let mut gate = [[[0.0; BLOCK_ROWS]; HALVES]; HELD];
-    let mut sums = [[[0.0; BLOCK_ROWS]; HELD]; 2];
+    let mut sums = [Held([[0.0; BLOCK_ROWS]; HELD]); 2];
     for (part, rows) in item.work.rows.chunks(HELD).enumerate() {
         for half in 0..HALVES.min((width - group * GROUP).div_ceil(BLOCK_ROWS)) {
             let index = group * HALVES + half;
-            let [gates, ups] = &mut sums;
+            let [Held(gates), Held(ups)] = &mut sums;
             let (gates, ups) = (&mut gates[..rows.len()], &mut ups[..rows.len()]);
             for (side, sums) in [&mut *gates, &mut *ups].into_iter().enumerate() {
                 let (weight, terms) = (expert.each()[side], item.terms[side]);

@@ -7,12 +7,15 @@ pub use coel_weights::isa::{Isa, Level};
 
 /// Compiles `$body::<Lanes, R, C>` for every instruction set, and defines a function that dispatches on an [`Isa`]. `R`
 /// by `C` is the tile of accumulators that fits the set's registers. It does not affect results.
+///
+/// Where `is_batch` holds, machines that have AVX-512 without VNNI use 512-bit vectors. These lower the clock, which
+/// pays off only for compute-bound work.
 macro_rules! per_isa {
-    ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) = $body:ident) => {
+    ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) = $body:ident $(, is_batch: $is_batch:expr)?) => {
         $(#[$meta])*
         $vis fn $name(isa: $crate::cpu::isa::Isa, $($arg: $ty),*) {
             #[cfg(target_arch = "x86_64")]
-            #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx512vnni,avx2,fma,f16c")]
+            #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
             fn avx512($($arg: $ty),*) {
                 // SAFETY: this function enables what the lanes of `Avx512` need.
                 unsafe { $body::<$crate::cpu::lanes::Avx512, 6, 4>($($arg),*) }
@@ -24,9 +27,14 @@ macro_rules! per_isa {
                 unsafe { $body::<$crate::cpu::lanes::Avx2, 2, 2>($($arg),*) }
             }
             use $crate::cpu::isa::Level;
+            #[cfg(target_arch = "x86_64")]
+            let is_batch = [$($is_batch,)? false][0];
             match isa.level() {
                 // SAFETY: portable lanes need no instruction that a machine may lack.
                 Level::Portable => unsafe { $body::<$crate::cpu::lanes::Portable, 1, 4>($($arg),*) },
+                // SAFETY: the guard checks CPU support.
+                #[cfg(target_arch = "x86_64")]
+                Level::Avx2 if is_batch && $crate::cpu::isa::has_wide_vectors(isa) => unsafe { avx512($($arg),*) },
                 // SAFETY: an `Isa` proves CPU support.
                 #[cfg(target_arch = "x86_64")]
                 Level::Avx2 | Level::AvxVnni => unsafe { avx2($($arg),*) },
@@ -42,6 +50,13 @@ macro_rules! per_isa {
 }
 
 pub(super) use per_isa;
+
+/// Whether `isa` is AVX2 on a machine that has all of the AVX-512 set except VNNI.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+pub(super) fn has_wide_vectors(isa: Isa) -> bool {
+    isa.has_avx512_without_vnni() && is_x86_feature_detected!("avx512dq") && is_x86_feature_detected!("avx512vl")
+}
 
 /// Prefetches the cache line at `at`, which need not be readable.
 #[inline(always)]

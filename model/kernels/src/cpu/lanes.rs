@@ -60,6 +60,12 @@ pub trait Lanes: Copy {
     unsafe fn times(self, x: Self) -> Self;
     /// `self + x * w`, rounded once.
     unsafe fn add_product(self, x: Self, w: Self) -> Self;
+    /// `self + x`.
+    #[inline(always)]
+    unsafe fn plus(self, x: Self) -> Self {
+        // SAFETY: the instruction set is enabled, by the trait's contract.
+        unsafe { self.add_product(x, Self::splat(1.0)) }
+    }
     /// Horizontal sum in the fixed tree order.
     unsafe fn sum(self) -> f32;
     /// The [`sum`](Self::sum) of each of four vectors.
@@ -94,6 +100,32 @@ pub(super) unsafe fn totals<V: Lanes, const R: usize, const C: usize>(tile: [[V;
 
 /// Number of lanes.
 pub const LANES: usize = 16;
+
+/// A vector in memory, aligned so that loading it touches one cache line.
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(C, align(64))]
+pub(super) struct Line(pub(super) [f32; LANES]);
+
+impl Line {
+    #[inline(always)]
+    pub(super) fn values(lines: &mut [Self]) -> &mut [f32] {
+        // SAFETY: a line is `LANES` values without padding.
+        unsafe { std::slice::from_raw_parts_mut(lines.as_mut_ptr().cast(), lines.len() * LANES) }
+    }
+
+    /// The first `count` lines of `buffer`, which grows if necessary. Their contents are unspecified.
+    #[inline(never)]
+    pub(super) fn grow(buffer: &mut Vec<Self>, count: usize) -> &mut [Self] {
+        buffer.resize(buffer.len().max(count), Self::default());
+        &mut buffer[..count]
+    }
+
+    /// Replaces the contents of `buffer` by `count` lines of zeros.
+    pub(super) fn zeros(buffer: &mut Vec<Self>, count: usize) -> &mut [f32] {
+        buffer.clear();
+        Self::values(Self::grow(buffer, count))
+    }
+}
 
 #[derive(Clone, Copy)]
 pub struct Portable(pub [f32; LANES]);
@@ -271,6 +303,12 @@ mod x86 {
                 sum_8(_mm256_add_ps(_mm512_castps512_ps256(self.0), high))
             }
         }
+
+        #[inline(always)]
+        unsafe fn sums(four: [Self; 4]) -> [f32; 4] {
+            // SAFETY: AVX-512 includes AVX2, and both types are sixteen floats.
+            unsafe { Avx2::sums(std::mem::transmute::<[Self; 4], [Avx2; 4]>(four)) }
+        }
     }
 
     impl Lanes for Avx2 {
@@ -376,8 +414,12 @@ mod x86 {
     unsafe fn widen_8(from: *const u8) -> __m256 {
         // SAFETY: the caller enables AVX2, and `from` is readable for eight elements of two bytes.
         unsafe {
-            let raw = _mm256_cvtepu16_epi32(_mm_loadu_si128(from.cast()));
-            _mm256_castsi256_ps(_mm256_slli_epi32::<16>(raw))
+            // The broadcast is part of the load, so this takes one instruction less than widening and shifting.
+            let raw = _mm256_broadcastsi128_si256(_mm_loadu_si128(from.cast()));
+            let order = std::mem::transmute::<[u32; 8], __m256i>(std::array::from_fn(|at| {
+                0x0100_8080 + 0x0202_0000 * at as u32
+            }));
+            _mm256_castsi256_ps(_mm256_shuffle_epi8(raw, order))
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Multithreaded matmul for weights of any precision.
 //!
 //! The unit of work for all matrix types is a block of sixteen output rows for some rows of a batch. [`linears`]
-//! multiplies several matrices by the same rows in one parallel region. Each block is computed by a single worker, so
-//! results do not depend on threading.
+//! multiplies several matrices by the same rows in one parallel region, or in a few if the batch is large. Each block is
+//! computed by a single worker, so results do not depend on threading.
 
 use super::{
     activations::{Quantized, View},
@@ -28,6 +28,11 @@ pub(super) const CHUNK_ROWS: usize = 48;
 pub(super) const CHUNK_ROWS_SMALL: usize = 4;
 /// [`CHUNK_ROWS`] for large batches, since a packed block is unpacked again for each chunk of rows.
 pub(super) const CHUNK_ROWS_LARGE: usize = 3 * CHUNK_ROWS;
+
+/// Accumulators for `N` rows, each in one cache line.
+#[derive(Clone, Copy)]
+#[repr(align(64))]
+pub(super) struct Held<const N: usize>(pub(super) [Sums; N]);
 
 /// The input rows in both forms: int8 for matrices with an integer kernel, f32 for the others.
 #[derive(Clone, Copy, Debug)]
@@ -84,17 +89,10 @@ pub(super) fn linears(
     for (weight, bias) in matrices {
         assert!(weight.cols() == cols && bias.is_none_or(|bias| bias.len() == weight.rows()));
     }
-    match matrices.iter().any(|(weight, _)| reads_int8(weight)) {
-        true => quantized.fill(pool, isa, x, cols),
-        false => quantized.reset(0, 0),
-    }
-    let batch = Batch { x, quantized: quantized.view() };
     let rows: Vec<u32> = (0..n as u32).collect();
     // The outputs stay uninitialized, because zeroing them would keep the other threads waiting.
     let lens = matrices.iter().map(|(weight, _)| n * weight.rows());
     let mut outputs: Vec<_> = lens.map(Box::<[f32]>::new_uninit_slice).collect();
-    // SAFETY: `columns` only writes.
-    let shares: Vec<_> = outputs.iter_mut().map(|output| unsafe { Shares::uninit(output) }).collect();
     let jobs = terms.iter().map(|term| {
         let (weight, pair) = (matrices[term.matrix].0, term.pair);
         assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), cols]);
@@ -104,23 +102,49 @@ pub(super) fn linears(
     // Terms are the largest pieces, so they come first.
     let term_pieces = low_rank::pieces(jobs.zip(&mut added));
     let block_count: usize = matrices.iter().map(|(weight, _)| blocks(weight)).sum();
-    pool.each(term_pieces.len() + block_count, 1, |_, piece| {
-        let Some(mut block) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
-        let mut index = 0;
-        while block >= blocks(matrices[index].0) {
-            block -= blocks(matrices[index].0);
-            index += 1;
+    let largest = matrices.iter().map(|(weight, _)| weight).max_by_key(|weight| weight.rows());
+    let step = largest.map_or(n.max(1), |weight| pass_rows(n, weight));
+    for (pass, x) in x.chunks(step * cols).enumerate() {
+        match matrices.iter().any(|(weight, _)| reads_int8(weight)) {
+            true => quantized.fill(pool, isa, x, cols),
+            false => quantized.reset(0, 0),
         }
-        let next = matrices.get(index + 1).map(|(weight, _)| *weight);
-        // SAFETY: no two pieces are the same block of the same matrix.
-        unsafe { columns(isa, matrices[index], next, block, batch, &rows, shares[index]) }
-    });
+        let (batch, rows) = (Batch { x, quantized: quantized.view() }, &rows[..x.len() / cols]);
+        let parts =
+            outputs.iter_mut().zip(matrices).map(|(output, (weight, _))| &mut output[pass * step * weight.rows()..]);
+        // SAFETY: `columns` only writes.
+        let shares: Vec<_> = parts.map(|part| unsafe { Shares::uninit(part) }).collect();
+        let term_pieces = if pass == 0 { &term_pieces[..] } else { &[] };
+        pool.each(term_pieces.len() + block_count, 1, |_, piece| {
+            let Some(mut block) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
+            let mut index = 0;
+            while block >= blocks(matrices[index].0) {
+                block -= blocks(matrices[index].0);
+                index += 1;
+            }
+            let next = matrices.get(index + 1).map(|(weight, _)| *weight);
+            // SAFETY: no two pieces are the same block of the same matrix.
+            unsafe { columns(isa, matrices[index], next, block, batch, rows, shares[index]) }
+        });
+    }
     // SAFETY: the pieces have written every column of every row.
     let mut outputs: Vec<_> = outputs.into_iter().map(|output| unsafe { output.assume_init() }.into_vec()).collect();
     for (term, added) in terms.iter().zip(&added) {
         low_rank::add(&mut outputs[term.matrix][term.rows.start * term.pair.outputs()..], added);
     }
     outputs
+}
+
+/// The most of `n` rows in one pass over `weight`. Every block reads all of them, so they should stay in the L2 cache.
+pub(super) fn pass_rows(n: usize, weight: &Weight) -> usize {
+    const BYTES: usize = 384 << 10;
+    /// A multiple of the float and integer tiles.
+    const TILE: usize = 12;
+    let most = match reads_int8(weight) {
+        true => CHUNK_ROWS_LARGE,
+        false => (BYTES / size_of::<f32>() / weight.cols() / TILE * TILE).max(CHUNK_ROWS),
+    };
+    sliced::tile_rows(n.max(1), most).next_multiple_of(TILE)
 }
 
 /// Computes stripe or block `index` of `output [rows.len(), weight.rows()]`. `next` is the matrix that is read
@@ -175,9 +199,9 @@ unsafe fn block_columns<const HELD: usize>(
 ) {
     let first = index * BLOCK_ROWS;
     let width = BLOCK_ROWS.min(weight.rows() - first);
-    let mut sums = [[0.0; BLOCK_ROWS]; HELD];
+    let mut sums = Held([[0.0; BLOCK_ROWS]; HELD]);
     for (part, rows) in rows.chunks(HELD).enumerate() {
-        let sums = &mut sums[..rows.len()];
+        let sums = &mut sums.0[..rows.len()];
         let at = |row: usize| (part * HELD + row) * weight.rows() + first;
         (0..rows.len()).for_each(|row| output.prefetch(at(row) + width - 1));
         block(isa, weight, index, batch, rows, sums);

@@ -78,6 +78,23 @@ impl Rows {
         Self { first: self.row(lanes), ..self }
     }
 
+    /// The rows from lanes 0, 4, 8 and 12 on. Their addresses are hidden from the compiler, which would otherwise keep
+    /// a pointer for each of the sixteen rows, on the stack.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    pub(super) fn fours(mut self) -> [Self; DEPTH] {
+        let mut fours = [self; DEPTH];
+        for four in &mut fours {
+            // SAFETY: emits no instruction.
+            #[expect(clippy::pointers_in_nomem_asm_block, reason = "the pointer is not dereferenced")]
+            unsafe {
+                std::arch::asm!("/* {} */", inout(reg) self.first, options(pure, nomem, nostack, preserves_flags));
+            }
+            (*four, self) = (self, self.skip(STREAMS));
+        }
+        fours
+    }
+
     #[inline(always)]
     pub(super) fn row(self, lane: usize) -> *const u8 {
         self.first.wrapping_add(lane % STREAMS * self.gap + lane / STREAMS * self.stride)

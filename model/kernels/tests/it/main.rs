@@ -1,5 +1,6 @@
 //! Integration tests of the CPU kernels, in one binary.
 
+mod batches;
 mod definitions;
 mod groups;
 mod kernels;

@@ -104,6 +104,7 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
         (DeltaShape::new(2, 4, 12, 40, 4), false),
         (DeltaShape::new(2, 6, 32, 6, 3), true),
         (DeltaShape::new(1, 1, 4, 32, 1), false),
+        (DeltaShape::new(1, 2, 64, 72, 4), false),
     ] {
         let layer = Delta::new(shape, tiled);
         let whole = layer.run(&mut oracle(), &[&[span(0, Delta::ROWS, None, 0)]]).remove(0);

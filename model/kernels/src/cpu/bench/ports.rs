@@ -36,15 +36,19 @@ macro_rules! steps {
 /// Saturates the ports briefly, and returns the equivalent number of multiply-adds at `precision`. Returns 0 for
 /// portable code, whose instructions the compiler chooses.
 pub(super) fn saturate(isa: Isa, precision: Precision) -> usize {
+    #[cfg(target_arch = "x86_64")]
+    let passes = if precision == Precision::Q8 { 2 } else { 1 };
     match (isa.level(), precision) {
         (Level::Portable, _) => 0,
         #[cfg(target_arch = "x86_64")]
+        (Level::Avx2, _) if crate::cpu::isa::has_wide_vectors(isa) => match precision {
+            Precision::Exact => 16 * steps!(r"vfmadd231ps zmm\i, zmm15, zmm15"),
+            _ => 64 / passes * steps!(r"vpmaddubsw zmm14, zmm15, zmm15; vpaddw zmm\i, zmm\i, zmm14"),
+        },
+        #[cfg(target_arch = "x86_64")]
         (Level::Avx2 | Level::AvxVnni, Precision::Exact) => 8 * steps!(r"vfmadd231ps ymm\i, ymm15, ymm15"),
         #[cfg(target_arch = "x86_64")]
-        (Level::Avx2, _) => {
-            let passes = if precision == Precision::Q8 { 2 } else { 1 };
-            32 / passes * steps!(r"vpmaddubsw ymm14, ymm15, ymm15; vpaddw ymm\i, ymm\i, ymm14")
-        }
+        (Level::Avx2, _) => 32 / passes * steps!(r"vpmaddubsw ymm14, ymm15, ymm15; vpaddw ymm\i, ymm\i, ymm14"),
         #[cfg(target_arch = "x86_64")]
         (Level::AvxVnni, _) => 32 * steps!(r"{{vex}} vpdpbusd ymm\i, ymm15, ymm15"),
         #[cfg(target_arch = "x86_64")]

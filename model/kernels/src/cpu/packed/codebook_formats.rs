@@ -122,7 +122,7 @@ formats! {
     Iq3Xxs, IQ3_XXS, SIX_BITS_WHOLE, |block, put| {
         let (unit, words) = (unit::<V>(block, 0.5), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
         for (indices, rest) in words.as_flattened().as_chunks::<2>().0.iter().zip(&V::eight_words(block.at(66))) {
-            let quads = each!(half in 0 1 => each!(quad in 0 1 2 3 => indices[half].gather::<u8>(quad, &IQ3_XXS)));
+            let quads = each!(half in 0 1 => each!(quad in 0 1 2 3 => indices[half].gather_nibbles(quad, &IQ3_XXS)));
             let runs = with_signs(runs(quads), with_parity(spread_sevens(*rest)));
             put!(Cell::new(levels(runs, IQ3_XXS_LEVELS), [scale(unit, *rest, 28, 15); 2]));
         }

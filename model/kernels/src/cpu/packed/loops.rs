@@ -14,7 +14,7 @@ use coel_weights::slices::{BLOCK_ROWS, GROUP};
 use super::{
     Block, Sums, View,
     formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, SEVEN_BITS, SIX_BITS, Sink, TWO_BITS, WHOLE, field},
-    vector::{Dot, Rows, Vector},
+    vector::{Dot, Rows, Vector, each},
 };
 use crate::cpu::{
     activations::{Group, NarrowOffsets},
@@ -91,6 +91,7 @@ macro_rules! kernel {
                         formats::SEVEN_BITS_WHOLE => multiply::<{ formats::SEVEN_BITS_WHOLE }>,
                         _ => multiply::<{ formats::EIGHT_BITS }>,
                     };
+                    let run = loops::run_rows(rows);
                     sums.fill([0.0; BLOCK_ROWS]);
                     let mut chunk: Chunk<V, P> = [[const { std::mem::MaybeUninit::uninit() }; P]; CHUNK];
                     for first in (0..x.groups()).step_by(CHUNK) {
@@ -99,7 +100,18 @@ macro_rules! kernel {
                         // Each chunk prefetches its share of a later block. `unpack` covers the first half of that
                         // share, and `multiply` the second.
                         let done = (groups.start + groups.end) * BLOCK_ROWS / 2;
-                        multiply(&chunk, groups, Prefetch::new::<F>(block, done, BLOCK_ROWS / 2), x, rows, sums);
+                        let (mut prefetch, mut at) = (Prefetch::new::<F>(block, done, BLOCK_ROWS / 2), 0);
+                        for run in rows.chunks(run) {
+                            multiply(
+                                &chunk,
+                                groups.clone(),
+                                prefetch,
+                                x,
+                                run[0] as usize,
+                                &mut sums[at..][..run.len()],
+                            );
+                            (prefetch, at) = (prefetch.finished(), at + run.len());
+                        }
                     }
                 }
             }
@@ -111,11 +123,11 @@ macro_rules! kernel {
                 groups: std::ops::Range<usize>,
                 prefetch: Prefetch,
                 x: View<'_>,
-                rows: &[u32],
+                first: usize,
                 sums: &mut [Sums],
             ) {
                 // SAFETY: the caller upholds this function's contract; this function enables the instruction set.
-                unsafe { loops::multiply::<$dot, BITS, P, $tile>(chunk, groups, prefetch, x, rows, sums) }
+                unsafe { loops::multiply::<$dot, BITS, P, $tile>(chunk, groups, prefetch, x, first, sums) }
             }
         }
     };
@@ -157,6 +169,19 @@ impl Prefetch {
     }
 
     #[inline(always)]
+    pub(super) fn finished(self) -> Self {
+        Self { step: 0, ..self }
+    }
+
+    /// Covers half the stored size of one group of sixteen rows: 32 bytes per level bit, plus a line for the scales.
+    #[inline(always)]
+    fn advance_group<const BITS: u8>(&mut self) {
+        if self.step > 0 {
+            self.advance_in(usize::from(BITS & !WHOLE) / 2 + 1);
+        }
+    }
+
+    #[inline(always)]
     fn advance(&mut self) {
         self.advance_in(self.step.div_ceil(64));
     }
@@ -169,6 +194,13 @@ impl Prefetch {
         }
         self.next = self.next.wrapping_add(self.step);
     }
+}
+
+/// The number of rows that [`multiply`] can take at once: all if they are consecutive, otherwise one.
+#[inline(never)]
+pub(super) fn run_rows(rows: &[u32]) -> usize {
+    let gaps = rows.windows(2).fold(0, |gaps, pair| gaps | (pair[0].wrapping_add(1) ^ pair[1]));
+    if gaps == 0 { rows.len().max(1) } else { 1 }
 }
 
 /// The stored size of `groups` of one row.
@@ -247,7 +279,8 @@ pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
         #[inline(always)]
         unsafe fn put<const BITS: u8>(&mut self, cell: Cell<V>) {
             self.prefetch.advance();
-            self.chunk[self.group][self.part].write(cell);
+            // SAFETY: there are at most `CHUNK` groups. A bounds check would make the compiler spill the cell.
+            unsafe { self.chunk.get_unchecked_mut(self.group)[self.part % P].write(cell) };
             self.group += 1;
         }
     }
@@ -260,47 +293,52 @@ pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
     }
 }
 
-/// Adds the products of `groups`, which [`unpack`] has put in `chunk`, to the sums of all rows.
+/// Adds the products of `groups`, which [`unpack`] has put in `chunk`, to the sums of rows `first..`.
 #[inline(always)]
 pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: usize>(
     chunk: &Chunk<D::Vector, P>,
     groups: Range<usize>,
     mut prefetch: Prefetch,
     x: View<'_>,
-    rows: &[u32],
+    first: usize,
     sums: &mut [Sums],
 ) {
     // With 256-bit vectors, a group does not fit in the sixteen registers. Reusing a group across tiles then pays off
     // only if its levels need conversion.
     if const { D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) } {
         const { assert!(R <= 4) };
-        for (rows, sums) in rows.chunks(R).zip(sums.chunks_mut(R)) {
+        for (tile, sums) in sums.chunks_mut(R).enumerate() {
+            let first = first + tile * R;
             // SAFETY: guaranteed by the caller.
             unsafe {
                 // Aligns the stack frame, so that no spilled vector crosses a cache line.
                 std::hint::black_box(D::Vector::splat(0));
-                match rows.len() {
-                    1 => multiply_tile::<D, BITS, P, 1>(chunk, groups.clone(), prefetch, x, rows, sums),
-                    2 => multiply_tile::<D, BITS, P, 2>(chunk, groups.clone(), prefetch, x, rows, sums),
-                    3 => multiply_tile::<D, BITS, P, 3>(chunk, groups.clone(), prefetch, x, rows, sums),
-                    _ => multiply_tile::<D, BITS, P, 4>(chunk, groups.clone(), prefetch, x, rows, sums),
+                match sums.len() {
+                    1 => multiply_tile::<D, BITS, P, 1>(chunk, groups.clone(), prefetch, x, first, sums),
+                    2 => multiply_tile::<D, BITS, P, 2>(chunk, groups.clone(), prefetch, x, first, sums),
+                    3 => multiply_tile::<D, BITS, P, 3>(chunk, groups.clone(), prefetch, x, first, sums),
+                    _ => multiply_tile::<D, BITS, P, 4>(chunk, groups.clone(), prefetch, x, first, sums),
                 }
             }
             // The first tile has issued all of this chunk's prefetches.
-            prefetch.step = 0;
+            prefetch = prefetch.finished();
         }
         return;
     }
     for (cells, group) in chunk.iter().zip(groups) {
-        prefetch.advance();
+        prefetch.advance_group::<BITS>();
         // SAFETY: the caller upholds this function's contract; these cells are initialized.
         unsafe {
             let [cells, high] = &convert::<D, BITS, P>(&*cells.as_ptr().cast());
             let operand = Operand::<D, BITS, P> { cells, high };
-            let rest = operand.tiles::<R>(x, group, (rows, sums));
-            if R > 1 {
-                operand.tiles::<1>(x, group, rest);
-            }
+            let all = (group * x.rows() + first, &mut *sums);
+            // Each nibble has its own sums, which leaves registers for half the rows.
+            let rest = if const { BITS == EIGHT_BITS && D::NARROW } {
+                operand.tiles::<2>(x, all)
+            } else {
+                operand.tiles::<R>(x, all)
+            };
+            operand.tiles::<1>(x, rest);
         }
     }
 }
@@ -312,35 +350,31 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
     groups: Range<usize>,
     mut prefetch: Prefetch,
     x: View<'_>,
-    rows: &[u32],
+    first: usize,
     sums: &mut [Sums],
 ) {
     // SAFETY: the caller upholds this function's contract; these cells are initialized, and a tile has the size of `R`
     // sums.
     unsafe {
-        let (rows, sums) = (*rows.as_ptr().cast::<[u32; R]>(), sums.as_mut_ptr().cast::<Tile<D, P, R>>());
+        let sums = sums.as_mut_ptr().cast::<Tile<D, P, R>>();
         let mut tile = sums.read_unaligned();
         for (cells, group) in chunk.iter().zip(groups) {
-            if prefetch.step > 0 {
-                // Prefetch half the stored size of one group of sixteen rows: 32 bytes per level bit, plus a line for
-                // the scales.
-                prefetch.advance_in(usize::from(BITS & !WHOLE) / 2 + 1);
-            }
+            prefetch.advance_group::<BITS>();
             let cells = &*cells.as_ptr().cast();
-            Operand::<D, BITS, P> { cells, high: cells }.add_to(inputs(x, group, &rows), &mut tile);
+            Operand::<D, BITS, P> { cells, high: cells }.add_to(inputs(x, group * x.rows() + first), &mut tile);
         }
         sums.write_unaligned(tile);
     }
 }
 
-/// One group of each of `rows`.
+/// One group of `R` consecutive rows, starting at index `at` of `x`.
 #[inline(always)]
-unsafe fn inputs<'a, const R: usize>(x: View<'a>, group: usize, rows: &[u32; R]) -> [Group<'a>; R] {
+unsafe fn inputs<const R: usize>(x: View<'_>, at: usize) -> [Group<'_>; R] {
     // SAFETY: `x` has this group of these rows, as the caller promises.
     unsafe {
-        let mut groups = [x.at(group * x.rows() + rows[0] as usize); R];
+        let mut groups = [x.at(at); R];
         for r in 1..R {
-            groups[r] = x.at(group * x.rows() + rows[r] as usize);
+            groups[r] = x.at(at + r);
         }
         groups
     }
@@ -377,26 +411,26 @@ struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
 type Tile<D, const P: usize, const R: usize> = [[<D as Dot>::Vector; P]; R];
 
 impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
-    /// Processes all whole tiles, and returns the remaining rows and sums.
+    /// Processes all whole tiles from index `at` of `x` on, and returns the index and sums of the remaining rows.
     #[inline(always)]
     unsafe fn tiles<'a, const R: usize>(
         &self,
         x: View<'_>,
-        group: usize,
-        (rows, sums): (&'a [u32], &'a mut [Sums]),
-    ) -> (&'a [u32], &'a mut [Sums]) {
+        (mut at, sums): (usize, &'a mut [Sums]),
+    ) -> (usize, &'a mut [Sums]) {
         const { assert!(size_of::<Tile<D, P, R>>() == size_of::<[Sums; R]>()) };
-        let (rows, sums) = (rows.as_chunks::<R>(), sums.as_chunks_mut::<R>());
-        for (rows, sums) in rows.0.iter().zip(sums.0) {
+        let (tiles, rest) = sums.as_chunks_mut::<R>();
+        for sums in tiles {
             // SAFETY: the caller enables the instruction set, and `x` has this group of these rows.
             unsafe {
                 let sums = sums.as_mut_ptr().cast::<Tile<D, P, R>>();
                 let mut tile = sums.read_unaligned();
-                self.add_to(inputs(x, group, rows), &mut tile);
+                self.add_to(inputs(x, at), &mut tile);
                 sums.write_unaligned(tile);
             }
+            at += R;
         }
-        (rows.1, sums.1)
+        (at, rest)
     }
 
     /// Adds this group's products with `x` to `sums`.
@@ -418,13 +452,12 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
             // A narrow sum overflows once the largest levels of its quads add up to more than 32767 / (2 * 127) = 129.
             // That allows eight quads with levels below 16, or four with levels below 32.
             if const { BITS == FIVE_BITS && D::NARROW } {
-                Self::add_quads::<R, 0, 4>(self.cells, 1, x, &mut dots);
-                Self::add_quads::<R, 4, 8>(self.cells, 1, x, &mut dots);
+                Self::add_quads::<R, 0, 4>(self.cells, x, &mut dots);
+                Self::add_quads::<R, 4, 8>(self.cells, x, &mut dots);
+            } else if const { BITS == EIGHT_BITS && D::NARROW } {
+                dots = self.nibbles(x);
             } else {
-                Self::add_quads::<R, 0, 8>(self.cells, 1, x, &mut dots);
-            }
-            if const { BITS == EIGHT_BITS && D::NARROW } {
-                Self::add_quads::<R, 0, 8>(self.high, 16, x, &mut dots);
+                Self::add_quads::<R, 0, 8>(self.cells, x, &mut dots);
             }
             for r in 0..R {
                 let (step, total) = (x[r].scale.step.to_bits(), x[r].scale.sum.to_bits());
@@ -434,6 +467,26 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                     sums[r][part] = sum.add_product(offset, D::Vector::splat(total));
                 }
             }
+        }
+    }
+
+    /// The dot products of 8-bit levels with narrow sums. Both nibbles share each load of the values.
+    #[inline(always)]
+    unsafe fn nibbles<const R: usize>(&self, x: [Group<'_>; R]) -> Tile<D, P, R> {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let [mut low, mut high] = [[[D::Vector::splat(0); P]; R]; 2];
+            each!(quad in 0 1 2 3 4 5 6 7 => for r in 0..R {
+                let values = D::values(x[r].values, quad);
+                for part in 0..P {
+                    low[r][part] = D::add(low[r][part], self.cells[part].levels[quad], values, quad);
+                    high[r][part] = D::add(high[r][part], self.high[part].levels[quad], values, quad);
+                }
+            });
+            for (low, high) in low.as_flattened_mut().iter_mut().zip(high.as_flattened()) {
+                *low = low.dot_pairs(D::Vector::splat(0x1_0001)).add(high.dot_pairs(D::Vector::splat(0x10_0010)));
+            }
+            low
         }
     }
 
@@ -547,11 +600,10 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         }
     }
 
-    /// Adds the products of quads `FROM..TO` to `dots`, times `factor` if the sums are narrow.
+    /// Adds the products of quads `FROM..TO` to `dots`.
     #[inline(always)]
     unsafe fn add_quads<const R: usize, const FROM: usize, const TO: usize>(
         cells: &[Cell<D::Vector>; P],
-        factor: u32,
         x: [Group<'_>; R],
         dots: &mut Tile<D, P, R>,
     ) {
@@ -561,8 +613,8 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                 Self::sum::<R, FROM, TO>(cells, x, if D::NARROW { [[D::Vector::splat(0); P]; R] } else { *dots });
             for r in 0..R {
                 for part in 0..P {
-                    let (sums, factor) = (sums[r][part], D::Vector::splat(factor * 0x1_0001));
-                    dots[r][part] = if D::NARROW { dots[r][part].add(sums.dot_pairs(factor)) } else { sums };
+                    let (sums, ones) = (sums[r][part], D::Vector::splat(0x1_0001));
+                    dots[r][part] = if D::NARROW { dots[r][part].add(sums.dot_pairs(ones)) } else { sums };
                 }
             }
         }

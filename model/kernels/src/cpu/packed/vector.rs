@@ -34,6 +34,12 @@ pub(super) trait Vector: Copy {
         }
         entries
     }
+    /// [`Self::gather`] by byte `field`, from a table whose bytes are all below 16.
+    #[inline(always)]
+    unsafe fn gather_nibbles(&self, field: usize, table: &[u32; 256]) -> Self {
+        // SAFETY: guaranteed by the caller; any byte is in bounds.
+        unsafe { self.gather::<u8>(field, table) }
+    }
     unsafe fn splat(value: u32) -> Self;
     /// Broadcasts `bytes` to every 128-bit block.
     unsafe fn repeat(bytes: [u8; 16]) -> Self;

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     loops::{kernel, unpacker},
-    vector::{Dot, Rows, Vector, methods},
+    vector::{Dot, Rows, Vector, each, methods},
 };
 use crate::cpu::activations::Values;
 
@@ -25,16 +25,29 @@ pub(super) unsafe fn load<T>(rows: Rows, row: usize) -> T {
     unsafe { rows.row(row).cast::<T>().read_unaligned() }
 }
 
+/// `vpblendd`. The compiler would turn the intrinsic into an insertion.
+#[target_feature(enable = "avx2")]
+#[inline]
+fn blend<const LANES: u8>(mut a: __m256i, b: __m256i) -> __m256i {
+    // SAFETY: this function enables the instruction, which touches these registers only.
+    unsafe {
+        asm!("vpblendd {0}, {0}, {1}, {2}", inout(ymm_reg) a, in(ymm_reg) b, const LANES,
+            options(nomem, nostack, preserves_flags));
+    }
+    a
+}
+
 impl Vector for __m256i {
     const LANES: usize = 8;
 
     #[inline(always)]
     unsafe fn words(rows: Rows) -> [Self; 4] {
+        let fours = rows.fours();
         // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
         unsafe {
             let mut by_row = [_mm256_setzero_si256(); 4];
             for (row, vector) in by_row.iter_mut().enumerate() {
-                *vector = _mm256_set_m128i(load(rows, row + 4), load(rows, row));
+                *vector = _mm256_set_m128i(load(fours[1], row), load(fours[0], row));
             }
             let [a, b, c, d] = by_row;
             let (ab, cd) = (_mm256_unpacklo_epi32(a, b), _mm256_unpacklo_epi32(c, d));
@@ -45,6 +58,25 @@ impl Vector for __m256i {
                 _mm256_unpacklo_epi64(ab_late, cd_late),
                 _mm256_unpackhi_epi64(ab_late, cd_late),
             ]
+        }
+    }
+
+    /// Broadcasts and blends, which take fewer operations than insertions.
+    #[inline(always)]
+    unsafe fn gather<I: Copy + Into<usize>>(&self, field: usize, table: &[u32]) -> Self {
+        // SAFETY: the caller enables the instruction set and guarantees valid indices. The read is volatile because a
+        // load is cheaper than extracting the index from a register.
+        unsafe {
+            let first = (&raw const *self).cast::<I>().add(field);
+            let mut entries = Self::splat(*table.as_ptr().add(first.read_volatile().into()));
+            macro_rules! lanes {
+                ($($lane:literal)*) => {$(
+                    let entry = Self::splat(*table.as_ptr().add(first.byte_add(4 * $lane).read_volatile().into()));
+                    entries = blend::<{ 1 << $lane }>(entries, entry);
+                )*};
+            }
+            lanes!(1 2 3 4 5 6 7);
+            entries
         }
     }
 
@@ -97,13 +129,14 @@ impl Vector for __m512i {
 
     #[inline(always)]
     unsafe fn words(rows: Rows) -> [Self; 4] {
+        let fours = rows.fours();
         // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
         unsafe {
             let mut by_row = [_mm512_setzero_si512(); 4];
             for (row, vector) in by_row.iter_mut().enumerate() {
-                *vector = _mm512_castsi256_si512(_mm256_set_m128i(load(rows, row + 4), load(rows, row)));
-                *vector = _mm512_inserti32x4::<2>(*vector, load(rows, row + 8));
-                *vector = _mm512_inserti32x4::<3>(*vector, load(rows, row + 12));
+                *vector = _mm512_castsi256_si512(_mm256_set_m128i(load(fours[1], row), load(fours[0], row)));
+                *vector = _mm512_inserti32x4::<2>(*vector, load(fours[2], row));
+                *vector = _mm512_inserti32x4::<3>(*vector, load(fours[3], row));
             }
             transpose_512(by_row)
         }
@@ -112,17 +145,35 @@ impl Vector for __m512i {
     /// Overridden to use half as many loads as two calls of `words`.
     #[inline(always)]
     unsafe fn eight_words(rows: Rows) -> [Self; 8] {
+        let fours = rows.fours();
         // SAFETY: the caller enables the instruction set, and guarantees that the memory is readable.
         unsafe {
             let (mut early, mut late) = ([_mm512_setzero_si512(); 4], [_mm512_setzero_si512(); 4]);
             for (row, (early, late)) in early.iter_mut().zip(&mut late).enumerate() {
-                let low = _mm512_inserti64x4::<1>(_mm512_castsi256_si512(load(rows, row)), load(rows, row + 4));
-                let high = _mm512_inserti64x4::<1>(_mm512_castsi256_si512(load(rows, row + 8)), load(rows, row + 12));
+                let low = _mm512_inserti64x4::<1>(_mm512_castsi256_si512(load(fours[0], row)), load(fours[1], row));
+                let high = _mm512_inserti64x4::<1>(_mm512_castsi256_si512(load(fours[2], row)), load(fours[3], row));
                 *early = _mm512_shuffle_i32x4::<0b10_00_10_00>(low, high);
                 *late = _mm512_shuffle_i32x4::<0b11_01_11_01>(low, high);
             }
             let ([a, b, c, d], [e, f, g, h]) = (transpose_512(early), transpose_512(late));
             [a, b, c, d, e, f, g, h]
+        }
+    }
+
+    /// With its second half in the high nibbles, the table fits in eight registers.
+    #[inline(always)]
+    unsafe fn gather_nibbles(&self, field: usize, table: &[u32; 256]) -> Self {
+        // SAFETY: the caller enables the instruction set, and the table has the size of sixteen vectors.
+        unsafe {
+            let (table, index) = (table.as_ptr().cast::<Self>(), self.shr(8 * field as u32));
+            let folded = each!(at in 0 1 2 3 4 5 6 7 => {
+                table.add(at).read_unaligned().or(table.add(at + 8).read_unaligned().shl(4))
+            });
+            let [a, b, c, d] = each!(at in 0 2 4 6 => _mm512_permutex2var_epi32(folded[at], index, folded[at + 1]));
+            let [odd, late, high] = each!(bit in 5 6 7 => _mm512_test_epi32_mask(index, Self::splat(1 << bit)));
+            let both =
+                _mm512_mask_blend_epi32(late, _mm512_mask_blend_epi32(odd, a, b), _mm512_mask_blend_epi32(odd, c, d));
+            _mm512_mask_srli_epi32::<4>(both, high, both).and(Self::splat(0x0F0F_0F0F))
         }
     }
 

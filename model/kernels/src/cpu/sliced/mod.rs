@@ -28,6 +28,8 @@ use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, REFINE_CELL, Sliced};
 mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
+#[cfg(target_arch = "x86_64")]
+mod avx512bw;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;
@@ -62,6 +64,11 @@ pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32],
     assert!(rows.iter().all(|row| (*row as usize) < x.rows()));
     match isa.level() {
         Level::Portable => portable::block(cells, x, rows, sums),
+        // SAFETY: the guard checks CPU support; shapes and rows agree by the assertions.
+        #[cfg(target_arch = "x86_64")]
+        Level::Avx2 if rows.len() > 2 && super::isa::has_wide_vectors(isa) => unsafe {
+            avx512bw::block(cells, x, rows, sums)
+        },
         // SAFETY: an `Isa` proves CPU support; shapes and rows agree by the assertions.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 => unsafe { avx2::block(cells, x, rows, sums) },

@@ -3,13 +3,13 @@
 // Loops over lanes index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
-use super::products::{Line, Scratch};
+use super::products::Scratch;
 use crate::{
     attention::Attend,
     cpu::{
         isa::{Isa, per_isa},
         kv_cache::{CpuCache, Half, SessionRows},
-        lanes::{LANES, Lanes},
+        lanes::{LANES, Lanes, Line},
         threads::{Pool, Shares},
     },
     groups::Groups,

@@ -9,7 +9,7 @@ use crate::{
     cpu::{
         isa::{Isa, per_isa},
         kv_cache::widen,
-        lanes::{LANES, Lanes},
+        lanes::{LANES, Lanes, Line},
     },
     kv::CacheShape,
 };
@@ -18,11 +18,6 @@ use crate::{
 const TILE: usize = 12;
 /// Stored rows that are widened to f32 at a time.
 const BLOCK: usize = 4 * TILE;
-
-/// One value for each query of a band.
-#[derive(Clone, Copy, Debug, Default)]
-#[repr(C, align(64))]
-pub(super) struct Line(pub(super) [f32; LANES]);
 
 /// A matrix with one row per query, stored transposed as `[bands, columns]` lines. Columns are padded to whole tiles.
 #[derive(Debug, Default)]

@@ -1,0 +1,330 @@
+//! Attention for units with many queries, which take the lanes of a vector in *bands* of sixteen.
+//!
+//! Keys and values are converted to f32 once for all bands. The partial sums that [`Lanes`] keeps in one vector are in
+//! sixteen vectors here, so the bits are the same and no horizontal sum is needed.
+
+use std::ops::Range;
+
+use super::{Call, Seen, Unit};
+use crate::{
+    cpu::{
+        isa::{fetch_far, per_isa},
+        kv_cache::{F16, F32, Half, Q8, Stored},
+        lanes::{LANES, Lanes, Line},
+    },
+    kv::KvPrecision,
+    math,
+};
+
+/// Keys that are converted at a time.
+const KEYS: usize = 12;
+/// Values that are converted at a time, and the lines of each. Together they take 12 KiB.
+const VALUES: usize = 48;
+const STRIP: usize = 4;
+/// Queries that share each loaded value.
+const QUERIES: usize = 4;
+/// The lanes in the order in which [`Lanes::sum`] pairs them.
+const TREE: [usize; LANES] = [0, 8, 4, 12, 2, 10, 6, 14, 1, 9, 5, 13, 3, 11, 7, 15];
+
+/// One thread's buffers; kept between calls.
+#[derive(Debug, Default)]
+pub(super) struct Scratch {
+    /// `[bands, LANES, lines]`: the queries' columns, grouped by partial sum in [`TREE`] order.
+    q: Vec<Line>,
+    /// `[lines, KEYS]` or `[STRIP, VALUES]`
+    wide: Vec<Line>,
+    /// Weighted sums of values, `[strips, queries]`.
+    mixed: Vec<[Line; STRIP]>,
+}
+
+per_isa! {
+    /// Computes `scratch.out` from `scratch.q`.
+    pub(super) fn attend(unit: &Unit<'_>, call: &Call<'_>, scratch: &mut super::Scratch) = attend_body, is_batch: true
+}
+
+#[inline(always)]
+unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
+    unit: &Unit<'_>,
+    call: &Call<'_>,
+    scratch: &mut super::Scratch,
+) {
+    let super::Scratch { q: by_row, scores, sums, out, bands: Scratch { q, wide, mixed }, .. } = scratch;
+    let (shape, seen, positions) = (call.cache.shape(), seen(unit), unit.positions());
+    let (lines, bands, stride) =
+        (shape.head_dim.div_ceil(LANES), seen.len().div_ceil(LANES), positions.next_multiple_of(KEYS));
+    transpose(by_row, lines, q);
+    Line::grow(wide, (lines * KEYS).max(STRIP * VALUES));
+    let scores = Line::grow(scores, bands * stride);
+
+    let keys = stored(unit, call, Half::Keys);
+    for first in (0..positions).step_by(KEYS) {
+        let (keys, mut ahead) = split(&keys[first..], KEYS);
+        // SAFETY: the caller enables the instruction set of `V`, and keys have `lines` lines.
+        unsafe {
+            widen::<V, KEYS>(shape.precision, keys, 0..lines, wide);
+            for (band, q) in q.chunks_exact(LANES * lines).enumerate() {
+                let scores = &mut scores[band * stride + first..][..KEYS];
+                match R * C >= KEYS {
+                    true => score::<V, KEYS>(q, wide, call.scale, scores, &mut ahead),
+                    false => score::<V, { KEYS / 2 }>(q, wide, call.scale, scores, &mut ahead),
+                }
+            }
+        }
+    }
+    drop(keys);
+
+    sums.clear();
+    for (scores, seen) in scores.chunks_exact_mut(stride).zip(seen.chunks(LANES)) {
+        let sink = |query: usize| call.sinks.map_or(f32::NEG_INFINITY, |sinks| sinks[unit.head + query % unit.heads]);
+        let sinks = Line(std::array::from_fn(|lane| sink(sums.len() + lane)));
+        mask(&mut scores[..positions], seen);
+        // SAFETY: the caller enables the instruction set of `V`.
+        sums.extend(unsafe { exponentials::<V>(&mut scores[..positions], sinks) }.0);
+    }
+
+    let (values, lines) = (stored(unit, call, Half::Values), call.value_dim.div_ceil(LANES));
+    mixed.clear();
+    mixed.resize(lines.div_ceil(STRIP) * seen.len(), Default::default());
+    let rows_per_tile = VALUES.div_ceil(mixed.len().div_ceil(QUERIES));
+    for first in (0..positions).step_by(VALUES) {
+        let (values, mut ahead) = split(&values[first..], VALUES);
+        let block = first..first + values.len();
+        for (strip, mixed) in mixed.chunks_exact_mut(seen.len()).enumerate() {
+            // SAFETY: the caller enables the instruction set of `V`, and values have at least `lines` lines.
+            unsafe {
+                widen::<V, VALUES>(shape.precision, values, strip * STRIP..lines.min((strip + 1) * STRIP), wide);
+                for (tile, (mixed, seen)) in mixed.chunks_mut(QUERIES).zip(seen.chunks(QUERIES)).enumerate() {
+                    prefetch(&mut ahead, rows_per_tile);
+                    let (band, lane) = (tile * QUERIES / LANES, tile * QUERIES % LANES);
+                    let weights = &scores[band * stride..][block.clone()];
+                    match R * C >= QUERIES * STRIP {
+                        true => mix::<V, STRIP>(weights, lane, wide, seen, first, mixed),
+                        false => mix::<V, 1>(weights, lane, wide, seen, first, mixed),
+                    }
+                }
+            }
+        }
+    }
+
+    for (query, out) in out.chunks_exact_mut(call.value_dim).enumerate() {
+        let scale = 1.0 / sums[query];
+        for (strip, out) in out.chunks_mut(STRIP * LANES).enumerate() {
+            let mixed = Line::values(&mut mixed[strip * seen.len() + query]);
+            out.iter_mut().zip(mixed).for_each(|(out, value)| *out = *value * scale);
+        }
+    }
+}
+
+/// The positions that each query sees, counted from the unit's first position.
+#[inline(never)]
+fn seen(unit: &Unit<'_>) -> Vec<Seen> {
+    let each = (0..unit.rows * unit.heads).map(|query| unit.seen(query / unit.heads));
+    each.map(|seen| Seen { start: seen.start - unit.seen(0).start, ..seen }).collect()
+}
+
+/// The stored row of each of the unit's positions.
+#[inline(never)]
+fn stored<'a>(unit: &Unit<'_>, call: &Call<'a>, half: Half) -> Vec<&'a [u8]> {
+    let (shape, start, mut rows) = (call.cache.shape(), unit.seen(0).start, Vec::with_capacity(unit.positions()));
+    let mut skipped = start % shape.page_tokens;
+    for page in &unit.span.pages[start / shape.page_tokens..(start + unit.positions()).div_ceil(shape.page_tokens)] {
+        let page = call.cache.head(*page, call.layer, half, unit.kv_head);
+        let page = page.chunks_exact(shape.precision.row_bytes(shape.head_dim));
+        rows.extend(page.skip(std::mem::take(&mut skipped)).take(unit.positions() - rows.len()));
+    }
+    rows
+}
+
+/// Converts `[queries, lines]` to the layout of [`Scratch::q`].
+#[inline(never)]
+fn transpose(by_row: &[Line], lines: usize, q: &mut Vec<Line>) {
+    Line::zeros(q, by_row.len().next_multiple_of(LANES * lines));
+    for (band, by_row) in q.chunks_exact_mut(LANES * lines).zip(by_row.chunks(LANES * lines)) {
+        for (columns, lane) in band.chunks_exact_mut(lines).zip(TREE) {
+            for (query, row) in (0..LANES).zip(by_row.chunks(lines)) {
+                columns.iter_mut().zip(row).for_each(|(column, line)| column.0[query] = line.0[lane]);
+            }
+        }
+    }
+}
+
+/// Stored keys or values.
+type Rows<'a> = &'a [&'a [u8]];
+
+/// The first two runs of up to `count` rows.
+fn split(rows: Rows<'_>, count: usize) -> (Rows<'_>, Rows<'_>) {
+    rows[..rows.len().min(2 * count)].split_at(rows.len().min(count))
+}
+
+/// Prefetches and removes the first `count` of `rows`.
+#[inline(always)]
+fn prefetch(rows: &mut Rows<'_>, count: usize) {
+    for _ in 0..count {
+        let Some(row) = rows.split_off_first() else { return };
+        row.chunks(size_of::<Line>()).for_each(|line| fetch_far(line.as_ptr()));
+    }
+}
+
+/// Converts `lines` of up to `N` rows into `wide [lines.len(), N]`. Its stale contents reach only padding.
+#[inline(always)]
+unsafe fn widen<V: Lanes, const N: usize>(kind: KvPrecision, rows: Rows<'_>, lines: Range<usize>, wide: &mut [Line]) {
+    let wide = &mut wide.as_chunks_mut::<N>().0[..lines.len()];
+    for (index, row) in (0..N).zip(rows) {
+        for (line, wide) in lines.clone().zip(&mut *wide) {
+            // SAFETY: the caller enables the instruction set of `V`, and the rows have these lines.
+            unsafe {
+                let values: V = match kind {
+                    KvPrecision::F32 => F32::load(row.as_ptr(), line * LANES),
+                    KvPrecision::F16 => F16::load(row.as_ptr(), line * LANES),
+                    KvPrecision::Q8 => Q8::load(row.as_ptr(), line * LANES),
+                };
+                values.store(wide[index].0.as_mut_ptr());
+            }
+        }
+    }
+}
+
+/// The scaled dot products of a band with [`KEYS`] keys, `T` at a time.
+#[inline(always)]
+unsafe fn score<V: Lanes, const T: usize>(
+    q: &[Line],
+    keys: &[Line],
+    scale: f32,
+    scores: &mut [Line],
+    ahead: &mut Rows<'_>,
+) {
+    let lines = q.len() / LANES;
+    assert!(lines > 0 && keys.len() >= lines * KEYS && scores.len() == KEYS);
+    // The sums of finished subtrees, by height.
+    let mut pending = [std::mem::MaybeUninit::<[V; T]>::uninit(); 5];
+    for (tile, scores) in scores.as_chunks_mut::<T>().0.iter_mut().enumerate() {
+        // SAFETY: the caller enables the instruction set of `V`, and the assertion checks the bounds. If bit `h` of
+        // `step` is set, an earlier step has written `pending[h]`.
+        unsafe {
+            for step in 0..LANES {
+                prefetch(ahead, 1);
+                let (mut sums, mut key) = ([V::zero(); T], keys.as_ptr().add(tile * T).cast::<f32>().add(TREE[step]));
+                for column in q.get_unchecked(step * lines..(step + 1) * lines) {
+                    let column = V::load(column.0.as_ptr());
+                    for t in 0..T {
+                        sums[t] = sums[t].add_product(column, V::splat(*key.add(t * LANES)));
+                    }
+                    key = key.wrapping_add(KEYS * LANES);
+                }
+                let height = step.trailing_ones() as usize;
+                for earlier in &pending[..height] {
+                    for t in 0..T {
+                        sums[t] = sums[t].plus(earlier.assume_init_ref()[t]);
+                    }
+                }
+                pending[height].write(sums);
+            }
+            for t in 0..T {
+                pending[4].assume_init_ref()[t].times(V::splat(scale)).store(scores[t].0.as_mut_ptr());
+            }
+        }
+    }
+}
+
+/// Hides the positions that a query does not see.
+#[inline(never)]
+fn mask(scores: &mut [Line], seen: &[Seen]) {
+    for (lane, seen) in seen.iter().enumerate() {
+        (0..seen.start).chain(seen.end()..scores.len()).for_each(|at| scores[at].0[lane] = f32::NEG_INFINITY);
+    }
+}
+
+/// [`super::exponentials`] for a band of scaled scores. A query whose window starts later has its partial sums rotated,
+/// which leaves the pairs of the tree unchanged.
+#[inline(always)]
+unsafe fn exponentials<V: Lanes>(scores: &mut [Line], sinks: Line) -> Line {
+    let (mut max, mut sums) = (sinks, [Line::default(); LANES]);
+    for scores in &*scores {
+        for lane in 0..LANES {
+            max.0[lane] = if scores.0[lane] > max.0[lane] { scores.0[lane] } else { max.0[lane] };
+        }
+    }
+    let mut max = [max; LANES];
+    for scores in scores.chunks_mut(LANES) {
+        for ((score, max), sum) in
+            Line::values(scores).iter_mut().zip(Line::values(&mut max)).zip(Line::values(&mut sums))
+        {
+            *score = math::exp(*score - *max);
+            *sum += *score;
+        }
+    }
+    let mut totals = sinks;
+    for lane in 0..LANES {
+        // SAFETY: the caller enables the instruction set of `V`.
+        let sum = unsafe { V::load(sums.each_ref().map(|sums| sums.0[lane]).as_ptr()).sum() };
+        totals.0[lane] = sum + math::exp(sinks.0[lane] - max[0].0[lane]);
+    }
+    totals
+}
+
+/// Adds weighted `values`, which start at position `first`, for the queries in lanes `lane..` of `weights`.
+#[inline(always)]
+unsafe fn mix<V: Lanes, const C: usize>(
+    weights: &[Line],
+    lane: usize,
+    values: &[Line],
+    seen: &[Seen],
+    first: usize,
+    mixed: &mut [[Line; STRIP]],
+) {
+    let own =
+        |query: usize| [seen[query].start, seen[query].end()].map(|at| at.saturating_sub(first).min(weights.len()));
+    // Hidden positions are skipped instead of weighted by zero, because their rows may hold anything.
+    // SAFETY: the caller enables the instruction set of `V`.
+    unsafe {
+        let mut done = 0;
+        if seen.len() == QUERIES && own(0)[0] == own(QUERIES - 1)[0] {
+            done = own(0)[1];
+            add_weighted::<V, QUERIES, C>(weights, lane, values, own(0)[0]..done, mixed);
+        }
+        if done < weights.len() {
+            for query in 0..seen.len() {
+                let [start, end] = own(query);
+                add_weighted::<V, 1, STRIP>(weights, lane + query, values, start.max(done)..end, &mut mixed[query..]);
+            }
+        }
+    }
+}
+
+/// [`mix`] for `R` queries that see all of `positions`, `C` lines at a time.
+#[inline(always)]
+unsafe fn add_weighted<V: Lanes, const R: usize, const C: usize>(
+    weights: &[Line],
+    lane: usize,
+    values: &[Line],
+    positions: Range<usize>,
+    mixed: &mut [[Line; STRIP]],
+) {
+    assert!(positions.end <= weights.len().min(VALUES) && values.len() >= STRIP * VALUES);
+    assert!(lane <= LANES - R && mixed.len() >= R);
+    for first in (0..STRIP).step_by(C) {
+        // SAFETY: the caller enables the instruction set of `V`, and the assertions check the bounds.
+        unsafe {
+            let mut sums = [[V::zero(); C]; R];
+            for r in 0..R {
+                for c in 0..C {
+                    sums[r][c] = V::load(mixed[r][first + c].0.as_ptr());
+                }
+            }
+            for at in positions.clone() {
+                for r in 0..R {
+                    let weight = V::splat(weights.get_unchecked(at).0[lane + r]);
+                    for c in 0..C {
+                        let value = V::load(values.as_ptr().add((first + c) * VALUES + at).cast());
+                        sums[r][c] = sums[r][c].add_product(weight, value);
+                    }
+                }
+            }
+            for r in 0..R {
+                for c in 0..C {
+                    sums[r][c].store(mixed[r][first + c].0.as_mut_ptr());
+                }
+            }
+        }
+    }
+}

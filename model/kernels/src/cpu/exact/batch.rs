@@ -1,0 +1,175 @@
+//! Float matmul for batches.
+//!
+//! A *panel*, which is a few hundred columns of up to [`ROWS`] input rows, is copied into the L1 cache and multiplied
+//! with all weight rows of the block. In place, the rows would be unaligned and compete for the same cache sets.
+
+use std::mem::MaybeUninit;
+
+use coel_weights::{matrix::DType, slices::BLOCK_ROWS};
+
+use super::{BF16, Element, F16, F32};
+use crate::cpu::{
+    isa::{fetch_far, per_isa},
+    lanes::{LANES, Lanes},
+    primitives::load_at,
+    sliced::{Sums, tile_rows},
+};
+
+const ROWS: usize = 6;
+/// Vectors in each row of a panel, which then takes 12 KiB.
+const STEPS: usize = 32;
+
+/// One vector for each row of a panel.
+type Column<V> = [MaybeUninit<V>; ROWS];
+
+per_isa! {
+    /// Multiplies up to [`BLOCK_ROWS`] weight rows of length `len` by `rows` of `x [n, len]`.
+    pub(super) fn floats(weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) = floats_body,
+    is_batch: true
+}
+
+#[inline(always)]
+unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
+    weights: (DType, &[u8]),
+    len: usize,
+    x: &[f32],
+    rows: &[u32],
+    sums: &mut [Sums],
+) {
+    // SAFETY: the caller enables the instruction set of `V`.
+    unsafe {
+        match const { R >= ROWS } {
+            true => panels::<V, C>(weights, len, x, rows, sums),
+            false => panels::<V, 1>(weights, len, x, rows, sums),
+        }
+    }
+}
+
+/// [`floats`] in tiles of `C` weight rows.
+#[inline(always)]
+unsafe fn panels<V: Lanes, const C: usize>(
+    (dtype, weights): (DType, &[u8]),
+    len: usize,
+    x: &[f32],
+    mut rows: &[u32],
+    mut sums: &mut [Sums],
+) {
+    let (size, whole) = (dtype.size(), len / LANES * LANES);
+    let outputs = weights.len() / (len * size);
+    assert!(sums.len() == rows.len() && (1..=BLOCK_ROWS).contains(&outputs));
+    // The columns after the last whole vector are padded with zeros, and form a panel of their own.
+    let tails = (whole < len).then(|| tails(weights, len * size, whole * size));
+    let step = (C * LANES * size).div_ceil(rows.len().div_ceil(ROWS));
+    let mut ahead = Prefetch { next: weights.as_ptr_range().end, step };
+    let mut panel = [[MaybeUninit::<V>::uninit(); ROWS]; STEPS];
+    let mut partial = [[MaybeUninit::<V>::uninit(); ROWS]; BLOCK_ROWS];
+    while !rows.is_empty() {
+        let (count, mut first) = (tile_rows(rows.len(), ROWS), 0);
+        while first < len {
+            let (end, weights, stride) = match &tails {
+                Some(tails) if first == whole => (len, tails.as_flattened(), size_of_val(&tails[0])),
+                _ => (whole.min(first + STEPS * LANES), &weights[first * size..], len * size),
+            };
+            let panel = &mut panel[..(end - first).div_ceil(LANES)];
+            // SAFETY: the caller enables the instruction set of `V`. Each weight row has the panel's columns, and the
+            // first panel initializes the partial sums of `count` rows.
+            unsafe {
+                for (r, row) in (0..ROWS).zip(&rows[..count]) {
+                    let (vectors, tail) = x[*row as usize * len..][first..end].as_chunks::<LANES>();
+                    for (column, vector) in panel.iter_mut().zip(vectors) {
+                        column[r].write(V::load(vector.as_ptr()));
+                    }
+                    if !tail.is_empty() {
+                        panel[0][r].write(load_at(tail, 0));
+                    }
+                }
+                for (tile, partial) in partial.as_chunks_mut::<C>().0[..outputs.div_ceil(C)].iter_mut().enumerate() {
+                    // A partial tile repeats the last row.
+                    let from = std::array::from_fn(|c| weights.as_ptr().add((tile * C + c).min(outputs - 1) * stride));
+                    macro_rules! by_count {
+                        ($($count:literal)*) => {
+                            match (count, dtype) {
+                                $(
+                                    ($count, DType::BF16) => add::<V, BF16, $count, C>(panel, from, first, partial, &mut ahead),
+                                    ($count, DType::F16) => add::<V, F16, $count, C>(panel, from, first, partial, &mut ahead),
+                                    ($count, DType::F32) => add::<V, F32, $count, C>(panel, from, first, partial, &mut ahead),
+                                )*
+                                _ => unreachable!("a batch has at least three rows"),
+                            }
+                        };
+                    }
+                    by_count!(3 4 5 6)
+                }
+            }
+            first = end;
+        }
+        for (r, sums) in (0..ROWS).zip(&mut sums[..count]) {
+            let (fours, rest) = sums[..outputs].as_chunks_mut::<4>();
+            // SAFETY: as above.
+            unsafe {
+                for (sums, [a, b, c, d]) in fours.iter_mut().zip(partial.as_chunks().0) {
+                    *sums = V::sums([a[r].assume_init(), b[r].assume_init(), c[r].assume_init(), d[r].assume_init()]);
+                }
+                for (sum, partial) in rest.iter_mut().zip(&partial[4 * fours.len()..]) {
+                    *sum = partial[r].assume_init().sum();
+                }
+            }
+        }
+        (rows, sums) = (&rows[count..], &mut sums[count..]);
+    }
+}
+
+/// The bytes from `first` on of each weight row, padded with zeros.
+#[inline(never)]
+fn tails(weights: &[u8], row_bytes: usize, first: usize) -> [[u8; 4 * LANES]; BLOCK_ROWS] {
+    let mut tails = [[0; 4 * LANES]; BLOCK_ROWS];
+    for (tail, row) in tails.iter_mut().zip(weights.chunks_exact(row_bytes)) {
+        tail[..row_bytes - first].copy_from_slice(&row[first..]);
+    }
+    tails
+}
+
+/// Prefetches the next block, `step` bytes for each column of a panel and tile.
+struct Prefetch {
+    next: *const u8,
+    step: usize,
+}
+
+/// Adds the products of `R` rows of a panel, which starts at column `first`, with `C` weight rows to `partial`.
+#[inline(always)]
+unsafe fn add<V: Lanes, E: Element, const R: usize, const C: usize>(
+    panel: &[Column<V>],
+    from: [*const u8; C],
+    first: usize,
+    partial: &mut [Column<V>; C],
+    ahead: &mut Prefetch,
+) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let mut sums = [[V::zero(); R]; C];
+        if first > 0 {
+            for c in 0..C {
+                for r in 0..R {
+                    sums[c][r] = partial[c][r].assume_init();
+                }
+            }
+        }
+        for (step, column) in panel.iter().enumerate() {
+            for line in 0..(C * LANES * E::BYTES).div_ceil(64) {
+                fetch_far(ahead.next.wrapping_add(64 * line));
+            }
+            ahead.next = ahead.next.wrapping_add(ahead.step);
+            for c in 0..C {
+                let weights = E::load(from[c].add(step * LANES * E::BYTES));
+                for r in 0..R {
+                    sums[c][r] = sums[c][r].add_product(column[r].assume_init(), weights);
+                }
+            }
+        }
+        for c in 0..C {
+            for r in 0..R {
+                partial[c][r].write(sums[c][r]);
+            }
+        }
+    }
+}
