@@ -235,6 +235,12 @@ impl Admission {
     /// Replaces the pool with an empty one. No session may be in a batch. Returns the started requests, which are
     /// queued again.
     pub(crate) fn replace_pool(&mut self, kv_tokens: usize) -> Vec<RequestId> {
+        let stop = self.preempt_all();
+        self.pages = self.pages.resized(kv_tokens);
+        stop
+    }
+
+    fn preempt_all(&mut self) -> Vec<RequestId> {
         let (mut sequences, mut stop) = (mem::take(&mut self.sequences), Vec::new());
         for sequence in sequences.values_mut() {
             if sequence.has_pages() {
@@ -244,7 +250,6 @@ impl Admission {
             sequence.matched.clear();
         }
         self.sequences = sequences;
-        self.pages = self.pages.resized(kv_tokens);
         self.note_release();
         stop
     }

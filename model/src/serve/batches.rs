@@ -332,6 +332,11 @@ impl Batches {
     pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
         self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
         self.saved_rows.iter_mut().for_each(SavedRows::clear);
+        self.fit_requests();
+    }
+
+    /// Drops the work that refers to the old pool, and fails the requests that exceed the new one.
+    fn fit_requests(&mut self) {
         self.reset_tier();
         let limit = self.admission.kv_tokens();
         for (id, request) in self.requests.extract_if(.., |_, request| request.end > limit) {

@@ -66,7 +66,7 @@ pub struct Summed {
 /// [shut down](Self::shut_down).
 #[derive(Clone, Debug)]
 pub struct Engine {
-    queue: JobQueue,
+    pub(super) queue: JobQueue,
     device: Device,
     class: Arc<str>,
     footprint: Arc<Footprint>,
