@@ -17,10 +17,14 @@ use coel_weights::{
 };
 
 use crate::{
-    PAGE_TOKENS,
+    CHUNK_ROWS, PAGE_TOKENS,
+    internal::TILE_ROWS,
     slots::{JOURNAL_ROWS, StateSlots},
     window::{COSTLY_SHARE, Window},
 };
+
+/// Longer chunks pay off if a full batch gives each expert at most this many rows.
+const EXPERT_ROWS_FEW: usize = 32;
 
 /// A kind of cached row: a head of keys or values, a latent row, or a row of a side cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +82,8 @@ pub struct Footprint {
     saved_row_bytes: u64,
     /// f32 values held per row while a chunk is computed.
     row_values: u64,
+    /// f32 values held per row of a long chunk while other rows are computed. `None` if such chunks do not pay off.
+    waiting_values: Option<u64>,
     /// f32 values held once: one widened block of weight rows, one row of logits, and the journal of recurrent layers.
     fixed_values: u64,
 }
@@ -124,6 +130,8 @@ impl Footprint {
         let feed_forward = outputs + 3 * widest + most(&|layer| Some(layer.experts()?.count));
         let recurrent = layers.iter().filter_map(LayerSpec::delta_net);
         let journal_row: usize = recurrent.map(|net| net.conv_width() + net.value_width() + 2 * net.value_heads).sum();
+        let mut own = layers.iter().filter_map(LayerSpec::experts);
+        let is_sparse = own.any(|experts| CHUNK_ROWS * experts.router.top_k <= EXPERT_ROWS_FEW * experts.count);
         let element_bytes = config.dtype.size() as u64;
         Self {
             trunk_bytes: trunk * element_bytes,
@@ -132,6 +140,8 @@ impl Footprint {
             slot_bytes: layers.iter().map(|layer| 4 * layer.state_per_sequence() as u64).sum(),
             saved_row_bytes: if saves_rows { 4 * residual } else { 0 },
             row_values: 2 * d + streams + ngrams as u64 + attention.max(feed_forward),
+            // The residual stream, the experts' input and f64 sums, and an allowance for routes and rotary angles.
+            waiting_values: is_sparse.then_some(residual + 3 * d + ngrams as u64 + d / 4),
             fixed_values: 8 * residual.max(widest).max(queries)
                 + (JOURNAL_ROWS * journal_row) as u64
                 + 2 * config.vocab_size as u64
@@ -202,6 +212,14 @@ impl Footprint {
     /// Scratch memory for chunks of at most `rows_max` rows.
     pub fn buffer_bytes(&self, rows_max: usize) -> u64 {
         4 * (self.row_values * rows_max as u64 + self.fixed_values)
+    }
+
+    /// The longest chunk that can be computed in tiles within the [buffers](Self::buffer_bytes) of a full batch, in
+    /// whole pages. 0 if the model does not gain from long chunks.
+    #[doc(hidden)]
+    pub fn long_chunk_rows(&self) -> usize {
+        let spare = self.row_values * (CHUNK_ROWS - TILE_ROWS) as u64;
+        self.waiting_values.map_or(0, |values| (spare / values.max(1)) as usize / PAGE_TOKENS * PAGE_TOKENS)
     }
 }
 

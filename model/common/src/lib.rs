@@ -10,6 +10,8 @@
 
 pub mod codec;
 pub mod footprint;
+#[doc(hidden)]
+pub mod internal;
 pub mod inventory;
 pub mod ledger;
 pub mod rounding;

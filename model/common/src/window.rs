@@ -6,7 +6,7 @@
 use coel_kernels::internal::SideShape;
 use coel_weights::config::LayerSpec;
 
-use crate::CHUNK_ROWS;
+use crate::{CHUNK_ROWS, internal::WHOLE_ROWS_MAX};
 
 /// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages
 /// serve concurrent sessions and the prefix cache.
@@ -62,12 +62,13 @@ impl Window {
     }
 
     /// The size of this window's pool when full-attention layers have `pages`. It is never larger than their pool, and
-    /// any session that fits there fits here.
+    /// any session that fits there fits here, even with an image that is longer than a batch.
     pub fn pool_pages(self, pages: usize) -> usize {
         let session = self.session_pages().min(pages);
         let rest = pages - session;
         let most = if self.is_costly { COSTLY_TOKENS / self.page_tokens + rest / COSTLY_SHARE } else { rest };
-        session + most.min(rest / EXTRA_SHARE)
+        let image = if self.is_costly { 0 } else { (WHOLE_ROWS_MAX - CHUNK_ROWS).div_ceil(self.page_tokens) };
+        session + most.min(image.max(rest / EXTRA_SHARE))
     }
 }
 
@@ -91,6 +92,7 @@ mod tests {
     fn a_pool_holds_one_session_and_a_quarter_of_the_rest() {
         let window = Window::new(4096, 32);
         assert_eq!([0, 100, 137, 141, 1024].map(|pages| window.pool_pages(pages)), [0, 100, 137, 138, 358]);
+        assert_eq!(window.pool_pages(138), 138, "an image may need one more page");
         assert_eq!(Window::new(usize::MAX, 1).pool_pages(9), 9);
         let costly = Window { is_costly: true, ..Window::new(128, 32) };
         assert_eq!([13, 128, 4096].map(|pages| costly.pool_pages(pages)), [13, 13 + 28, 13 + 32 + 127]);

@@ -12,6 +12,7 @@
 
 use std::{iter::repeat_n, ops::Range};
 
+use coel_common::internal::WHOLE_ROWS_MAX;
 use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, internal::Paged};
 use coel_weights::{
     config::{Experts, Shared},
@@ -63,7 +64,12 @@ impl ForwardContext<'_> {
 
     /// Prepares a batch for the trunk's first layer.
     pub(crate) fn enter(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
-        self.check(&input)?;
+        let is_whole = matches!(&input.images.layouts[..], [only] if only.style().bidirectional);
+        self.check(&input, if is_whole { WHOLE_ROWS_MAX } else { CHUNK_ROWS })?;
+        self.enter_checked(input)
+    }
+
+    pub(super) fn enter_checked(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
         let BatchInput { chunks, windows, history, hidden, adapters, images, gates } = input;
         let (blocks, ngrams) = (&self.trunk.blocks, self.trunk.tables.embed(self.kernels, &chunks, &history)?);
         let stream = match hidden {
@@ -317,12 +323,16 @@ impl ForwardContext<'_> {
         split.collect()
     }
 
-    fn check(&self, BatchInput { chunks, windows, .. }: &BatchInput) -> Result<(), DecodeError> {
+    pub(super) fn check(
+        &self,
+        BatchInput { chunks, windows, .. }: &BatchInput,
+        most: usize,
+    ) -> Result<(), DecodeError> {
         let rows = chunks.iter().map(|chunk| chunk.tokens.len()).sum();
         if rows == 0 {
             return Err(DecodeError::Empty);
         }
-        if rows > CHUNK_ROWS {
+        if rows > most {
             return Err(DecodeError::Rows { rows });
         }
         for (chunk, windows) in chunks.iter().zip(windows) {

@@ -336,6 +336,16 @@ impl Admission {
         self.pages.chunk_end(&sequence.table, end, length, sequence.forks(self.pages.page_tokens())) - sequence.stored
     }
 
+    /// Gives a session the window pages for one long chunk of `rows`, if the pools can spare them.
+    pub(crate) fn cover_long_chunk(&mut self, session: SessionId, rows: usize) -> bool {
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
+        let usual = sequence.whole_rows();
+        self.pages.set_chunk_rows(&mut sequence.table, rows);
+        let is_covered = self.pages.grow_if_ample(&mut sequence.table);
+        self.pages.set_chunk_rows(&mut sequence.table, usual);
+        is_covered
+    }
+
     /// Returns a session's next `rows` rows and marks it as in a batch.
     pub fn take_rows(&mut self, session: SessionId, rows: usize) -> Rows {
         let sequence = self.sequences.get_mut(&session).expect("the session has a request");
@@ -531,6 +541,7 @@ impl Admission {
         let (found, forks) = (table.pages().len(), sequence.forks(page_tokens));
         // The pool may have shrunk below the session's capacity.
         let needed = needed.min(sequence.capacity).min(self.kv_tokens().max(length));
+        self.pages.set_chunk_rows(&mut table, sequence.whole_rows());
         if let Err(shortage) = self.pages.admit(&mut table, pages_for(needed, page_tokens), &sequence.matched, forks) {
             sequence.shortage = Some(shortage);
             match is_resumed {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     lossy::{ReducedCall, ReducedPrompt, ReducedRows, Span},
-    nn::{batch::Batch, outputs::LayerOutputs, router::Route},
+    nn::{batch::Batch, outputs::LayerOutputs, router::Route, tiles::Tiles},
     offload::{disk::ClaimId, meter::LayerRecall, predict::Prediction, trained::Guess},
 };
 
@@ -101,6 +101,8 @@ pub(super) fn record_watched_routes(entries: &mut [BatchEntry], layer: u16, rout
 
 pub(super) struct InFlightBatch {
     pub(super) batch: Batch,
+    /// Set for a long chunk.
+    pub(super) tiles: Option<Tiles>,
     pub(super) entries: Vec<BatchEntry>,
     pub(super) since: Instant,
     /// The expert arrangement when the batch began.
@@ -155,8 +157,8 @@ impl PendingLayer {
 
 impl InFlightBatch {
     pub(super) fn new(batch: Batch, entries: Vec<BatchEntry>, since: Instant, arrangement: Arrangement) -> Self {
-        let (layer, claim, prediction, guesses) = Default::default();
-        Self { batch, entries, since, arrangement, layer, claim, prediction, guesses }
+        let (tiles, layer, claim, prediction, guesses) = Default::default();
+        Self { batch, tiles, entries, since, arrangement, layer, claim, prediction, guesses }
     }
 
     /// Ready when the remote experts have replied.

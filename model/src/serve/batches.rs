@@ -1,8 +1,8 @@
 //! Continuous batching: tracks open requests and steps the batches in flight.
 //!
 //! One [`turn`](Batches::turn) advances one batch, usually by one layer, so the worker can serve other jobs in between.
-//! A second batch may start while the first waits for experts. [`Admission`] allocates pages, and the scheduler forms
-//! the batches.
+//! A second batch may start while the first waits for experts, or is a `long` chunk. [`Admission`] allocates pages, and
+//! the scheduler forms the batches.
 //!
 //! Invariants: a request gets exactly one reply unless it is cancelled. When a batch of several requests fails, each is
 //! retried alone, so an error reaches only the requests that cause it.
@@ -17,6 +17,7 @@ use std::{
 use coel_kernels::internal::ImageLayout;
 
 use self::{
+    long::LongChunks,
     reuse::{Attempts, OpenResume},
     segments::Fetch,
 };
@@ -45,6 +46,7 @@ use crate::nn::{
     ngrams::history_tokens,
 };
 
+mod long;
 mod reuse;
 mod segments;
 
@@ -116,6 +118,7 @@ pub(super) struct Batches {
     journals: BTreeMap<SessionId, Journal>,
     fetches: BTreeMap<SessionId, Fetch>,
     load: Load,
+    long: LongChunks,
 }
 
 impl Batches {
@@ -145,6 +148,7 @@ impl Batches {
             journals: BTreeMap::new(),
             fetches: BTreeMap::new(),
             load: Load::default(),
+            long: LongChunks::new(&state),
             state,
         }
     }
@@ -161,7 +165,7 @@ impl Batches {
             let _ = reply.send(Err(EngineError::TooLong { wanted: end, limit }));
             return;
         }
-        if let Err(why) = check_images(&options.images, &self.state.spec, end, self.scheduler.limits().rows) {
+        if let Err(why) = check_images(&options.images, &self.state.spec, end, self.state.whole_rows_max()) {
             let _ = reply.send(Err(EngineError::Call(why)));
             return;
         }
@@ -218,22 +222,46 @@ impl Batches {
         self.serve_resumes();
         let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
         self.submit_awaiting();
-        let ready = self.in_flight.iter().position(|batch| executor.can_step(batch));
-        if let Some(mut batch) = ready.and_then(|index| self.in_flight.remove(index)) {
-            match executor.step(&mut batch) {
-                Ok(None) => self.in_flight.push_back(batch),
-                Ok(Some(logits)) => {
-                    executor.update_mtp(&batch.batch);
-                    executor.end(&mut batch);
-                    self.complete(executor, batch, logits, clock());
-                }
-                Err(error) => {
-                    executor.end(&mut batch);
-                    self.fail(batch.entries, error);
+        let mut ready = self.in_flight.iter().position(|batch| batch.tiles.is_none() && executor.can_step(batch));
+        if ready.is_none() {
+            ready = self.in_flight.iter().position(|batch| batch.tiles.is_some());
+            if ready.is_none() || self.long.may_overtake(clock()) {
+                let turn = self.start_batch(executor, clock);
+                if ready.is_none() || turn == Turn::Again {
+                    return turn;
                 }
             }
-            return Turn::Again;
         }
+        if let Some(batch) = ready.and_then(|index| self.in_flight.remove(index)) {
+            self.step(executor, batch, clock);
+        }
+        Turn::Again
+    }
+
+    fn step(&mut self, executor: &mut Executor, mut batch: InFlightBatch, clock: &dyn Fn() -> Instant) {
+        match executor.step(&mut batch) {
+            Ok(None) => self.in_flight.push_back(batch),
+            Ok(Some(logits)) => {
+                if batch.tiles.is_none() {
+                    executor.update_mtp(&batch.batch);
+                    self.long.note_overtaken(batch.since, clock());
+                }
+                executor.end(&mut batch);
+                self.complete(executor, batch, logits, clock());
+            }
+            // An ordinary batch can get the expert from the disk or from a peer.
+            Err(EngineError::NotHeld(_)) if batch.tiles.is_some() => {
+                self.admission.left_batch(batch.entries[0].session);
+                self.scheduler.retry(&batch.chunks());
+            }
+            Err(error) => {
+                executor.end(&mut batch);
+                self.fail(batch.entries, error);
+            }
+        }
+    }
+
+    fn start_batch(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         if self.paused || self.in_flight.len() >= BATCHES_MAX {
             return Turn::Wait(None);
         }
@@ -253,7 +281,8 @@ impl Batches {
                     let rows = self.admission.chunk_rows(self.requests[&chunk.request].session, chunk.rows);
                     self.scheduler.shorten(chunk, rows);
                 }
-                self.launch(executor, &chunks, clock);
+                let is_long = self.lengthen(executor, &mut chunks[0]);
+                self.launch(executor, &chunks, is_long, clock);
                 Turn::Again
             }
             Decision::WaitUntil(until) => Turn::Wait(Some(until)),
@@ -416,7 +445,13 @@ impl Batches {
         self.admission.accept(session, |rows, slots| executor.replay(journal, rows, slots))
     }
 
-    fn launch(&mut self, executor: &mut Executor, scheduled: &[ScheduledChunk], clock: &dyn Fn() -> Instant) {
+    fn launch(
+        &mut self,
+        executor: &mut Executor,
+        scheduled: &[ScheduledChunk],
+        is_long: bool,
+        clock: &dyn Fn() -> Instant,
+    ) {
         let (since, arrangement) = (clock(), executor.state().arrangement());
         self.load.begin_batch(self.requests.values().map(|request| request.session));
         self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
@@ -460,10 +495,16 @@ impl Batches {
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
         let reach = history_tokens(&self.state.spec);
         let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
-        match executor.begin(BatchInput { chunks, windows, history, hidden, adapters, images, gates }, journals) {
-            Ok(mut batch) => {
+        let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
+        let begun = match is_long {
+            true => executor.begin_tiles(input).map(|(batch, tiles)| (batch, Some(tiles))),
+            false => executor.begin(input, journals).map(|batch| (batch, None)),
+        };
+        match begun {
+            Ok((mut batch, tiles)) => {
                 batch.top = top;
-                self.in_flight.push_back(InFlightBatch::new(batch, entries, since, arrangement));
+                self.in_flight
+                    .push_back(InFlightBatch { tiles, ..InFlightBatch::new(batch, entries, since, arrangement) });
             }
             Err(error) => self.fail(entries, error),
         }
@@ -473,6 +514,11 @@ impl Batches {
         let (chunks, took) = (batch.chunks(), now.saturating_duration_since(batch.since));
         let arrangement = executor.state().arrangement_since(batch.arrangement);
         self.tier.iter_mut().for_each(|tier| tier.note_batch(now));
+        if let ([BatchEntry { drafts: 0, .. }], [chunk]) = (&batch.entries[..], batch.batch.chunks())
+            && (chunk.wanted <= 1 || self.saved_rows.is_some())
+        {
+            self.state.pace(|pace| pace.note_batch(chunk.past, chunk.tokens.len(), took));
+        }
         let sessions: Vec<SessionId> = batch.entries.iter().map(|entry| entry.session).collect();
         let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {

@@ -320,6 +320,12 @@ impl Engine {
         self.queue.state.pace(|pace| pace.prefill_speedup)
     }
 
+    /// Takes the durations of the batches since the last call. `None` if they also depend on a disk or on peers.
+    #[doc(hidden)]
+    pub fn take_times(&self) -> Option<coel_common::internal::EngineTimes> {
+        self.queue.state.take_times()
+    }
+
     pub(crate) fn set_foreground(&self, foreground: crate::system::guest::Foreground) {
         self.queue.state.set_foreground(foreground);
     }
@@ -609,7 +615,7 @@ impl Engine {
 
     fn check_call(&self, layer: u16, rows: &[f32], calls: &[(u16, Vec<u32>)]) -> Result<(), EngineError> {
         let config = self.config();
-        let (hidden, rows_max) = (config.hidden_size, self.queue.state.options.rows_max);
+        let (hidden, rows_max) = (config.hidden_size, self.queue.state.whole_rows_max());
         let malformed = |why: String| Err(EngineError::Call(why));
         if !rows.len().is_multiple_of(hidden) {
             return malformed(format!("{} values are not a whole number of rows of {hidden}", rows.len()));

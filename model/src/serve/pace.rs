@@ -3,12 +3,16 @@
 //! [`Pace`] corrects the startup benchmark for other programs, thermal throttling and concurrent requests. It uses
 //! exponential moving averages, so no single call has much weight.
 
-use std::{array, time::Instant};
+use std::{
+    array,
+    time::{Duration, Instant},
+};
 
+use coel_common::internal::BatchTimes;
 use coel_kernels::speed::ExpertSpeed;
 use coel_weights::slices::Precision;
 
-use super::recent::Recent;
+use super::{recent::Recent, scheduler::FEW_ROWS};
 
 /// Decay factor of the averages, per call.
 const KEPT: f64 = 0.999;
@@ -49,12 +53,21 @@ pub(crate) struct Pace {
     pub(crate) prefill_speedup: [f64; 2],
     /// The fraction of the benchmark's duration that its thread spent waiting for a CPU.
     pub(crate) wait_share: f64,
+    /// Whole decode steps and prompt chunks, for the stage planner.
+    pub(crate) times: [BatchTimes; 2],
 }
 
 impl Default for Pace {
     fn default() -> Self {
         let none = Recent::new(KEPT, CALLS_MIN);
-        Self { measured: None, reading: [none; 3], rows: none, prefill_speedup: [1.0; 2], wait_share: 0.0 }
+        Self {
+            measured: None,
+            reading: [none; 3],
+            rows: none,
+            prefill_speedup: [1.0; 2],
+            wait_share: 0.0,
+            times: Default::default(),
+        }
     }
 }
 
@@ -86,6 +99,17 @@ impl Pace {
         } else if rows >= PROMPT_ROWS * work.experts {
             let ([q4, q8, exact], [q4_speedup, q8_speedup]) = (work.rows, self.prefill_speedup);
             self.rows.note(q4 / q4_speedup + q8 / q8_speedup + exact, seconds, now);
+        }
+    }
+
+    /// Records a batch of one session's `rows`, from position `past` on.
+    pub(crate) fn note_batch(&mut self, past: usize, rows: usize, took: Duration) {
+        if rows == 1 || rows > FEW_ROWS {
+            let times = &mut self.times[usize::from(rows > 1)];
+            times.batches += 1;
+            times.rows += rows as u64;
+            times.positions += (rows * (past + rows / 2)) as u64;
+            times.micros += took.as_micros() as u64;
         }
     }
 

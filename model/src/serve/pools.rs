@@ -21,6 +21,7 @@ use super::{
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
+mod chunks;
 mod copies;
 mod points;
 
@@ -43,7 +44,8 @@ impl WindowPool {
 
     /// The number of pages that `table` lacks when the full table has `end` pages.
     fn missing(&self, table: &WindowTable, end: usize) -> usize {
-        (end - table.first).min(self.window.session_pages()).saturating_sub(table.held.pages().len())
+        let most = self.window.session_pages().saturating_add(table.extra);
+        (end - table.first).min(most).saturating_sub(table.held.pages().len())
     }
 }
 
@@ -53,6 +55,8 @@ struct WindowTable {
     /// The index, in the full table, of the first page of `held`.
     first: usize,
     held: PageTable,
+    /// Pages beyond [`Window::session_pages`], for a chunk that is longer than a batch.
+    extra: usize,
 }
 
 /// A session's pages in all pools.
@@ -399,7 +403,7 @@ impl Pools {
         self.full.cut(&mut full, found);
         let windows = self.windows.iter_mut().map(|pool| {
             let seen = pool.seen(found);
-            WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]) }
+            WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]), extra: 0 }
         });
         let tables = Tables { full, windows: windows.collect(), state, ..Tables::default() };
         let origin = self.origin_of(tables.pages());

@@ -9,17 +9,21 @@
 //! - Prompts share the prefill rows evenly, so a short one does not wait for a long one.
 //! - The next batch waits briefly for sessions that just got a result to submit their next token. Concurrent
 //!   requests thus synchronize, and a lone request never waits.
+//! - A prompt that has the engine to itself may take a long chunk. Later requests run beside it, in smaller batches.
 //! - Decode and prefill are each FIFO. A partly served request goes to the back of the queue.
 //!
 //! On a stage of a pipeline, sessions are divided into groups and prompts are taken in order instead (`pipeline`).
 //!
-//! Invariants: a session is in at most one batch; all batches together never exceed [`Limits::rows`]; a request runs
-//! until it completes, is cancelled, or fails in a batch of its own. The scheduler knows neither tokens nor pages.
+//! Invariants: a session is in at most one batch; all batches together use the buffers of at most [`Limits::rows`] rows;
+//! a request runs until it completes, is cancelled, or fails in a batch of its own. The scheduler knows neither tokens
+//! nor pages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
+
+use coel_common::{PAGE_TOKENS, internal::TILE_ROWS};
 
 use self::pipeline::Pipeline;
 pub use super::ids::{RequestId, SessionId};
@@ -27,7 +31,7 @@ pub use super::ids::{RequestId, SessionId};
 mod pipeline;
 
 /// Requests of at most this many rows count as decode, as do windows of drafts. They are scheduled first and whole.
-const FEW_ROWS: usize = 8;
+pub(super) const FEW_ROWS: usize = 8;
 /// The minimum prefill chunk. A smaller one would read all weights for very little work.
 const PREFILL_CHUNK_MIN: usize = 16;
 /// The scheduler waits half the last batch's duration for sessions to submit their next token, within these bounds. The
@@ -87,6 +91,8 @@ impl QueuedRequest {
 struct Batched {
     chunk: ScheduledChunk,
     request: QueuedRequest,
+    /// The part of [`Limits::rows`] that other batches cannot use.
+    reserved: usize,
     cancelled: bool,
 }
 
@@ -222,7 +228,7 @@ impl Scheduler {
     }
 
     /// Like [`submit`](Self::submit), for rows that must be one chunk. They get a batch of their own, since other
-    /// requests might never leave enough of a shared one.
+    /// requests might never leave enough of a shared one. They may exceed [`Limits::rows`].
     pub(crate) fn submit_whole(&mut self, id: RequestId, session: SessionId, rows: usize) {
         self.enqueue(QueuedRequest { id, session, rows, alone: true, multiple: rows, has_drafts: false });
     }
@@ -252,7 +258,7 @@ impl Scheduler {
     pub fn next(&mut self, now: Instant) -> Decision {
         self.expected.retain(|_, until| *until > now);
         let busy: BTreeSet<SessionId> = self.in_flight.iter().map(|batched| batched.request.session).collect();
-        let rows_in_flight: usize = self.in_flight.iter().map(|batched| batched.chunk.rows).sum();
+        let rows_in_flight: usize = self.in_flight.iter().map(|batched| batched.reserved).sum();
         let room = self.limits.rows - rows_in_flight;
         let mut ready = self.waiting.clone();
         ready.retain(|request| !busy.contains(&request.session));
@@ -269,7 +275,8 @@ impl Scheduler {
             (None, None, Some(until)) => return Decision::WaitUntil(*until),
             (None, None, None) => self.limits.fill(room, &ready),
         };
-        let chunks = align(chunks, &ready, room);
+        let whole = alone.filter(|_| self.in_flight.is_empty()).map_or(0, |request| request.multiple);
+        let chunks = align(chunks, &ready, room.max(whole));
         if chunks.is_empty() {
             return Decision::Idle;
         }
@@ -280,7 +287,7 @@ impl Scheduler {
                 .position(|request| request.id == chunk.request)
                 .expect("the chunk's request is waiting");
             let request = self.waiting.remove(place);
-            self.in_flight.push(Batched { chunk: *chunk, request, cancelled: false });
+            self.in_flight.push(Batched { chunk: *chunk, request, reserved: chunk.rows.min(room), cancelled: false });
         }
         Decision::Run(chunks)
     }
@@ -290,7 +297,25 @@ impl Scheduler {
         assert!((1..=chunk.rows).contains(&rows), "a shortened chunk must be non-empty and no longer than before");
         chunk.rows = rows;
         let batched = self.in_flight.iter_mut().filter(|batched| batched.chunk.request == chunk.request);
-        batched.for_each(|batched| batched.chunk = *chunk);
+        batched.for_each(|batched| (batched.chunk, batched.reserved) = (*chunk, rows.min(batched.reserved)));
+    }
+
+    /// The rows, at most `rows_max`, to which the batch that was just formed may be [lengthened](Self::lengthen).
+    /// `None` unless it is part of one prompt, and no other session waits or decodes.
+    pub(crate) fn long_rows(&self, rows_max: usize) -> Option<usize> {
+        let [Batched { chunk, request, .. }] = self.in_flight[..] else { return None };
+        let is_alone = self.waiting.is_empty() && !self.pipeline.as_ref().is_some_and(Pipeline::is_decoding);
+        let is_plain = request.multiple == 1 && !request.alone && !request.has_drafts;
+        (is_alone && is_plain && request.rows > chunk.rows && rows_max > self.limits.rows).then(|| {
+            let even = request.rows.div_ceil(request.rows.div_ceil(rows_max));
+            even.next_multiple_of(PAGE_TOKENS).min(request.rows)
+        })
+    }
+
+    /// Makes the only chunk in flight a long one. Between its steps, other batches may use the buffers of its tile.
+    pub(crate) fn lengthen(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
+        chunk.rows = rows;
+        (self.in_flight[0].chunk, self.in_flight[0].reserved) = (*chunk, self.limits.rows - TILE_ROWS);
     }
 
     /// Records a successful batch of duration `took`, and returns the completed requests.
@@ -323,12 +348,17 @@ impl Scheduler {
     /// Records a failed batch. If it had a single request, returns it as failed. Otherwise each request is retried
     /// alone, ahead of the queue.
     pub fn failed(&mut self, chunks: &[ScheduledChunk]) -> Option<RequestId> {
-        let requests = self.remove_batch(chunks);
         if chunks.len() == 1 {
-            return requests.first().map(|(chunk, _)| chunk.request);
+            return self.remove_batch(chunks).first().map(|(chunk, _)| chunk.request);
         }
-        self.waiting.splice(0..0, requests.into_iter().map(|(_, request)| QueuedRequest { alone: true, ..request }));
+        self.retry(chunks);
         None
+    }
+
+    /// Ends a batch without a result. Each of its requests runs again in an ordinary batch of its own.
+    pub(crate) fn retry(&mut self, chunks: &[ScheduledChunk]) {
+        let requests = self.remove_batch(chunks);
+        self.waiting.splice(0..0, requests.into_iter().map(|(_, request)| QueuedRequest { alone: true, ..request }));
     }
 
     /// Removes a batch from those in flight, and returns its requests that were not cancelled.

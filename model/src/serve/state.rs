@@ -13,6 +13,10 @@ use std::{
     },
 };
 
+use coel_common::{
+    CHUNK_ROWS,
+    internal::{EngineTimes, WHOLE_ROWS_MAX},
+};
 use coel_kernels::routing::QueueCounts;
 use coel_os::sync::lock;
 use coel_weights::{
@@ -339,6 +343,35 @@ impl EngineState {
     /// The source, unless the engine has all experts of its layers.
     fn needed_source(&self) -> Option<Arc<dyn ExpertSource>> {
         self.source().filter(|_| self.accounts(|accounts| accounts.held_count) < self.routed_experts())
+    }
+
+    /// Whether all experts of the engine's layers are in memory, and it pages no others.
+    pub(crate) fn has_resident_experts(&self) -> bool {
+        self.accounts(|accounts| accounts.on_disk.is_empty() && accounts.held_count == self.routed_experts())
+    }
+
+    /// The most rows of a chunk that cannot be split, and so of an expert call. Only window layers attend in both
+    /// directions.
+    pub(crate) fn whole_rows_max(&self) -> usize {
+        let has_windows = || self.spec.layers().iter().any(|layer| layer.cache.window().is_some());
+        match self.options.rows_max {
+            rows if rows >= CHUNK_ROWS && has_windows() => rows.max(WHOLE_ROWS_MAX),
+            rows => rows,
+        }
+    }
+
+    /// See [`Engine::take_times`](super::engine::Engine::take_times).
+    pub(crate) fn take_times(&self) -> Option<EngineTimes> {
+        let phases = self.pace(|pace| std::mem::take(&mut pace.times));
+        let mut times = EngineTimes { layers: self.layers(), phases, ..EngineTimes::default() };
+        self.accounts(|accounts| {
+            let own = accounts.in_memory.iter().filter(|(id, _)| times.layers.contains(&id.layer.into()));
+            for (_, &(precision, bytes)) in own {
+                let (count, total) = &mut times.experts[precision as usize];
+                (*count, *total) = (*count + 1, *total + bytes);
+            }
+        });
+        self.has_resident_experts().then_some(times)
     }
 
     /// Reads the accounts under the lock.

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use coel_common::internal::WHOLE_ROWS_MAX;
 use coel_kernels::internal::ImageLayout;
 
 use crate::serve::{
@@ -86,6 +87,12 @@ pub(super) struct Sequence {
 }
 
 impl Sequence {
+    /// The rows of its longest chunk that cannot be split. A longer image fails the request that reaches it.
+    pub(super) fn whole_rows(&self) -> usize {
+        let spans = self.images.bidirectional(0..usize::MAX).iter();
+        spans.map(|span| span.positions().len()).fold(0, usize::max).min(WHOLE_ROWS_MAX)
+    }
+
     pub(super) fn waits(&self) -> bool {
         self.request.as_ref().is_some_and(|request| !request.started)
     }

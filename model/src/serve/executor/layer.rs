@@ -63,6 +63,11 @@ impl Executor {
     /// Computes the layer's resident experts. Once all outputs have arrived, advances to the next layer's experts, or
     /// returns the logits after the last layer.
     pub(crate) fn step(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
+        if let Some(mut tiles) = batch.tiles.take() {
+            let stepped = self.step_tiles(batch, &mut tiles);
+            batch.tiles = Some(tiles);
+            return stepped;
+        }
         batch.batch.wants_final_rows = self.mtp.is_some();
         if batch.batch.is_between_layers() {
             return self.step_dense(&mut batch.batch);
@@ -106,7 +111,7 @@ impl Executor {
     }
 
     /// Queues a turn's final work and flushes it, so that a device error surfaces here and not in the next job.
-    fn queue<T>(
+    pub(super) fn queue<T>(
         &mut self,
         work: impl FnOnce(&mut ForwardContext<'_>) -> Result<T, DecodeError>,
     ) -> Result<T, EngineError> {
@@ -131,14 +136,8 @@ impl Executor {
     fn begin_layer(&mut self, batch: &mut InFlightBatch) -> Result<PendingLayer, EngineError> {
         let launched = self.read_routes(&mut batch.batch)?;
         self.note_passed(batch);
-        let layer = batch.batch.layer();
-        self.state.routed(|routed| count_routes(&batch.entries, layer, batch.batch.routes(), routed));
         self.forecast(batch)?;
-        // The MTP layer reads the final row of every position.
-        if usize::from(layer) + 1 == self.state.layers().end && self.mtp.is_none() {
-            batch.spare_unwanted();
-        }
-        let (absent, from_disk) = self.note_routes(&mut batch.entries, layer, batch.batch.routes());
+        let (layer, (absent, from_disk)) = (batch.batch.layer(), self.settle_routes(batch));
         let remote = self.request_remote_experts(batch, &absent)?;
         self.note_recall(batch);
         self.read_layer(batch, &Vec::from_iter(from_disk.iter().copied()));
@@ -151,6 +150,17 @@ impl Executor {
         }
         self.predict(batch, &pending)?;
         Ok(pending)
+    }
+
+    /// Counts the layer's routes, drops those that no output depends on, and [notes](Self::note_routes) the rest.
+    pub(super) fn settle_routes(&self, batch: &mut InFlightBatch) -> (BTreeSet<u16>, BTreeSet<ExpertId>) {
+        let layer = batch.batch.layer();
+        self.state.routed(|routed| count_routes(&batch.entries, layer, batch.batch.routes(), routed));
+        // The MTP layer reads the final row of every position.
+        if usize::from(layer) + 1 == self.state.layers().end && self.mtp.is_none() {
+            batch.spare_unwanted();
+        }
+        self.note_routes(&mut batch.entries, layer, batch.batch.routes())
     }
 
     /// Asks the source for the layer's experts that are not held here.

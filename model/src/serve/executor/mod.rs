@@ -56,6 +56,7 @@ mod layer;
 mod mtp;
 mod on_device;
 mod prefetch;
+mod tiles;
 
 /// Caps the width of a benchmarked dense block. A full-width block can take hundreds of megabytes, outside any budget.
 const MEASURED_WIDTH_MAX: usize = 1024;

@@ -67,8 +67,13 @@ impl Pipeline {
         self.poll_until = Some(now + (took * POLLED_BATCHES).min(POLL_MAX));
     }
 
+    /// Whether any decoding session is on the other stages.
+    pub(super) fn is_decoding(&self) -> bool {
+        !self.away.is_empty()
+    }
+
     pub(super) fn poll_until(&self) -> Option<Instant> {
-        self.poll_until.filter(|_| !self.away.is_empty())
+        self.poll_until.filter(|_| self.is_decoding())
     }
 
     /// The time that a batch waits for the rest of its group.

@@ -340,3 +340,17 @@ fn fused_prompts_split_only_at_window_boundaries_and_all_progress() {
         assert_eq!(of_session.map(|(_, rows)| *rows).take(2).collect::<Vec<_>>(), [32, 32], "{batches:?}");
     }
 }
+
+#[test]
+fn a_whole_chunk_over_the_row_limit_runs_with_no_other_batch() {
+    let limits = Limits { rows: 256, prompt_rows_beside: 64, decode_rows_kept: 32 };
+    let (mut scheduler, now) = (Scheduler::new(limits), Instant::now());
+    scheduler.submit(RequestId(0), SessionId(0), 1);
+    let Decision::Run(step) = scheduler.next(now) else { panic!("a lone request runs") };
+    scheduler.submit_whole(RequestId(1), SessionId(1), 280);
+    assert_eq!(scheduler.next(now), Decision::Idle);
+    scheduler.completed(&step, now, Duration::ZERO);
+    scheduler.submit(RequestId(2), SessionId(0), 1);
+    assert_eq!(scheduler.next(now), Decision::Run(vec![ScheduledChunk { request: RequestId(1), rows: 280 }]));
+    assert_eq!(scheduler.next(now), Decision::Idle);
+}

@@ -1,0 +1,69 @@
+//! Chunks that are longer than a batch.
+
+use super::{
+    families::{bench_of, prompt},
+    *,
+};
+
+fn long_bench(family: &str) -> (Bench, tempfile::TempDir) {
+    let (mut bench, dir) = bench_of(family, 4096);
+    bench.worker.batches.set_long_rows(320);
+    (bench, dir)
+}
+
+/// A prompt in the middle of its first layer.
+fn begun(bench: &mut Bench) -> Request {
+    let request = bench.ask(bench.open(300), &prompt(300, 1));
+    (0..6).for_each(|_| _ = bench.round());
+    assert!(bench.engine.activity().rows > 256);
+    request
+}
+
+#[test]
+fn long_chunks_keep_the_logits_and_routes_of_every_kind_of_layer() {
+    for family in ["qwen3_5-moe-text", "qwen4-exp-text", "gemma4", "gpt-oss", "deepseek-v3", "deepseek-v4"] {
+        let mut both = [bench_of(family, 4096), long_bench(family)];
+        let [usual, long] = both.each_mut().map(|(bench, _)| (bench.alone(&prompt(601, 1)), bench.engine.activity()));
+        assert!(usual.0 == long.0 && long.1.batches < usual.1.batches, "{family}: {:?}", [usual.1, long.1]);
+    }
+}
+
+#[test]
+fn a_new_request_overtakes_a_long_chunk() {
+    let ((mut usual, _usual), (mut bench, _dir)) = (bench_of("qwen3_5-moe-text", 4096), long_bench("qwen3_5-moe-text"));
+    let (mut long, mut short) = (begun(&mut bench), bench.ask(bench.open(10), &prompt(10, 2)));
+    (0..=bench.engine.layers().len()).for_each(|_| _ = bench.round());
+    assert!(poll(&mut short).expect("it has not waited").1.unwrap().0.logits == usual.alone(&prompt(10, 2)).0);
+    bench.rest();
+    assert!(poll(&mut long).unwrap().1.unwrap().0.logits == usual.alone(&prompt(300, 1)).0);
+}
+
+#[test]
+fn a_long_chunk_is_cancelled_within_a_layer() {
+    let (mut bench, _dir) = long_bench("gpt-oss");
+    drop(begun(&mut bench));
+    bench.round();
+    assert!(!bench.worker.batches.has_batch_in_flight() && bench.engine.activity().pages_used == 0);
+}
+
+#[test]
+fn a_long_chunk_that_loses_its_experts_is_retried_in_ordinary_batches() {
+    let (mut bench, _dir) = long_bench("qwen3_5-moe-text");
+    let (mut request, experts) = (begun(&mut bench), Vec::from_iter(layout::experts(bench.checkpoint.config())));
+    experts.iter().for_each(|id| bench.drop_expert(id.layer, id.index));
+    while bench.worker.batches.has_batch_in_flight() {
+        bench.round();
+    }
+    experts.iter().for_each(|id| bench.worker.executor.load_expert(*id, &bench.checkpoint.expert(*id)).unwrap());
+    bench.rest();
+    let (expected, _) = bench_of("qwen3_5-moe-text", 4096).0.alone(&prompt(300, 1));
+    assert!(poll(&mut request).unwrap().1.unwrap().0.logits == expected);
+}
+
+#[test]
+fn prompts_that_share_the_engine_take_ordinary_batches() {
+    let (mut bench, _dir) = long_bench("gpt-oss");
+    let _requests = [1, 2].map(|salt| bench.ask(bench.open(600), &prompt(600, salt)));
+    bench.round();
+    assert_eq!(bench.engine.activity().rows, 256);
+}
