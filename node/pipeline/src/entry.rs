@@ -4,6 +4,7 @@
 //! closed first.
 
 mod attempt;
+mod chunks;
 mod client;
 mod router;
 mod standby;

@@ -1,7 +1,7 @@
 //! The positions of a request's images among its tokens. Their rows do not travel in this protocol: a stage that needs
 //! them asks the entry node by key.
 
-use crate::settings::{CHUNK_ROWS_MAX, TOKENS_MAX};
+use crate::settings::{LONG_CHUNK_ROWS_MAX, TOKENS_MAX};
 
 /// Maximum spans of one request.
 pub(crate) const SPANS_MAX: usize = 4096;
@@ -40,7 +40,7 @@ pub struct Images {
 impl Images {
     /// Whether the spans are nonempty, ordered, disjoint and within the protocol's limits.
     pub(crate) fn is_valid(&self) -> bool {
-        let lengths = 1..=if self.bidirectional { CHUNK_ROWS_MAX } else { TOKENS_MAX };
+        let lengths = 1..=if self.bidirectional { LONG_CHUNK_ROWS_MAX } else { TOKENS_MAX };
         let fits =
             |span: &Span| lengths.contains(&(span.end() - span.start)) && span.end().max(span.first_row) <= TOKENS_MAX;
         self.spans.iter().all(fits) && self.spans.is_sorted_by(|span, next| span.end() <= next.start)

@@ -71,6 +71,9 @@ pub struct Candidate {
     pub expert_loss: u16,
     /// The bits of a value in its KV cache.
     pub kv_bits: u8,
+    /// Like `prefill`, but timed on real prompts.
+    #[doc(hidden)]
+    pub timed_prefill: Option<Duration>,
 }
 
 /// The load that some requests put on a stage.
@@ -108,6 +111,7 @@ impl Candidate {
             calls_peers: false,
             expert_loss: 0,
             kv_bits: 16,
+            timed_prefill: None,
         }
     }
 
@@ -143,6 +147,12 @@ pub struct Topology {
     /// The size of a row between stages. If it is 0, chunks are bounded only by their number of rows.
     #[doc(hidden)]
     pub row_bytes: usize,
+    /// The fixed cost of a chunk, as the number of rows that take equally long.
+    #[doc(hidden)]
+    pub pass_rows: usize,
+    /// The most rows that a CPU computes in one pass over its experts, if that is more than an ordinary chunk.
+    #[doc(hidden)]
+    pub long_chunk_rows: usize,
 }
 
 /// Layers that no usable stage runs.

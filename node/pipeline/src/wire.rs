@@ -13,9 +13,9 @@ use coel_store::{NodeId, Slot};
 use crate::images::{Images, SPANS_MAX, Span};
 use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Reuse, Tally};
 use crate::route::Hop;
-use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
+use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, LONG_CHUNK_ROWS_MAX, TOKENS_MAX};
 
-/// Maximum values in the rows of a chunk: a full chunk of four residual streams of 8,192 values.
+/// Maximum values in the rows of a chunk: an ordinary chunk of four residual streams of 8,192 values.
 pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 15;
 /// Maximum bytes of a query or an answer.
 pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
@@ -324,7 +324,7 @@ impl<'a> Reader<'a> {
                 number: self.u32()?,
                 position: self.u32()?,
                 digest: self.u64()?,
-                tokens: self.list("tokens", CHUNK_ROWS_MAX, u32::from_le_bytes)?,
+                tokens: self.list("tokens", LONG_CHUNK_ROWS_MAX, u32::from_le_bytes)?,
                 skips: self.list("stages", HOPS_MAX, u16::from_le_bytes)?,
                 lineage: self.u64()?,
                 provenance: Vec::new(),

@@ -7,4 +7,5 @@ pub(crate) mod prompt;
 pub(crate) mod queueing;
 pub(crate) mod report;
 pub(crate) mod speed;
+pub(crate) mod timed;
 pub(crate) mod tradeoffs;

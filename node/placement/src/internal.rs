@@ -1,12 +1,16 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
+pub use coel_common::internal::EngineTimes;
+
 pub use crate::admission::{adopt_load, requeue};
 pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::trunk_sources::best_trunk;
+pub use crate::cost::timed::{RecentTimes, pass_rows};
 pub use crate::experts::loss::LossShares;
 pub use crate::facts::inputs::PlanFacts;
 pub use crate::facts::sources::Sources;
 pub use crate::facts::trunks::trunk_fits;
+pub use crate::leader::SLOWED_BELOW;
 pub use crate::leader::unavailable::unavailable;
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};

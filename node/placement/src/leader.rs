@@ -24,7 +24,7 @@ use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
 use self::placing::PlanInputs;
 use self::restart::Restart;
 use self::rollout::RolloutStep;
-use self::staging::Staging;
+use self::staging::{Hysteresis, Staging};
 use self::stall::Stall;
 use self::target::Target;
 use self::unavailable::{Unavailable, unavailable};
@@ -52,7 +52,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const MOVES_PER_HOUR: usize = 6;
 /// A node whose available CPU share (out of 255) is below this is slowed by outside load, and its measurements are
 /// ignored for `SLOWED_FOR`.
-const SLOWED_BELOW: u8 = 153;
+pub const SLOWED_BELOW: u8 = 153;
 const SLOWED_FOR: Duration = Duration::from_secs(120);
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -132,7 +132,7 @@ struct Idle {
     facts: PlanFacts,
     absent: [BTreeSet<NodeId>; 2],
     reports_taken: Option<Instant>,
-    gain_min: f64,
+    hysteresis: Hysteresis,
     is_stalled: bool,
 }
 
@@ -148,7 +148,8 @@ impl PartialEq for Idle {
     fn eq(&self, other: &Self) -> bool {
         self.is_for(&other.facts)
             && self.is_stalled == other.is_stalled
-            && (&self.absent, self.reports_taken, self.gain_min) == (&other.absent, other.reports_taken, other.gain_min)
+            && (&self.absent, self.reports_taken, self.hysteresis)
+                == (&other.absent, other.reports_taken, other.hysteresis)
     }
 }
 
@@ -235,7 +236,7 @@ impl Leader {
             facts: facts.clone(),
             absent: [unavailable.waited_for.clone(), unavailable.gone.clone()],
             reports_taken: self.reports_taken,
-            gain_min: self.staging.gain_min(&self.reports, now),
+            hysteresis: self.staging.hysteresis(facts, &self.reports, now),
             is_stalled: self.stall.is_stalled,
         };
         (unavailable, inputs)

@@ -97,6 +97,8 @@ pub(crate) struct StageInput<'a> {
     pub gain_min: f64,
     /// Whether an incumbent that still fits must stay, however much another layout would gain.
     pub is_held: bool,
+    /// The devices whose speed is known well enough to move the boundaries between them for a small gain.
+    pub timed: BTreeSet<Slot>,
 }
 
 impl<'a> StageInput<'a> {
@@ -122,6 +124,7 @@ impl<'a> StageInput<'a> {
             context_floor: 0,
             gain_min: GAIN_MIN,
             is_held: false,
+            timed: BTreeSet::new(),
         }
     }
 

@@ -8,17 +8,12 @@ use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
+use super::chunks::Chunks;
 use super::{Context, EntryEffect};
 use crate::message::{Body, Fault, Forward, Message, Open, RequestId, Tally};
 use crate::route::Hop;
-use crate::settings::{CHUNK_ROWS_MAX, Settings, window};
+use crate::settings::window;
 use crate::tokens::Tokens;
-
-/// Target number of prefill chunks per stage after the first. Each such stage adds a pipeline bubble of one chunk, so
-/// this keeps the bubbles to about 6 %.
-const CHUNKS_PER_STAGE: usize = 16;
-/// Limit on a chunk's size, because heartbeats wait behind chunks in the queues of stages and links.
-const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// Why an attempt ended, and at which hop.
 #[derive(Debug)]
@@ -64,7 +59,7 @@ pub(super) struct Attempt {
     offered: usize,
     /// For each stage, the positions that it holds or has been sent. Empty until that is known.
     pub held: Vec<usize>,
-    chunk_rows: Option<usize>,
+    chunks: Option<Chunks>,
     sent: u32,
     received: u32,
     /// The positions of the chunks that are not acknowledged.
@@ -88,7 +83,7 @@ impl Attempt {
             hops,
             offered,
             held,
-            chunk_rows: None,
+            chunks: None,
             sent: 1,
             received: 0,
             in_flight: VecDeque::new(),
@@ -124,7 +119,7 @@ impl Attempt {
     /// Prepares for a goal whose tokens differ from `position` on.
     pub fn rewind(&mut self, position: usize) {
         self.held.iter_mut().for_each(|held| *held = position.min(*held));
-        self.chunk_rows = None;
+        self.chunks = None;
     }
 
     /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether they
@@ -143,11 +138,12 @@ impl Attempt {
     /// `seen`.
     pub fn stream(&mut self, goal: Goal<'_>, seen: usize, cx: &mut Context<'_>) -> usize {
         let mut replayed = 0;
-        // A single stage is sent only tokens.
-        let row_bytes = if self.hops.len() > 1 { cx.router.topology.row_bytes } else { 0 };
+        let mut stages = self.hops.iter().filter_map(|hop| cx.router.topology.usable(hop));
+        let is_alone = stages.all(|stage| cx.router.load(stage) <= 1);
         while !self.held.is_empty() && self.held_by_all() < goal.end {
             let position = self.held_by_all();
-            let rows = *self.chunk_rows.get_or_insert_with(|| chunk_rows(&self.held, goal.end, row_bytes, cx.settings));
+            let plan = || Chunks::plan(&cx.router.topology, &self.hops, &self.held, goal.end, cx.settings);
+            let rows = self.chunks.get_or_insert_with(plan).rows(position..goal.end, is_alone);
             let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
             // A window of drafts shares no chunk with replayed positions, so that stages schedule it as a decode step.
             let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
@@ -245,20 +241,6 @@ impl Attempt {
     pub fn close(self, cx: &mut Context<'_>) {
         self.hops.iter().for_each(|hop| cx.send(hop.slot, self.request, self.number, Body::Close));
     }
-}
-
-/// The chunk size, in whole pages: small enough to keep all stages that have work busy, and otherwise as large as
-/// allowed.
-fn chunk_rows(held: &[usize], end: usize, row_bytes: usize, settings: &Settings) -> usize {
-    let page = settings.page_tokens.max(1);
-    let fitting = (CHUNK_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
-    let lacking = || held.iter().map(|&held| end.saturating_sub(held));
-    let most = lacking().max().unwrap_or(0);
-    let rows = match lacking().filter(|&rows| rows * 4 >= most).count() {
-        0 | 1 => CHUNK_ROWS_MAX,
-        busy => most.div_ceil(CHUNKS_PER_STAGE * (busy - 1)).next_multiple_of(page),
-    };
-    rows.max(settings.chunk_rows_min).clamp(1, fitting.min(CHUNK_ROWS_MAX))
 }
 
 impl Context<'_> {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::world::{ENTRY, World, expected, nodes, prompt};
 use super::{SECOND, replicated};
 use crate::images::{Images, Span};
-use crate::{Body, CHUNK_ROWS_MAX, Fault, Message, RequestId, WireError, fuzzing};
+use crate::settings::LONG_CHUNK_ROWS_MAX;
+use crate::{Body, Fault, Message, RequestId, WireError, fuzzing};
 
 fn images(key: u8, runs: &[(usize, usize)]) -> Arc<Images> {
     let span = |&(start, tokens): &(usize, usize)| Span { start, grid: [1, tokens], key: [key; 32], first_row: 0 };
@@ -20,7 +21,7 @@ fn open(world: &mut World, images: &Arc<Images>) -> RequestId {
 
 #[test]
 fn no_chunk_of_a_prompt_a_priming_or_a_replay_ends_inside_a_bidirectional_image() {
-    let runs = [(10, CHUNK_ROWS_MAX), (236, 70), (400, 195)];
+    let runs = [(10, 280), (292, 70), (400, 195)];
     for victim in [2, 3] {
         let (mut world, tokens, images) = (replicated(), prompt(601), images(1, &runs));
         let id = open(&mut world, &images);
@@ -64,7 +65,7 @@ fn only_the_same_image_draws_a_request_to_the_stage_that_computed_it() {
 #[test]
 fn empty_overlapping_and_oversized_spans_are_refused() {
     let cases: [&[(usize, usize)]; 5] =
-        [&[(4, 0)], &[(4, 9), (12, 9)], &[(40, 9), (4, 9)], &[(4, CHUNK_ROWS_MAX + 1)], &[(u32::MAX as usize, 9)]];
+        [&[(4, 0)], &[(4, 9), (12, 9)], &[(40, 9), (4, 9)], &[(4, LONG_CHUNK_ROWS_MAX + 1)], &[(u32::MAX as usize, 9)]];
     for runs in cases {
         let (mut message, mut bytes) = (fuzzing::messages()[0][0].clone(), Vec::new());
         let Body::Open(open) = &mut message.body else { panic!("{message:?}") };

@@ -50,6 +50,8 @@ pub use coel_store::Holdings;
 pub use limits::Limits;
 pub use offer::Offer;
 pub use quantized::Unmet;
+#[doc(hidden)]
+pub use stage_offer::StageTimes;
 pub use stage_offer::{DeviceOffer, StageOffer};
 
 /// Maximum concurrent generations on a node. A KV pool never needs more full contexts than this.
@@ -360,6 +362,12 @@ impl ModelSizes {
     pub fn shared_experts(&self) -> f64 {
         let mean_width = self.shared_widths.iter().sum::<usize>() as f64 / self.shared_widths.len().max(1) as f64;
         mean_width / self.block_width.max(1) as f64
+    }
+
+    /// See [`Footprint::long_chunk_rows`].
+    #[doc(hidden)]
+    pub fn long_chunk_rows(&self) -> usize {
+        self.footprint.long_chunk_rows()
     }
 
     /// Weights of the block whose speed nodes measure: a routed expert, or a dense model's feed-forward block.

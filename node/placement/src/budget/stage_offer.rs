@@ -1,6 +1,7 @@
 //! The resources that a node advertises for pipeline stages, in addition to its [`Offer`](super::Offer).
 
-use coel_store::Bounds;
+use coel_common::internal::EngineTimes;
+use coel_store::{Bounds, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::speed_report::SpeedReport;
@@ -37,6 +38,17 @@ pub struct DeviceOffer {
     /// Its prefill speed with Q4 and with Q8 weights, in percent of that with exact weights.
     #[serde(default)]
     pub prefill_percent: Option<[u32; 2]>,
+    /// The timings of its latest stage.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub times: Option<StageTimes>,
+}
+
+/// A stage's batches in its fastest recent request, for each phase.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StageTimes {
+    pub(crate) trunk: Precision,
+    pub(crate) engine: EngineTimes,
 }
 
 impl DeviceOffer {

@@ -1,5 +1,7 @@
 //! One device's decode and prefill costs, and the typical request that predictions assume.
 
+use std::ops::Range;
+
 use coel_store::Precision;
 use coel_weights::config::LayerSpec;
 
@@ -9,6 +11,8 @@ use crate::budget::speed_report::SpeedReport;
 /// The typical request: prompt tokens, and generated tokens.
 pub(crate) const PROMPT_TOKENS: usize = 512;
 pub(crate) const OUTPUT_TOKENS: usize = 128;
+/// Rows in a pipelined chunk of its prompt.
+pub(crate) const PIPELINED_ROWS: usize = 128;
 /// The mean context length during its prefill, and during its decode.
 pub(crate) const PREFILL_CONTEXT: usize = PROMPT_TOKENS / 2;
 pub(crate) const DECODE_CONTEXT: usize = PROMPT_TOKENS + OUTPUT_TOKENS / 2;
@@ -79,6 +83,12 @@ impl DeviceSpeed {
             }
         }
     }
+}
+
+/// The fraction of these layers' expert work that prefill computes. Only a prompt's last row needs the experts of the
+/// last of all `count` layers.
+pub(crate) fn prefilled_share(layers: &Range<usize>, count: usize) -> f64 {
+    if layers.end == count { 1.0 - 1.0 / layers.len().max(1) as f64 } else { 1.0 }
 }
 
 /// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values. A

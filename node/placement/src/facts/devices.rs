@@ -8,10 +8,11 @@ use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
 
 use super::inputs::{Liveness, MemberFacts, ModelFacts, PlanFacts};
 use crate::budget::trunk_sources::best_trunk;
-use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
+use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer, StageTimes};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::report::HomeReport;
 use crate::cost::speed::{Speeds, round_trip_s};
+use crate::cost::timed;
 use crate::experts::loss::ExpectedLoss;
 use crate::stages::{Device, NoChain, Pressure, StageInput};
 
@@ -188,7 +189,9 @@ impl PlanFacts {
         let [mut speeds, at_start] = [reports, &BTreeMap::new()].map(|reports| -> Vec<_> {
             resources.devices.iter().map(|device| self.speed(model, device.slot, reports)).collect()
         });
-        DeviceSpeed::extrapolate(&mut speeds, &at_start);
+        let times = self.stage_times();
+        let times = Vec::from_iter(resources.devices.iter().map(|device| times.get(&device.slot)));
+        timed::correct(&model.sizes, &mut speeds, &at_start, &times);
         let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
         let deployment = self.state.deployment(model.id);
         let placed = self.state.placement_of(model.id);
@@ -213,6 +216,16 @@ impl PlanFacts {
             incumbents: self.incumbents(model),
             ..StageInput::new(&model.sizes, &resources.experts, loss, resources.devices.clone())
         }
+    }
+
+    /// The timings that devices advertise. Without stages nothing renews them, so they are ignored.
+    pub(crate) fn stage_times(&self) -> BTreeMap<Slot, StageTimes> {
+        let is_staged = self.served().is_some_and(|(_, model)| self.state.deployment(model.id).is_staged());
+        let each = self.stage_offers.iter().filter(|_| is_staged).flat_map(|(&node, offer)| {
+            let devices = (0..=u8::MAX).zip(&offer.devices);
+            devices.filter_map(move |(index, device)| Some((Slot::new(node, index), device.times.clone()?)))
+        });
+        each.collect()
     }
 
     /// See [`StageInput::prefetched`]. A layer counts as fetched once its trunk is, since trunks are sent first.

@@ -3,13 +3,15 @@
 //! A change of budgets, members or settings triggers replanning at once. If only measurements change, moving layers
 //! requires a minimum speedup, because each move costs downloads and a pause. The more recently layers moved, the
 //! higher that minimum. A new leader counts its election as a move.
+//!
+//! The first cut relies on benchmarks. The timings of real requests may correct it for a small gain, but only twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_store::internal::MeshState;
-use coel_store::{Cause, Layout, ModelId, NodeId, Split, Stages};
+use coel_store::{Cause, Layout, ModelId, NodeId, Slot, Split, Stages};
 
 use super::HOUR;
 use super::causes::Reason;
@@ -17,6 +19,7 @@ use super::placing::as_plan;
 use super::rollout::{Rollout, RolloutStep};
 use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
+use crate::budget::StageTimes;
 use crate::budget::speed_report::SpeedReport;
 use crate::cost::report::HomeReport;
 use crate::facts::devices::Resources;
@@ -32,6 +35,10 @@ const LARGE_GAIN: f64 = 1.5;
 const HOLD_FOR: Duration = Duration::from_secs(15);
 /// A gain below `LARGE_GAIN` moves layers only once every node's speed has been steady for this long.
 const STEADY_FOR: Duration = Duration::from_secs(300);
+/// The corrections of one layout. The second one repairs a first one that a disturbance has caused.
+const RECUTS_MAX: usize = 2;
+/// The stages of a route advertise their timings within this time of each other.
+const TIMES_WAIT: Duration = Duration::from_secs(2);
 /// How long a plan waits for the first round trip to a new member.
 const PING_WAIT: Duration = Duration::from_secs(2);
 
@@ -69,11 +76,20 @@ pub(super) enum Aim {
     Problem(String),
 }
 
+/// The present conditions for measurements alone to move layers.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Hysteresis {
+    /// The required speedup.
+    gain_min: f64,
+    /// The time of the latest timings, once all stages have had time to advertise theirs.
+    timed_at: Option<Instant>,
+}
+
 #[derive(Debug)]
 struct LayoutTarget {
     goal: LayoutGoal,
-    /// The other planning inputs: the reports, the minimum gain and the deployed stages.
-    seen: (Arc<BTreeMap<NodeId, HomeReport>>, f64, Stages),
+    /// The other planning inputs: the reports, the hysteresis and the deployed stages.
+    seen: (Arc<BTreeMap<NodeId, HomeReport>>, Hysteresis, Stages),
     aim: Aim,
     reason: Reason,
 }
@@ -91,6 +107,10 @@ pub(super) struct Staging {
     moved: Vec<Instant>,
     /// Each node's speed, and the time since which it has been steady.
     speeds: BTreeMap<NodeId, (SpeedReport, Instant)>,
+    /// The devices' timings, and when they last changed.
+    times: (BTreeMap<Slot, StageTimes>, Option<Instant>),
+    /// The corrections since layers last moved for another reason.
+    recuts: usize,
     /// The time since which a plan has been waiting for a first ping.
     unpinged_since: Option<Instant>,
     /// Whether `--split experts` was in force when the target was last cleared.
@@ -142,7 +162,7 @@ impl Staging {
             resources,
             is_stalled,
         };
-        let seen = (reports.clone(), self.gain_min(reports, now), deployment.stages.clone());
+        let seen = (reports.clone(), self.hysteresis(facts, reports, now), deployment.stages.clone());
         let change = match &self.target {
             Some(target) => target.goal.change_to(&goal, &facts.state),
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
@@ -170,7 +190,11 @@ impl Staging {
                 change.is_none() || (is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes)
             });
             let is_urgent = change.is_some() && !is_by_speed && (!is_by_load || self.is_displaced);
-            input.gain_min = if is_urgent { GAIN_MIN } else { seen.1 };
+            input.gain_min = if is_urgent { GAIN_MIN } else { seen.1.gain_min };
+            let is_calm = seen.1.gain_min.is_finite() && goal.pressure.busy.is_empty();
+            if is_calm && seen.1.timed_at.is_some() && self.recuts < RECUTS_MAX {
+                input.timed = self.times.0.keys().copied().collect();
+            }
             // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
             input.is_held = input.gain_min.is_infinite() && self.target.is_some();
             let is_pinged = |node: NodeId| node == facts.node || facts.round_trips_us.contains_key(&node);
@@ -184,6 +208,9 @@ impl Staging {
             let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
             if is_by_speed && moves_layers {
                 self.moved.push(now);
+            }
+            if moves_layers {
+                self.recuts = if change.is_some() { 0 } else { self.recuts + usize::from(!input.timed.is_empty()) };
             }
             self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
             let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
@@ -223,21 +250,31 @@ impl Staging {
         self.rollout.step(facts, model, aim, reason, now)
     }
 
-    /// The speedup currently required for measurements alone to move layers.
-    pub fn gain_min(&mut self, reports: &BTreeMap<NodeId, HomeReport>, now: Instant) -> f64 {
+    pub fn hysteresis(
+        &mut self,
+        facts: &PlanFacts,
+        reports: &BTreeMap<NodeId, HomeReport>,
+        now: Instant,
+    ) -> Hysteresis {
+        let times = facts.stage_times();
+        if times != self.times.0 {
+            self.times = (times, Some(now));
+        }
         let speeds = reports.iter().filter_map(|(&node, report)| {
             let (speed, known) = (report.speed?, self.speeds.get(&node).copied());
             Some((node, known.filter(|(old, _)| old.is_like(speed)).unwrap_or((speed, now))))
         });
         self.speeds = speeds.collect();
-        let is_steady = self.speeds.values().all(|(_, since)| now >= *since + STEADY_FOR);
+        let is_steady =
+            self.speeds.values().map(|(_, since)| *since).chain(self.times.1).all(|at| now >= at + STEADY_FOR);
         self.moved.retain(|at| now < *at + HOUR);
         let hold = HOLD_FOR * 2u32.pow(self.moved.len().min(8) as u32);
-        match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
+        let gain_min = match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
             age if age < hold => f64::INFINITY,
             age if age < SETTLE_FOR || !is_steady => LARGE_GAIN,
             _ => SETTLED_GAIN,
-        }
+        };
+        Hysteresis { gain_min, timed_at: self.times.1.filter(|at| now >= *at + TIMES_WAIT) }
     }
 }
 

@@ -19,6 +19,8 @@ use crate::size::Size;
 /// The minimum speedup for moving layers, and the minimum if only measurements have changed.
 pub(crate) const GAIN_MIN: f64 = 1.1;
 pub(crate) const SETTLED_GAIN: f64 = 1.15;
+/// The minimum speedup for correcting a cut. Each misplaced layer of 24 costs the typical request about 2 %.
+const RECUT_GAIN: f64 = 1.01;
 /// The fraction of its decode speed that a node may lose for prefill speed or replicas.
 pub(crate) const SLOWDOWN_MAX: f64 = 0.05;
 /// The decode speedup required before a node that can serve alone depends on another, which may be switched off.
@@ -185,7 +187,7 @@ impl Planner<'_> {
         let baseline = self.baseline(&all);
         let gains = |new: &Contender| baseline.as_ref().is_none_or(|old| self.gains_quality(old, &new.merit));
         if let Some(old) = &baseline {
-            let is_fast = |new: &Contender| !old.is_deployed || self.keeps_speed(&old.merit, new);
+            let is_fast = |new: &Contender| !old.is_deployed || self.keeps_speed(old, new);
             all.retain(|new| self.keeps_quality(old, new) && (gains(new) || is_fast(new)));
         }
         prefer(&mut all, |one| !one.merit.pages);
@@ -200,7 +202,24 @@ impl Planner<'_> {
         let (mut chains, mut both): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.chain().is_some());
         chains.retain(|one| both.is_empty() || !self.is_copy(one));
         both.extend(self.cheapest(&chains, least_loss).map(|it| Contender { cost_s: it.merit.request_s, ..it }));
-        self.cheapest(&both, least_loss)
+        let chosen = self.cheapest(&both, least_loss)?;
+        let Some(deployed) = self.cheapest(&chains, least_loss).filter(|it| it.is_deployed && chosen.chain().is_some())
+        else {
+            return Some(chosen);
+        };
+        chains.retain(|new| self.is_recut(&deployed, new) && new.cost_s * new.fetching * RECUT_GAIN < deployed.cost_s);
+        self.cheapest(&chains, least_loss).or(Some(chosen))
+    }
+
+    /// Whether `new` only moves the boundaries between the [timed](StageInput::timed) stages of `old`.
+    fn is_recut(&self, old: &Contender, new: &Contender) -> bool {
+        let Some((before, after)) = old.chain().zip(new.chain()) else { return false };
+        let pairs = || before.stages[..before.len].iter().zip(&after.stages);
+        before.len == after.len
+            && !old.merit.is_more_precise_than(&new.merit)
+            && pairs()
+                .all(|(a, b)| a.device == b.device && self.input.timed.contains(&self.input.devices[a.device].slot))
+            && pairs().any(|(a, b)| a.layers != b.layers)
     }
 
     /// The contender that others must beat: the best one that continues the deployed layout. Those that keep its
@@ -258,12 +277,13 @@ impl Planner<'_> {
     }
 
     /// Whether no entry node decodes noticeably more slowly. If any node has its own traffic, only such nodes count.
-    fn keeps_speed(&self, old: &Merit, new: &Contender) -> bool {
+    fn keeps_speed(&self, old: &Contender, new: &Contender) -> bool {
+        let (is_new, old) = (!new.is_incumbent && !self.is_recut(old, new), &old.merit);
         let mut entries: Vec<NodeId> = old.tokens_s.keys().copied().collect();
         prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
         // A replan that only measurements have triggered may not lose any speed, because repeated losses would
         // accumulate.
-        let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && !new.is_incumbent;
+        let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && is_new;
         let (new, lost) = (&new.merit, if is_refinement { EPSILON } else { SLOWDOWN_MAX });
         entries.iter().all(|node| new.tokens_s[node] >= (1.0 - lost) * old.tokens_s[node])
     }

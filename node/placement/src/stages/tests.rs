@@ -7,6 +7,7 @@ mod ladders;
 mod monotonic;
 mod rollout;
 mod space;
+mod timed;
 mod worlds;
 
 use std::ops::Range;
@@ -262,6 +263,7 @@ impl Mesh {
             fixed_bytes_max: memory_bytes,
             speed,
             prefill_percent: Some([220, 150]),
+            times: None,
         };
         let kv_tokens_min = node.grows_kv.then_some(KV_TOKENS as u32);
         let stage_offer = StageOffer {

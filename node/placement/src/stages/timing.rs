@@ -10,12 +10,10 @@ use coel_store::{NodeId, Precision};
 
 use super::StageInput;
 use super::capacity::{Fitted, Planner};
-use crate::cost::device::{OUTPUT_TOKENS, PROMPT_TOKENS};
+use crate::cost::device::{OUTPUT_TOKENS, PIPELINED_ROWS, PROMPT_TOKENS, prefilled_share};
 use crate::cost::speed::DISK_BYTES_S;
 use crate::usage::written::weights;
 
-/// Rows in a pipelined chunk of the typical prompt.
-const PIPELINED_ROWS: usize = 128;
 /// The latency of a message to another device of the same node.
 const LOCAL_HOP_S: f64 = 10e-6;
 /// The fraction of decode steps that are assumed to wait for another request's step at the busiest stage. This favors
@@ -137,9 +135,10 @@ impl Planner<'_> {
     fn expert_work(&self, device: usize, layers: &Range<usize>, fill: f64) -> Work {
         let (mix, speed) = (self.mix(device, layers, fill), &self.input.speeds[device]);
         let weigh = |amounts: [f64; 3], seconds: [f64; 3]| amounts.iter().zip(seconds).map(|(a, s)| a * s).sum::<f64>();
+        let weights = prefilled_share(layers, self.layers.count()) * self.input.sizes.block_weights() as f64;
         Work {
             token_s: self.active_share() * weigh(mix.bytes, speed.byte_s),
-            row_s: self.active_share() * self.input.sizes.block_weights() as f64 * weigh(mix.count, speed.mac_s),
+            row_s: self.active_share() * weights * weigh(mix.count, speed.mac_s),
         }
     }
 

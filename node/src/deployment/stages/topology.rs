@@ -5,16 +5,21 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerView, Status};
-use coel_pipeline::{Candidate, Entry, NoRoute, Route, Settings, Topology};
+use coel_pipeline::{Candidate, Entry, Hop, NoRoute, Route, Settings, Topology};
+use coel_placement::internal::pass_rows;
 use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId, Preference, Slot, Split};
 
 use super::profile;
 use crate::base::ids;
+use crate::budget::StageOffer;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::MeshView;
 use crate::mesh::advert::StageLoad;
+
+/// A single residual stream counts as at most this wide, so that its size shortens only long chunks.
+const WIDTH_COUNTED_MAX: usize = 4608;
 
 /// The prefix of a model's id that identifies it in stage messages.
 pub(super) fn model_tag(model: ModelId) -> u64 {
@@ -80,16 +85,16 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     for stage in &mut stages {
         match stage.hop.slot.node {
             node if node == view.node() => describe_own(stage, view, loaded, model),
-            node => describe_peer(stage, view, peer(node), deployment.is_staged()),
+            node => describe_peer(stage, view, &meta, peer(node), deployment.is_staged()),
         }
     }
     let mut topology = Topology::new(model_tag(model), layers, stages);
     topology.round_trips = round_trips(view, &topology.stages);
     topology.names = state.labels().into_map();
     topology.prefers_exact = state.precision().preference == Preference::Exact;
-    if meta.sizes.spec().streams().is_some() {
-        topology.row_bytes = meta.sizes.spec().residual_width() * size_of::<f32>();
-    }
+    let (spec, width) = (meta.sizes.spec(), meta.sizes.spec().residual_width());
+    topology.row_bytes = size_of::<f32>() * if spec.streams().is_some() { width } else { width.min(WIDTH_COUNTED_MAX) };
+    (topology.pass_rows, topology.long_chunk_rows) = (pass_rows(&meta.sizes), meta.sizes.long_chunk_rows());
     topology
 }
 
@@ -119,10 +124,11 @@ fn describe_own(stage: &mut Candidate, view: &MeshView, loaded: &Loaded, model: 
     };
     let load = profile::of(view, loaded, device, &own);
     (stage.trunk, stage.kv_tokens) = (own.trunk, load.kv_tokens as usize);
+    stage.timed_prefill = timed_prefill(&stage.hop, view.offer().stage_offer().as_deref(), &own.meta);
     describe(stage, load, view.gossip().status());
 }
 
-fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>, is_staged: bool) {
+fn describe_peer(stage: &mut Candidate, view: &MeshView, meta: &ModelMeta, peer: Option<&PeerView>, is_staged: bool) {
     let Some(peer) = peer.filter(|peer| peer.liveness != Liveness::Down) else {
         stage.is_usable = false;
         return;
@@ -143,8 +149,14 @@ fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>
         stage.sessions += usize::from(sessions);
         stage.kv_tokens_used += tokens as usize;
     }
+    stage.timed_prefill = timed_prefill(&stage.hop, advert.stage_offer.as_ref(), meta);
     describe(stage, load, peer.status);
     stage.is_ready &= peer.liveness == Liveness::Up;
+}
+
+fn timed_prefill(Hop { slot, layers, .. }: &Hop, offer: Option<&StageOffer>, meta: &ModelMeta) -> Option<Duration> {
+    let times = offer?.devices.get(usize::from(slot.device))?.times.as_ref()?;
+    times.prefill(&meta.sizes, layers.start.into()..layers.end.into())
 }
 
 fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {

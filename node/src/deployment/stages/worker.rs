@@ -23,6 +23,7 @@ use coel_model::text::query::{Answer, Query};
 use coel_model::weights::slices::Precision;
 use coel_pipeline::internal::Reuse;
 use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
+use coel_placement::internal::SLOWED_BELOW;
 use coel_store::BlobId;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
@@ -141,7 +142,7 @@ impl Worker {
 }
 
 impl Drop for Work {
-    /// Routing counts are recorded once per request, by the node whose routers chose the experts.
+    /// Routing counts and timings are recorded once per request, by the node that computed it.
     fn drop(&mut self) {
         let node = &self.stages.0.node;
         let confirmed = self.confirmed.load(Ordering::Relaxed);
@@ -151,6 +152,11 @@ impl Drop for Work {
         }
         if let Ok(model) = self.model() {
             routing::record_request(&node.view, &node.traffic, &model.engine);
+            // Plans account for outside load separately.
+            let is_slowed = node.view.gossip().status().is_some_and(|status| status.compute < SLOWED_BELOW);
+            if let Some(times) = model.engine.take_times().filter(|_| !is_slowed) {
+                node.offer.note_times(self.device.into(), &model.meta.sizes, model.trunk, times);
+            }
         }
     }
 }

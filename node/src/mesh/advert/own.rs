@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use coel_base::text::abridged;
 use coel_os::sync::lock;
-use coel_placement::internal::{SpaceOffer, SpaceReading};
+use coel_placement::internal::{EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
 use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
@@ -84,6 +84,8 @@ struct Details {
     /// When the speed was measured.
     measured: Option<Instant>,
     stage_offer: Option<Arc<StageOffer>>,
+    /// By the index and name of a device, since the CPU may take the place of a GPU.
+    times: BTreeMap<(usize, String), RecentTimes>,
     stage_loads: Vec<StageLoad>,
     kernels: BTreeMap<u8, String>,
     basis: Option<Basis>,
@@ -290,8 +292,26 @@ impl OwnOffer {
     }
 
     pub(crate) fn set_stage_offer(&self, offer: StageOffer) {
-        if self.stage_offer().as_deref() != Some(&offer) {
-            self.details().stage_offer = Some(Arc::new(offer));
+        self.store_stage_offer(self.details(), offer);
+    }
+
+    /// Records the batches that a stage has computed for a request.
+    pub(crate) fn note_times(&self, device: usize, sizes: &ModelSizes, trunk: Precision, times: EngineTimes) {
+        let mut details = self.details();
+        let Some(offer) = details.stage_offer.as_deref().filter(|it| device < it.devices.len()).cloned() else {
+            return;
+        };
+        details.times.entry((device, offer.devices[device].name.clone())).or_default().note(sizes, trunk, times);
+        self.store_stage_offer(details, offer);
+    }
+
+    fn store_stage_offer(&self, mut details: MutexGuard<'_, Details>, mut offer: StageOffer) {
+        for (index, device) in offer.devices.iter_mut().enumerate() {
+            device.times = details.times.get(&(index, device.name.clone())).and_then(RecentTimes::advertised);
+        }
+        if details.stage_offer.as_deref() != Some(&offer) {
+            details.stage_offer = Some(Arc::new(offer));
+            drop(details);
             self.change_and_notify(|_| ());
         }
     }

@@ -1,0 +1,133 @@
+//! Divides a prompt into chunks.
+//!
+//! Every chunk costs a pass over the weights. Equal stages also idle for the longest chunk, wherever it is, so their
+//! chunks are equal. A slower stage idles only before the first chunk and after the last. Chunks are then small at
+//! those ends, and grow as fast as the other stages keep up.
+
+use std::ops::Range;
+
+use crate::route::{Candidate, Hop, Topology};
+use crate::settings::{CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX, Settings};
+
+/// The most chunks per stage after the first. Each such stage adds a pipeline bubble of one chunk, so more chunks
+/// would save less than 6 %.
+const CHUNKS_PER_STAGE: usize = 16;
+/// Limit on a chunk's size, because heartbeats wait behind chunks in the queues of stages and links.
+const CHUNK_BYTES_MAX: usize = 4 << 20;
+/// Timings of equal stages differ by less than this factor.
+const NOISE: f64 = 1.25;
+/// The largest ratio between consecutive chunks.
+const GROWTH_MAX: f64 = 4.0;
+
+#[derive(Debug)]
+pub(super) struct Chunks {
+    start: usize,
+    page: usize,
+    /// The best size for equal stages.
+    even: usize,
+    /// The ratio between consecutive chunks from the start, and towards the end. `None` if no stage waits at that end.
+    growth: [Option<f64>; 2],
+    /// A shorter remainder joins the chunk before it.
+    rest_min: usize,
+    rows_max: usize,
+}
+
+impl Chunks {
+    /// The chunks up to `end`, for stages that have `held` positions each.
+    pub fn plan(topology: &Topology, hops: &[Hop], held: &[usize], end: usize, settings: &Settings) -> Self {
+        let (page, start) = (settings.page_tokens.max(1), held.iter().copied().min().unwrap_or(0));
+        let rows = end.saturating_sub(start);
+        let busy = hops.iter().zip(held).filter(|(_, held)| end.saturating_sub(**held) * 4 >= rows);
+        let busy: Vec<&Candidate> = busy.filter_map(|(hop, _)| topology.usable(hop)).collect();
+        let even = match busy.len().saturating_sub(1) {
+            0 => LONG_CHUNK_ROWS_MAX,
+            bubbles => {
+                let balanced = (rows.saturating_mul(topology.pass_rows) / bubbles).isqrt() / page * page;
+                balanced.max(rows.div_ceil(CHUNKS_PER_STAGE * bubbles).next_multiple_of(page))
+            }
+        };
+        let takes_long = busy.iter().all(|stage| stage.class.starts_with("cpu") && !stage.calls_peers);
+        let longest = if takes_long { topology.long_chunk_rows } else { 0 };
+        // A single stage is sent only tokens.
+        let row_bytes = if hops.len() > 1 { topology.row_bytes } else { 0 };
+        let fitting = (CHUNK_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
+        Self {
+            start,
+            page,
+            even: even.max(settings.chunk_rows_min),
+            growth: growth(&busy).unwrap_or([Some(1.0); 2]),
+            rest_min: topology.pass_rows,
+            rows_max: longest.clamp(CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX).min(fitting),
+        }
+    }
+
+    /// The size of the first chunk of `rest`. Other requests would wait behind a long one, unless this one `is_alone`.
+    pub fn rows(&self, rest: Range<usize>, is_alone: bool) -> usize {
+        let ramp = |growth: f64, rows: usize| self.even as f64 / growth + (growth - 1.0) * rows as f64;
+        let rising = self.growth[0].map(|growth| ramp(growth, rest.start.saturating_sub(self.start)));
+        let falling = self.growth[1].map(|growth| ramp(growth, rest.len()) / growth);
+        let rows = rising.into_iter().chain(falling).reduce(f64::min).map_or(self.even, |rows| rows as usize);
+        let rows = ((rows + self.page / 2) / self.page).max(1) * self.page;
+        let rows = if rest.len() < rows + self.rest_min { rows.max(rest.len()) } else { rows };
+        rows.min(if is_alone { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) })
+    }
+}
+
+/// See [`Chunks::growth`]. `None` unless all stages have been timed.
+fn growth(stages: &[&Candidate]) -> Option<[Option<f64>; 2]> {
+    let times: Vec<f64> = stages.iter().map(|it| Some(it.timed_prefill?.as_secs_f64())).collect::<Option<_>>()?;
+    let slowest = (0..times.len()).max_by(|a, b| times[*a].total_cmp(&times[*b]))?;
+    let sides = [&times[..slowest], &times[slowest + 1..]].map(|side| side.iter().sum::<f64>());
+    Some(sides.map(|side| (side > 0.0).then(|| (times[slowest] / side / NOISE).clamp(1.0, GROWTH_MAX))))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use coel_store::{NodeId, Slot};
+
+    use super::*;
+
+    /// The chunks of a prompt on stages that take these times per row, for a model with 256 experts.
+    fn sizes(times: &[u64], rows: usize, is_alone: bool) -> Vec<usize> {
+        let stages = (0u16..).zip(times).map(|(index, time)| Candidate {
+            class: "cpu-avx2".into(),
+            timed_prefill: Some(Duration::from_millis(*time)),
+            ..Candidate::new(Slot::new(NodeId(index.into()), 0), index..index + 1, rows)
+        });
+        let mut topology = Topology::new(1, times.len() as u16, stages.collect());
+        (topology.pass_rows, topology.long_chunk_rows, topology.row_bytes) = (54, 672, 8192);
+        let hops = Vec::from_iter(topology.stages.iter().map(|stage| stage.hop.clone()));
+        let chunks = Chunks::plan(&topology, &hops, &vec![0; hops.len()], rows, &Settings::default());
+        let mut sizes = Vec::new();
+        while let Some(position) = Some(sizes.iter().sum()).filter(|position| *position < rows) {
+            sizes.push(chunks.rows(position..rows, is_alone).min(rows - position));
+        }
+        sizes
+    }
+
+    fn duration(times: &[u64], sizes: &[usize]) -> u64 {
+        let mut ends = vec![0; times.len() + 1];
+        for (rows, stage) in sizes.iter().flat_map(|rows| (0..times.len()).map(move |stage| (*rows as u64, stage))) {
+            ends[stage + 1] = ends[stage + 1].max(ends[stage]) + times[stage] * (rows + 54);
+        }
+        ends[times.len()]
+    }
+
+    #[test]
+    fn only_a_lone_request_takes_long_chunks() {
+        assert_eq!(sizes(&[10, 11], 512, true), [160, 160, 192]);
+        assert_eq!([true, false].map(|is_alone| sizes(&[10, 10], 4096, is_alone)[0]), [448, 224]);
+        assert_eq!([&[10, 10][..], &[10]].map(|times| sizes(times, 30_000, true)[0]), [512, 672]);
+    }
+
+    #[test]
+    fn chunks_are_nearly_as_fast_as_the_best_equal_ones_and_faster_around_a_slow_stage() {
+        for (times, percent) in [(&[10, 10][..], 103), (&[10, 10, 10], 103), (&[10, 25], 99), (&[25, 10], 99)] {
+            let best = (4..32).map(|count| duration(times, &vec![2048usize.div_ceil(count); count])).min().unwrap();
+            let sizes = sizes(times, 2048, true);
+            assert!(100 * duration(times, &sizes) <= percent * best, "{times:?}: {sizes:?} against {best}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Corrects the devices' benchmarks with the timings of real batches.
+//!
+//! A disturbance can only slow a batch down, so a stage advertises its fastest recent request. The planner scales the
+//! device's benchmark until it predicts those timings.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use coel_common::CHUNK_ROWS;
+use coel_common::internal::{BatchTimes, EngineTimes};
+use coel_store::Precision;
+
+use super::device::{DeviceSpeed, PIPELINED_ROWS, attention_macs, prefilled_share};
+use crate::budget::layers::LayerSizes;
+use crate::budget::{ModelSizes, StageTimes};
+
+const DECODE: usize = 0;
+const PREFILL: usize = 1;
+/// The batches that a request needs to count, by phase.
+const BATCHES_MIN: [u64; 2] = [4, 1];
+/// The number of latest requests among which the fastest is chosen.
+const REQUESTS: Range<usize> = 3..12;
+/// A smaller change is not advertised.
+const CHANGE_MIN: f64 = 1.05;
+/// Timings of equal machines differ by less than this factor, and their benchmarks by less than the next.
+const TIMES_NOISE: f64 = 1.15;
+const BENCHMARK_NOISE: f64 = 1.25;
+/// Bounds a correction, because a peer reports the timings.
+const CORRECTION_MAX: f64 = 20.0;
+/// If a token uses fewer weights, timings mostly show overhead and scheduling noise.
+const TOKEN_WEIGHTS_MIN: f64 = 2e7;
+/// Reading and unpacking a matrix takes about as long as multiplying this many rows with it. Measured on Q4_K.
+const UNPACK_ROWS: f64 = 5.0;
+
+/// The trunk's layers, in feed-forward blocks.
+fn trunk_blocks(sizes: &ModelSizes) -> f64 {
+    sizes.trunk_experts() + sizes.shared_experts() * sizes.spec().layers().len() as f64
+}
+
+/// The fixed cost of a chunk of `rows`, as the number of rows that take equally long.
+fn fixed_rows(sizes: &ModelSizes, rows: f64) -> f64 {
+    let (trunk, experts, pairs) = (trunk_blocks(sizes), sizes.experts().len() as f64, sizes.pairs_per_token() as f64);
+    let used = experts * (1.0 - (1.0 - pairs / experts.max(1.0)).max(0.0).powf(rows));
+    UNPACK_ROWS * (trunk + used) / (trunk + pairs).max(1.0)
+}
+
+/// The fixed cost of a full batch, as the number of rows that take equally long.
+pub fn pass_rows(sizes: &ModelSizes) -> usize {
+    fixed_rows(sizes, CHUNK_ROWS as f64) as usize
+}
+
+/// Seconds per decoded token, or per row of a typical chunk. `None` without batches.
+fn row_s(sizes: &ModelSizes, phase: usize, times: BatchTimes) -> Option<f64> {
+    let BatchTimes { batches, rows, micros, .. } = times;
+    let overhead = |rows: f64| if phase == PREFILL { 1.0 + fixed_rows(sizes, rows) / rows } else { 1.0 };
+    (batches.min(rows).min(micros) > 0).then(|| {
+        micros as f64 / 1e6 / rows as f64 * overhead(PIPELINED_ROWS as f64) / overhead(rows as f64 / batches as f64)
+    })
+}
+
+fn is_within(factor: f64, a: f64, b: f64) -> bool {
+    a.max(b) <= factor * a.min(b)
+}
+
+/// The timings of a device's latest requests.
+#[derive(Debug, Default)]
+pub struct RecentTimes {
+    /// The stage that they ran on, without batches.
+    stage: Option<StageTimes>,
+    requests: [VecDeque<BatchTimes>; 2],
+    advertised: Option<StageTimes>,
+}
+
+impl RecentTimes {
+    /// Records the batches of a request.
+    pub fn note(&mut self, sizes: &ModelSizes, trunk: Precision, mut engine: EngineTimes) {
+        if (trunk_blocks(sizes) + sizes.pairs_per_token() as f64) * (sizes.block_weights() as f64) < TOKEN_WEIGHTS_MIN {
+            return;
+        }
+        let phases = std::mem::take(&mut engine.phases);
+        let mut best = StageTimes { trunk, engine };
+        if !self.stage.as_ref().is_some_and(|stage| stage.has_weights_of(&best)) {
+            (self.stage, self.requests) = (Some(best.clone()), Default::default());
+        }
+        let (old, mut is_news) = (self.advertised.as_ref().filter(|old| old.has_weights_of(&best)), false);
+        for (phase, requests) in self.requests.iter_mut().enumerate() {
+            if phases[phase].batches >= BATCHES_MIN[phase] {
+                requests.push_front(phases[phase]);
+                requests.truncate(REQUESTS.end);
+            }
+            let each = requests.iter().filter_map(|times| Some((row_s(sizes, phase, *times)?, *times)));
+            let fastest = each.min_by(|a, b| a.0.total_cmp(&b.0)).filter(|_| requests.len() >= REQUESTS.start);
+            let Some((new_s, times)) = fastest else { continue };
+            best.engine.phases[phase] = times;
+            let old_s = old.and_then(|old| old.row_s(sizes, phase));
+            is_news |= old_s.is_none_or(|old_s| !is_within(CHANGE_MIN, old_s, new_s));
+        }
+        if is_news {
+            self.advertised = Some(best);
+        }
+    }
+
+    /// The timings to advertise. After a change of layers, the earlier ones remain until there are enough new ones.
+    pub fn advertised(&self) -> Option<StageTimes> {
+        self.advertised.clone()
+    }
+}
+
+impl StageTimes {
+    /// The prefill time per row, if the stage ran these `layers`.
+    pub fn prefill(&self, sizes: &ModelSizes, layers: Range<usize>) -> Option<Duration> {
+        Duration::try_from_secs_f64(self.row_s(sizes, PREFILL).filter(|_| layers == self.engine.layers)?).ok()
+    }
+
+    fn row_s(&self, sizes: &ModelSizes, phase: usize) -> Option<f64> {
+        row_s(sizes, phase, self.engine.phases[phase])
+    }
+
+    /// Whether both ran the same layers at nearly the same precisions.
+    fn has_weights_of(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|it| it.engine.experts.iter().map(|(_, bytes)| *bytes as f64).sum());
+        (self.trunk, &self.engine.layers) == (other.trunk, &other.engine.layers) && is_within(CHANGE_MIN, own, others)
+    }
+}
+
+/// Compares timings with the planner's predictions.
+struct Model<'a> {
+    sizes: &'a ModelSizes,
+    layers: LayerSizes,
+}
+
+impl Model<'_> {
+    /// The seconds per row that a device of `speed` would spend on the timed batches: on weights, and on attention.
+    fn predict(&self, times: &StageTimes, phase: usize, speed: &DeviceSpeed) -> [f64; 2] {
+        let (sizes, StageTimes { trunk, engine: EngineTimes { layers, experts, phases } }) = (self.sizes, times);
+        let context = (phases[phase].positions / phases[phase].rows.max(1)).min(sizes.context_limit() as u64);
+        let macs = sizes.spec().layers()[layers.clone()].iter().map(|layer| attention_macs(layer, context as usize));
+        let active = sizes.pairs_per_token() as f64 / sizes.experts().len().max(1) as f64;
+        let weights_s = if phase == DECODE {
+            let experts_s: f64 = experts.iter().zip(speed.byte_s).map(|((_, bytes), s)| *bytes as f64 * s).sum();
+            self.layers.read_bytes(layers, *trunk) as f64 * speed.byte_s[*trunk as usize] + active * experts_s
+        } else {
+            let experts_s: f64 = experts.iter().zip(speed.mac_s).map(|((count, _), s)| *count as f64 * s).sum();
+            let weights = self.layers.layer_bytes(layers, Precision::Exact) as f64 / sizes.weight_bytes();
+            let expert_weights = prefilled_share(layers, self.layers.count()) * sizes.block_weights() as f64;
+            weights * speed.mac_s[*trunk as usize] + active * expert_weights * experts_s
+        };
+        [weights_s, speed.attention_s(macs.sum())]
+    }
+
+    fn correct(&self, speed: &mut DeviceSpeed, times: &StageTimes) {
+        let scaled = |costs: [f64; 3], by: f64| costs.map(|s| s * by.clamp(1.0 / CORRECTION_MAX, CORRECTION_MAX));
+        if let Some(timed_s) = times.row_s(self.sizes, PREFILL) {
+            speed.mac_s = scaled(speed.mac_s, timed_s / self.predict(times, PREFILL, speed).iter().sum::<f64>());
+        }
+        if let Some(timed_s) = times.row_s(self.sizes, DECODE) {
+            let [weights_s, attention_s] = self.predict(times, DECODE, speed);
+            speed.byte_s = scaled(speed.byte_s, (timed_s - attention_s).max(timed_s / 4.0) / weights_s);
+        }
+    }
+
+    /// Whether noise explains the difference between two devices. Once both are timed, their benchmarks do not count.
+    fn are_alike(&self, speeds: [DeviceSpeed; 2], times: [Option<&StageTimes>; 2]) -> bool {
+        let [Some(one), Some(other)] = times else {
+            let [a, b] = speeds.map(|speed| speed.byte_s.into_iter().chain(speed.mac_s));
+            return times == [None; 2] && a.zip(b).all(|(a, b)| is_within(BENCHMARK_NOISE, a, b));
+        };
+        [DECODE, PREFILL].into_iter().all(|phase| {
+            let [a, b] = speeds.map(|speed| self.predict(one, phase, &speed).iter().sum());
+            [one, other].iter().all(|it| it.row_s(self.sizes, phase).is_none()) || is_within(TIMES_NOISE, a, b)
+        })
+    }
+}
+
+/// Corrects `speeds` with each device's `times`, and [extrapolates](DeviceSpeed::extrapolate) to the other devices.
+/// Devices that differ only by noise get the same speed, so that noise does not decide their cut.
+pub(crate) fn correct(
+    sizes: &ModelSizes,
+    speeds: &mut [DeviceSpeed],
+    at_start: &[DeviceSpeed],
+    times: &[Option<&StageTimes>],
+) {
+    let model = Model { sizes, layers: LayerSizes::new(sizes) };
+    let is_valid = |it: &&StageTimes| !it.engine.layers.is_empty() && it.engine.layers.end <= model.layers.count();
+    let times = Vec::from_iter(times.iter().map(|times| times.filter(is_valid)));
+    for (speed, times) in speeds.iter_mut().zip(&times) {
+        times.iter().for_each(|times| model.correct(speed, times));
+    }
+    DeviceSpeed::extrapolate(speeds, at_start);
+    for own in 1..speeds.len() {
+        let is_alike = |&other: &usize| model.are_alike([speeds[other], speeds[own]], [times[other], times[own]]);
+        speeds[own] = speeds[(0..own).find(is_alike).unwrap_or(own)];
+    }
+}

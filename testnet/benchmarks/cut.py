@@ -1,0 +1,79 @@
+"""The cut between two equal machines after ten requests, and their prefill of 512 tokens over one machine's.
+
+    python3 testnet/benchmarks/cut.py target/release/coel MODEL [STARTS]
+
+A machine is one core, and the model is held at Q4. In every other start, beginning with the first, busy loops share one
+machine's core until the model serves. Prefill is measured after the first start, in alternating rounds.
+"""
+
+import json
+import random
+import statistics
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import harness
+
+COEL, MODEL, *STARTS = sys.argv[1:]
+FLAGS = [*harness.LOOPBACK, "--device", "cpu", "--memory", "4GiB", "--kv-tokens", "1024", "--priority", "normal"]
+FLAGS += ["--precision", "q4", "--trunk", "q4"]
+VOCABULARY = json.loads((Path(MODEL) / "config.json").read_text())["vocab_size"]
+ROUNDS = 5
+
+
+def on(core: int) -> list[str]:
+    return ["taskset", "-c", str(core)]
+
+
+def request(node: harness.Node, prompt_tokens: int, max_tokens: int) -> float:
+    """The seconds that a completion of an uncached prompt takes."""
+    body = {"prompt": random.choices(range(100, VOCABULARY // 2), k=prompt_tokens), "max_tokens": max_tokens}
+    start = time.monotonic()
+    with harness.post(f"{node.api}/v1/completions", body) as reply:
+        reply.read()
+    return time.monotonic() - start
+
+
+def cut(node: harness.Node) -> int:
+    """The first layer of the second stage, once both serve and no move is pending."""
+
+    def read() -> int:
+        status = node.status()
+        deployment = status.get("deployment") or {}
+        starts = [stage["layers"][0] for stage in deployment.get("stages", []) if stage["state"] == "running"]
+        return max(starts) if status["readiness"]["ready"] and len(starts) == 2 and not deployment["pending"] else 0
+
+    harness.until("two stages", read, poll_s=1)
+    return read() or cut(node)
+
+
+def serve(stack: ExitStack, machines: int) -> harness.Node:
+    first, *others = [harness.Node(stack, [COEL], *FLAGS) for _ in range(machines)]
+    first.start("up", "--new", "--split", "layers" if others else "auto", under=on(0))
+    for core, node in enumerate(others, 1):
+        node.start("join", first.run("invite"), under=on(core))
+    first.run("model", "import", MODEL)
+    first.until_ready()
+    return first
+
+
+for start in range(int(STARTS[0]) if STARTS else 2):
+    with harness.cleanup() as stack:
+        is_disturbed = start % 2 == 0
+        with ExitStack() as load:
+            for _ in range(2 if is_disturbed else 0):
+                harness.spawn(load, *on(1), "sh", "-c", "while :; do :; done")
+            two = serve(stack, 2)
+            before = cut(two)
+        for _ in range(10):
+            request(two, 256, 16)
+        time.sleep(3)
+        print(json.dumps({"disturbed": is_disturbed, "first_cut": before, "cut": cut(two)}), flush=True)
+        if start == 0:
+            one = serve(stack, 1)
+            rates = [[512 / request(node, 512, 1) for node in (one, two)] for _ in range(ROUNDS)]
+            medians = [round(statistics.median(column), 1) for column in zip(*rates)]
+            ratio = round(statistics.median(both / alone for alone, both in rates), 2)
+            print(json.dumps({"tokens_s": medians, "two_over_one": ratio, "cut": cut(two)}), flush=True)
