@@ -235,6 +235,12 @@ impl Admission {
     /// Replaces the pool with an empty one. No session may be in a batch. Returns the started requests, which are
     /// queued again.
     pub(crate) fn replace_pool(&mut self, kv_tokens: usize) -> Vec<RequestId> {
+        let stop = self.preempt_all();
+        self.pages = self.pages.resized(kv_tokens);
+        stop
+    }
+
+    fn preempt_all(&mut self) -> Vec<RequestId> {
         let (mut sequences, mut stop) = (mem::take(&mut self.sequences), Vec::new());
         for sequence in sequences.values_mut() {
             if sequence.has_pages() {
@@ -244,7 +250,6 @@ impl Admission {
             sequence.matched.clear();
         }
         self.sequences = sequences;
-        self.pages = self.pages.resized(kv_tokens);
         self.note_release();
         stop
     }
@@ -329,6 +334,16 @@ impl Admission {
         }
         let (end, length) = (sequence.stored + rows, sequence.tokens.len());
         self.pages.chunk_end(&sequence.table, end, length, sequence.forks(self.pages.page_tokens())) - sequence.stored
+    }
+
+    /// Gives a session the window pages for one long chunk of `rows`, if the pools can spare them.
+    pub(crate) fn cover_long_chunk(&mut self, session: SessionId, rows: usize) -> bool {
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
+        let usual = sequence.whole_rows();
+        self.pages.set_chunk_rows(&mut sequence.table, rows);
+        let is_covered = self.pages.grow_if_ample(&mut sequence.table);
+        self.pages.set_chunk_rows(&mut sequence.table, usual);
+        is_covered
     }
 
     /// Returns a session's next `rows` rows and marks it as in a batch.
@@ -526,6 +541,7 @@ impl Admission {
         let (found, forks) = (table.pages().len(), sequence.forks(page_tokens));
         // The pool may have shrunk below the session's capacity.
         let needed = needed.min(sequence.capacity).min(self.kv_tokens().max(length));
+        self.pages.set_chunk_rows(&mut table, sequence.whole_rows());
         if let Err(shortage) = self.pages.admit(&mut table, pages_for(needed, page_tokens), &sequence.matched, forks) {
             sequence.shortage = Some(shortage);
             match is_resumed {
