@@ -2,8 +2,8 @@
 //!
 //! This module installs the test binary's allocator, which counts allocations per thread.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
+#[path = "../../model/tests/support/allocator.rs"]
+mod allocator;
 
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::rounding::{DIVERGENCES, WirePrecision};
@@ -12,30 +12,10 @@ use coel_model::nn::sums::{ExpertSums, SumStep};
 use coel_node::experts::wire::{Call, decode_call, decode_reply, encode_call, encode_done};
 use serde_json::Value;
 
+use self::allocator::ALLOCATIONS;
 use crate::support::{coel, fixture, testnet, turn};
 
 const CLASS: &str = "cpu-avx512/exact";
-
-thread_local!(static ALLOCATIONS: Cell<usize> = const { Cell::new(0) });
-
-struct Counting;
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-// SAFETY: the system's allocator does the work, and counting does not allocate.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: the caller upholds the same contract.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: as above.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
 
 /// The median number of allocations in `work`. The median ignores runs that allocate pooled buffers: the first, and any
 /// during which another test has borrowed them.

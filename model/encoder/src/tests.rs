@@ -1,9 +1,7 @@
 //! Compares the tuned encoder with its definition, and checks its invariants.
 
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    cell::Cell,
-};
+#[path = "../../tests/support/allocator.rs"]
+mod allocator;
 
 use coel_kernels::angles::Angles;
 use coel_weights::{
@@ -254,41 +252,9 @@ fn loading_names_the_fault_in_a_spec_or_a_tensor() {
     }
 }
 
-thread_local! {
-    /// The bytes that this thread holds, and their peak.
-    static ALLOCATED: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
-}
-
-struct Counting;
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-fn count(bytes: isize) {
-    let (held, peak) = ALLOCATED.get();
-    ALLOCATED.set((held + bytes, peak.max(held + bytes)));
-}
-
-// SAFETY: every call goes to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as isize);
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        count(-(layout.size() as isize));
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
 /// The most bytes that `work` holds at once on this thread.
 pub(crate) fn peak_bytes(work: impl FnOnce()) -> u64 {
-    ALLOCATED.set((0, 0));
-    work();
-    ALLOCATED.get().1 as u64
+    allocator::thread_peak(work).1
 }
 
 #[test]

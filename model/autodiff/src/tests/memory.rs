@@ -1,51 +1,15 @@
 //! Counts the allocations of the passes, over all threads of a dedicated process.
 
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    env,
-    process::Command,
-    sync::atomic::{AtomicIsize, Ordering::Relaxed},
-};
+#[path = "../../../tests/support/allocator.rs"]
+mod allocator;
+
+use std::{env, process::Command};
 
 use coel_weights::slices::Precision;
 
+use self::allocator::measure;
 use super::support::{ALL, CPU, INPUTS, Tiny, sequences};
 use crate::{Device, Keep, Label, Memory, Model, Part, Target, memory::lent_bytes, pack, passes::Adapter};
-
-/// Current and peak allocated bytes.
-static HELD: AtomicIsize = AtomicIsize::new(0);
-static PEAK: AtomicIsize = AtomicIsize::new(0);
-
-struct Counting;
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-fn count(bytes: isize) {
-    PEAK.fetch_max(HELD.fetch_add(bytes, Relaxed) + bytes, Relaxed);
-}
-
-// SAFETY: every call goes to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as isize);
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        count(-(layout.size() as isize));
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
-/// The result of `work`, and its retained and peak bytes.
-fn measure<T>(work: impl FnOnce() -> T) -> (T, [u64; 2]) {
-    HELD.store(0, Relaxed);
-    PEAK.store(0, Relaxed);
-    (work(), [&HELD, &PEAK].map(|bytes| bytes.load(Relaxed).max(0) as u64))
-}
 
 /// Checks one batch against the estimate for `device`. `weights` is the number of weight bytes that the model copies
 /// for one part.

@@ -1,51 +1,19 @@
 //! Peak allocation of the CPU executor, counted over all threads of a dedicated process.
 
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    env,
-    path::Path,
-    process::Command,
-    sync::atomic::{AtomicIsize, Ordering::Relaxed},
-};
+#[path = "../../../tests/support/allocator.rs"]
+mod allocator;
+
+use std::{env, path::Path, process::Command};
 
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{checkpoint::Checkpoint, slices::Precision};
 
 use crate::support::{Model, cache_shape, families};
 
-/// Bytes allocated now, and their peak.
-static HELD: AtomicIsize = AtomicIsize::new(0);
-static PEAK: AtomicIsize = AtomicIsize::new(0);
-
-struct Counting;
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-fn count(bytes: isize) {
-    PEAK.fetch_max(HELD.fetch_add(bytes, Relaxed) + bytes, Relaxed);
-}
-
-// SAFETY: every call goes to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as isize);
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        count(-(layout.size() as isize));
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
 /// The result of `work`, and the most bytes that it held at once.
 fn peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
-    HELD.store(0, Relaxed);
-    PEAK.store(0, Relaxed);
-    (work(), PEAK.load(Relaxed) as u64)
+    let (result, [_, peak]) = allocator::measure(work);
+    (result, peak)
 }
 
 #[test]
