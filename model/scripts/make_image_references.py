@@ -1,6 +1,6 @@
 """Makes the files of model/image/tests, and those of model/tests/vision that test resizing and GGUF towers.
 
-    pip install torch torchvision transformers pillow
+    pip install torch torchvision transformers pillow    # and libjpeg-turbo's jpegtran
     python model/scripts/make_image_references.py [LLAMA_CPP]
 
 `files` has one picture in many encodings, and `decoded` has what Pillow shows for each, upright and on white. `resized`
@@ -81,6 +81,14 @@ def write_encodings() -> None:
         write_decoded(name, image)
 
 
+def write_scans() -> None:
+    """A subsampled JPEG with one scan per component, each with its own tables and with restart markers."""
+    source, target = ROOT / "files" / "rotated.jpg", ROOT / "files" / "scans.jpg"
+    options = ["-copy", "all", "-optimize", "-restart", "1", "-scans", "/dev/stdin", "-outfile", str(target)]
+    subprocess.run(["jpegtran", *options, str(source)], input=b"0;1;2;", check=True)
+    write_decoded(target.name, Image.open(target))
+
+
 def write_resized() -> None:
     noise = Image.frombytes("RGB", (61, 23), random.Random(0).randbytes(61 * 23 * 3))
     noise.save(ROOT / "noise.png")
@@ -122,6 +130,7 @@ if __name__ == "__main__":
     for folder in ("files", "decoded", "resized"):
         (ROOT / folder).mkdir(parents=True, exist_ok=True)
     write_encodings()
+    write_scans()
     write_resized()
     write_sizes()
     if len(sys.argv) > 1:

@@ -2,10 +2,11 @@
 
 use std::{fmt, io::Cursor, panic, sync::Arc};
 
-use image::{ImageDecoder, ImageEncoder, ImageFormat, Limits, codecs, metadata::Orientation};
+use image::{ColorType, ImageDecoder, ImageEncoder, ImageFormat, Limits, codecs, metadata::Orientation};
 
 use crate::{
     container,
+    jpeg::Jpeg,
     pixels::{Pixels, Size},
 };
 
@@ -65,7 +66,11 @@ impl Image {
             let (pixels, rows) = (size.pixels() as u64, 512 * u64::from(width + height));
             // The decoder's own buffers. An RGB copy takes their place afterwards.
             let buffers = match format {
-                ImageFormat::Jpeg => container::jpeg_coefficient_bytes(&bytes).map_err(damaged)? * pixels,
+                ImageFormat::Jpeg => {
+                    let jpeg = Jpeg::new(&bytes).ok_or_else(|| damaged("the JPEG file is truncated"))?;
+                    let unsupported = "this JPEG file's subsampling is unsupported; save it again, or as PNG";
+                    jpeg.buffer_bytes().ok_or_else(|| damaged(unsupported))? * pixels
+                }
                 // A lossy partition is allocated at its stated size, which has 24 bits.
                 ImageFormat::WebP => 9 * pixels + (1 << 24),
                 ImageFormat::Gif => 5 * pixels,
@@ -101,11 +106,21 @@ impl Image {
 
     /// The upright pixels on a white background. An animation gives its first frame.
     pub fn decode(&self) -> Result<Pixels, ImageError> {
+        self.samples().map(|(samples, color)| Pixels::from_samples(samples, color, self.orientation, self.size))
+    }
+
+    pub(crate) fn samples(&self) -> Result<(Vec<u8>, ColorType), ImageError> {
         guarded(|| {
+            if self.format == ImageFormat::Jpeg
+                && let Some(jpeg) = Jpeg::new(&self.bytes).filter(Jpeg::is_misread)
+            {
+                let samples = jpeg.decode_scans(self.size.oriented(self.orientation));
+                return Ok((samples.ok_or_else(|| damaged("a scan of the JPEG file is malformed"))?, ColorType::Rgb8));
+            }
             let decoder = open(&self.bytes, self.format)?;
             let (color, mut samples) = (decoder.color_type(), vec![0; decoder.total_bytes() as usize]);
             decoder.read_image_boxed(&mut samples).map_err(damaged)?;
-            Ok(Pixels::from_samples(samples, color, self.orientation, self.size))
+            Ok((samples, color))
         })
     }
 }
@@ -160,8 +175,7 @@ fn check_size((width, height): (u32, u32)) -> Result<(), ImageError> {
 pub fn test_png(width: u32, height: u32, seed: u8) -> Vec<u8> {
     let pixel = |at| [at % width * 3, at / width * 5, at].map(|value| value as u8 ^ seed.wrapping_mul(101));
     let (rgb, mut file): (Vec<u8>, _) = ((0..width * height).flat_map(pixel).collect(), Vec::new());
-    let written =
-        codecs::png::PngEncoder::new(&mut file).write_image(&rgb, width, height, image::ColorType::Rgb8.into());
+    let written = codecs::png::PngEncoder::new(&mut file).write_image(&rgb, width, height, ColorType::Rgb8.into());
     written.expect("a test asks for a valid size");
     file
 }

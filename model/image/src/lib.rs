@@ -5,10 +5,12 @@
 
 mod container;
 mod file;
+mod jpeg;
 mod pixels;
 mod resize;
 #[cfg(test)]
 mod tests;
+mod verdicts;
 
 /// Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 #[doc(hidden)]

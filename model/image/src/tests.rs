@@ -1,48 +1,15 @@
 //! Tests against the files of `model/scripts/make_image_references.py`.
 
+#[path = "../../tests/support/allocator.rs"]
+mod allocator;
+
 use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    cell::Cell,
     fs,
     path::{Path, PathBuf},
 };
 
+use self::allocator::thread_peak;
 use crate::internal::{Filter, Image, ImageError, Pixels, Size};
-
-thread_local! {
-    /// This thread's allocated bytes, and their peak.
-    static HEAP: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
-}
-
-struct Counting;
-
-fn count(bytes: isize) {
-    let (now, peak) = HEAP.get();
-    HEAP.set((now + bytes, peak.max(now + bytes)));
-}
-
-// SAFETY: every call is passed on to the system's allocator.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as isize);
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        count(-(layout.size() as isize));
-        // SAFETY: the caller's contract is the same.
-        unsafe { System.dealloc(memory, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-fn with_peak<T>(run: impl FnOnce() -> T) -> (T, u64) {
-    HEAP.set((0, 0));
-    (run(), HEAP.get().1 as u64)
-}
 
 fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(name)
@@ -106,7 +73,7 @@ fn too_many_pixels_are_refused_from_the_header() {
         (patched("animated.gif", b"GIF", 6, &[255; 4]), 65_535, 65_535),
         (patched("animated.webp", b"VP8X", 12, &[255, 63, 0, 255, 63, 0]), 16_384, 16_384),
     ] {
-        let (result, peak) = with_peak(|| Image::new(file));
+        let (result, peak) = thread_peak(|| Image::new(file));
         assert_eq!(result, Err(ImageError::TooLarge { width, height }));
         assert!(peak < 1 << 20, "{peak}");
     }
@@ -121,7 +88,7 @@ fn false_sizes_inside_a_small_image_are_not_allocated() {
         patched("animated.webp", b"VP8 ", 14, &[255, 63, 255, 63]),
         patched("animated.gif", b",\0\0\0\0", 5, &[0, 32, 0, 32]),
     ] {
-        let (result, peak) = with_peak(|| decode(file));
+        let (result, peak) = thread_peak(|| decode(file));
         assert!(matches!(result, Err(ImageError::Damaged(_))) && peak < 1 << 20, "{result:?} after {peak} bytes");
     }
 }
@@ -159,10 +126,23 @@ fn the_memory_estimate_covers_decoding() {
     for file in [
         patched("rotated.jpg", b"\xFF\xC0", 5, &[5, 0, 5, 0]),
         patched("progressive.jpg", b"\xFF\xC2", 5, &[5, 0, 5, 0]),
+        patched("scans.jpg", b"\xFF\xC0", 5, &[5, 0, 5, 0]),
         patched("animated.gif", b"GIF", 6, &[0, 5, 0, 4]),
     ] {
         let image = Image::new(file).unwrap();
-        let (_, peak) = with_peak(|| image.decode().unwrap());
+        let (_, peak) = thread_peak(|| image.decode().unwrap());
         assert!(peak <= image.decode_bytes(), "{image:?} takes {peak} of {} bytes", image.decode_bytes());
+    }
+}
+
+#[test]
+fn a_verdict_comes_from_decoding_or_from_a_report_of_damage() {
+    let damaged = |byte| Image::new(patched("alpha.png", b"IDAT", 8, &[byte; 8])).unwrap();
+    damaged(1).record_failure("the work was cancelled");
+    assert_eq!(damaged(1).verdict(), None);
+    damaged(1).record_failure(&damaged(1).decode().unwrap_err().to_string());
+    damaged(2).verify();
+    for image in [1, 2].map(damaged) {
+        assert_eq!(image.verdict(), Some(Err(image.decode().unwrap_err())));
     }
 }
