@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::nn::images::ImageRows;
 
 /// The most tokens of a bidirectional span. It is computed as one chunk, which must fit a frame between stages.
-pub const BIDIRECTIONAL_TOKENS_MAX: usize = 224;
+pub const BIDIRECTIONAL_TOKENS_MAX: usize = 280;
 /// Set in every word that stands for a page with an image. No token id is this large.
 const IMAGE_BIT: u32 = 1 << 31;
 

@@ -411,7 +411,7 @@ fn impossible_spans_and_styles_are_refused() {
         ("gemma4", causal, vec![span(1, [usize::MAX, 2])], "out of range"),
         ("gemma4", causal, vec![span(0, [2, 3]), span(5, [1, 1])], "before the previous one ends"),
         ("gemma4", ImageStyle { deepstack: usize::MAX, ..causal }, vec![span(0, [1, 1])], "deepstack"),
-        ("gemma4", bidirectional, vec![span(0, [15, 15])], "the limit is 224"),
+        ("gemma4", bidirectional, vec![span(0, [1, 281])], "the limit is 280"),
         ("gemma4", bidirectional, vec![span(297, [2, 2])], "inside the bidirectional image"),
         ("qwen3.5-moe", bidirectional, vec![span(0, [2, 2])], "both directions"),
     ] {

@@ -10,7 +10,7 @@ use super::config::{Family, TowerConfig};
 /// A bound on any cap: the most tokens that a published processor makes.
 const TOKENS_MAX: usize = 1 << 14;
 /// An image with a bidirectional mask must fit in one chunk between stages.
-const BIDIRECTIONAL_TOKENS_MAX: usize = 224;
+const BIDIRECTIONAL_TOKENS_MAX: usize = 280;
 
 /// A rectangle of tokens or tiles, in row-major order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

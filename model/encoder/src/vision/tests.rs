@@ -149,7 +149,7 @@ fn mmproj_files_give_the_same_rows() {
     assert_eq!(check_gguf("qwen3-vl-moe", &mmproj("qwen3-vl-moe"), &model).mrope, Some([5, 2, 1]));
     check_gguf("qwen3.5-moe", &mmproj("qwen3.5-moe"), &language_model("qwen35moe"));
     let gemma = check_gguf("gemma4", &mmproj("gemma4"), &language_model("gemma4"));
-    assert_eq!((gemma.is_bidirectional, gemma.tokens_default()), (true, 224));
+    assert_eq!((gemma.is_bidirectional, gemma.tokens_default()), (true, 280));
     let mut smolvlm = mmproj("idefics3");
     check_gguf("idefics3", &smolvlm, &language_model("llama"));
     for tensor in &mut smolvlm.tensors {
@@ -274,7 +274,7 @@ fn no_image_exceeds_the_cap() {
         };
         assert_eq!(tokens(4032, 3024, config.tokens_default()), photo);
         for (width, height) in SIDES.into_iter().flat_map(|width| SIDES.map(|height| (width, height))) {
-            for cap in [0, 1, 7, 64, 224, 320, 1024] {
+            for cap in [0, 1, 7, 64, 280, 320, 1024] {
                 assert!((least..=cap.max(least)).contains(&tokens(width, height, cap)), "{width} x {height}, {cap}");
             }
         }
