@@ -56,12 +56,13 @@ fn texts_and_pairs_match_transformers_from_both_formats() {
 }
 
 #[test]
+fn a_file_that_does_not_mention_the_end_token_is_refused() {
+    let silent = from_gguf("qwen3", &|metadata| _ = metadata.remove("tokenizer.ggml.add_eos_token"));
+    assert!(silent.is_err_and(|why| why.contains("add_eos_token is missing")));
+}
+
+#[test]
 fn older_conversions_give_the_same_tokens() {
-    let without_end = from_gguf("qwen3", &|metadata| {
-        metadata.remove("tokenizer.ggml.add_eos_token");
-        metadata.insert("tokenizer.ggml.eos_token_id", 291u32);
-    });
-    check_cases("qwen3", &without_end.unwrap());
     let wrong_ids = from_gguf("bert", &|metadata| {
         metadata.remove("tokenizer.ggml.token_type");
         metadata.insert("tokenizer.ggml.bos_token_id", 0u32);

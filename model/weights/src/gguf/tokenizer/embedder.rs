@@ -6,8 +6,6 @@ use super::{Metadata, SPACE, key};
 
 /// The values of `token_type` for the unknown token and for control tokens.
 const CONTROL_TYPES: [i64; 2] = [2, 3];
-/// The token whose row is Qwen3-Embedding's vector.
-const QWEN_END: &str = "<|endoftext|>";
 
 /// The `tokenizer.json` of an embedding model or reranker.
 pub fn embedder_tokenizer(metadata: &Metadata) -> Result<Vec<u8>, String> {
@@ -110,13 +108,11 @@ impl Tokens<'_> {
     }
 
     fn bpe(&self) -> Result<Vec<u8>, String> {
-        let mut metadata = self.metadata.clone();
-        // Early conversions of Qwen3-Embedding do not mention its end token.
-        if let Some(end) = self.position(QWEN_END).filter(|_| metadata.get(&key("add_eos_token")).is_none()) {
-            metadata.insert(key("add_eos_token"), true);
-            metadata.insert(key("eos_token_id"), end as u32);
+        // Early conversions of Qwen3-Embedding omit its end token, and would give plausible but wrong vectors.
+        if self.metadata.boolean(&key("add_eos_token"))?.is_none() {
+            return Err(format!("{}; use a newer conversion or the model's safetensors", missing("add_eos_token")));
         }
-        let tokenizer = super::files(&metadata)?.into_iter().find(|(name, _)| *name == "tokenizer.json");
+        let tokenizer = super::files(self.metadata)?.into_iter().find(|(name, _)| *name == "tokenizer.json");
         tokenizer.map(|(_, bytes)| bytes).ok_or_else(|| missing("model"))
     }
 }
