@@ -8,6 +8,7 @@
 //! | `layer` | a layer's weights, read in place |
 //! | `encoder` | the forward pass |
 //! | `definition` | the same pass in burn's operations, which tests use as the oracle |
+//! | `settings` | the reader of a checkpoint's JSON files |
 //! | `text`, `vision` | the families, each a stem and a head around the encoder |
 //!
 //! A sequence's output has the same bits alone, in any batch, on any number of threads and on any CPU. See
@@ -21,6 +22,7 @@ mod definition;
 mod encoder;
 mod layer;
 mod rotary;
+mod settings;
 mod spec;
 #[cfg(test)]
 mod tests;

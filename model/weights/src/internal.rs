@@ -1,6 +1,7 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::checkpoint::stored::{gguf_paths, map_files};
+pub use crate::gguf::keys::Keys as GgufKeys;
 pub use crate::gguf::model::{check_gguf_architecture, gguf_tensors, gguf_tensors_where, is_embedder_gguf};
 pub use crate::gguf::tokenizer::embedder::embedder_tokenizer;
 pub use crate::layer_weights::blank::blank_expert;

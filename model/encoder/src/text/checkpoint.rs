@@ -6,8 +6,8 @@ use coel_weights::{input::json, tensors::Tensors};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::config::{EmbedderConfig, Family, Naming, Pooling, Positions, SIZE_MAX};
-use crate::{Activation, Spec};
+use super::config::{EmbedderConfig, Family, Naming, Pooling, Positions};
+use crate::{Activation, Spec, settings::Settings};
 
 const CONFIG: &str = "config.json";
 const MODULES: &str = "modules.json";
@@ -29,7 +29,7 @@ pub const FILES: [&str; 9] = [
     "added_tokens.json",
 ];
 
-/// The length that nomic-embed-text was trained for, which its first configurations leave out.
+/// The default of `max_trained_positions` in nomic's own `NomicBertConfig`.
 const NOMIC_TRAINED: usize = 2048;
 
 /// A checkpoint's files by name.
@@ -37,15 +37,15 @@ pub type Files<'a> = BTreeMap<&'a str, &'a [u8]>;
 
 /// Whether a checkpoint is an embedding model or a reranker, supported or not.
 pub fn is_embedder(files: &Files) -> bool {
-    let is_bert = |config: Settings| config.text(&["model_type"]).is_ok_and(|kind| kind.contains("bert"));
-    files.contains_key(MODULES) || Settings::read(files, CONFIG).is_ok_and(is_bert)
+    let is_bert = |config: Settings| config.get::<String>(&["model_type"]).is_ok_and(|kind| kind.contains("bert"));
+    files.contains_key(MODULES) || read(files, CONFIG).is_ok_and(is_bert)
 }
 
 impl EmbedderConfig {
     /// Describes a checkpoint, and checks the names and shapes of its tensors.
     pub fn from_files(files: &Files, tensors: &Tensors) -> Result<Self, String> {
-        let (config, transformer) = (Settings::read(files, CONFIG)?, Settings::read(files, TRANSFORMER)?);
-        let (family, prefix) = match config.text(&["model_type"])? {
+        let (config, transformer) = (read(files, CONFIG)?, read(files, TRANSFORMER)?);
+        let (family, prefix) = match config.get::<String>(&["model_type"])?.as_str() {
             "bert" => (Family::Bert, "bert."),
             "xlm-roberta" => (Family::XlmRoberta, "roberta."),
             "nomic_bert" => (Family::NomicBert, "bert."),
@@ -60,18 +60,15 @@ impl EmbedderConfig {
         let (pooling, normalize) = output(files, &config, family)?;
         transformer.require(json!({"modality_config/message": null, "processing_kwargs": {}}))?;
         let (positions, position_count) = positions(&config, family)?;
-        let stated = match transformer.count(&["max_seq_length"])? {
-            // A tokenizer without a limit states 10^30.
-            None => Settings::read(files, TOKENIZER)?.values["model_max_length"].as_f64().map(|limit| limit as usize),
-            stated => stated,
-        };
+        // A tokenizer without a limit states 10^30.
+        let tokenizer_max = read(files, TOKENIZER)?.values["model_max_length"].as_f64().unwrap_or(f64::MAX) as usize;
         let config = Self {
             family,
             naming: Naming::Transformers { prefix: prefix.into() },
             spec: spec(&config, family)?,
             positions,
             vocab_size: config.size(&["vocab_size"])?,
-            tokens_max: position_count.min(stated.unwrap_or(usize::MAX)),
+            tokens_max: position_count.min(transformer.or(&["max_seq_length"], tokenizer_max)?),
             pooling,
             normalize,
             lowercase: transformer.values["do_lower_case"] == true,
@@ -99,10 +96,10 @@ fn spec(config: &Settings, family: Family) -> Result<Spec, String> {
         config.size(&["num_attention_heads", "n_head"])?,
         config.size(&["intermediate_size", "n_inner"])?,
     ));
-    spec.kv_heads = config.count(&["num_key_value_heads"])?.unwrap_or(spec.heads);
-    spec.head_size = config.count(&["head_dim"])?.unwrap_or(spec.head_size);
-    spec.eps = config.float(&["layer_norm_eps", "layer_norm_epsilon", "rms_norm_eps"])?;
-    spec.activation = match config.text(&["hidden_act", "activation_function"])? {
+    spec.kv_heads = config.or(&["num_key_value_heads"], spec.heads)?;
+    spec.head_size = config.or(&["head_dim"], spec.head_size)?;
+    spec.eps = config.get(&["layer_norm_eps", "layer_norm_epsilon", "rms_norm_eps"])?;
+    spec.activation = match config.get::<String>(&["hidden_act", "activation_function"])?.as_str() {
         "swiglu" if spec.gated => Activation::Silu,
         name => Activation::from_name(name).ok_or_else(|| format!("{CONFIG}: unsupported activation {name:?}"))?,
     };
@@ -118,14 +115,14 @@ fn positions(config: &Settings, family: Family) -> Result<(Positions, usize), St
             let offset = config.size(&["pad_token_id"])? + 1;
             return Ok((Positions::Learned { offset }, count.saturating_sub(offset)));
         }
-        Family::NomicBert => count = count.min(config.count(&["max_trained_positions"])?.unwrap_or(NOMIC_TRAINED)),
+        Family::NomicBert => count = count.min(config.or(&["max_trained_positions"], NOMIC_TRAINED)?),
         Family::Qwen3 => {}
     }
     match config.find(&["rope_parameters/rope_type", "rope_scaling/rope_type", "rope_scaling/type"]) {
         // Dynamic scaling only affects longer inputs.
-        Some((key, kind)) if kind != "default" && kind != "dynamic" => Err(config.unsupported(key, kind)),
+        Some((key, kind)) if kind != "default" && kind != "dynamic" => Err(config.unsupported(&[key])),
         _ => {
-            let base = config.float(&["rope_theta", "rope_parameters/rope_theta", "rotary_emb_base"])?;
+            let base = config.get(&["rope_theta", "rope_parameters/rope_theta", "rotary_emb_base"])?;
             Ok((Positions::Rotary { base }, count))
         }
     }
@@ -153,9 +150,9 @@ fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, 
         }
     }
     if modules.len() > 1 && files.contains_key(POOLING) {
-        return Ok((pooling(&Settings::read(files, POOLING)?)?, modules.len() > 2));
+        return Ok((pooling(&read(files, POOLING)?)?, modules.len() > 2));
     }
-    if !config.text(&["architectures/0"]).is_ok_and(|name| name.ends_with("ForSequenceClassification"))
+    if !config.get::<String>(&["architectures/0"]).is_ok_and(|name| name.ends_with("ForSequenceClassification"))
         || modules.len() > 1
     {
         return Err(format!(
@@ -186,66 +183,13 @@ fn pooling(settings: &Settings) -> Result<Pooling, String> {
 }
 
 fn default_prompt(files: &Files) -> Result<String, String> {
-    let pipeline = Settings::read(files, PIPELINE)?;
+    let pipeline = read(files, PIPELINE)?;
     pipeline.require(json!({"truncate_dim": null}))?;
     let Some(name) = pipeline.values["default_prompt_name"].as_str() else { return Ok(String::new()) };
-    Settings::read(files, POOLING)?.require(json!({"include_prompt": true}))?;
-    pipeline.text(&[&format!("prompts/{name}")]).map(str::to_owned)
+    read(files, POOLING)?.require(json!({"include_prompt": true}))?;
+    pipeline.get(&[&format!("prompts/{name}")])
 }
 
-/// A file with a JSON object. A getter takes a key's alternative spellings, with `/` between nested keys.
-struct Settings {
-    file: &'static str,
-    values: Value,
-}
-
-impl Settings {
-    /// A missing file has no keys.
-    fn read(files: &Files, file: &'static str) -> Result<Self, String> {
-        let values = files.get(file).map_or(Ok(Map::new()), |bytes| json::parse(bytes));
-        Ok(Self { file, values: values.map_err(|error| format!("{file}: {error}"))?.into() })
-    }
-
-    fn find<'k>(&self, keys: &[&'k str]) -> Option<(&'k str, &Value)> {
-        keys.iter()
-            .find_map(|key| Some((*key, self.values.pointer(&format!("/{key}")).filter(|value| !value.is_null())?)))
-    }
-
-    fn get<'a, T>(&'a self, keys: &[&str], expected: &str, read: fn(&'a Value) -> Option<T>) -> Result<T, String> {
-        let (key, value) = self.find(keys).ok_or_else(|| format!("{} lacks {}", self.file, keys.join(" or ")))?;
-        read(value).ok_or_else(|| format!("{}: {key} is {value}; expected {expected}", self.file))
-    }
-
-    fn text(&self, keys: &[&str]) -> Result<&str, String> {
-        self.get(keys, "a string", Value::as_str)
-    }
-
-    fn float(&self, keys: &[&str]) -> Result<f32, String> {
-        self.get(keys, "a number", |value| Some(value.as_f64()? as f32))
-    }
-
-    fn size(&self, keys: &[&str]) -> Result<usize, String> {
-        self.get(keys, "an integer from 0 to 2^24", |value| {
-            value.as_u64()?.try_into().ok().filter(|size| *size <= SIZE_MAX)
-        })
-    }
-
-    fn count(&self, keys: &[&str]) -> Result<Option<usize>, String> {
-        self.find(keys).map(|_| self.size(keys)).transpose()
-    }
-
-    /// Fails if a key of the object `supported` is set to another value.
-    fn require(&self, supported: Value) -> Result<(), String> {
-        for (key, wanted) in supported.as_object().into_iter().flatten() {
-            let is_equal = |found: &Value| found == wanted || (found.is_number() && found.as_f64() == wanted.as_f64());
-            if let Some((key, found)) = self.find(&[key]).filter(|(_, found)| !is_equal(found)) {
-                return Err(self.unsupported(key, found));
-            }
-        }
-        Ok(())
-    }
-
-    fn unsupported(&self, key: &str, value: &Value) -> String {
-        format!("{}: {key} is {value}, which is not supported in embedding models", self.file)
-    }
+fn read(files: &Files, name: &'static str) -> Result<Settings, String> {
+    Settings::parse(name, files.get(name).copied())
 }

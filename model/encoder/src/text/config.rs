@@ -2,10 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Activation, NormKind, NormPlace, Spec};
-
-/// The largest size or length accepted, as for language models.
-pub(super) const SIZE_MAX: usize = 1 << 24;
+use crate::{Activation, NormKind, NormPlace, Spec, settings::SIZE_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Family {

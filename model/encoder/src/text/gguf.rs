@@ -1,9 +1,9 @@
 //! Reads an embedding model's description from a GGUF header, as llama.cpp or Ollama writes it.
 
-use coel_weights::{gguf::Metadata, tensors::Tensors};
+use coel_weights::{gguf::Metadata, internal::GgufKeys, tensors::Tensors};
 
 use super::{
-    config::{EmbedderConfig, Family, Naming, Pooling, Positions, SIZE_MAX},
+    config::{EmbedderConfig, Family, Naming, Pooling, Positions},
     embedder::table_rows,
 };
 use crate::Spec;
@@ -23,22 +23,15 @@ impl EmbedderConfig {
                 ));
             }
         };
-        let key = |name: &str| format!("{architecture}.{name}");
-        let missing = |name: &str| format!("metadata key {} is missing", key(name));
-        let count = |name: &str| match metadata.integer(&key(name))? {
-            Some(value) if !(1..=SIZE_MAX as i64).contains(&value) => {
-                Err(format!("metadata key {} is {value}; it must be between 1 and 2^24", key(name)))
-            }
-            value => Ok(value.map(|value| value as usize)),
-        };
-        let size = |name: &str| count(name)?.ok_or_else(|| missing(name));
-        let float = |name: &str| metadata.float(&key(name))?.ok_or_else(|| missing(name));
+        let keys = GgufKeys { metadata, architecture };
+        let (key, size) = (|name| keys.name(name), |name| keys.size(name));
+        let float = |name| keys.required_float(name).map(|value| value as f32);
 
         let (width, heads) = (size("embedding_length")?, size("attention.head_count")?);
         let mut spec = family.spec(Spec::plain(size("block_count")?, width, heads, size("feed_forward_length")?));
-        spec.kv_heads = count("attention.head_count_kv")?.unwrap_or(heads);
-        spec.head_size = count("attention.key_length")?.unwrap_or(spec.head_size);
-        spec.causal = metadata.boolean(&key("attention.causal"))?.unwrap_or(spec.causal);
+        spec.kv_heads = keys.count("attention.head_count_kv")?.unwrap_or(heads);
+        spec.head_size = keys.count("attention.key_length")?.unwrap_or(spec.head_size);
+        spec.causal = keys.boolean("attention.causal")?.unwrap_or(spec.causal);
         spec.eps = match family {
             Family::Qwen3 => float("attention.layer_norm_rms_epsilon")?,
             _ => float("attention.layer_norm_epsilon")?,
@@ -49,15 +42,15 @@ impl EmbedderConfig {
             tokens_max = tokens_max.min(table_rows(tensors, "position_embd")?);
             Positions::Learned { offset: 0 }
         } else if metadata.string(&key("rope.scaling.type"))?.is_some_and(|scaling| scaling != "none")
-            || count("rope.dimension_count")?.is_some_and(|rotated| rotated != spec.head_size)
+            || keys.count("rope.dimension_count")?.is_some_and(|rotated| rotated != spec.head_size)
         {
             return Err(format!("scaled or partial RoPE ({}) is not supported in embedding models", key("rope")));
         } else {
             Positions::Rotary { base: float("rope.freq_base")? }
         };
         let pooling = pooling(metadata, &key("pooling_type"), family, tensors)?;
-        // Only Ollama's converter records this. Without it, llama.cpp and Ollama both serve unit vectors.
-        let normalize = metadata.boolean(&key("normalize_embeddings"))?.unwrap_or(true);
+        // Only Ollama's converter records this. llama.cpp, which defines the format, defaults to unit vectors.
+        let normalize = keys.boolean("normalize_embeddings")?.unwrap_or(true);
         let config = Self {
             family,
             naming: Naming::Gguf,

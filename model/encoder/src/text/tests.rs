@@ -196,7 +196,7 @@ fn checkpoints_that_would_give_wrong_vectors_are_refused() {
         ("bert", json!({"num_hidden_layers": 3}), "is missing"),
         ("bert", json!({"num_attention_heads": 0}), "head"),
         ("bert", json!({"vocab_size": 5000}), "word_embeddings"),
-        ("bert", json!({"hidden_size": "32"}), "hidden_size is \"32\""),
+        ("bert", json!({"hidden_size": "32"}), "hidden_size in config.json: invalid type: string \"32\""),
         ("bert-reranker", json!({"id2label": {"0": "no", "1": "yes"}}), "2 labels"),
         ("nomic-bert", json!({"rotary_emb_interleaved": true}), "rotary_emb_interleaved"),
         ("qwen3", json!({"rope_parameters": {"rope_type": "yarn"}}), "yarn"),

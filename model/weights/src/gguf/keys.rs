@@ -8,7 +8,7 @@ use super::Metadata;
 const SIZE_MAX: i64 = 1 << 24;
 
 /// Reads keys under one architecture's prefix. Every error names the whole key.
-pub(super) struct Keys<'a> {
+pub struct Keys<'a> {
     pub metadata: &'a Metadata,
     pub architecture: &'a str,
 }

@@ -11,7 +11,7 @@ mod config;
 mod convert;
 mod find;
 mod header;
-mod keys;
+pub(crate) mod keys;
 mod mapping;
 mod metadata;
 pub(crate) mod model;
