@@ -1,7 +1,7 @@
 //! Finds the nodes that have a prompt's prefix, and copies cache files to the stage that now runs their layers.
 //!
 //! A query names the prompt's pages by *tags*: hashes from which neither tokens nor keys can be derived. Files travel
-//! encrypted as they are stored. A member that does not answer, such as one of an earlier release, only causes a miss.
+//! encrypted as they are stored. A member that does not answer only causes a miss.
 
 mod holdings;
 mod recent;
@@ -82,14 +82,11 @@ pub(super) struct Prefixes {
     recent: Mutex<BTreeMap<u8, RecentPages>>,
     /// Held during a transfer, so that requests with a common prefix copy it once.
     transferring: tokio::sync::Mutex<()>,
-    /// The start times of peers that refused questions for all of [`STARTUP_TIMEOUT`], as earlier releases do.
-    refusing: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl Default for Prefixes {
     fn default() -> Self {
-        let (recent, transferring, refusing) = Default::default();
-        Self { created: Instant::now(), recent, transferring, refusing }
+        Self { created: Instant::now(), recent: Mutex::default(), transferring: Default::default() }
     }
 }
 
@@ -204,12 +201,9 @@ impl Stages {
             let reply = view.gossip().request(id, PROTOCOL, frame.clone(), deadline).await;
             let may_be_starting = matches!(reply, Err(RequestError::Open(OpenError::Unsupported { .. })))
                 && is_new(&peer)
-                && lock(&self.0.prefixes.refusing).get(&node) != Some(&peer.started_ms);
+                && began.elapsed() < STARTUP_TIMEOUT;
             if !may_be_starting {
                 return reply.map(|frame| frame.payload).map_err(|error| error.to_string());
-            }
-            if began.elapsed() >= STARTUP_TIMEOUT {
-                lock(&self.0.prefixes.refusing).insert(node, peer.started_ms);
             }
             sleep(STARTUP_RETRY).await;
         }

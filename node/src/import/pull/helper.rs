@@ -90,7 +90,6 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
     }
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
         let indices = match decode(&frame)? {
-            Job::Part(index) => vec![index as usize],
             Job::Parts { indices, damaged } => {
                 helper.parts.damaged = damaged;
                 indices

@@ -53,13 +53,13 @@ pub(super) async fn greet(
     send(&mut stream, encode_greeting(location.clone(), makes_slices, true)).await?;
     let frame = hear(&mut stream, GREETING_DEADLINE).await?;
     let (kept, space_bytes) = match decode(&frame)? {
-        Answer::Kept(kept) => (kept, space_in(&frame).unwrap_or(u64::MAX)),
+        Answer::Kept(kept) => (kept, space_in(&frame).ok_or("unexpected response")?),
         Answer::Refused(why) => return Err(why),
         _ => return Err("unexpected response".into()),
     };
     send(&mut stream, encode(&Job::Held(known))).await?;
     let Answer::Kept(held) = decode(&hear(&mut stream, GREETING_DEADLINE).await?)? else {
-        return Err("it runs an earlier release, which cannot check its downloads".into());
+        return Err("unexpected response".into());
     };
     let mut lanes = Vec::new();
     for _ in 0..LANES {

@@ -26,15 +26,13 @@ pub const PROTOCOL: Protocol = Protocol::new("/coel/pull/1", MESSAGE_BYTES_MAX a
 pub enum Ask {
     /// Asks which parts of the checkpoint at this location the helper already has.
     Kept { version: u32, location: String },
-    /// Pull this part.
+    /// No longer sent, and refused by helpers.
     Part(u32),
 }
 
-/// A request that follows [`Ask::Kept`]. Earlier releases know only `Part`, and refuse the others.
+/// A request that follows [`Ask::Kept`].
 #[derive(Debug, Serialize, serde::Deserialize)]
 pub(super) enum Job {
-    /// [`Ask::Part`].
-    Part(u32),
     /// Pull these parts, and send an [`Answer::Pulled`] for each. Those in the `damaged` files are downloaded again.
     Parts { indices: Vec<usize>, damaged: Vec<usize> },
     /// Asks which of these blobs the helper has. [`Answer::Kept`] lists their positions.
@@ -74,7 +72,7 @@ pub fn encode(message: &impl Serialize) -> Frame {
     Frame { header: Bytes::new(), payload: cbor::to_vec(message).expect("messages are plain data").into() }
 }
 
-/// The frame header that asks for exact weights without slices. Earlier releases ignore it and make slices.
+/// The frame header that asks for exact weights without slices.
 const EXACT_ONLY: &[u8] = b"exact";
 /// Suffix of the greeting's frame header on every stream but the first. It tells the helper not to list its parts
 /// again.
@@ -96,7 +94,7 @@ pub(crate) fn wants_kept(frame: &Frame) -> bool {
     !frame.header.ends_with(FURTHER)
 }
 
-/// Encodes [`Answer::Came`]. A retry notice, if any, goes in the frame's header, which earlier releases ignore.
+/// Encodes [`Answer::Came`]. A retry notice, if any, goes in the frame's header.
 pub(crate) fn encode_came(bytes: u64, wait: Option<String>) -> Frame {
     Frame { header: wait.unwrap_or_default().into(), ..encode(&Answer::Came(bytes)) }
 }
@@ -139,7 +137,7 @@ mod tests {
     fn disk_space_is_carried_in_the_frame_header() {
         let frame = encode_kept(vec![1], 1 << 40);
         assert_eq!((decode(&frame), space_in(&frame)), (Ok(Answer::Kept(vec![1])), Some(1 << 40)));
-        assert_eq!(space_in(&encode(&Answer::Kept(vec![1]))), None, "an earlier release does not say");
+        assert_eq!(space_in(&encode(&Answer::Kept(vec![1]))), None);
     }
 
     #[test]
@@ -151,7 +149,6 @@ mod tests {
         }
         let ask = Ask::Kept { version: VERSION, location: "hf://a/b".into() };
         assert_eq!(decode::<Ask>(&encode(&ask)), Ok(ask));
-        assert!(matches!(decode(&encode(&Ask::Part(3))), Ok(Job::Part(3))), "an earlier release is still helped");
         assert!(decode::<Ask>(&encode(&Answer::Came(3))).is_err());
     }
 }
