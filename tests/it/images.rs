@@ -109,8 +109,10 @@ async fn check_chat(mesh: &Mesh, entry: usize, alone: &Client, seed: u8) -> Valu
     let [whole, mut file] = [seed; 2].map(|seed| test_png(90, 60, seed));
     file[60..100].fill(0xff);
     let damaged = request(json!([image(&whole), image(&file)]), 8);
-    let error = format!("{:#}", entry.complete(damaged).await.unwrap_err());
+    let error = format!("{:#}", entry.complete(damaged.clone()).await.unwrap_err());
     assert!(error.contains("image 2 of 2"), "{error}");
+    // It does not fail the next turn.
+    compare(&entry, alone, next_turn(damaged, seed)).await;
     first.usage
 }
 
@@ -170,6 +172,15 @@ async fn stages_see_images_like_one_node_and_cache_them_in_memory_and_on_disk() 
     let (mut mesh, (_alone, alone)) = staged("qwen3-vl-moe").await;
     let reply = compare(&client(&mesh, 0), &alone, question(0, 200)).await;
     assert!(reply.usage["coel"]["accepted_tokens"].as_u64() > Some(0), "{}", reply.usage);
+    // At least one of these prompts has a cached prefix that ends inside its image, whose rows another entry node lacks.
+    for digits in [40, 51, 62] {
+        let text = json!({"type": "text", "text": "7".repeat(digits)});
+        let (body, before) = (request(json!([text, image(&test_png(90, 60, digits as u8))]), 1), encoded(&mesh).await);
+        for entry in 0..2 {
+            compare(&client(&mesh, entry), &alone, body.clone()).await;
+        }
+        assert_eq!(encoded(&mesh).await, before + 1);
+    }
     check_disk(&mut mesh, &alone, 0, Goal::STAGED.at_once()).await;
 }
 
@@ -232,5 +243,45 @@ async fn a_standby_takes_over_a_bidirectional_image_without_encoding_it() {
         assert!(attempt < ATTEMPTS, "no kill interrupted the request: {}", reply.usage);
         mesh.node(first).start(&Start::Again).await.unwrap();
         stages::wait_for(&mut mesh, Goal::REPLICATED).await.unwrap();
+    }
+}
+
+/// The draft model gets an image's placeholders without their rows, and its positions differ under M-RoPE.
+#[tokio::test]
+async fn a_draft_model_does_not_change_a_reply_about_images() {
+    let _turn = turn().await;
+    let model = path("qwen3-vl-moe");
+    let mut node = spec("a", MEMORY_BYTES, &shares(&model));
+    node.flags.extend(["--draft".into(), model.clone().into()]);
+    let ((mesh, _), (_alone, alone)) =
+        tokio::join!(mesh(&model, Split::Auto, vec![node], Goal::SERVING.at_once()), alone("qwen3-vl-moe"));
+    let mut drafted = 0;
+    for body in [question(0, 40), next_turn(question(0, 40), 1)] {
+        drafted += compare(&client(&mesh, 0), &alone, body).await.usage["coel"]["drafted_tokens"].as_u64().unwrap_or(0);
+    }
+    assert!(drafted > 0);
+    assert_eq!(encoded(&mesh).await, 2);
+}
+
+#[tokio::test]
+async fn gemma_sees_all_280_tokens_of_an_image_alone_and_in_stages() {
+    let _turn = turn().await;
+    let model = tempfile::tempdir().unwrap();
+    for file in fs::read_dir(path("gemma4")).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), model.path().join(file.file_name())).unwrap();
+    }
+    // The default is the published processor's budget.
+    fs::remove_file(model.path().join("processor_config.json")).unwrap();
+    let (mesh, alone) = tokio::join!(
+        start(model.path(), Split::Layers, &[MEMORY_BYTES; 2], Goal::STAGED.at_once()),
+        start(model.path(), Split::Auto, &[MEMORY_BYTES], Goal::SERVING.at_once()),
+    );
+    let (entry, alone) = (client(&mesh, 0), client(&alone, 0));
+    // Both images start beyond the sliding window, and at least one of them overlaps ten pages.
+    for digits in [100, 116] {
+        let text = json!({"type": "text", "text": "7".repeat(digits)});
+        let without = alone.complete(request(json!([text]), 1)).await.unwrap().usage["prompt_tokens"].as_u64().unwrap();
+        let reply = compare(&entry, &alone, request(json!([text, image(&test_png(120, 84, 0))]), 4)).await;
+        assert_eq!(reply.usage["prompt_tokens"], without + 280 + 2, "an image has a marker at each end");
     }
 }

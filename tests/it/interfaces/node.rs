@@ -69,6 +69,7 @@ pub async fn exposed() -> Interfaces {
     }
     found.command("weights export", "", &[folder.path().join("export").as_os_str(), on_node[0], on_node[1]]).await;
     found.metrics(&get(&format!("{api}/metrics")).await.1);
+    found.encoder_routes(&api, &data).await;
     node.kill();
     found.local_commands(&model, folder.path()).await;
     found.0
@@ -152,6 +153,26 @@ impl Found {
             let mut body = body.clone();
             body[field] = prompt;
             self.request(&format!("POST /api/{path}"), client.post(format!("{api}/api/{path}")).json(&body)).await;
+        }
+    }
+
+    async fn encoder_routes(&mut self, api: &str, data: &Path) {
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        for name in ["bert", "bert-reranker"] {
+            let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/encoder/tests/text").join(name);
+            let args = [model.as_os_str(), "--data".as_ref(), data.as_os_str()];
+            self.command("model import", &format!("--name {name}"), &args).await;
+        }
+        for (path, body) in [
+            ("/v1/embeddings", json!({"model": "bert", "input": "a"})),
+            ("/api/embed", json!({"model": "bert", "input": "a"})),
+            ("/api/embeddings", json!({"model": "bert", "prompt": "a"})),
+            (
+                "/v1/rerank",
+                json!({"model": "bert-reranker", "query": "a", "documents": ["b"], "return_documents": true}),
+            ),
+        ] {
+            self.request(&format!("POST {path}"), client.post(format!("{api}{path}")).json(&body)).await;
         }
     }
 

@@ -1,37 +1,39 @@
 //! Reads and decompresses request bodies within limits.
 //!
-//! Invariants: no body exceeds [`BODY_BYTES_MAX`], compressed or not, or stalls for [`BODY_TIMEOUT`]; large bodies
-//! share a bounded amount of memory (see `memory`); a slow upload is rejected while others wait for that memory; and
-//! small bodies never wait for large ones. The module does not interpret bodies.
+//! Invariants: no body takes more than [`BODY_BYTES_MAX`], compressed or not, or stalls for [`BODY_TIMEOUT`]; large
+//! bodies share a bounded amount of memory (see `memory`); a slow upload is rejected while others wait for that memory;
+//! and small bodies are read without waiting for large ones. Only `buffer` changes a body.
 
+mod buffer;
 pub(super) mod memory;
 
 use std::borrow::Cow;
-use std::io::Read;
+use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, EXPECT};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::connections::Answering;
 use super::error::ApiError;
 use super::media_type::JsonType;
+use buffer::Buffer;
 use coel_base::system::run_blocking;
 use memory::Arrival;
 pub(super) use memory::{Size, Turn, Turns};
 
-/// Maximum size of a request body. It is large because agents resend all screenshots of their session with every
-/// request.
+/// Maximum size of a request body in memory. A longer one loses its oldest images.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
-/// An oversized body is drained up to this length, so that a client that sends all of it can still read the error.
-const BODY_BYTES_DISCARDED: usize = BODY_BYTES_MAX + (8 << 20);
-/// The same limit for an oversized body that has a `Content-Length`. Such a body is drained without buffering.
-const ANNOUNCED_BYTES_DISCARDED: usize = 1 << 30;
+/// Maximum size of a body with all its images, which clients resend with every request.
+pub(super) const UPLOAD_BYTES_MAX: usize = 1 << 30;
+/// This much more of an oversized body is drained, so that a client that sends all of it can still read the error. A
+/// body with a `Content-Length` is drained to its end.
+const DISCARDED_BYTES: usize = 8 << 20;
 /// Bodies up to this length, which includes most chats, bypass the memory accounting.
 const SMALL_BYTES: usize = 64 << 10;
 /// The bytes that a large upload must deliver in each [`PACE`] while another one waits for memory.
@@ -53,16 +55,11 @@ pub(super) async fn read<T: Send + 'static>(
     let json = JsonType::parse(&header(request.headers(), &CONTENT_TYPE))?;
     let encoding = ContentEncoding::of(request.headers())?;
     let announced = header(request.headers(), &CONTENT_LENGTH).parse::<usize>().ok();
-    if let Some(length) = announced.filter(|length| *length > BODY_BYTES_MAX) {
-        // A client that sends `Expect` waits for the response before it sends the body.
-        if length <= ANNOUNCED_BYTES_DISCARDED && !request.headers().contains_key(EXPECT) {
-            let discard = request.into_body().into_data_stream().try_for_each(async |_| Ok(()));
-            let _ = timeout(BODY_TIMEOUT, discard).await;
-        }
+    if announced.is_some_and(|length| length > UPLOAD_BYTES_MAX) {
         return Err(too_large());
     }
     let answering = request.extensions().get::<Answering>().cloned();
-    let (body, arrival) = collect(request.into_body(), turns, BODY_TIMEOUT).await?;
+    let (body, arrival) = collect(request.into_body(), turns, encoding, BODY_TIMEOUT).await?;
     if let Some(answering) = answering {
         answering.begin();
     }
@@ -104,10 +101,25 @@ pub(super) async fn expand<T: Send + 'static>(
     run_blocking(move || Ok((work()?, Some(turn)))).await
 }
 
+/// Runs `work` with the parsing lock, unless its `bytes` do not fit in memory beside the parsed body.
+pub(super) async fn run_if_fits(turns: &Turns, turn: &mut Turn, bytes: u64, work: impl FnOnce() + Send + 'static) {
+    let is_large = turn.is_some();
+    let lock = if let Some(lock) = turn.take() { lock } else { turns.parse().await };
+    *turn = run_blocking(move || {
+        if bytes <= lock.size.spare_bytes() as u64 {
+            work();
+        }
+        is_large.then_some(lock)
+    })
+    .await;
+}
+
 fn too_large() -> ApiError {
     let message = format!(
-        "the request body is larger than {BODY_BYTES_MAX} bytes ({} MiB): shorten the prompt, or leave out images and files",
-        BODY_BYTES_MAX >> 20
+        "the request body is larger than {BODY_BYTES_MAX} bytes ({} MiB), or {} GiB with its older images: shorten \
+         the prompt, or leave out images and files",
+        BODY_BYTES_MAX >> 20,
+        UPLOAD_BYTES_MAX >> 30
     );
     ApiError::refused(StatusCode::PAYLOAD_TOO_LARGE, message).code("body_too_large")
 }
@@ -134,10 +146,16 @@ impl Pace {
 }
 
 /// Receives a body, and returns it with its memory reservation. Each pause must be shorter than `stall`.
-async fn collect(body: Body, turns: &Turns, stall: Duration) -> Result<(Vec<u8>, Arrival), ApiError> {
+async fn collect(
+    body: Body,
+    turns: &Turns,
+    encoding: ContentEncoding,
+    stall: Duration,
+) -> Result<(Vec<u8>, Arrival), ApiError> {
     let timed_out = |message: String| ApiError::refused(StatusCode::REQUEST_TIMEOUT, message);
+    let announced = body.size_hint().lower() as usize;
     let mut frames = body.into_data_stream();
-    let (mut body, mut arrival) = (Vec::new(), Arrival::Small);
+    let (mut body, mut arrival) = (Buffer::default(), Arrival::Small);
     let (mut length, mut pace) = (0, Pace { since: Instant::now(), length: 0 });
     loop {
         let is_small = matches!(arrival, Arrival::Small);
@@ -152,23 +170,29 @@ async fn collect(body: Body, turns: &Turns, stall: Duration) -> Result<(Vec<u8>,
         let Some(frame) = frame else { break };
         let frame = frame.map_err(|error| ApiError::request(format!("the request body could not be read: {error}")))?;
         length += frame.len();
-        if length > BODY_BYTES_DISCARDED {
-            break;
-        }
-        if length > BODY_BYTES_MAX {
-            (body, arrival) = Default::default();
-            continue;
-        }
-        if turns.grow(&mut arrival, length).await || is_small {
+        if turns.grow(&mut arrival, length.min(BODY_BYTES_MAX)).await || is_small {
             pace = Pace { since: Instant::now(), length };
         }
-        body.extend_from_slice(&frame);
+        // Images cannot be dropped from compressed bytes.
+        if (length > BODY_BYTES_MAX && encoding != ContentEncoding::Plain) || body.write_all(&frame).is_err() {
+            drop((body, arrival));
+            let end = announced.max(length + DISCARDED_BYTES);
+            let discard = async {
+                while length <= end
+                    && let Some(Ok(frame)) = frames.next().await
+                {
+                    length += frame.len();
+                }
+            };
+            let _ = timeout(stall, discard).await;
+            return Err(too_large());
+        }
     }
-    if length <= BODY_BYTES_MAX { Ok((body, arrival)) } else { Err(too_large()) }
+    Ok((body.bytes, arrival))
 }
 
 /// The `Content-Encoding` of a body.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 enum ContentEncoding {
     Plain,
     Gzip,
@@ -191,15 +215,17 @@ impl ContentEncoding {
     }
 
     fn decompress(self, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
-        let (decoder, name): (Box<dyn Read>, _) = match self {
+        let (mut decoder, name): (Box<dyn Read>, _) = match self {
             Self::Plain => return Ok(body),
             Self::Gzip => (Box::new(MultiGzDecoder::new(&body[..])), "gzip"),
             Self::Deflate => (Box::new(ZlibDecoder::new(&body[..])), "deflate"),
         };
-        let mut plain = Vec::new();
-        let read = decoder.take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut plain);
-        read.map_err(|error| ApiError::request(format!("the request body is not valid {name}: {error}")))?;
-        if plain.len() > BODY_BYTES_MAX { Err(too_large()) } else { Ok(plain) }
+        let mut plain = Buffer::default();
+        match io::copy(&mut decoder, &mut plain) {
+            Ok(_) => Ok(plain.bytes),
+            Err(error) if error.kind() == ErrorKind::WriteZero => Err(too_large()),
+            Err(error) => Err(ApiError::request(format!("the request body is not valid {name}: {error}"))),
+        }
     }
 }
 
@@ -212,6 +238,7 @@ mod tests {
     use axum::body::Bytes;
     use futures::stream;
 
+    use super::ContentEncoding::Plain;
     use super::*;
 
     fn spaces(length: usize) -> Result<Bytes, std::io::Error> {
@@ -225,8 +252,8 @@ mod tests {
         turns.grow(&mut taken[0], BODY_BYTES_MAX).await;
         turns.grow(&mut taken[1], memory::ARRIVING_BYTES - SMALL_BYTES - 1).await;
         let begun = || stream::iter([spaces(SMALL_BYTES + 1)]);
-        let silent = collect(Body::from_stream(begun().chain(stream::pending())), &turns, BODY_TIMEOUT);
-        let (silent, next) = futures::join!(silent, collect(Body::from_stream(begun()), &turns, BODY_TIMEOUT));
+        let silent = collect(Body::from_stream(begun().chain(stream::pending())), &turns, Plain, BODY_TIMEOUT);
+        let (silent, next) = futures::join!(silent, collect(Body::from_stream(begun()), &turns, Plain, BODY_TIMEOUT));
         assert!(silent.is_err_and(|refused| refused.status == 408 && refused.message.contains("others wait")));
         assert_eq!(next.unwrap().0.len(), SMALL_BYTES + 1);
     }
@@ -241,8 +268,9 @@ mod tests {
                 spaces(1)
             })
         };
-        assert_eq!(collect(Body::from_stream(slow()), &turns, stall).await.unwrap().0.len(), 20);
-        let refused = collect(Body::from_stream(slow().chain(stream::pending())), &turns, stall).await.unwrap_err();
+        assert_eq!(collect(Body::from_stream(slow()), &turns, Plain, stall).await.unwrap().0.len(), 20);
+        let refused =
+            collect(Body::from_stream(slow().chain(stream::pending())), &turns, Plain, stall).await.unwrap_err();
         assert!(refused.status == 408 && refused.message.contains("stalled"), "{refused:?}");
     }
 }

@@ -79,6 +79,11 @@ impl Fields {
         self.left.get(name).cloned().unwrap_or_default()
     }
 
+    /// The items of an array field, which stays unread.
+    pub fn peek_items(&self, name: &str) -> &[Value] {
+        self.left.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    }
+
     /// Whether the field is present, even if its value is `null`.
     pub fn contains(&self, name: &str) -> bool {
         self.left.contains_key(name)

@@ -1,8 +1,8 @@
 //! Reads the images of a request, in any dialect. `omission` fits them to the context.
 //!
 //! An image becomes a reference in its message's text, and its file travels beside the prompt. Invariants: only data in
-//! the request is read, never a URL or a path; only an image's header is decoded here; and a tool's image that cannot
-//! be read becomes a placeholder, because it stays in the agent's history.
+//! the request is read, never a URL or a path; and an unreadable image from a tool or an earlier message becomes a
+//! placeholder, because it stays in the client's history.
 
 mod omission;
 
@@ -48,17 +48,22 @@ pub(super) type TakesImages<'a> = &'a dyn Fn(Option<&str>) -> bool;
 pub(super) struct Images {
     pub are_taken: bool,
     pub files: ChatImages,
-    /// The request field of each file.
-    paths: Vec<String>,
+    /// The request field of each file, and whether the request fails if it is damaged.
+    paths: Vec<(String, bool)>,
+    /// The path of the last message that the model is to reply to, or that of `/api/generate`'s images.
+    newest: String,
     /// Entries for `coel.ignored`.
-    unreadable: Vec<String>,
+    omitted: Vec<String>,
 }
 
 impl Images {
     /// No images yet, for the model that the request names.
     pub fn new(request: &Fields, takes_images: TakesImages<'_>) -> Self {
         let are_taken = takes_images(request.peek("model").as_str().filter(|name| !name.is_empty()));
-        Self { are_taken, ..Self::default() }
+        let asks = |message: &Value| !matches!(message["role"].as_str(), Some("assistant" | "system" | "developer"));
+        let newest = |field| Some(format!("{field}[{}]", request.peek_items(field).iter().rposition(asks)?));
+        let newest = newest("messages").or_else(|| newest("input"));
+        Self { are_taken, newest: newest.unwrap_or_else(|| "images".into()), ..Self::default() }
     }
 
     /// The text that stands for a content part. `None` unless it is an image and the model takes images.
@@ -87,19 +92,20 @@ impl Images {
     /// The text that stands for the image in `source`, which is Base64 or a data URL.
     ///
     /// # Errors
-    /// 400 past [`RECEIVED_MAX`], or for an unreadable image that is not from a tool.
+    /// 400 past [`RECEIVED_MAX`], or for an unreadable image in the user's newest message.
     pub fn read(&mut self, source: &str, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
-        if self.paths.len() + self.unreadable.len() == RECEIVED_MAX {
+        if self.paths.len() + self.omitted.len() == RECEIVED_MAX {
             let message = format!("a request may have at most {RECEIVED_MAX} images: leave out the oldest ones");
             return Err(ApiError::field(path, message).code("context_length_exceeded"));
         }
+        let is_required = !is_from_tool && path.starts_with(&self.newest);
         match decode(source) {
             Ok(image) => {
-                self.paths.push(path.to_owned());
+                self.paths.push((path.to_owned(), is_required));
                 Ok(self.files.add(image))
             }
-            Err(reason) if is_from_tool => {
-                self.unreadable.push(omitted(path, &reason));
+            Err(reason) if !is_required || source == PLACEHOLDER => {
+                self.omitted.push(omitted(path, &reason));
                 Ok(PLACEHOLDER.into())
             }
             Err(reason) => Err(ApiError::field(path, format!("`{path}`: {reason}")).code("invalid_image")),
@@ -127,10 +133,18 @@ pub(super) fn is_image(part: &Value) -> bool {
     match part["type"].as_str() {
         Some("image" | "image_url" | "input_image") => true,
         Some("file" | "input_file") => {
-            first_string(part, &FILE_SOURCES).is_some_and(|it| it.starts_with("data:image/"))
+            first_string(part, &FILE_SOURCES).is_some_and(|it| it.starts_with("data:image/") || it == PLACEHOLDER)
         }
         _ => false,
     }
+}
+
+/// Whether a JSON string under `key`, both still escaped, is an image's data in any dialect.
+pub(super) fn is_image_data(key: &[u8], text: &[u8]) -> bool {
+    // A data URL, or the signature of a PNG, JPEG, WebP or GIF file in Base64.
+    const STARTS: [&str; 7] = ["data:image", "iVBOR", "/9j/", r"\/9j\/", "_9j_", "UklGR", "R0lGOD"];
+    matches!(key, b"url" | b"image_url" | b"data" | b"image" | b"images" | b"file_data")
+        && STARTS.iter().any(|start| text.starts_with(start.as_bytes()))
 }
 
 /// The data or URL in an image part, which is empty if it has neither.
@@ -149,6 +163,9 @@ fn omitted(path: &str, reason: &str) -> String {
 
 fn decode(source: &str) -> Result<Image, String> {
     const REMEDY: &str = "send the file itself in Base64, as in data:image/png;base64,DATA";
+    if source == PLACEHOLDER {
+        return Err("the request body is too large".into());
+    }
     let data = match source.trim().split_once(':') {
         Some((scheme, url)) if scheme.eq_ignore_ascii_case("data") => url.split_once(',').unwrap_or_default().1,
         Some(_) => return Err(format!("coel does not fetch URLs or open files: {REMEDY}")),

@@ -92,6 +92,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         }
     }
     let continues = fields.string("previous_response_id")?.is_some();
+    let images = Images::new(&fields, takes_images);
     let given = match fields.take("input") {
         None if continues => Vec::new(),
         None => return Err(missing("input", "give a text, or a list of items")),
@@ -100,7 +101,6 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         Some(other) => return Err(mistyped("input", &other, "a string or an array of items")),
     };
     let mut input = references.expand(given, &fields.ignored);
-    let images = Images::new(&fields, takes_images);
     for item in &mut input {
         items::drop_data(&mut item.value, &mut |_| images.are_taken);
     }

@@ -73,7 +73,11 @@ impl RequestHandles {
         tokens_max: usize,
     ) -> Result<Vec<f32>, ServiceError> {
         let encoders = self.encoders.as_ref().ok_or_else(|| refusal("this node runs no encoders".into()))?;
-        let rows = encoders.encode_image(model, image, tokens_max).await?;
+        let rows = encoders.encode_image(model, image.clone(), tokens_max).await.inspect_err(|error| {
+            if let ServiceError::Invalid { message, .. } = error {
+                image.record_failure(message);
+            }
+        })?;
         // The rows of another tower must not be cached under this one's keys.
         if tower
             .zip(self.tower(model))

@@ -6,10 +6,11 @@
 //! | Step | Memory |
 //! |---|---|
 //! | Receiving | A pool that is reserved as bytes arrive, plus a reserve for one whole body if the pool is exhausted |
-//! | Decompressing, parsing and expanding references, until the prompt is tokenized | One body at a time |
+//! | Decompressing, parsing, expanding references and verifying images, until the prompt is tokenized | One body at a time |
 //! | Waiting for a model to load, or held by a reply, as images and embeddings are | A second pool |
 //!
-//! Small bodies are not counted and never wait for large ones. The connection limit bounds their memory.
+//! Small bodies are not counted and wait for large ones only to verify an image. The connection limit bounds their
+//! memory.
 
 use std::ops::Add;
 use std::sync::Arc;
@@ -83,6 +84,11 @@ impl Size {
     /// The memory of the parsed value.
     pub fn parsed_bytes(self) -> usize {
         self.bytes + self.values * VALUE_BYTES
+    }
+
+    /// The memory for parsing that the parsed value leaves.
+    pub(super) fn spare_bytes(self) -> usize {
+        PARSING_BYTES.saturating_sub(self.parsed_bytes())
     }
 
     /// Refuses a body that is too long, or whose parsed keys and values would not fit in memory together with its text

@@ -1,13 +1,13 @@
-//! Omits the oldest images of a prompt that has too many, and lists them in `coel.ignored`.
+//! Omits damaged images and the oldest ones of a prompt that has too many, and lists them in `coel.ignored`.
 //!
 //! Omitting an image invalidates the prefix cache from its position on. Images are therefore omitted several at a time,
 //! so that the following turns of the conversation omit the same ones.
 
-use coel_model::internal::ChatImages;
+use coel_model::internal::image::Image;
 
 use super::{Images, PLACEHOLDER, omitted};
 use crate::http::answer::{Target, prompt_tokens_max};
-use crate::http::body::Turn;
+use crate::http::body::{self, Turn, Turns};
 use crate::http::ignored::abridge;
 use crate::http::openai::Asked;
 use crate::service::{ModelState, Prompt, Service, ServiceError};
@@ -16,11 +16,24 @@ use crate::service::{ModelState, Prompt, Service, ServiceError};
 pub(in crate::http) const IMAGES_MAX: usize = 64;
 
 impl Images {
-    /// Omits the images beyond [`IMAGES_MAX`], and lists those that could not be read.
-    pub fn limit(&mut self, asked: &mut Asked) {
-        asked.ignored.append(&mut self.unreadable);
+    /// Omits the images beyond [`IMAGES_MAX`] and the damaged ones, and lists those that could not be read.
+    ///
+    /// An image that is too large to be verified here is omitted once the tower has failed on it.
+    pub async fn limit(&mut self, turns: &Turns, (asked, turn): (&mut Asked, &mut Turn)) {
+        asked.ignored.append(&mut self.omitted);
         let counts = self.counts(asked);
         self.omit(asked, counts.rounded(counts.all.saturating_sub(IMAGES_MAX)));
+        for index in 0..self.paths.len() {
+            if let Some(image) = self.optional(index).filter(|image| image.verdict().is_none()).cloned() {
+                body::run_if_fits(turns, turn, image.decode_bytes(), move || image.verify()).await;
+            }
+        }
+        self.omit(asked, 0);
+    }
+
+    /// The image at `index`, unless damage to it fails the request.
+    fn optional(&self, index: usize) -> Option<&Image> {
+        self.files.get(index).filter(|_| !self.paths[index].1)
     }
 
     /// Omits images until the prompt leaves space for the reply.
@@ -56,7 +69,7 @@ impl Images {
         let (mut low, mut high, mut tried) = (0, counts.all - 1, 0);
         while low < high {
             let mut prompt = asked.prompts[0].clone();
-            let (files, _) = self.without_oldest(&mut prompt, tried);
+            let files = self.without_oldest(&mut prompt, tried).files;
             match service.count_with_images(&target.id, &target.pinned_id, prompt, files).await {
                 // An image of the current turn matters more than space for a long reply.
                 Ok(tokens) if tokens <= limit || tokens < context && tried >= counts.earlier => high = tried,
@@ -71,28 +84,32 @@ impl Images {
     /// Omits the oldest `count` images, and frees the files that the prompt no longer refers to.
     pub fn omit(&mut self, asked: &mut Asked, count: usize) {
         if let Some(prompt) = asked.prompts.first_mut().filter(|_| !self.files.is_empty()) {
-            (self.files, self.paths) = self.without_oldest(prompt, count);
-            asked.ignored.extend(self.paths.drain(..count).map(|path| omitted(&path, "too many images")));
+            *self = self.without_oldest(prompt, count);
+            asked.ignored.append(&mut self.omitted);
         }
         abridge(&mut asked.ignored);
     }
 
-    /// Replaces the first `count` images with placeholders. Returns the files of the others, and the paths of all.
-    fn without_oldest(&self, prompt: &mut Prompt, count: usize) -> (ChatImages, Vec<String>) {
+    /// Replaces the first `count` images and those known to be damaged with placeholders, and returns the others.
+    fn without_oldest(&self, prompt: &mut Prompt, count: usize) -> Self {
         let texts = match prompt {
             Prompt::Chat(chat) => chat.messages.iter_mut().map(|message| &mut message.content).collect(),
             Prompt::Text(text) => vec![text],
             Prompt::Tokens(_) => Vec::new(),
         };
-        let (mut kept, mut paths) = (ChatImages::default(), Vec::new());
+        let mut kept = Self { are_taken: self.are_taken, ..Self::default() };
         for text in texts {
             *text = self.files.replace(text, |index| {
-                paths.push(self.paths[index].clone());
-                let image = self.files.get(index).filter(|_| paths.len() > count);
-                image.map_or_else(|| PLACEHOLDER.into(), |image| kept.add(image.clone()))
+                let damage = self.optional(index).and_then(|image| image.verdict()?.err()).map(|it| it.to_string());
+                if let Some(image) = self.files.get(index).filter(|_| damage.is_none() && kept.omitted.len() >= count) {
+                    kept.paths.push(self.paths[index].clone());
+                    return kept.files.add(image.clone());
+                }
+                kept.omitted.push(omitted(&self.paths[index].0, damage.as_deref().unwrap_or("too many images")));
+                PLACEHOLDER.into()
             });
         }
-        (kept, paths)
+        kept
     }
 
     fn counts(&self, asked: &Asked) -> Counts {

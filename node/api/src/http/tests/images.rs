@@ -4,6 +4,7 @@ use coel_model::internal::image::test_png;
 use data_encoding::{BASE64, BASE64_MIME, BASE64URL_NOPAD};
 
 use super::*;
+use crate::http::body::BODY_BYTES_MAX;
 use crate::http::images::IMAGES_MAX;
 use crate::http::responses::store::IMAGE_BYTES_MAX;
 
@@ -160,4 +161,41 @@ async fn a_stored_response_keeps_its_newest_images() {
         assert_eq!(texts(&direct).concat().replace("Hi", "").replace("Parisé!", ""), expected);
     }
     assert!(reply["coel"]["ignored"][0].as_str().unwrap().starts_with("previous_response_id[0].content[0]"), "{reply}");
+}
+
+#[tokio::test]
+async fn a_damaged_image_from_a_tool_or_an_earlier_message_is_omitted() {
+    let direct = Direct::strict(vision(None));
+    for (seed, path) in (0..).zip(DIALECTS) {
+        let mut file = test_png(90, 60, seed);
+        file[60..100].fill(0xff);
+        let (damaged, yes) = (BASE64.encode(&file), json!({"role": "assistant", "content": "Yes"}));
+        for (turns, cause) in [
+            (vec![result(path, &damaged)], "cannot be decoded"),
+            (vec![showing(path, &damaged), yes], "cannot be decoded"),
+            // Chat apps keep a message that got an error.
+            (vec![showing(path, &damaged)], "cannot be decoded"),
+            (vec![showing(path, "aGk=")], "not a PNG"),
+        ] {
+            let reply = direct.reply(path, &body(path, &[turns, vec![showing(path, &png(2))]].concat())).await;
+            let [entry] = &reply["coel"]["ignored"].as_array().unwrap()[..] else { panic!("{reply}") };
+            assert!(entry.as_str().unwrap().contains(cause), "{entry}");
+            assert_eq!(texts(&direct).concat().replace("Yes", ""), "[image omitted]Hi<2>Hi", "{path}");
+        }
+        // The service reports damage in the newest message.
+        direct.reply(path, &body(path, &[showing(path, &damaged)])).await;
+        assert_eq!(texts(&direct), ["<90>Hi"]);
+    }
+}
+
+#[tokio::test]
+async fn a_body_past_the_limit_loses_its_oldest_images() {
+    let (direct, large) = (Direct::strict(vision(None)), large_png(1, BODY_BYTES_MAX - 1024));
+    for path in DIALECTS {
+        let turns = [showing(path, "LARGE"), showing(path, &large_png(2, 8000))];
+        let sent = body(path, &turns).to_string().replace("LARGE", &large);
+        let (status, reply) = direct.send("POST", path, "application/json", sent.into_bytes()).await;
+        assert!(status == 200 && reply.contains("[0] (the request body is too large; image omitted)"), "{reply}");
+        assert_eq!(texts(&direct).concat(), "[image omitted]Hi<2>Hi", "{path}");
+    }
 }

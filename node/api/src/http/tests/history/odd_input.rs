@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use super::*;
 use crate::http::answer::CALLS_MAX;
 use crate::http::body::memory::MEMORY_BYTES_MAX;
-use crate::http::body::{BODY_BYTES_MAX, BODY_TIMEOUT};
+use crate::http::body::{BODY_BYTES_MAX, BODY_TIMEOUT, UPLOAD_BYTES_MAX};
 use crate::http::embeddings::INPUTS_MAX;
 use crate::http::images::{IMAGES_MAX, RECEIVED_MAX};
 use crate::http::json::NESTING_MAX;
@@ -198,6 +198,7 @@ fn the_manual_states_the_limits() {
     let stated: BTreeMap<_, _> = rows.filter_map(|(name, rest)| Some((name, rest.split_once(" |")?.0))).collect();
     for (name, value) in [
         ("Request body", format!("{} MiB", BODY_BYTES_MAX >> 20)),
+        ("Request body with its omitted images", format!("{} GiB", UPLOAD_BYTES_MAX >> 30)),
         ("Memory of all bodies in flight", format!("{} MiB", MEMORY_BYTES_MAX >> 20)),
         ("Stored responses", format!("{} MiB", STORE_BYTES_MAX >> 20)),
         ("Conversation of a stored response", format!("{} MiB", CONVERSATION_BYTES_MAX >> 20)),
