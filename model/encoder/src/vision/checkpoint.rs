@@ -19,7 +19,7 @@ impl TowerConfig {
         let whole = parse("config.json")?;
         let vision = Settings { name: "vision_config", values: whole.values["vision_config"].clone() };
         let family = match whole.values["model_type"].as_str().filter(|_| vision.values.is_object()) {
-            Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe" | "qwen4_exp") => qwen,
+            Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe" | "qwen4" | "qwen4_moe" | "qwen4_exp") => qwen,
             Some("idefics3") => idefics,
             Some("gemma4") => gemma,
             Some(other) => return Err(format!("coel does not support the vision tower of {other:?} models")),
