@@ -241,7 +241,7 @@ mod tests {
     use super::ContentEncoding::Plain;
     use super::*;
 
-    fn spaces(length: usize) -> Result<Bytes, std::io::Error> {
+    fn spaces(length: usize) -> io::Result<Bytes> {
         Ok(vec![b' '; length].into())
     }
 
