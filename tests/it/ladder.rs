@@ -17,7 +17,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{QUESTION, coel_at, fixture, launcher, lone_node, post, run, turn, unloaded, until};
+use crate::support::{QUESTION, coel_at, fixture, launcher, lone_node, post, run, spec, turn, unloaded, until};
 
 const REPOSITORY: &str = "coel/tiny-GGUF";
 
@@ -117,6 +117,23 @@ async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_w
     ask(&mesh).await;
     let status = until(&mut mesh, 0, "they step down", |it| it.nodes.len() == 1 && share(it, Q4) > 0.1).await;
     assert_eq!(pulled["id"], status.model.unwrap().id);
+}
+
+#[tokio::test]
+async fn a_single_file_is_calibrated_only_once_a_member_has_a_lossy_wire() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let file = write(mesh.folder(), "tiny-Q8_0.gguf", &converted(Some(Encoding::Q8_0)));
+    let (data, log) = (mesh.nodes()[0].data(), mesh.nodes()[0].log());
+    let is_calibrated = || std::fs::read_to_string(&log).unwrap().contains("calibrated");
+    json_of(&data, &["model", "import", file.to_str().unwrap()]).await;
+    ask(&mesh).await;
+    let status = json_of(&data, &["status"]).await;
+    assert!(!status["progress"].to_string().contains("calibrating") && !is_calibrated(), "{status}");
+
+    let (invite, flags) = (mesh.invite(1).await.unwrap(), ["--fuse", "auto"].map(Into::into).into());
+    mesh.join(vec![NodeSpec { flags, ..spec("b") }], &invite).await.unwrap();
+    until(&mut mesh, 0, "the importer calibrates", |_| is_calibrated()).await;
 }
 
 #[tokio::test]

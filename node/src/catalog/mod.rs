@@ -1,6 +1,7 @@
 //! Tracks this node's known models, its imports, the holders of each part, and remote checkpoints.
 
 pub(crate) mod blob_users;
+pub(crate) mod calibration;
 pub mod cloud;
 pub(crate) mod encoder_files;
 pub(crate) mod encoders;

@@ -342,6 +342,11 @@ impl NodeConfig {
         self.kl_budget
     }
 
+    /// Whether the node rounds activations, or lets a model's calibration choose how to reduce them.
+    pub(crate) fn needs_wire_costs(&self) -> bool {
+        self.kl_budget.is_some() || self.quality != WireMode::EXACT || self.lossy.is_auto(self.quality.into())
+    }
+
     /// Whether the node gives up experts while other programs load the machine.
     pub fn sheds(&self) -> bool {
         self.sheds

@@ -1,6 +1,6 @@
 //! Measures a model's experts and wire precisions on the built-in text, holding one expert at a time.
 
-use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT, WINDOW_TOKENS};
+use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
 use coel_model::tools::survey::{self, Calibration, Survey, SurveySource};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::internal::table_layer;
@@ -19,11 +19,6 @@ use crate::base::system::trim_heap;
 use crate::catalog::registry::ModelMeta;
 
 pub(super) const STEP: &str = "calibrating, layers";
-/// Extra runs of the first window, which measure wire precisions, fusion and pruning.
-const TRIALS: usize = 6;
-/// Bytes per row element: three f32 values (the residual, its normalized copy and the copy sent to experts) and one f64
-/// sum.
-const VALUE_BYTES: usize = 20;
 // The planner and the calibration must use the same reference error, since the planner scales losses relative to it.
 const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 
@@ -35,15 +30,10 @@ pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
         .collect()
 }
 
-/// An estimate of the memory that [`calibrate`] allocates. The trunk is only mapped.
+/// An estimate of the memory that [`calibrate`] allocates.
 pub(super) fn memory_bytes(meta: &ModelMeta) -> u64 {
     let tokens = meta.text.tokenizer.encode(CALIBRATION_TEXT, true).map_or(0, |tokens| tokens.len());
-    let (hidden, residual) = (meta.config.hidden_size, meta.sizes.spec().residual_width());
-    let ngrams: usize =
-        meta.sizes.spec().layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
-    let row_bytes = hidden * VALUE_BYTES + (residual - hidden + ngrams) * size_of::<f32>();
-    let rows_bytes = (tokens + TRIALS * WINDOW_TOKENS) * row_bytes;
-    rows_bytes as u64 + 2 * meta.sizes.largest_expert_bytes(coel_store::Precision::Exact)
+    crate::catalog::calibration::memory_bytes(&meta.sizes, tokens)
 }
 
 /// Calibrates the model, and returns the measured fields of its registration.

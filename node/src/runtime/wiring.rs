@@ -90,6 +90,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         offer.set_store_only();
     } else {
         offer.set_api(ApiAddress::own(api));
+        offer.set_needs_wire_costs(config.needs_wire_costs());
     }
     let cloud = CloudModels::new(config.data.join("cloud"));
     metrics.watch_cloud({

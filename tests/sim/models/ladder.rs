@@ -1,5 +1,5 @@
-//! A ladder's lifecycle under each split: it serves from the lowest rung, upgrades after calibration, and upgrades
-//! further when a third machine joins.
+//! A ladder's lifecycle under each split: it serves from the lowest rung, upgrades at once, follows the calibration,
+//! and upgrades further when a third machine joins.
 //!
 //! It also runs through random histories with an intermittent cloud.
 
@@ -55,7 +55,7 @@ impl Run {
     async fn climb(&mut self, split: Split, has_outage: bool) -> Result<(), String> {
         self.scene.truth().download_time = Duration::from_millis(100);
         self.scene.truth().machines = vec![Hardware::default(); MACHINES_MAX];
-        self.scene.truth().is_cloud_up = true;
+        self.scene.truth().is_cloud_up = !has_outage;
         self.set_budget(0, MESH_BYTES / 2);
         self.world.create().await;
         self.join(0, MESH_BYTES / 2).await;
@@ -65,22 +65,22 @@ impl Run {
         // Put the weights on disk first, because a simulated import may register a model without them.
         self.scene.truth().machines[0].disk.import(LADDER);
         first.import(LADDER);
-        assert_eq!(self.settles("before the calibration").await?, (0, 0), "{split}");
-
-        self.scene.truth().is_cloud_up = !has_outage;
-        first.operate(vec![catalog::calibration(LADDER)]);
         if has_outage {
             assert_eq!(self.settles("without the cloud").await?, (0, 0), "{split}");
             self.scene.truth().is_cloud_up = true;
         }
-        let (raised, downloaded) = self.settles("after the calibration").await?;
+        let (raised, downloaded) = self.settles("before the calibration").await?;
         let sizes = &catalog::facts(LADDER).sizes;
         let needed = sizes.trunk_bytes(Precision::Q4) + sizes.experts_bytes(Precision::Q4) + raised;
         assert!(raised > 0 && downloaded <= raised + needed / 20, "{split}: {downloaded} bytes for {raised}");
 
+        first.operate(vec![catalog::calibration(LADDER)]);
+        let (refined, total) = self.settles("after the calibration").await?;
+        assert!(total > downloaded && total < downloaded + refined, "{split}: {total} bytes after {downloaded}");
+
         let third = self.join(0, MESH_BYTES / 2).await.ok_or("no invite was issued")?;
         let (more, _) = self.settles("with a third machine").await?;
-        assert!(more > raised + MESH_BYTES / 8, "{split}: {more} bytes after {raised}");
+        assert!(more > refined + MESH_BYTES / 8, "{split}: {more} bytes after {refined}");
 
         self.scene.truth().is_cloud_up = false;
         self.shut_down(third).await;

@@ -1,4 +1,5 @@
-//! Slices and calibrates registered models while they serve, and attaches the results.
+//! Slices and calibrates registered models while they serve, and attaches the results. A model is calibrated only once
+//! a decision needs it.
 //!
 //! The log records the remaining work, so it resumes after a restart and moves to another node if the importer is down.
 //! If two nodes do the same job, the first result wins. One job runs at a time, on its own thread.
@@ -71,7 +72,7 @@ impl Background {
     }
 
     async fn prepare(mut self) {
-        let (mut log, mut known) = (self.importer.view.watch_mesh(), self.importer.registry.subscribe());
+        let mut changes = self.importer.view.changes();
         loop {
             let open = self.open();
             self.failures.retain(|job, _| open.contains_key(job));
@@ -82,9 +83,9 @@ impl Background {
                 continue;
             }
             tokio::select! {
-                Ok(()) = log.changed() => {}
-                Ok(()) = known.changed() => {}
+                true = changes.changed_ignoring_measurements() => {}
                 () = beat::sleep(PERIOD_WAITING), if !open.is_empty() => {}
+                else => std::future::pending().await,
             }
         }
     }
@@ -97,7 +98,7 @@ impl Background {
             let kind = match (preparation.has_slices() && view.lacks_slices(model), preparation.is_urgent) {
                 (true, true) => Kind::UrgentSlices,
                 (true, false) => Kind::Slices,
-                (false, _) => record.details.awaits_calibration().then_some(Kind::Calibration)?,
+                (false, _) => view.needs_calibration(model).then_some(Kind::Calibration)?,
             };
             Some(((kind, model), preparation.clone()))
         });
@@ -223,8 +224,8 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
         let members = Vec::from_iter(view.members_of(model).into_values());
         has_requests |= members.iter().any(|member| member.is_in_use);
         let is_ready = members.iter().any(|member| member.is_ready);
-        // A serving ladder is upgraded to higher rungs only after the background work, so pending upgrades do not count
-        // as loading.
+        // A serving ladder's upgrades do not count as loading. Some wait for the background work, and an early
+        // calibration saves downloads.
         let is_raising = is_ready && record.details.ladder.is_some();
         let is_loading = (!is_raising && members.iter().any(|member| member.bytes_held < member.bytes_assigned))
             || ((record.resident.is_some() || record.wish.is_some()) && !is_ready);
@@ -243,7 +244,7 @@ pub(super) async fn until_loaded(importer: &Importer) {
     loop {
         let now = Instant::now();
         pace.observe(activity(importer).0, false, now);
-        if !pace.rests(Duration::ZERO, now, now) {
+        if !pace.is_loading(now) {
             return;
         }
         beat::sleep(PERIOD).await;

@@ -36,12 +36,17 @@ impl Throttle {
     pub fn observe(&mut self, loads: Option<u64>, has_requests: bool, now: Instant) {
         self.loads =
             loads.map(|progress| self.loads.filter(|(before, _)| *before == progress).unwrap_or((progress, now)));
-        if self.loads.is_some_and(|(_, since)| now < since + STALLED) {
+        if self.is_loading(now) {
             self.loaded_at = Some(now);
         }
         if has_requests {
             self.served_at = Some(now);
         }
+    }
+
+    /// Whether a load is under way and has not stalled.
+    pub fn is_loading(&self, now: Instant) -> bool {
+        self.loads.is_some_and(|(_, since)| now < since + STALLED)
     }
 
     /// Whether work that ran for `worked` and paused at `since` should stay paused.

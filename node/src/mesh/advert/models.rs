@@ -73,6 +73,9 @@ pub(crate) struct ModelAdvert {
     /// The name of each device's kernels. Nodes that call this member's experts include it in their prefix cache keys.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub kernels: BTreeMap<u8, String>,
+    /// Whether the member chooses or reports its wire mode by the model's calibration.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_wire_costs: bool,
     pub progress: Progress,
     pub demand: Demand,
 }

@@ -51,6 +51,7 @@ struct Node {
     /// See [`NodeBudget::space_bytes`].
     space: watch::Sender<Option<u64>>,
     cache_clear: AtomicU64,
+    needs_wire_costs: AtomicBool,
 }
 
 /// Marks a model as held by a training run, until it is dropped.
@@ -136,6 +137,7 @@ impl OwnOffer {
             work,
             space,
             cache_clear,
+            needs_wire_costs: AtomicBool::new(false),
         };
         Self { node: Arc::new(node), part }
     }
@@ -414,9 +416,15 @@ impl OwnOffer {
             stage_loads: self.stage_loads(),
             vram_bytes: about.vram_bytes,
             speed_age_s: about.speed_age_s,
+            needs_wire_costs: self.node.needs_wire_costs.load(Ordering::Relaxed),
             demand: activity.demand(basis.map(|basis| basis.load), Instant::now()),
             progress: activity.progress,
         }
+    }
+
+    /// Sets [`ModelAdvert::needs_wire_costs`]. Call it before [`publish`](super::publish).
+    pub(crate) fn set_needs_wire_costs(&self, needs: bool) {
+        self.node.needs_wire_costs.store(needs, Ordering::Relaxed);
     }
 
     /// Sets where the API listens. Call it before [`publish`](super::publish).

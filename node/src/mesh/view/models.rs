@@ -38,6 +38,7 @@ pub(crate) struct ModelMember {
     pub problem: Option<String>,
     /// Why it cannot load the higher rungs of a ladder.
     pub stall: Option<String>,
+    pub needs_wire_costs: bool,
 }
 
 impl MeshView {
@@ -140,7 +141,8 @@ impl MeshView {
     pub(crate) fn members_of(&self, model: ModelId) -> BTreeMap<NodeId, ModelMember> {
         self.each_member(|node, peer| {
             let is_live = peer.is_none_or(|peer| liveness(peer) != Liveness::Down);
-            let ModelAdvert { demand, progress, .. } = self.advert_for(Some(model), node, peer).filter(|_| is_live)?;
+            let ModelAdvert { demand, progress, needs_wire_costs, .. } =
+                self.advert_for(Some(model), node, peer).filter(|_| is_live)?;
             Some(ModelMember {
                 is_ready: demand.ready.is_some(),
                 requests_waiting: demand.waiting,
@@ -150,6 +152,7 @@ impl MeshView {
                 bytes_held: progress.bytes_held,
                 problem: progress.problem.as_deref().map(printable_problem),
                 stall: progress.stall.as_deref().map(printable_problem),
+                needs_wire_costs,
             })
         })
     }

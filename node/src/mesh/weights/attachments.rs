@@ -8,6 +8,7 @@ use coel_transfer::fetch::FetchError;
 use tokio::time::sleep;
 use tracing::debug;
 
+use crate::catalog::calibration;
 use crate::catalog::registry::RegistryError;
 use crate::mesh::MeshView;
 
@@ -27,6 +28,15 @@ impl MeshView {
     pub(crate) fn lacks_any_slices(&self) -> bool {
         let whole = self.unscoped();
         whole.mesh().models.keys().any(|model| whole.lacks_slices(*model))
+    }
+
+    /// Whether the model lacks a calibration that its plan or a live member's lossy wire mode depends on.
+    pub(crate) fn needs_calibration(&self, model: ModelId) -> bool {
+        let state = self.mesh();
+        let record = state.record(model);
+        let has_lossy_wire = || self.members_of(model).values().any(|member| member.needs_wire_costs);
+        calibration::is_needed_by_plan(record)
+            || (record.details.awaits_calibration() && record.placement.is_some() && has_lossy_wire())
     }
 
     /// Asks for the model's slices at full priority, and waits until [`Self::model_meta`] lists them. Fails with the
@@ -93,8 +103,7 @@ impl MeshView {
     pub(crate) fn preparation_problems(&self) -> Vec<String> {
         let whole = self.unscoped();
         let state = whole.mesh();
-        let open =
-            state.models.iter().filter(|(id, record)| record.details.awaits_calibration() || whole.lacks_slices(**id));
+        let open = state.models.iter().filter(|(id, _)| whole.needs_calibration(**id) || whole.lacks_slices(**id));
         open.filter_map(|(_, record)| record.details.preparation.as_ref()?.problem.clone()).collect()
     }
 }

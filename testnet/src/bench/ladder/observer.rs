@@ -89,7 +89,7 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Samples until the model is calibrated, everything is loaded as planned, and nothing has changed for a while.
+    /// Samples until mixed rungs are calibrated, everything is loaded as planned, and nothing has changed for a while.
     pub async fn settle(&mut self, mesh: &Mesh) -> Result<Sample> {
         let (mut last, mut since) = (None, Instant::now());
         loop {
@@ -169,9 +169,10 @@ fn waits_for(status: &FullStatus) -> Option<String> {
     let deployment = &status.extra.deployment;
     let replicas = status.placement.values().flatten().filter(|replica| !replica.ready).count();
     let stages = deployment.stages.iter().filter(|it| it.state != StageState::Running || it.trunk != it.trunk_wanted);
+    let rungs: BTreeSet<_> = status.placement.values().flatten().map(|replica| replica.precision).collect();
     let open = [
         (!status.readiness.ready, format!("readiness ({})", status.readiness)),
-        (status.extra.own.wire.costs == WireCosts::assumed().to_map(), "the calibration".into()),
+        (rungs.len() > 1 && status.extra.own.wire.costs == WireCosts::assumed().to_map(), "the calibration".into()),
         (deployment.pending.is_some(), "a pending layout".into()),
         (stages.count() > 0, "the trunk of a stage".into()),
         (replicas > 0, format!("{replicas} replica(s)")),

@@ -39,7 +39,6 @@ use self::device::{DeviceStep, DeviceView};
 pub(super) use self::limit::short_members;
 use self::limit::{Limit, Tracker};
 pub use self::protocol::*;
-use self::raising::Calibration;
 pub use self::reports::Holding;
 use self::resize::Allotment;
 pub use self::roles::Role;
@@ -88,8 +87,6 @@ struct Goal {
     placement: (Epoch, Limit),
     /// The log's change counter, the members that the planner treats as gone, and each member's offered memory.
     mesh: (u64, BTreeSet<NodeId>, Vec<Option<u64>>),
-    /// Whether a ladder's placement is expected to change with its calibration.
-    is_provisional: bool,
     space_bytes: Option<u64>,
     /// The offered disk space of each member that advertises a limit.
     limited_spaces: Vec<u64>,
@@ -105,7 +102,6 @@ pub struct Machine {
     now: Instant,
     down_since: Since,
     tracker: Tracker,
-    calibration: Calibration,
     /// The goal as last observed (`latest`), and the goal of the current pass (`goal`).
     latest: Goal,
     goal: Goal,
@@ -160,7 +156,6 @@ impl Machine {
             now,
             down_since: Since::default(),
             tracker: Tracker::default(),
-            calibration: Calibration::default(),
             latest: Goal::default(),
             goal: Goal::default(),
             steps: VecDeque::new(),
@@ -223,7 +218,6 @@ impl Machine {
             trunks: self.roles.iter().map(|role| self.loadable_trunk(role, &absent)).collect(),
             placement: (facts.state.epoch(), limit),
             mesh: (self.around.log_changes, gone, memories.collect()),
-            is_provisional: self.calibration.observe(facts, now),
             space_bytes: self.around.space_bytes,
             limited_spaces: facts.stage_offers.values().filter_map(|offer| offer.space_bytes).collect(),
             aside_bytes: encoders.aside_bytes,

@@ -25,10 +25,11 @@ impl DeviceView<'_> {
 
     pub fn load_mtp(&self, downloads: bool) -> Option<Action> {
         let (machine, Mtp::Needs(bytes)) = (self.machine, self.engine.mtp) else { return None };
-        // If --memory was given, leave the free part of that budget to a pending calibration.
-        let is_reserved = !machine.setup.request.memory_is_default
-            && machine.around.facts.state.record(self.model.id).details.awaits_calibration();
-        let is_due = self.is_placed && machine.fault.is_none() && !machine.is_shedding() && !is_reserved;
-        (is_due && self.has_spare(bytes)).then_some(Action::LoadMtp { index: self.index, bytes, downloads })
+        let is_due = self.is_placed && machine.fault.is_none() && !machine.is_shedding();
+        (is_due && self.has_spare(bytes + self.calibration_bytes())).then_some(Action::LoadMtp {
+            index: self.index,
+            bytes,
+            downloads,
+        })
     }
 }

@@ -45,9 +45,13 @@ impl DeviceView<'_> {
         Action::SetCache(self.index, self.expert_budget().cache_bytes(&self.engine.ledger, 0))
     }
 
+    /// The calibration's counts, or without one the latest live counts.
     fn popularity(&self) -> Popularity {
-        let registered = self.machine.around.facts.state.registration(self.model.id);
-        Popularity::new(registered.map(|model| model.popularity.clone()).unwrap_or_default())
+        let record = self.machine.around.facts.state.record(self.model.id);
+        let live = record.routing_checkpoint.as_deref().or(record.routing.as_deref());
+        Popularity::new(
+            live.filter(|_| record.details.awaits_calibration()).unwrap_or(&record.registration.popularity).clone(),
+        )
     }
 
     /// Whether the device pages all its experts: it has `--disk`, and is assigned more than fit in memory.

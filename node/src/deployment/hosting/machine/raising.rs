@@ -1,47 +1,13 @@
 //! Upgrades (*raises*) a ladder's trunk and experts to their planned rungs while they serve.
 //!
-//! Raising comes last in a pass and is optional: a failure is logged and retried later. It waits for the model's
-//! calibration for two reasons: calibration needs the free memory, and the plan that follows it would downgrade many of
-//! the raised experts again.
+//! Raising comes last in a pass and is optional: a failure is logged and retried later. It does not wait for the
+//! model's calibration, but leaves it enough memory.
 
-use std::time::{Duration, Instant};
-
-use coel_placement::internal::{PlanFacts, Sources};
-use coel_store::{Epoch, ExpertId, Precision};
+use coel_placement::internal::Sources;
+use coel_store::{ExpertId, Precision};
 
 use super::{Action, DeviceView, Fault, Machine, Role};
-
-/// The longest wait for a calibration. Calibration is slow while requests run, and the lowest rung should not serve for
-/// hours.
-const CALIBRATION_WAIT: Duration = Duration::from_secs(1800);
-/// If the placement has not changed this long after the calibration, the leader has found nothing to change.
-const REPLAN_WAIT: Duration = Duration::from_secs(10);
-
-/// Tracks whether the placement reflects the model's calibration.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Calibration {
-    /// The start of the wait, and the latest epoch seen before the calibration finished.
-    awaited: Option<(Instant, Epoch)>,
-    ended_at: Option<Instant>,
-}
-
-impl Calibration {
-    /// Returns whether the placement is still provisional.
-    pub fn observe(&mut self, facts: &PlanFacts, now: Instant) -> bool {
-        let details = &facts.state.default_record().details;
-        let has_failed = details.preparation.as_ref().is_some_and(|it| it.problem.is_some());
-        self.note(details.ladder.is_some() && details.awaits_calibration(), facts.state.epoch(), now) && !has_failed
-    }
-
-    fn note(&mut self, is_awaited: bool, epoch: Epoch, now: Instant) -> bool {
-        if is_awaited {
-            let since = self.awaited.map_or(now, |(since, _)| since);
-            self.awaited = Some((since, epoch));
-            return now < since + CALIBRATION_WAIT;
-        }
-        self.awaited.is_some_and(|(_, before)| before == epoch) && now < *self.ended_at.get_or_insert(now) + REPLAN_WAIT
-    }
-}
+use crate::catalog::calibration;
 
 impl Machine {
     pub(super) fn is_ladder(&self) -> bool {
@@ -57,23 +23,25 @@ impl Machine {
 }
 
 impl DeviceView<'_> {
-    /// Whether a ladder may be raised now: its plan is final, this pass has loaded the assigned weights, and the target
-    /// trunk fits beside the experts.
+    /// Whether a ladder may be raised now: this pass has loaded the assigned weights, and the target trunk fits beside
+    /// the experts.
     fn may_raise(&self) -> bool {
         let room = || self.engine.sizes.expert_room(&self.limits, self.wanted_trunk());
         self.machine.is_ladder()
             && self.is_placed
-            && self.has_lasting_plan()
             && matches!(self.machine.fault, None | Some((Fault::FilesGone, _)))
             && (self.pages_all() || self.engine.bytes_of(self.assigned) <= room())
     }
 
-    /// Whether no calibration is about to change the assigned rungs.
-    fn has_lasting_plan(&self) -> bool {
-        let settings = self.machine.around.facts.state.precision();
-        let best = settings.bounds.highest().min(self.limits.experts.highest());
-        let is_at_best = self.assigned.values().min().map_or(self.model.sizes.is_dense(), |lowest| *lowest >= best);
-        settings.frozen.is_some() || is_at_best || !self.machine.latest.is_provisional
+    /// The device's memory to leave free for a calibration that this node may run. A default budget needs none, because
+    /// it leaves enough of the machine's memory free.
+    pub fn calibration_bytes(&self) -> u64 {
+        let (facts, request) = (&self.machine.around.facts, &self.machine.setup.request);
+        let record = facts.state.record(self.model.id);
+        let open = record.details.preparation.as_ref().filter(|it| it.problem.is_none());
+        let may_run_here = open.is_some_and(|it| it.importer == facts.node || !facts.up().contains(&it.importer));
+        let is_reserved = may_run_here && !request.memory_is_default && calibration::is_needed_by_plan(record);
+        if is_reserved { self.part_of(calibration::reserved_bytes(&self.model.sizes)) } else { 0 }
     }
 
     /// Whether upgrades may download from the cloud. They must wait until the mesh serves the whole model, so that they
@@ -118,9 +86,17 @@ impl DeviceView<'_> {
         let Some(excess) = self.may_raise().then(|| self.excess()).flatten() else { return Vec::new() };
         let (sources, may_use_cloud) = (Sources::of(&self.machine.around.facts), self.may_use_cloud());
         let mut batches: [Vec<(ExpertId, Precision)>; 2] = Default::default();
+        let sizes = &self.engine.sizes;
+        let unassigned =
+            sizes.expert_room(&self.limits, self.wanted_trunk()).checked_sub(self.engine.bytes_of(self.assigned));
+        let mut to_withhold = unassigned.map_or(0, |bytes| self.calibration_bytes().saturating_sub(bytes));
         for (&expert, &target) in self.assigned {
             let Some(&now) = self.engine.held.get(&expert).filter(|now| **now < target) else { continue };
             match sources.first_expert(expert, target) {
+                _ if to_withhold > 0 => {
+                    let bytes = sizes.expert_bytes(expert, target).saturating_sub(sizes.expert_bytes(expert, now));
+                    to_withhold = to_withhold.saturating_sub(bytes);
+                }
                 first if first < target && may_use_cloud => batches[1].push((expert, target)),
                 first if first > now => batches[0].push((expert, first)),
                 _ => {}
@@ -130,25 +106,5 @@ impl DeviceView<'_> {
         let mut actions = self.loads(batches, |expert| pages_all || excess.contains(expert));
         actions.push(Action::TakeInventory);
         actions
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_placement_is_provisional_until_it_reflects_the_calibration_but_not_forever() {
-        let is_provisional = |history: &[(bool, u64, u64)]| {
-            let (mut calibration, start) = (Calibration::default(), Instant::now());
-            history.iter().fold(false, |_, &(is_awaited, epoch, second)| {
-                calibration.note(is_awaited, Epoch(epoch), start + Duration::from_secs(second))
-            })
-        };
-        assert!(!is_provisional(&[(false, 1, 0)]));
-        assert!(is_provisional(&[(true, 1, 0), (true, 2, 60), (false, 2, 90)]));
-        assert!(!is_provisional(&[(true, 1, 0), (false, 1, 90), (false, 2, 91)]));
-        assert!(!is_provisional(&[(true, 1, 0), (false, 1, 90), (false, 1, 100)]));
-        assert!(!is_provisional(&[(true, 1, 0), (true, 2, 1800)]));
     }
 }
