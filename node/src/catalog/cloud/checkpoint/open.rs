@@ -1,0 +1,178 @@
+//! Opens a remote checkpoint: chooses its files, copies their headers, and interprets the copy.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use coel_base::system::run_blocking;
+use coel_cloud::internal::choose_projector;
+use coel_cloud::{File, Repository};
+use coel_model::weights::checkpoint::{Checkpoint, weight_files};
+use coel_model::weights::error::LoadError;
+use coel_model::weights::internal::read_spec;
+use coel_model::weights::parts::parts;
+use coel_model::weights::slicing::quantized::ExactOnly;
+use tokio::sync::OnceCell;
+
+use super::headers::{HeaderRead, read_gguf_header, read_header, write_sparse};
+use super::{
+    CloudCheckpoint, CloudError, EncoderOutcome, TemporaryFolder, io_error, is_model_file, without_local_path,
+};
+use crate::catalog::encoder_files::{FoundEncoder, KIND_FILES, is_embedder, projector_beside};
+
+pub(super) const CONFIG: &str = "config.json";
+/// Size limit of a metadata file. The largest tokenizers have about 40 MB.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
+impl CloudCheckpoint {
+    /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is
+    /// dropped. The result may be an embedding model.
+    pub(in crate::catalog::cloud) async fn open_temporary(
+        repository: Repository,
+        folder: PathBuf,
+        wanted: fn(&str) -> bool,
+        how: HeaderRead,
+    ) -> Result<Self, CloudError> {
+        let folder = TemporaryFolder(folder);
+        let opened = Self::open_files(repository, &folder.0, wanted, how, None).await?;
+        Ok(Self { _folder: Some(folder), ..opened })
+    }
+
+    pub(crate) async fn open_with(
+        repository: Repository,
+        folder: &Path,
+        wanted: fn(&str) -> bool,
+        how: HeaderRead,
+    ) -> Result<Self, CloudError> {
+        let opened = Self::open_files(repository, folder, wanted, how, None).await?;
+        opened.chat_refusal().map_or(Ok(opened), Err)
+    }
+
+    /// Opens the repository's model, or else the `projector` file of a model that is already open.
+    async fn open_files(
+        repository: Repository,
+        folder: &Path,
+        wanted: fn(&str) -> bool,
+        how: HeaderRead,
+        projector: Option<(File, Checkpoint)>,
+    ) -> Result<Self, CloudError> {
+        let (projector, model) = projector.unzip();
+        let (gguf, listed) = match projector {
+            Some(file) => (Some(vec![file.name.clone()]), vec![file]),
+            None => (repository.gguf_files().await?, repository.files().await?.to_vec()),
+        };
+        let first = gguf.as_ref().and_then(|files| files.first()).cloned();
+        let location =
+            first.as_ref().map_or(repository.location().clone(), |name| repository.location().with_gguf(name));
+        let bytes: BTreeMap<&str, u64> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
+        match tokio::fs::remove_dir_all(folder).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
+            _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
+        }
+        let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
+        let malformed = |error: LoadError| CloudError::Checkpoint {
+            location: location.to_string(),
+            why: without_local_path(&error, folder) + hint,
+        };
+        let mut wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
+        // Fetch the configuration first, so that an unsupported model is refused before other downloads.
+        wanted.sort_by_key(|name| (!KIND_FILES.contains(name), *name == CONFIG));
+        for name in wanted {
+            let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
+            let path = folder.join(name);
+            tokio::fs::create_dir_all(path.parent().unwrap_or(folder)).await.map_err(io_error(&path))?;
+            tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
+            if name == CONFIG {
+                let folder = folder.to_owned();
+                let spec = run_blocking(move || (!is_embedder(&folder)).then(|| read_spec(&folder))).await;
+                spec.transpose().map_err(malformed)?;
+            }
+        }
+        let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
+        let weight_files = weight_files.map_err(malformed)?;
+        let mut header_ranges = Vec::new();
+        for name in &weight_files {
+            // A missing shard is reported below.
+            if let Some(&bytes) = bytes.get(name.as_str()) {
+                let pieces = match first {
+                    Some(_) => read_gguf_header(&repository, name, bytes, how, model.is_none()).await?,
+                    None => vec![(0, read_header(&repository, name, bytes).await?)],
+                };
+                header_ranges.push(pieces.iter().map(|(at, piece)| *at..at + piece.len() as u64).collect());
+                let (path, shown) = (folder.join(name), folder.join(name));
+                run_blocking(move || write_sparse(&path, &pieces, bytes)).await.map_err(io_error(&shown))?;
+            }
+        }
+        let path = first.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
+        let (checkpoint, encoder) = run_blocking(move || interpret(&path, model)).await.map_err(malformed)?;
+        let encoder = encoder.map_err(|why| without_local_path(&why, folder));
+        let parts =
+            checkpoint.as_ref().map_or_else(|| encoder.iter().flatten().map(|it| it.part.clone()).collect(), parts);
+        let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
+        exact_only.trunk |= checkpoint.is_none();
+        let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
+        let states = weight_files.iter().map(state).collect();
+        let mut cached = Vec::new();
+        for name in &weight_files {
+            cached.push(repository.cached(name).await?);
+        }
+        let belongs =
+            |file: &&File| (first.is_none() && is_model_file(&file.name)) || weight_files.contains(&file.name);
+        let files = listed.iter().filter(belongs).cloned().collect();
+        Ok(Self {
+            repository,
+            location,
+            checkpoint,
+            encoder,
+            projector: OnceCell::new(),
+            folder: folder.to_owned(),
+            positions: parts.iter().map(|part| part.kind.clone()).zip(0..).collect(),
+            parts,
+            exact_only,
+            weight_files,
+            states,
+            cached,
+            header_ranges,
+            files,
+            _folder: None,
+        })
+    }
+
+    pub(super) async fn open_projector(&self) -> Result<Option<Arc<Self>>, CloudError> {
+        let Some(model) = self.gguf_file().filter(|_| self.encoder().is_none()) else { return Ok(None) };
+        let listed = self.repository.files().await?;
+        let file = match self.location.folder().map(Path::to_owned) {
+            // The repository of a local file lists only that file.
+            Some(path) => {
+                run_blocking(move || {
+                    let found = projector_beside(&path).filter(|found| found.parent() == path.parent())?;
+                    Some(File { name: found.file_name()?.to_str()?.into(), bytes: found.metadata().ok()?.len() })
+                })
+                .await
+            }
+            None => {
+                let name = choose_projector(&listed.iter().map(|file| file.name.as_str()).collect(), model);
+                listed.iter().find(|file| Some(file.name.as_str()) == name).cloned()
+            }
+        };
+        let Some(file) = file else { return Ok(None) };
+        let (folder, projector) =
+            (TemporaryFolder(self.folder.with_extension("mmproj")), (file, self.headers().clone()));
+        let opened =
+            Self::open_files(self.repository.clone(), &folder.0, |_| false, HeaderRead::Ahead, Some(projector)).await?;
+        Ok(Some(Arc::new(Self { _folder: Some(folder), ..opened })))
+    }
+}
+
+/// The language model and the encoder in the local copy at `path`. With a `model`, that is the model's `mmproj` file.
+fn interpret(path: &Path, model: Option<Checkpoint>) -> Result<(Option<Checkpoint>, EncoderOutcome), LoadError> {
+    let alone =
+        model.as_ref().map_or_else(|| FoundEncoder::embedder(path, None), |it| FoundEncoder::tower(it, Some(path)));
+    if model.is_some() || !matches!(alone, Ok(None)) {
+        return Ok((None, alone));
+    }
+    let checkpoint = Checkpoint::open_headers(path)?;
+    let tower = FoundEncoder::tower(&checkpoint, None);
+    Ok((Some(checkpoint), tower))
+}
