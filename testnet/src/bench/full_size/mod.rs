@@ -46,9 +46,10 @@ pub(crate) struct FullSize {
     /// Layers of the generated models, instead of each part's own number.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(4..))]
     layers: Option<u8>,
-    /// Tokens of the prompt that measures prefill.
-    #[arg(long, value_name = "N", default_value_t = 512, value_parser = clap::value_parser!(u16).range(1..=32_000))]
-    prompt: u16,
+    /// Tokens of each prompt that measures prefill, separated by commas.
+    #[arg(long, value_name = "N", default_value = "512", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=32_000))]
+    prompt: Vec<u16>,
     /// Tokens of context in the part `context`.
     #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u16).range(1..=32_000))]
     context: u16,
@@ -107,7 +108,7 @@ impl FullSize {
         self.prepare()?;
         let rounds = Rounds {
             count: self.rounds,
-            prompt_tokens: self.prompt.into(),
+            prompt_tokens: self.prompt.iter().copied().map(usize::from).collect(),
             coel: launcher.clone(),
             baseline: self
                 .baseline

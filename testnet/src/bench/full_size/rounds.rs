@@ -31,7 +31,7 @@ const ALONE_STEPS: usize = 64;
 
 pub(super) struct Rounds {
     pub count: u8,
-    pub prompt_tokens: usize,
+    pub prompt_tokens: Vec<usize>,
     pub coel: Launcher,
     pub baseline: Option<Launcher>,
     pub llama: Option<Programs>,
@@ -75,18 +75,21 @@ impl Rounds {
         // By default an RPC server has no weight cache, so llama.cpp's restart is as slow as its first start.
         report.compare(RESTART, RPC, FIRST_TOKEN);
         report.compare(GREEDY, RPC, DECODE);
-        let prefill = format!("prefill of {}, tokens/s", self.prompt_tokens);
+        let prefill = |tokens: usize| format!("prefill of {tokens}, tokens/s");
         for (round, programs) in turns(self.count, self.llama.as_ref()) {
             let setup = self.begin(setup, round, programs.map_or(COEL, |_| RPC));
             setup.reset_page_cache()?;
             if let Some(programs) = programs {
                 let decodes = format!(" -n {MESH_STEPS}").repeat(MESH_SAMPLES);
-                let tests = format!("-p 1,{WARM_UP_TOKENS},{}{decodes}", self.prompt_tokens);
+                let prompts = Vec::from_iter(self.prompt_tokens.iter().map(usize::to_string)).join(",");
+                let tests = format!("-p 1,{WARM_UP_TOKENS},{prompts}{decodes}");
                 let mut llama = Llama::start(programs, &setup, layers, &tests).await?;
                 llama.next_test().await?;
                 report.add(RPC, FIRST_TOKEN, llama.begun.elapsed().as_secs_f64());
                 llama.next_test().await?;
-                report.add(RPC, &prefill, llama.next_test().await?);
+                for &tokens in &self.prompt_tokens {
+                    report.add(RPC, &prefill(tokens), llama.next_test().await?);
+                }
                 for _ in 0..MESH_SAMPLES {
                     report.add(RPC, DECODE, llama.next_test().await?);
                 }
@@ -95,7 +98,9 @@ impl Rounds {
             let mut nodes = Nodes::start(&self.coel, &setup).await?;
             report.add(COEL, FIRST_TOKEN, nodes.import().await?);
             nodes.prefill(WARM_UP_TOKENS).await?;
-            report.add(COEL, &prefill, nodes.prefill(self.prompt_tokens).await?);
+            for &tokens in &self.prompt_tokens {
+                report.add(COEL, &prefill(tokens), nodes.prefill(tokens).await?);
+            }
             let mut samplings = [(DECODE, json!({})), (GREEDY, json!({"temperature": 0}))];
             for _ in 0..MESH_SAMPLES {
                 for (figure, sampling) in &samplings {
