@@ -23,7 +23,7 @@ use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
 use coel_os::channel::{PATH_BYTES_MAX, short_temp_dir};
 use coel_os::process::limit_free_heap;
-use coel_store::internal::hand_over_vote;
+use coel_store::internal::{Preload, hand_over_vote};
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
 use futures::FutureExt;
 use tokio::net::TcpListener;
@@ -40,7 +40,7 @@ use crate::config::{Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
-use crate::deployment::hosting::{Broker, repair};
+use crate::deployment::hosting::{Broker, preload, repair};
 use crate::deployment::{purge, served};
 use crate::import::background::Background;
 use crate::import::pull::{helper, wire as pull_wire};
@@ -439,7 +439,7 @@ async fn serve(
     let deployments = parts.deployments;
     // Subscribe before any task can find a corrupt blob. A node that only stores weights has not computed with them.
     let corrupt = (!node.config.store_only).then(|| parts.commands.parts.corrupt().subscribe());
-    let Node { config, limits, gossip, log, blobs, lifecycle, .. } = node;
+    let Node { config, limits, broker, gossip, log, blobs, lifecycle, .. } = node;
     let mut tasks = JoinSet::new();
     let mut task = |name: &'static str, task: BoxTask| {
         tasks.spawn(async move {
@@ -468,6 +468,8 @@ async fn serve(
     let (raft_log, join_view) = (log.clone(), parts.view.clone());
     task("raft", calls.serve(raft_network::PROTOCOL, Access::Members, |calls| raft_network::serve(calls, raft_log)));
     let (helper, importer) = (parts.helper, parts.commands.importer.clone());
+    let allowance = parts.view.offer().allowance();
+    task("preload", Box::pin(preload::follow(Preload::of(&blobs).clone(), broker.loans().clone(), allowance)));
     task("ahead", calls.serve(ahead::PROTOCOL, Access::Members, |calls| ahead::serve(calls, importer)));
     let importer = parts.commands.importer.clone();
     task("staging", calls.serve(staging::PROTOCOL, Access::Members, |calls| staging::serve(calls, importer)));

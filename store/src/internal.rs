@@ -2,6 +2,7 @@
 
 pub use crate::blobs::background::{blob_changes, partial_bytes, spare_room_bytes};
 pub use crate::blobs::draft::{import_note, keep_drafts, keep_written};
+pub use crate::blobs::preload::{Preload, PreloadGuard, PreloadHasher};
 pub use crate::blobs::promises::Promises;
 pub use crate::blobs::stamps::{FileStamp, Hashed, Standing, standing};
 pub use crate::compat::convert::{gather, state_hash, views};

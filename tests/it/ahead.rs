@@ -1,32 +1,72 @@
-//! Tests that peers download a model's weights while its import is still running.
+//! Tests that an import loads and sends a model's weights in the pass that hashes them.
 
 use std::time::Duration;
 
 use coel_model::tools::synth::SynthSpec;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
+use tempfile::TempDir;
 
 use crate::support::{CALIBRATIONS, Copy, guarded, interrupt, launcher, spec, start, turn, until};
 
-#[tokio::test]
-async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interrupted_import() {
-    let _turn = turn().await;
+/// Holds three of the six layers, so that measured speeds cannot move the cut.
+const HALF_BYTES: u64 = 184 << 20;
+
+/// A folder with a model of 280 MiB, and the model's path.
+fn wide_model() -> (TempDir, String) {
     let (like, folder) = (Copy::new(), tempfile::tempdir().unwrap());
     like.edit("config.json", |config| config["moe_intermediate_size"] = 1280.into());
     let model = folder.path().join("wide");
     SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
-    // Disable the calibration cache, so that the import keeps running long after the peer's downloads.
-    let node = |name| NodeSpec { memory_bytes: 300 << 20, env: vec![(CALIBRATIONS.into(), "".into())], ..spec(name) };
+    (folder, model.to_str().unwrap().into())
+}
+
+async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
+    // Without the calibration cache, `import --wait` keeps running long after the peer's downloads.
+    let node = |name| NodeSpec { memory_bytes, env: vec![(CALIBRATIONS.into(), "".into())], ..spec(name) };
     let mut mesh = Mesh::new(launcher()).unwrap();
-    let importer = mesh.create(node("desk")).await.unwrap().data();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![node("laptop")], &invite).await.unwrap();
-    until(&mut mesh, 0, "it knows both budgets", |status| {
-        status.nodes.iter().filter(|node| node.memory_budget_bytes.is_some()).count() == 2
+    mesh.create(node("desk")).await.unwrap();
+    if nodes > 1 {
+        let invite = mesh.invite(1).await.unwrap();
+        mesh.join(vec![node("laptop")], &invite).await.unwrap();
+    }
+    until(&mut mesh, 0, "it knows all budgets", |status| {
+        status.nodes.iter().filter(|node| node.memory_budget_bytes.is_some()).count() == nodes
     })
     .await;
+    mesh
+}
 
-    let blobs = mesh.nodes()[1].data().join("blobs");
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_mesh_reads_a_checkpoint_once_before_it_serves() {
+    use crate::support::{MODEL, coel_at, continue_tokens};
+
+    let read_bytes = |mesh: &Mesh| -> u64 {
+        let each = mesh.nodes().iter().map(|node| std::fs::read_to_string(format!("/proc/{}/io", node.pid().unwrap())));
+        each.map(|io| io.unwrap().split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()).sum()
+    };
+    let (_turn, (_folder, model), mut replies) = (turn().await, wide_model(), Vec::new());
+    let bytes: u64 = std::fs::read_dir(&model).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    for (nodes, memory_bytes) in [(1, 2 * HALF_BYTES), (2, HALF_BYTES)] {
+        let mut mesh = mesh_of(nodes, memory_bytes).await;
+        let before = read_bytes(&mesh);
+        coel_at(&mesh.nodes()[0].data(), ["model", "import", &model, "--name", MODEL]).await.printed();
+        until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
+        let passes = (read_bytes(&mesh) - before) as f64 / bytes as f64;
+        // A second read by one node would add half a pass. Slicing, which follows the load, may just have begun.
+        assert!((0.99..1.25).contains(&passes), "{nodes} nodes: {passes}\n{}", mesh.last_words().await);
+        replies.push(continue_tokens(&mesh.nodes()[0].api().unwrap(), &[5, 6, 7], 4, |_| ()).await.unwrap().text);
+    }
+    assert_eq!(replies[0], replies[1]);
+}
+
+#[tokio::test]
+async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interrupted_import() {
+    let _turn = turn().await;
+    let ((_folder, model), mesh) = (wide_model(), mesh_of(2, HALF_BYTES).await);
+    let (importer, peer) = (mesh.nodes()[0].data(), &mesh.nodes()[1]);
+    let blobs = peer.data().join("blobs");
     let has_blobs = || blobs.read_dir().unwrap().any(|folder| folder.unwrap().path().read_dir().unwrap().count() > 0);
     let has_partial = || blobs.with_file_name("partial").read_dir().unwrap().count() > 0;
     let until_blobs = async |wanted: bool| {
@@ -34,8 +74,16 @@ async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interr
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let import = start(&importer, ["model", "import", model.to_str().unwrap(), "--wait"]);
+    let (idle_bytes, margin_bytes) = (peer.rss_bytes(), HALF_BYTES / 2);
+    let until_preloaded = async |wanted: bool| {
+        while idle_bytes.zip(peer.rss_bytes()).is_some_and(|(idle, now)| (now > idle + margin_bytes) != wanted) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let import = start(&importer, ["model", "import", &model, "--wait"]);
     guarded(until_blobs(true)).await;
+    guarded(until_preloaded(true)).await;
     interrupt(import).await;
     guarded(until_blobs(false)).await;
+    guarded(until_preloaded(false)).await;
 }

@@ -19,8 +19,7 @@ use super::ahead::Ahead;
 use super::hash::hash_parts;
 use crate::base::ids;
 
-/// Limits of a commit batch. Each batch costs one index sync, but larger ones make peers wait longer and lose more work
-/// on interruption.
+/// Limits of a commit batch. Each batch costs one index sync, but larger ones lose more work on interruption.
 const BATCH_BYTES: u64 = 128 << 20;
 const BATCH_PARTS: usize = 1024;
 
@@ -131,9 +130,9 @@ impl<'a> Cut<'a> {
         let total: u64 = self.parts.iter().map(Part::data_bytes).sum();
         let mut done = total - open.iter().map(|index| self.parts[*index].data_bytes()).sum::<u64>();
         ahead.announce(cut.iter().enumerate().filter_map(|(index, noted)| Some((index, &noted.as_ref()?.exact))));
-        ahead.sort(&mut open);
+        ahead.sort(&self.parts, &mut open);
         let (mut batch, mut kept, mut left) = (Vec::new(), done, open.len());
-        let hashed = hash_parts(&self.parts, &self.source, self.paths, &open, ahead.hashing_nice(), |index, exact| {
+        let hashed = hash_parts(&self.parts, &self.source, self.paths, &open, ahead, |index, exact| {
             batch.push((index, self.part(index, exact)));
             (done, left) = (done + self.parts[index].data_bytes(), left - 1);
             if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS || left == 0 {
@@ -151,6 +150,9 @@ impl<'a> Cut<'a> {
             progress("hashing weights, bytes", done, total);
             if stopped() { Err(CutError::Stopped) } else { Ok(()) }
         });
+        if hashed.is_ok() {
+            ahead.flush();
+        }
         ahead.stop();
         hashed.map_err(|error| match error {
             PartError::Slice { part, source } => CutError::Slice { part, source },

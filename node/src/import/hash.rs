@@ -10,12 +10,14 @@ use std::{io, thread};
 
 use coel_model::weights::internal::digest_part;
 use coel_model::weights::parts::Part;
+use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::source::SourceFiles;
 use coel_model::weights::slicing::writer::PartError;
-use coel_model::weights::slicing::{Digest, ReadAt};
 use coel_os::page_cache::read_uncached;
-use coel_store::{BlobEntry, BlobHasher};
+use coel_store::BlobEntry;
 use serde_json::Value;
+
+use super::ahead::Ahead;
 
 /// Four threads keep up with an NVMe disk.
 const THREADS_MAX: usize = 4;
@@ -26,8 +28,8 @@ const RUN_PARTS: usize = 256;
 /// The read rate, in bytes per second, above which hashing bypasses the page cache. On such a disk, filling the cache
 /// costs more than reading the file a second time when the model loads. SATA disks are slower than this.
 const FAST_DISK: f64 = 8e8;
-/// After this many slow reads, a thread switches to the page cache, so that loading the weights need not read the disk
-/// again.
+/// After this many slow reads, a thread switches to the page cache, which reads ahead, and spares the disk a second
+/// read of weights that were not preloaded.
 const SLOW_READS_MAX: u32 = 256;
 
 /// Opens `path` again, unless the file that `origin` identifies has been replaced.
@@ -65,33 +67,19 @@ impl ReadAt for Reader<'_> {
     }
 }
 
-struct ExactHash(BlobHasher);
-
-impl Digest for ExactHash {
-    type Output = BlobEntry;
-
-    fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
-    }
-
-    fn finish(self) -> BlobEntry {
-        self.0.finish()
-    }
-}
-
 /// Hashes the exact weights of the parts listed in `order`, roughly in that order, and passes each result to `each`.
-/// Stops at the first error. The hashing threads add `nice` to the caller's nice value.
+/// Stops at the first error. `ahead` keeps the bytes that are needed next.
 pub(super) fn hash_parts<E: Send>(
     parts: &[Part],
     source: &SourceFiles,
     paths: &[PathBuf],
     order: &[usize],
-    nice: i32,
+    ahead: &Ahead,
     mut each: impl FnMut(usize, BlobEntry) -> Result<(), E>,
 ) -> Result<(), PartError<E>> {
     let hash = |reader: &Reader<'_>, index: usize| {
         let part = &parts[index];
-        let exact = digest_part(reader, part, ExactHash(BlobHasher::new()));
+        let exact = digest_part(reader, part, ahead.digest(index, part));
         let mut files = part.tensors.chunk_by(|a, b| a.file == b.file);
         files.try_for_each(|tensors| source.check_unchanged(tensors[0].file))?;
         Ok::<_, PartError<E>>((index, exact.map_err(|source| PartError::Slice { part: part.kind.clone(), source })?))
@@ -109,7 +97,7 @@ pub(super) fn hash_parts<E: Send>(
         let (sender, hashed) = sync_channel::<Result<Vec<(usize, BlobEntry)>, PartError<E>>>(2 * threads);
         for sender in vec![sender; threads.min(runs.len())] {
             scope.spawn(move || {
-                coel_os::priority::lower_by(nice);
+                coel_os::priority::lower_by(ahead.hashing_nice());
                 let reader = Reader {
                     source,
                     paths,

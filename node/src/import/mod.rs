@@ -227,7 +227,7 @@ async fn import_checkpoint(
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
-        let (hashed, ahead) = cut(&importing, &checkpoint, &context, &mut progress)?;
+        let (hashed, ahead) = cut(&importing, &checkpoint, &context, until, &mut progress)?;
         let mut assembled = hashed.assemble(&importing, &context, until, &mut progress)?;
         assembled.details.mtp = mtp::hash(&importing, &checkpoint);
         assembled.details.tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
@@ -242,6 +242,7 @@ fn cut(
     importer: &Importer,
     checkpoint: &Checkpoint,
     context: &ImportContext,
+    until: Until,
     progress: Progress<'_>,
 ) -> Result<(Hashed, Ahead), String> {
     let words = |error: CutError| error.to_string();
@@ -258,7 +259,7 @@ fn cut(
         context.check_new(importer, checkpoint, true)?;
         // Send blobs to peers during hashing only for a new model. An update must first check the space on every disk.
         if context.predecessor().is_none() {
-            ahead = Ahead::plan(importer, checkpoint, cut.parts());
+            ahead = Ahead::plan(importer, checkpoint, cut.parts(), until);
         }
     }
     let blobs = cut.run(&ahead, progress, &|| importer.stopping.is_cancelled()).map_err(words)?;

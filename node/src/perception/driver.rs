@@ -96,7 +96,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     loop {
         let models = deployments.all();
         let NodeUsage { mut usage, gpus, budgets } = node_usage(limits, &models, cpu_threads);
-        usage.host_bytes += deployments.encoders().held_bytes();
+        usage.host_bytes += deployments.encoders().held_bytes() + deployments.preloaded_bytes();
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();
         let headroom;

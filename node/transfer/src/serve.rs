@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
+use coel_store::internal::Preload;
 use coel_store::{BlobError, BlobId, Blobs};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -178,9 +179,12 @@ async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -
     }
 }
 
-/// Reads a chunk from disk or derives it from exact weights. Returns `None` if neither is available. An error includes
-/// the id of the faulty blob.
+/// Takes a chunk from a running import, reads it from disk, or derives it from exact weights. Returns `None` if it is
+/// not available. An error includes the id of the faulty blob.
 async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option<Bytes>, (BlobId, String)> {
+    if let Some(bytes) = Preload::of(&handles.blobs).take_chunk(blob, chunk) {
+        return Ok(Some(bytes.into()));
+    }
     let blobs = handles.blobs.clone();
     let permit = READS.acquire().await;
     let read = run_blocking(move || blobs.read_chunk(&blob, chunk)).await;

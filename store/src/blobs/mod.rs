@@ -23,6 +23,7 @@
 //! locates a blob's bytes, [`quota`] enforces the budget, [`verified`] records verification times, and [`error`]
 //! defines the errors. `references` handles blobs that several checkpoints contain, `stamps` detects changed
 //! checkpoints, `promises` protects the copies that peers rely on, and `purge` deletes the blobs of a removed model.
+//! `preload` keeps the blobs of an import in memory until they are used.
 
 pub(crate) mod background;
 pub(crate) mod draft;
@@ -30,6 +31,7 @@ mod error;
 mod outline;
 mod partial;
 mod pin;
+pub(crate) mod preload;
 pub(crate) mod promises;
 mod purge;
 mod quota;

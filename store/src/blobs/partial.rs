@@ -7,6 +7,7 @@
 //! verified. That normally needs no second read, because the chunk hashes of a valid entry combine to the blob's id.
 
 use super::error::{BlobError, io};
+use super::preload::Content;
 use super::quota;
 use super::segment::{Keep, Record};
 use super::store::Blobs;
@@ -15,6 +16,7 @@ use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
 use coel_os::durable::{begin_writing, check_written, rename, sync_ordered, sync_together};
 use coel_os::file::FileExt;
+use coel_os::page_cache::write_uncached;
 use coel_os::sync::lock;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
@@ -36,6 +38,8 @@ pub struct Partial {
     unflushed_bytes: usize,
     /// Whether the file was moved out of `partial/`.
     moved: bool,
+    /// A copy of the verified chunks, if the blob is preloaded.
+    content: Option<Content>,
 }
 
 impl std::fmt::Debug for Partial {
@@ -97,7 +101,9 @@ impl Partial {
         if chunks > 0 {
             tracing::debug!(id = %entry.id, chunks, of = have.len(), "resuming a blob");
         }
-        Ok(Self { blobs: blobs.clone(), entry: entry.clone(), path, file, have, unflushed_bytes: 0, moved: false })
+        let content = if chunks == 0 { blobs.0.preload.receive(entry) } else { None };
+        let (blobs, entry) = (blobs.clone(), entry.clone());
+        Ok(Self { blobs, entry, path, file, have, unflushed_bytes: 0, moved: false, content })
     }
 
     fn open_file(path: &Path, entry: &BlobEntry) -> std::io::Result<(File, Vec<bool>)> {
@@ -136,7 +142,14 @@ impl Partial {
         }
         self.blobs.0.room.check(bytes.len() as u64)?;
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
-        self.file.write_all_at(bytes, start).map_err(io(&self.path))?;
+        let mut written = 0;
+        if let Some(content) = &mut self.content {
+            let kept = &mut content.memory.as_mut()[start as usize..][..bytes.len()];
+            kept.copy_from_slice(bytes);
+            // The load will not read this file, so a second copy in the page cache would be wasted.
+            written = write_uncached(&self.file, start, kept).map_err(io(&self.path))?;
+        }
+        self.file.write_all_at(&bytes[written..], start + written as u64).map_err(io(&self.path))?;
         self.have[chunk as usize] = true;
         self.unflushed_bytes += bytes.len();
         let is_last = chunk > 0 && chunk as usize + 1 == self.have.len();
@@ -202,6 +215,8 @@ impl Partial {
             partial.moved = true;
         }
         blobs.sync(renames)?;
+        let contents = partials.iter_mut().filter_map(|partial| Some((partial.entry.id, partial.content.take()?)));
+        contents.for_each(|(id, content)| blobs.0.preload.insert(id, content));
         let records =
             partials.iter().map(|Self { entry, .. }| (entry.id, Record { bytes: entry.bytes, keep: Keep::File }));
         blobs.remember(records)

@@ -2,6 +2,7 @@
 
 use super::error::{BlobError, io};
 use super::outline::{Outline, Outlines};
+use super::preload::Preload;
 use super::promises::Promises;
 use super::purge::Marks;
 use super::quota::{self, Quota, Usage};
@@ -58,6 +59,7 @@ pub(super) struct Inner {
     pub changes: tokio::sync::watch::Sender<()>,
     pub quota: Quota,
     pub room: Room,
+    pub preload: Preload,
 }
 
 impl Inner {
@@ -181,6 +183,7 @@ impl Blobs {
             changes,
             quota,
             room,
+            preload: Preload::default(),
         };
         let used_bytes = blobs.all_files()?.iter().map(|(_, bytes)| bytes).sum();
         blobs.quota = Quota::new(Usage { used_bytes, budget_bytes });

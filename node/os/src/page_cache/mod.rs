@@ -9,12 +9,18 @@ use std::path::Path;
 mod uncached;
 
 #[cfg(target_os = "linux")]
-pub use uncached::read as read_uncached;
+pub use uncached::{read as read_uncached, write as write_uncached};
 
 /// A stub that makes callers fall back to an ordinary read, because only Linux reports what is cached.
 #[cfg(not(target_os = "linux"))]
 pub fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
     Ok(false)
+}
+
+/// A stub that leaves everything to an ordinary write.
+#[cfg(not(target_os = "linux"))]
+pub fn write_uncached(_: &File, _: u64, _: &[u8]) -> io::Result<usize> {
+    Ok(0)
 }
 
 /// Opens a file for reads that bypass the cache. Their offsets, lengths and addresses must be multiples of 4096.

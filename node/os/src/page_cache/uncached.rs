@@ -49,6 +49,17 @@ pub fn read(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
     Ok(is_read)
 }
 
+/// Writes the whole blocks of `bytes` with direct I/O if they are aligned, and returns how many bytes it wrote. The caller
+/// must write the rest, which also reports any fault of the disk. No other thread may use `file` meanwhile.
+pub fn write(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+    if bytes.len() < BYTES_MIN || fcntl_setfl(file, OFlags::DIRECT).is_err() {
+        return Ok(0);
+    }
+    let written = file.write_at(&bytes[..bytes.len() / ALIGN * ALIGN], offset).unwrap_or(0);
+    fcntl_setfl(file, OFlags::empty())?;
+    Ok(written)
+}
+
 /// The bytes of a range that are in the page cache. `None` before Linux 6.5, and for another user's read-only file.
 fn cached_bytes(file: &File, offset: u64, len: usize) -> Option<usize> {
     let (range, mut counts) = ([offset, len as u64], [0u64; 5]);

@@ -12,7 +12,7 @@ use crate::stages::{Device, Merit, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 
 impl ResidencyFacts {
-    /// For a model that this node imports, the layers that each peer is expected to need at exact precision before the
+    /// For a model that this node imports, the layers that each node is expected to need at exact precision before the
     /// model can serve. Empty if another model is loaded, since the new one then waits for a request.
     pub fn expected_layers(&self, sizes: &ModelSizes) -> Vec<(NodeId, Range<usize>)> {
         let (mut devices, settings) = (Vec::new(), self.state.precision());
@@ -29,7 +29,7 @@ impl ResidencyFacts {
                 devices.push(Device { slot: Slot::new(node, index), grows_kv, ..device });
             }
         }
-        if !self.state.residency().is_empty() || devices.iter().all(|device| device.slot.node == self.node) {
+        if !self.state.residency().is_empty() || devices.is_empty() {
             return Vec::new();
         }
         let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
@@ -42,15 +42,17 @@ impl ResidencyFacts {
         };
         let is_exact = |merit: &Merit| !Merit::default().is_more_precise_than(merit);
         match input.decide().ok().filter(|decision| decision.merit.as_ref().is_some_and(is_exact)).map(|it| it.mode) {
-            Some(Mode::Whole(copies)) if !copies.contains(&self.node) => {
+            Some(Mode::Whole(copies)) => {
+                // The importer's own copy serves without waiting for the others.
+                let copies = if copies.contains(&self.node) { [self.node].into() } else { copies };
                 copies.into_iter().map(|node| (node, 0..sizes.spec().layers().len())).collect()
             }
             // The guard rejects plans in which a stage leaves experts to a node without layers.
             Some(Mode::Staged(plan))
                 if plan.candidates.iter().all(|it| plan.stages.keys().any(|slot| slot.node == it.node)) =>
             {
-                let others = plan.stages.into_iter().filter(|(slot, _)| slot.node != self.node);
-                others.map(|(slot, stage)| (slot.node, stage.layers.start.into()..stage.layers.end.into())).collect()
+                let stages = plan.stages.into_iter();
+                stages.map(|(slot, stage)| (slot.node, stage.layers.start.into()..stage.layers.end.into())).collect()
             }
             _ => Vec::new(),
         }

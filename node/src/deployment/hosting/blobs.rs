@@ -1,7 +1,7 @@
 //! Obtains the blobs of a part: from this node's disk, by slicing local exact weights, or from peers.
 //!
-//! Invariants: blobs take memory only while they are read, not while they are stored; they are verified as they are
-//! read, and damaged ones are replaced.
+//! Invariants: blobs are verified as they are read, here or by the import that preloaded them, and damaged ones are
+//! replaced.
 //!
 //! A node that has the exact weights slices them itself even if peers have the slices, because reading a part once is
 //! cheaper than a network transfer. Peers also slice on request, so exact weights are downloaded for slicing only when
@@ -15,7 +15,7 @@ use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::PartBlobs;
 use coel_model::weights::tensors::Tensors;
-use coel_store::internal::{MeshState, Nesting};
+use coel_store::internal::{MeshState, Nesting, Preload};
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, PartEntry, Precision, Slice, Slices};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
@@ -120,7 +120,9 @@ impl HostingHandles {
         }
         // Avoid the heap. `--memory` is a hard limit only if this memory returns to the OS, even when another thread
         // frees it.
-        let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Resident::new);
+        let read = |blobs: &Blobs, entry: &BlobEntry| {
+            Preload::of(blobs).take(&entry.id).map_or_else(|| blobs.read_verified_into(entry, Resident::new), Ok)
+        };
         let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
         let blobs = PartBlobs { main: read.next().ok_or_else(none)?, refine: read.next() };

@@ -30,6 +30,7 @@ pub(crate) mod machine;
 pub(crate) mod on_disk;
 pub(crate) mod predictor;
 mod prefetch;
+pub(crate) mod preload;
 mod ranges;
 pub mod repair;
 pub(crate) mod reservations;

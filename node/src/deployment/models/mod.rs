@@ -141,6 +141,11 @@ impl Deployments {
         engines + self.encoders().held_bytes()
     }
 
+    /// The memory of imported weights that no engine has taken yet.
+    pub(crate) fn preloaded_bytes(&self) -> u64 {
+        coel_store::internal::Preload::of(&self.0.node.blobs).bytes()
+    }
+
     /// The budgets that hosting has settled on for the devices, if one model has the node's whole memory.
     pub fn granted(&self) -> Option<Limits> {
         let whole = Some(self.0.node.broker.limits().memory_bytes);

@@ -19,7 +19,7 @@ use crate::config::Size;
 use crate::import::registration::promised_bytes;
 use crate::import::slices::check_room;
 use crate::import::turn::Turn;
-use crate::import::{Ahead, Cut, ImportError, Importer, mtp};
+use crate::import::{Ahead, Cut, ImportError, Importer, Until, mtp};
 
 pub(super) const TOWER: &str = "the vision tower";
 
@@ -48,8 +48,8 @@ pub(super) struct Download {
     pub known: Vec<BlobEntry>,
     /// Whether the checkpoint resembles a registered model, and so may need no further disk space.
     pub is_familiar: bool,
-    /// Whether peers may fetch cached weights while they are hashed.
-    pub sends_ahead: bool,
+    /// Set if cached weights may be loaded and sent while they are hashed.
+    pub ahead: Option<Until>,
     /// Whether the file is an additional rung of a ladder, whose MTP layer and tower are not used.
     pub is_rung: bool,
     /// The weight files that have failed their check, by index.
@@ -198,10 +198,10 @@ impl Download {
         turn: &Turn,
     ) -> Result<(Vec<Slices>, Vec<usize>, Ahead), String> {
         let (importing, opened, what, shown) = (importer.clone(), checkpoint.clone(), self.what.clone(), turn.clone());
-        let (sends_ahead, total, done) = (self.sends_ahead, checked_bytes(files), AtomicU64::new(0));
+        let (until, total, done) = (self.ahead, checked_bytes(files), AtomicU64::new(0));
         let cut = run_blocking(move || {
             let ahead =
-                if sends_ahead { Ahead::plan(&importing, opened.headers(), opened.parts()) } else { Ahead::default() };
+                until.map(|it| Ahead::plan(&importing, opened.headers(), opened.parts(), it)).unwrap_or_default();
             // The SHA-256 check is slower than this pass, so report this progress only if no file is checked.
             let progress = &mut |_: &str, done: u64, all: u64| {
                 if total == 0 {

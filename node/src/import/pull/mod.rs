@@ -200,8 +200,8 @@ async fn pull_model(
         _ => Slicing::IfShared,
     };
     let (name, is_familiar) = (context.called.clone(), !candidates.is_empty() && !is_changed);
-    let sends_ahead = candidates.is_empty() && context.predecessor().is_none();
-    let mut download = Download { name, what, slicing, sends_ahead, is_familiar, ..Download::default() };
+    let ahead = (candidates.is_empty() && context.predecessor().is_none()).then_some(until);
+    let mut download = Download { name, what, slicing, ahead, is_familiar, ..Download::default() };
     let downloaded = download.run(importer, checkpoint, turn).await?;
     // Load the tokenizer again if a file was damaged: a GGUF model's tokenizer is in the header, which may have been
     // affected.

@@ -8,7 +8,7 @@ use crate::models::facts::ResidencyFacts;
 use crate::models::{NodeBudget, NodeFacts};
 
 #[test]
-fn peers_are_sent_the_exact_layers_that_the_first_token_needs() {
+fn the_forecast_has_the_exact_layers_that_the_first_token_needs() {
     let within = |shares: [f64; 2], space_bytes| {
         let mesh = Mesh::new(GRANITE, shares.map(|share| holding(GRANITE, share)));
         let mut facts = ResidencyFacts { node: NodeId(1), ..ResidencyFacts::default() };
@@ -22,9 +22,9 @@ fn peers_are_sent_the_exact_layers_that_the_first_token_needs() {
     };
     let expected = |shares| within(shares, None);
     assert_eq!(within([0.1, 1.2], Some(1 << 20)), [], "the peer has no disk space");
-    assert!(matches!(expected([0.6, 0.6])[..], [(2, 10..=14)]));
+    assert!(matches!(expected([0.6, 0.6])[..], [(1, 10..=14), (2, 10..=14)]));
     assert_eq!(expected([0.1, 1.2]), [(2, 24)]);
-    assert_eq!(expected([1.2, 1.2]), [], "the importer serves alone");
+    assert_eq!(expected([1.2, 1.2]), [(1, 24)], "the importer serves alone");
     assert_eq!(expected([0.3, 0.3]), [], "the plan needs slices");
 }
 

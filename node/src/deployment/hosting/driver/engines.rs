@@ -9,6 +9,7 @@ use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::serve::setup::EngineSetup;
 use coel_model::weights::tensors::Tensors;
+use coel_store::internal::Preload;
 use coel_store::{Precision, RunningStage, Stage};
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -20,6 +21,7 @@ use super::super::is_gpu;
 use super::super::machine::{EngineStart, EngineState, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
 use crate::base::system::{run_blocking, trim_heap};
+use crate::budget::LOADS_MAX;
 use crate::config::Size;
 use crate::mesh::foreground::Need;
 
@@ -93,9 +95,15 @@ impl Driver {
         let (meta, executor) = (self.meta()?, self.settings.request.executor);
         self.node.offer.set_disk(self.node.disk().offered_bytes(meta.id).await);
         let workload = self.settings.request.workload(&meta.sizes, compute_threads());
+        let preloaded_bytes = Preload::of(&self.node.blobs).bytes();
         let probe = move |wanted| {
             let device = select_for(wanted, executor, workload.as_ref())?.device;
-            Ok((device, gpu_memory(device, executor, Some(meta.sizes.spec()))))
+            let mut gpu = gpu_memory(device, executor, Some(meta.sizes.spec()));
+            // Preloaded weights are freed as they are uploaded, so they must not lower an integrated GPU's budget.
+            if let Some(gpu) = gpu.as_mut().filter(|gpu| gpu.is_shared) {
+                gpu.free = gpu.free.saturating_add(preloaded_bytes).min(gpu.total.max(gpu.free));
+            }
+            Ok((device, gpu))
         };
         let probed = run_blocking(move || devices.into_iter().map(probe).collect::<Result<_, DeviceError>>()).await;
         probed.map(Event::Probed).map_err(|error| Stop::Device(Fault::Device, error.to_string()))
@@ -246,24 +254,20 @@ impl Driver {
         let (node, Hosted { meta, engine, role, trunk: precision, .. }) = (&self.node, model);
         let (bytes, state) = (model.sizes.trunk_bytes(*precision), node.view.mesh());
         let mut reserved = node.loaded.reservations().take_anyway(bytes);
-        // Download parts ahead while earlier ones are read, except on a nearly full disk, where space must be freed for
-        // one part at a time.
-        let ahead = async {
-            if node.disk_is_tight(model.sizes.stored_trunk_bytes(*precision)) {
-                Ok(())
-            } else {
-                self.fetch_trunk(model).await
-            }
-        };
-        let read = async {
-            let mut trunk = Vec::new();
-            for part in trunk_parts(meta, role, *precision) {
-                self.interruptible(node.hold(&part, &state, meta)).await??;
-                trunk.push(self.interruptible(node.get(&part, &state, meta)).await??);
-                self.note_read(&part);
-            }
-            Ok(trunk)
-        };
+        // Parts are downloaded ahead, and some are read while others are hashed. On a nearly full disk, space must be
+        // freed for one part at a time.
+        let is_tight = node.disk_is_tight(model.sizes.stored_trunk_bytes(*precision));
+        let ahead = async { if is_tight { Ok(()) } else { self.fetch_trunk(model).await } };
+        let (parts, mut reads) = (trunk_parts(meta, role, *precision), Vec::new());
+        for part in &parts {
+            reads.push(async {
+                self.interruptible(node.hold(part, &state, meta)).await??;
+                let tensors = self.interruptible(node.get(part, &state, meta)).await??;
+                self.note_read(part);
+                Ok(tensors)
+            });
+        }
+        let read = stream::iter(reads).buffered(if is_tight { 1 } else { LOADS_MAX }).try_collect::<Vec<_>>();
         let ((), trunk) = tokio::try_join!(ahead, read)?;
         // An engine that is loading its first trunk is not yet counted in the node's memory total, so its bytes must
         // stay counted as a reservation. Hand them over only if the engine already serves.

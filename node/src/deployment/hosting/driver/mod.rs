@@ -181,6 +181,7 @@ impl Driver {
                     (action, (!machine.is_settled()).then(|| machine.occupancy(&states)), machine, states)
                 })
                 .await;
+            self.node.claim_preloaded(&action, |index| self.engine(index)).await;
             if let Some(occupancy) = occupancy {
                 loans.occupy(self.lease.id, occupancy).await;
             }

@@ -1,0 +1,71 @@
+//! Keeps the weights that an import has [preloaded](Preload) within the memory that nothing else uses.
+
+use std::collections::BTreeSet;
+
+use coel_model::budget::inventory::range_needs;
+use coel_model::weights::parts::PartKind;
+use coel_store::internal::Preload;
+use coel_store::{BlobId, Precision};
+use tokio::sync::watch;
+
+use super::blobs::{WantedPart, trunk_parts};
+use super::loans::Loans;
+use super::machine::{Action, Role};
+use super::{Hosted, HostingHandles};
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::placement::Allowance;
+
+/// Adjusts the limit to the node's models, its encoders and memory pressure. Runs until the task is dropped.
+pub(crate) async fn follow(preload: Preload, loans: Loans, mut allowance: watch::Receiver<Allowance>) {
+    let mut changes = loans.changes();
+    loop {
+        let (accounts, allowed, preload) = (loans.accounts(), *allowance.borrow(), preload.clone());
+        let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
+        let free = accounts.unused_bytes().saturating_sub(accounts.held_bytes + accounts.awaited_bytes + withheld);
+        run_blocking(move || preload.set_limit(if allowed.critical { 0 } else { free })).await;
+        tokio::select! {
+            _ = changes.changed() => {}
+            Ok(()) = allowance.changed() => {}
+        }
+    }
+}
+
+fn blob_ids<'a>(parts: impl IntoIterator<Item = WantedPart<'a>>) -> BTreeSet<BlobId> {
+    parts.into_iter().flat_map(|part| part.blobs()).flatten().map(|(_, blob)| blob.id).collect()
+}
+
+impl HostingHandles {
+    /// Claims the preloaded blobs that `action` loads. Call it before the action's memory is accounted for, which would
+    /// otherwise displace them.
+    pub(super) async fn claim_preloaded(&self, action: &Action, engine: impl Fn(u8) -> Hosted) {
+        let preload = Preload::of(&self.blobs);
+        let Some(Ok(meta)) = (preload.bytes() > 0).then(|| self.meta()) else { return };
+        preload.claim(match action {
+            Action::LoadTrunk(index, trunk) => blob_ids(trunk_parts(&meta, &engine(*index).role, *trunk)),
+            Action::Load(_, loads, _) => {
+                let resident = loads.iter().filter(|load| !load.is_paged);
+                blob_ids(resident.flat_map(|load| WantedPart::expert(&meta, load.expert, load.precision)))
+            }
+            _ => BTreeSet::new(),
+        });
+        // The leader may have cut elsewhere than the import expected. Drop the other nodes' layers, so that the limit
+        // does not drop this node's instead.
+        if matches!(action, Action::Start(start) if matches!(start.role, Role::Stage(_))) {
+            let (state, spec, mut parts) = (self.view.mesh(), meta.sizes.spec(), Vec::new());
+            for (_, stage) in state.deployment(meta.id).stages_of(self.view.node()) {
+                let role = Role::of(stage, spec);
+                let experts = meta.manifest.experts.keys().copied();
+                let own =
+                    experts.filter(|it| range_needs(spec, &role.layers(spec), &PartKind::Expert(ids::to_model(*it))));
+                // A ladder's registered file can be any of its precisions.
+                for precision in Precision::ALL {
+                    parts.extend(trunk_parts(&meta, &role, precision));
+                    parts.extend(own.clone().flat_map(|expert| WantedPart::expert(&meta, expert, precision)));
+                }
+            }
+            let (preload, needed) = (preload.clone(), blob_ids(parts));
+            run_blocking(move || preload.retain(&needed)).await;
+        }
+    }
+}

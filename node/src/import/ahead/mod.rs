@@ -1,0 +1,225 @@
+//! Loads and sends each part of a checkpoint in the pass that hashes it, ahead of the model's registration.
+//!
+//! The headers predict each node's layers. The importer keeps its own in memory, and those of peers until they have
+//! fetched them. It sends each [`peer`] lists of hashed blobs, and an empty list when hashing is done. The stream closes
+//! when the import ends, and the peer then deletes the blobs that no registered model lists. Failures and wrong
+//! predictions only cost time: `hosting` reads or fetches whatever is missing.
+
+mod pace;
+mod peer;
+mod session;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coel_gossip::{Frame, Handle, PeerId, Protocol};
+use coel_model::budget::inventory::range_needs;
+use coel_model::internal::{NICE_FAIR, favors_foreground};
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::internal::table_layer;
+use coel_model::weights::parts::{Part, PartKind};
+use coel_model::weights::slicing::Digest;
+use coel_os::sync::lock;
+use coel_store::internal::{Preload, PreloadHasher};
+use coel_store::{BlobEntry, BlobId, cbor};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use self::pace::Pace;
+pub use self::peer::decode_ahead;
+pub(crate) use self::peer::serve;
+use self::session::Session;
+use super::{Importer, Until};
+use crate::base::ids;
+use crate::budget::ModelSizes;
+
+/// Size limit of an encoded list. The chunk hashes of a 256 GB model take 8 MB.
+const LIST_BYTES_MAX: usize = 16 << 20;
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/ahead/1", LIST_BYTES_MAX as u32 + 64);
+/// Smaller checkpoints are read again in a fraction of a second.
+const CHECKPOINT_BYTES_MIN: u64 = 256 << 20;
+/// Retry delay while a peer does not accept streams yet, or abandoned downloads still have files open.
+const RETRY: Duration = Duration::from_millis(500);
+/// The bytes that are hashed for one node before it is another's turn.
+const TURN_BYTES: u64 = 32 << 20;
+/// Hashing pauses while this much waits for the peers. It keeps them busy during the importer's own turns.
+const OUTBOX_BYTES_MAX: u64 = 4 * TURN_BYTES;
+const OUTBOX_POLL: Duration = Duration::from_millis(10);
+
+/// The importer's side. Do not drop it before the model is registered, or every node discards its part.
+#[derive(Default)]
+pub(super) struct Ahead {
+    /// A mask of the parts that this node loads; empty if there are none.
+    own: Vec<bool>,
+    peers: Vec<Peer>,
+    preload: Preload,
+    pace: Mutex<Pace>,
+    stopping: CancellationToken,
+    /// Whether no other program is using this machine's CPU.
+    is_idle: bool,
+    _session: Option<Session>,
+}
+
+struct Peer {
+    /// A mask of the parts.
+    needs: Vec<bool>,
+    lists: UnboundedSender<Vec<BlobEntry>>,
+    announced: Mutex<BTreeSet<BlobId>>,
+}
+
+/// Whether the part is a shard of an n-gram table, which is mapped instead of loaded.
+fn is_table(part: &Part) -> bool {
+    matches!(&part.kind, PartKind::Trunk { name } if table_layer(name).is_some())
+}
+
+impl Ahead {
+    /// Predicts each node's layers from the checkpoint's headers, and opens a stream to each peer. Blocks.
+    pub fn plan(importer: &Importer, checkpoint: &Checkpoint, parts: &[Part], until: Until) -> Self {
+        if parts.iter().map(Part::data_bytes).sum::<u64>() < CHECKPOINT_BYTES_MIN {
+            return Self::default();
+        }
+        let (mesh, mut layers) = (importer.view.model_inputs(), BTreeMap::<_, Vec<_>>::new());
+        for (node, range) in mesh.expected_layers(&ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone())))
+        {
+            layers.entry(node).or_default().push(range);
+        }
+        let (gossip, mut own, mut peers) = (importer.view.gossip(), Vec::new(), Vec::new());
+        for (node, layers) in layers {
+            let needs = |part: &Part| layers.iter().any(|range| range_needs(checkpoint.spec(), range, &part.kind));
+            if node == mesh.node {
+                // A complete import calibrates before it registers the model, and needs the memory for that.
+                own = parts.iter().map(|part| until != Until::Complete && needs(part) && !is_table(part)).collect();
+            } else if let Some(peer) = mesh.state.members.get(&node).and_then(|member| ids::peer_id(&member.peer)) {
+                info!(%node, ?layers, "sending a node its expected layers while hashing");
+                let (lists, queued) = unbounded_channel();
+                tokio::spawn(send_lists(gossip.clone(), peer, queued));
+                peers.push(Peer { needs: parts.iter().map(needs).collect(), lists, announced: Mutex::default() });
+            }
+        }
+        Self {
+            own,
+            peers,
+            preload: Preload::of(&importer.blobs).clone(),
+            pace: Mutex::default(),
+            stopping: importer.stopping.clone(),
+            is_idle: gossip.status().is_none_or(|status| status.compute == u8::MAX),
+            _session: Some(Session::begin(importer)),
+        }
+    }
+
+    /// The nice value for hashing. Uploads to peers are the bottleneck, so hashing runs at low priority, unless that
+    /// would also make it yield to other programs.
+    pub fn hashing_nice(&self) -> i32 {
+        if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { 7 } else { NICE_FAIR }
+    }
+
+    /// Sorts part indices so that the nodes take turns, and all have their last part at about the same time. Tables come
+    /// last, or they would fill the memory in which a peer preloads.
+    pub fn sort(&self, parts: &[Part], order: &mut [usize]) {
+        let node = |index: usize| self.peers.iter().position(|peer| peer.needs[index]).unwrap_or(self.peers.len());
+        let (mut totals, mut turns) = (vec![0; self.peers.len() + 1], vec![None; parts.len()]);
+        for &index in order.iter().filter(|index| !is_table(&parts[**index])) {
+            turns[index] = Some(totals[node(index)] / TURN_BYTES);
+            totals[node(index)] += parts[index].data_bytes();
+        }
+        order.sort_by_cached_key(|&index| {
+            let progress = |turn: u64| (turn << 32) / totals[node(index)].div_ceil(TURN_BYTES).max(1);
+            (turns[index].map_or(u64::MAX, progress), node(index))
+        });
+    }
+
+    fn receivers(&self, index: usize) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(move |peer| peer.needs[index] && !peer.lists.is_closed())
+    }
+
+    /// The bytes that wait for the peers. `None` once the peers are no longer waited for.
+    fn backlog(&self) -> Option<u64> {
+        let mut pace = lock(&self.pace);
+        let (waiting_bytes, sent_bytes) = self.preload.outbox_bytes();
+        let waits = pace.keeps_up(waiting_bytes, sent_bytes, Instant::now()) && !self.stopping.is_cancelled();
+        waits.then_some(waiting_bytes)
+    }
+
+    /// A digest that keeps the part for the nodes that need it, if memory allows. Blocks while the peers catch up.
+    pub fn digest(&self, index: usize, part: &Part) -> impl Digest<Output = BlobEntry> {
+        let (bytes, is_loaded) = (part.header().len() as u64 + part.data_bytes(), self.own.get(index) == Some(&true));
+        loop {
+            let (peers, backlog) = self.backlog().map_or((0, 0), |bytes| (self.receivers(index).count(), bytes));
+            let is_due = peers == 0 || backlog < OUTBOX_BYTES_MAX;
+            match is_due.then(|| self.preload.hasher(bytes, is_loaded, peers)).flatten() {
+                None if backlog > 0 => std::thread::sleep(OUTBOX_POLL),
+                hasher => return PartDigest { ahead: self, index, hasher: hasher.unwrap_or_default() },
+            }
+        }
+    }
+
+    /// Announces parts that can now be fetched, given with their indices, to the peers that need them.
+    pub fn announce<'a>(&self, hashed: impl Iterator<Item = (usize, &'a BlobEntry)> + Clone) {
+        for Peer { needs, lists, announced } in &self.peers {
+            let new = hashed.clone().filter(|(index, blob)| needs[*index] && lock(announced).insert(blob.id));
+            let list: Vec<_> = new.map(|(_, blob)| blob.clone()).collect();
+            if !list.is_empty() {
+                let _ = lists.send(list);
+            }
+        }
+    }
+
+    /// Blocks until the peers have taken the last parts, unless they are too slow.
+    pub fn flush(&self) {
+        while self.backlog() > Some(0) {
+            std::thread::sleep(OUTBOX_POLL);
+        }
+    }
+
+    /// Stops the peers' downloads, which would otherwise disturb the benchmarks that the leader's plan is based on.
+    pub fn stop(&self) {
+        self.peers.iter().for_each(|peer| _ = peer.lists.send(Vec::new()));
+        self.preload.clear_outbox();
+    }
+}
+
+struct PartDigest<'a> {
+    ahead: &'a Ahead,
+    index: usize,
+    hasher: PreloadHasher,
+}
+
+impl Digest for PartDigest<'_> {
+    type Output = BlobEntry;
+
+    fn update(&mut self, bytes: &[u8]) {
+        self.hasher.update(bytes);
+    }
+
+    fn finish(self) -> BlobEntry {
+        let Self { ahead, index, hasher } = self;
+        // Parts can have equal blobs, which a peer fetches only once.
+        let (blob, is_in_outbox) =
+            hasher.finish(|id| ahead.receivers(index).all(|it| !lock(&it.announced).contains(&id)));
+        // Any other part can be fetched only once it is in the store's index.
+        ahead.announce(is_in_outbox.then_some((index, &blob)).into_iter());
+        blob
+    }
+}
+
+async fn send_lists(gossip: Handle, peer: PeerId, mut lists: UnboundedReceiver<Vec<BlobEntry>>) -> Option<()> {
+    // Retry, because a peer that has just started does not accept streams yet.
+    let mut stream = loop {
+        match gossip.open(peer, PROTOCOL).await {
+            _ if lists.is_closed() => return None,
+            Ok(stream) => break stream,
+            Err(_) => tokio::time::sleep(RETRY).await,
+        }
+    };
+    while let Some(list) = lists.recv().await {
+        stream.send(&Frame::new(Bytes::new(), cbor::to_vec(&list).ok()?)).await.ok()?;
+    }
+    Some(())
+}
+
+#[cfg(test)]
+mod tests;

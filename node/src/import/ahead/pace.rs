@@ -1,0 +1,45 @@
+//! Decides whether hashing waits for the peers to take what it has read. Pure.
+
+use std::time::{Duration, Instant};
+
+/// Behind a link slower than this, in bytes per second, a second read of the file costs no time, whereas waiting would
+/// delay the registration by many minutes.
+const RATE_MIN: f64 = 10e6;
+/// How far the peers may fall behind that rate.
+const LAG_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Pace {
+    /// `None` while nothing waits for the peers.
+    deadline: Option<Instant>,
+    sent_bytes: u64,
+    has_given_up: bool,
+}
+
+impl Pace {
+    /// Whether the peers have kept up so far, given the bytes that wait for them and the total that they have taken.
+    pub fn keeps_up(&mut self, waiting_bytes: u64, sent_bytes: u64, now: Instant) -> bool {
+        let earned = Duration::from_secs_f64(sent_bytes.saturating_sub(self.sent_bytes) as f64 / RATE_MIN);
+        let deadline = self.deadline.map_or(now + LAG_MAX, |deadline| (deadline + earned).min(now + LAG_MAX));
+        (self.deadline, self.sent_bytes) = ((waiting_bytes > 0).then_some(deadline), sent_bytes);
+        self.has_given_up |= self.deadline.is_some_and(|deadline| deadline < now);
+        !self.has_given_up
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashing_stops_waiting_for_slow_or_stalled_peers() {
+        let gives_up_at = |waiting_bytes, sent_mb: fn(u64) -> u64| {
+            let (mut pace, start) = (Pace::default(), Instant::now());
+            (0..100).find(|&s| !pace.keeps_up(waiting_bytes, sent_mb(s) * 1_000_000, start + Duration::from_secs(s)))
+        };
+        assert_eq!(gives_up_at(1, |s| 11 * s), None);
+        assert_eq!(gives_up_at(1, |s| 5 * s), Some(21));
+        assert_eq!(gives_up_at(1, |s| 900 * s.min(30)), Some(41), "earlier speed does not excuse a stall");
+        assert_eq!(gives_up_at(0, |s| s), None, "the disk is slow, not the peer");
+    }
+}

@@ -1,0 +1,139 @@
+//! Downloads and preloads the blobs that an importer announces.
+
+use std::collections::VecDeque;
+
+use coel_gossip::{Incoming, PeerId};
+use coel_store::{BlobEntry, BlobId, cbor};
+use coel_transfer::fetch::FETCHES_MAX;
+use coel_transfer::sources::{BlobSource, Likelihood, Priority, Source};
+use futures::stream::{self, FuturesUnordered};
+use futures::{Stream, StreamExt};
+use tracing::{debug, warn};
+
+use super::session::Session;
+use super::{LIST_BYTES_MAX, RETRY};
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::import::Importer;
+
+/// The most blobs that a node accepts for one import.
+const BLOBS_MAX: usize = 1 << 16;
+const TRIES: usize = 20;
+
+/// Decodes a frame's list of blobs; `None` if any entry is invalid.
+pub fn decode_ahead(payload: &[u8]) -> Option<Vec<BlobEntry>> {
+    let list: Vec<BlobEntry> = cbor::from_slice(payload, LIST_BYTES_MAX).ok()?;
+    list.iter().all(|blob| blob.check().is_ok()).then_some(list)
+}
+
+/// Serves one import at a time.
+pub(crate) async fn serve(mut incoming: Incoming, node: Importer) {
+    while let Some((peer, mut stream)) = incoming.next().await {
+        let lists = stream::unfold(&mut stream, |stream| async move {
+            let list = decode_ahead(&stream.recv().await.ok()??.payload)?;
+            Some((list, stream))
+        });
+        let (blobs, sources) = (node.blobs.clone(), [source(&node, peer)]);
+        // Use at most half of the free space, in case the leader assigns other layers than the predicted ones.
+        let room_bytes = run_blocking(move || blobs.space_bytes(0) / 2).await;
+        let (node, sources, session) = (&node, &sources, &Session::begin(&node));
+        let fetch = |blob: BlobEntry| {
+            node.blobs.bytes(&blob.id).is_err().then_some(async move {
+                session.preload.expect(blob.id);
+                let fetched = node.fetcher.replace("a part of a new model", &blob, sources, Priority::Placed).await;
+                fetched.inspect_err(|error| debug!(%error, "no longer downloading ahead of an import")).is_ok()
+            })
+        };
+        let begun = download(lists.boxed(), room_bytes, fetch).await;
+        debug!(blobs = begun.len(), "downloaded ahead of an import");
+        while let Ok(Some(_)) = stream.recv().await {}
+        delete_unused(node, begun).await;
+    }
+}
+
+fn source(node: &Importer, peer: PeerId) -> BlobSource {
+    let state = node.view.mesh();
+    let member = state.members.iter().find(|(_, member)| ids::peer_id(&member.peer) == Some(peer));
+    let name = member.map_or_else(|| peer.to_string(), |(id, _)| state.labels().of(*id));
+    BlobSource { source: Source::Peer(peer), name, likelihood: Likelihood::Serves }
+}
+
+/// Fetches the listed blobs that fit in `room_bytes`, until an empty list arrives or a fetch fails. Returns the blobs
+/// whose download was started. `fetch` returns `None` to skip a blob.
+async fn download<F: Future<Output = bool>>(
+    mut lists: impl Stream<Item = Vec<BlobEntry>> + Unpin,
+    mut room_bytes: u64,
+    fetch: impl Fn(BlobEntry) -> Option<F>,
+) -> Vec<BlobId> {
+    let (mut queue, mut running, mut begun) = (VecDeque::<BlobEntry>::new(), FuturesUnordered::new(), Vec::new());
+    loop {
+        while running.len() < FETCHES_MAX
+            && let Some(blob) = queue.pop_front()
+        {
+            let id = blob.id;
+            running.extend(fetch(blob).inspect(|_| begun.push(id)));
+        }
+        let list = tokio::select! {
+            biased;
+            Some(is_fetched) = running.next() => if is_fetched { continue } else { None },
+            list = lists.next() => list.filter(|list| !list.is_empty()),
+        };
+        let Some(list) = list else { return begun };
+        for blob in list {
+            if blob.bytes <= room_bytes && queue.len() + begun.len() < BLOBS_MAX {
+                room_bytes -= blob.bytes;
+                queue.push_back(blob);
+            }
+        }
+    }
+}
+
+async fn delete_unused(node: &Importer, mut blobs: Vec<BlobId>) {
+    let _tracker = node.blobs.track();
+    for attempt in 0..TRIES {
+        let disk = node.disk();
+        let used = run_blocking(move || disk.used_by_others(None)).await;
+        blobs.retain(|id| used.unknown.is_none() && !used.has(id));
+        if blobs.is_empty() {
+            return;
+        }
+        if attempt == 0 {
+            node.disk().catch_up().await;
+            continue;
+        }
+        let (store, unused) = (node.blobs.clone(), blobs.clone());
+        let purged = run_blocking(move || store.purge(&unused)).await;
+        blobs.iter().for_each(|id| node.fetcher.forget(id));
+        match purged {
+            Ok(busy) => blobs = busy,
+            Err(error) => return warn!(%error, "cannot delete the weights of a failed import; run `coel weights gc`"),
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    fn blob(bytes: usize) -> BlobEntry {
+        BlobEntry::of(&vec![1; bytes])
+    }
+
+    #[tokio::test]
+    async fn peer_prefetches_missing_blobs_that_fit_until_stopped() {
+        let lists = [vec![blob(1), blob(2)], vec![blob(9), blob(3)], vec![], vec![blob(4)]];
+        let begun = download(stream::iter(lists), 10, |blob| (blob.bytes != 2).then(pending)).await;
+        assert_eq!(begun, [blob(1).id, blob(3).id]);
+        let endless = stream::iter([(0..200).map(blob).collect()]).chain(stream::pending());
+        assert_eq!(download(endless, u64::MAX, |_| Some(ready(false))).await.len(), FETCHES_MAX);
+    }
+
+    #[test]
+    fn list_with_an_invalid_entry_is_rejected() {
+        let decode = |blob: BlobEntry| decode_ahead(&cbor::to_vec(&vec![blob]).unwrap());
+        assert_eq!([decode(blob(3)), decode(BlobEntry { bytes: u64::MAX, ..blob(3) })], [Some(vec![blob(3)]), None]);
+    }
+}

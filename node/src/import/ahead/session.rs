@@ -1,0 +1,47 @@
+//! The time for which an import's weights stay preloaded on a node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coel_store::ModelId;
+use coel_store::internal::{Preload, PreloadGuard};
+use tokio::runtime::Handle;
+
+use crate::base::system::{run_blocking, trim_heap};
+use crate::import::Importer;
+use crate::mesh::MeshView;
+
+/// A registered model's preloaded weights are freed once no load has taken any for this long. It exceeds the time that
+/// the leader waits for offers.
+const UNUSED_AFTER: Duration = Duration::from_secs(40);
+
+/// Enables preloading during an import. Dropping it frees the weights, unless a model was registered meanwhile.
+pub(super) struct Session {
+    pub preload: Preload,
+    guard: Option<PreloadGuard>,
+    view: MeshView,
+    earlier_models: BTreeSet<ModelId>,
+}
+
+impl Session {
+    pub fn begin(node: &Importer) -> Self {
+        let (preload, earlier_models) = (Preload::of(&node.blobs).clone(), node.view.mesh().chat_models().collect());
+        Self { guard: Some(preload.enable()), preload, view: node.view.clone(), earlier_models }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        let is_registered = self.view.mesh().chat_models().any(|id| !self.earlier_models.contains(&id));
+        let (preload, guard, mut before) = (self.preload.clone(), self.guard.take(), u64::MAX);
+        runtime.spawn(async move {
+            while is_registered && (1..before).contains(&preload.bytes()) {
+                before = preload.bytes();
+                tokio::time::sleep(UNUSED_AFTER).await;
+            }
+            run_blocking(move || drop(guard)).await;
+            run_blocking(trim_heap).await;
+        });
+    }
+}
