@@ -53,7 +53,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    fn is_stored(&self, id: &BlobId) -> bool {
+    pub fn is_stored(&self, id: &BlobId) -> bool {
         self.files.get(id).is_some_and(|file| file.is_whole)
     }
 

@@ -112,6 +112,8 @@ pub enum Bug {
     OverratesOtherDisks,
     /// A node leaves with its share of a pull that is not registered yet.
     LeavesDuringAPull,
+    /// A file that was judged as a partial download is deleted without a check, even if it is complete by then.
+    DeletesAFinishedDownload,
 }
 
 /// One history.

@@ -70,6 +70,12 @@ impl Judged {
         Self { file, verdict, copies, copies_wanted, made_from: None, is_fallback: false, used_at: 0 }
     }
 
+    /// Whether the verdict is void, given the file's present state. A partial download may go without a check, but once
+    /// it is complete, it may be the last copy.
+    pub fn is_outdated(&self, is_whole: bool) -> bool {
+        is_whole && !self.file.is_whole
+    }
+
     /// Makes the verdict stricter for `gc`. Unlike eviction, `gc` keeps fallback rungs and preserves the configured
     /// number of `replicas`.
     pub fn keep_replicas(&mut self, worth: Option<Worth>, replicas: usize) {

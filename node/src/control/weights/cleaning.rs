@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{BlobError, BlobId, Blobs};
+use coel_store::{BlobError, Blobs};
 use tokio::time::Instant;
 
 use super::leftovers::keep_unknown;
@@ -72,7 +72,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
                     "the check that another node has a good copy is out of date; run the same command again to resume";
                 step(Did::Kept, file).because(why)
             } else {
-                delete(&stock.blobs, file.id, step(Did::Dropped, file)).await?
+                delete(&stock.blobs, one.clone(), step(Did::Dropped, file)).await?
             };
             // Another node is deleting its copy and relies on this one, so this copy is no longer surplus.
             if done.did == Did::Kept && worth(file) == Some(Worth::Surplus) && stock.blobs.is_promised(&file.id) {
@@ -122,17 +122,25 @@ async fn offer_inventories(stocks: &Stocks) {
 }
 
 /// Deletes a file unless it is in use, and returns `step` with the outcome.
-pub(super) async fn delete(blobs: &Arc<Blobs>, id: BlobId, step: Step) -> Result<Step, String> {
-    let blobs = blobs.clone();
-    let why = match run_blocking(move || (!blobs.is_marked(&id)).then(|| blobs.discard_copy(&id))).await {
-        Some(Ok(())) => return Ok(Step { did: Did::Dropped, ..step }),
-        None => "an import is using it",
-        Some(Err(BlobError::Busy { .. })) => {
-            "it is being downloaded, or another node is deleting its copy and relies on this one"
-        }
-        Some(Err(error)) => return Err(error.to_string()),
-    };
-    Ok(Step { did: Did::Kept, ..step }.because(why))
+pub(super) async fn delete(blobs: &Arc<Blobs>, one: Judged, step: Step) -> Result<Step, String> {
+    let (blobs, id) = (blobs.clone(), one.file.id);
+    run_blocking(move || {
+        let why = if blobs.is_marked(&id) {
+            "an import is using it"
+        } else if one.is_outdated(blobs.has(&id)) {
+            "its download has just finished"
+        } else {
+            match blobs.discard_copy(&id) {
+                Ok(()) => return Ok(Step { did: Did::Dropped, ..step }),
+                Err(BlobError::Busy { .. }) => {
+                    "it is being downloaded, or another node is deleting its copy and relies on this one"
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        };
+        Ok(Step { did: Did::Kept, ..step }.because(why))
+    })
+    .await
 }
 
 /// Verifies that each file can be restored: from local exact weights if they are intact, or else from peers' copies.

@@ -123,7 +123,7 @@ pub(super) async fn run(
     for one in enough(&judged, excess) {
         let step =
             Step { did: Did::WouldDrop, part: one.file.id.to_string(), slice: None, bytes: one.file.bytes, note: None };
-        talk.did(if dry_run { step } else { delete(&blobs, one.file.id, step).await? }).await;
+        talk.did(if dry_run { step } else { delete(&blobs, one, step).await? }).await;
     }
     serde_json::to_value(Report { outcome: notice.or(outcome), ..talk.report(None) }).map_err(|error| error.to_string())
 }

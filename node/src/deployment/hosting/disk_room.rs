@@ -139,6 +139,9 @@ impl HostingHandles {
                 }
                 let mut blobs = 0;
                 for one in going.iter().filter(|it| known.allows(it) && !node.blobs.is_marked(&it.file.id)) {
+                    if one.is_outdated(node.blobs.has(&one.file.id)) {
+                        continue;
+                    }
                     match node.blobs.discard(&one.file.id) {
                         // It is being downloaded.
                         Err(BlobError::Busy { .. }) => {}

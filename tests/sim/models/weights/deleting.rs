@@ -85,7 +85,8 @@ impl Driver {
             one.copies.retain(|(node, _)| self.is_staying(*node));
             let id = one.file.id;
             let is_promised = self.guards().promised.has_firm(&id, self.now());
-            if checks.allows(&one) && !is_promised && !self.guards().is_pinned(&id) {
+            let is_whole = self.disk(|disk| disk.is_stored(&id)) && !self.scene.has(Bug::DeletesAFinishedDownload);
+            if checks.allows(&one) && !one.is_outdated(is_whole) && !is_promised && !self.guards().is_pinned(&id) {
                 self.delete(id, act, since);
             }
         }

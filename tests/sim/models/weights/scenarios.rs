@@ -6,7 +6,7 @@ use coel_store::{ModelId, Precision, Split, Update, Wish};
 
 use super::importing::Import;
 use super::{Edit, Home};
-use crate::models::catalog::{Kind, Source};
+use crate::models::catalog::{self, Kind, Source};
 use crate::models::rest::REST_S;
 use crate::models::{Bug, Driver, Run, play};
 
@@ -46,7 +46,7 @@ fn a_stored_trunk_is_lowered_when_it_leaves_no_disk_for_the_experts() {
         let [importer, host] = run.form_of([10, 1200], &[SPARSE]).await?;
         importer.operate(vec![Update::Split(Split::Experts), Update::Replicas(1)]);
         let model = Kind::Sparse.model(0);
-        for part in &crate::models::catalog::facts(model).manifest.trunk {
+        for part in &catalog::facts(model).manifest.trunk {
             host.disk(|disk| disk.write(&part.slices.exact, true));
         }
         run.leave_free(1, Some(50));
@@ -83,6 +83,27 @@ fn an_abandoned_pull_of_once_promised_blobs_can_be_freed() {
         run.settles_on_disk().await?;
         node.add(Import { cancel_after: Some(Duration::from_millis(20)), ..Import::of(Kind::Pulled) });
         run.free_leftovers().await
+    });
+}
+
+#[test]
+fn a_download_that_finishes_during_an_eviction_is_kept() {
+    guard(&[(Bug::DeletesAFinishedDownload, "last copy")], async |run| {
+        // Neither node has the memory to host anything.
+        let [importer, node] = run.form_of([10, 10], &[SPARSE]).await?;
+        importer.operate(vec![Update::Replicas(1)]);
+        let model = run.import_on(&importer, Kind::Sparse).await?;
+        let [whole, begun] = [0, 1].map(|part| &catalog::facts(model).manifest.trunk[part].slices.exact);
+        node.disk(|disk| (disk.write(whole, true), disk.write(begun, false)));
+        node.clone().spawn(async move {
+            // The eviction judges both files, and then waits for the importer to check the larger one.
+            let finish = async {
+                node.disk(|disk| disk.write(begun, true));
+                importer.disk(|disk| disk.delete(&begun.id));
+            };
+            futures::future::join(node.evict(None, None, u64::MAX), finish).await;
+        });
+        run.sleep(1000).await
     });
 }
 
