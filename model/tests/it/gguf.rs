@@ -118,17 +118,50 @@ fn tables_and_stream_mixers_may_be_quantized_too() {
         let opened = Checkpoint::open(dir.path()).unwrap();
         let report = compare(&opened, &reference, ExecutorKind::Tuned);
         assert!(10 * report.routes_equal > 9 * report.routes_total, "{name}: {report:?}");
-        let [prefill, decode] = [24, 1].map(|step| {
-            let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
-            let setup = EngineSetup::default().with_executor(ExecutorKind::Tuned);
-            let engine = Engine::start_with(Device::Cpu, opened.spec().clone(), options, setup).unwrap();
-            block_on(engine.load_checkpoint(&opened)).unwrap();
-            let (mut session, tokens) = (engine.open_session(32).unwrap(), Vec::from_iter(3..27));
-            Vec::from_iter(
-                tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits),
-            )
+        assert!(logits(&opened, ExecutorKind::Tuned, 24) == logits(&opened, ExecutorKind::Tuned, 1), "{name}");
+    }
+}
+
+/// The logits of 24 tokens, computed `step` tokens at a time.
+fn logits(checkpoint: &Checkpoint, executor: ExecutorKind, step: usize) -> Vec<f32> {
+    let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
+    let setup = EngineSetup::default().with_executor(executor);
+    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
+    block_on(engine.load_checkpoint(checkpoint)).unwrap();
+    let (mut session, tokens) = (engine.open_session(32).unwrap(), Vec::from_iter(3..27));
+    tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits).collect()
+}
+
+/// Moving a power of two from a matrix's block scales to its global scale changes no bit.
+#[test]
+fn global_scales_of_nvfp4_reach_every_matrix() {
+    for name in ["granite-moe", "qwen3_5-moe", "deepseek-v3"] {
+        let (dir, mut plain) = (tempfile::tempdir().unwrap(), editable(name));
+        let mut scaled = Writer::new(plain.metadata.clone());
+        for (seed, tensor) in plain.tensors.iter_mut().enumerate() {
+            let mut bytes = tensor.bytes.clone();
+            if matches!(tensor.shape[..], [_, .., cols] if cols % 64 == 0) {
+                let count = if tensor.name.contains("_exps") { tensor.shape[0] } else { 1 };
+                let (blocks, exponent) = (tensor.shape.iter().product::<usize>() / 64, |matrix| 1 + matrix as u8 % 5);
+                tensor.kind = TensorType::packed(Encoding::NVFP4).unwrap();
+                tensor.bytes = Encoding::NVFP4.random_blocks(blocks, seed as u64);
+                tensor.bytes.chunks_mut(36).flat_map(|block| &mut block[..4]).for_each(|scale| *scale += 16);
+                bytes = tensor.bytes.clone();
+                for (index, block) in bytes.chunks_mut(36).enumerate() {
+                    block[..4].iter_mut().for_each(|scale| *scale += 8 * exponent(index * count / blocks));
+                }
+                let scales = (0..count).flat_map(|matrix| (1.0 / f32::from(1u8 << exponent(matrix))).to_le_bytes());
+                scaled.add(tensor.name.replace(".weight", ".scale"), &[count], DType::F32, scales.collect());
+            }
+            scaled.add(&tensor.name, &tensor.shape, tensor.kind, bytes);
+        }
+        let [plain, scaled] = [("plain.gguf", plain), ("scaled.gguf", scaled)].map(|(file, writer)| {
+            writer.write(&dir.path().join(file)).unwrap();
+            Checkpoint::open(&dir.path().join(file)).unwrap()
         });
-        assert!(prefill == decode, "{name}");
+        for (executor, step) in [(ExecutorKind::Tuned, 23), (ExecutorKind::Burn, 24)] {
+            assert!(logits(&plain, executor, step) == logits(&scaled, executor, step), "{name} on {executor}");
+        }
     }
 }
 
