@@ -15,7 +15,7 @@ use coel_kernels::{
 };
 use coel_weights::config::{LayerSpec, Mixer, ModelConfig, ModelSpec};
 
-pub(crate) use self::export::{CachePool, ExportError};
+pub(crate) use self::export::{CachePool, Carried, ExportError};
 use super::{
     batch::{DecodeError, SequenceChunk},
     window::Window,
@@ -31,6 +31,10 @@ pub(crate) type WindowPages = Vec<Vec<u32>>;
 
 /// The default state slots, for a chunk that was assigned none. Such a chunk starts a sequence, so it reads no state.
 const ONLY_SLOT: [u32; 2] = [0, 0];
+
+/// The CPU's caches are allocated in up to this many runs of layers, so that a [resize](KvCache::resized) copies one
+/// run at a time. Each run makes at least one huge page resident.
+const CPU_RUNS: usize = 8;
 
 /// An index into [`CachePlan::windows`], or `None` for the full page table.
 type Table = Option<usize>;
@@ -162,6 +166,21 @@ impl CachePlan {
         self
     }
 
+    /// Splits the groups into [`CPU_RUNS`]. On a GPU they stay whole, because each uploads its page tables.
+    fn split_for(mut self, kernels: &dyn DynKernels) -> Self {
+        let run_layers = self.slots.len().div_ceil(if kernels.class().starts_with("cpu") { CPU_RUNS } else { 1 });
+        let (whole, mut keys) = (std::mem::take(&mut self.groups), Vec::new());
+        for (layer, slots) in self.slots.iter_mut().enumerate() {
+            for (group, slot) in slots {
+                let index = intern(&mut keys, (layer / run_layers, *group));
+                *slot = self.groups.get_mut(index).map_or(0, |group| *group.layers());
+                self.groups.resize(keys.len(), whole[*group]);
+                (*group, *self.groups[index].layers()) = (index, *slot + 1);
+            }
+        }
+        self
+    }
+
     /// The distinct windows of the layers. Each has a pool of pages.
     pub(crate) fn windows(&self) -> &[Window] {
         &self.windows
@@ -219,6 +238,7 @@ impl KvCache {
     }
 
     pub(crate) fn with_plan(kernels: &dyn DynKernels, plan: CachePlan) -> Self {
+        let plan = plan.split_for(kernels);
         Self { memory: plan.groups.iter().map(|group| group.allocate(kernels)).collect(), plan }
     }
 

@@ -103,12 +103,27 @@ pub(crate) enum Job {
     Wake,
 }
 
-/// A change that invalidates every page of the KV pool. It is applied between batches, after a flush. Sessions are
+/// A change that takes all KV pages from their sessions. It is applied between batches, after a flush. Sessions are
 /// then restored or recomputed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reconfiguration {
-    ResizeKv { tokens: usize },
+    ResizeKv {
+        tokens: usize,
+    },
+    /// A resize that keeps the prefix cache.
+    CarryKv {
+        tokens: usize,
+    },
     UnloadTrunk,
+}
+
+impl super::engine::Engine {
+    /// Like [`resize_kv`](Self::resize_kv), but keeps as much of the prefix cache as fits.
+    #[doc(hidden)]
+    pub async fn resize_kv_keeping_cache(&self, tokens: usize) -> Result<(), EngineError> {
+        let tokens = if self.layers().is_empty() { 0 } else { tokens };
+        self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::CarryKv { tokens }, reply }).await
+    }
 }
 
 /// The sending side of the queue.

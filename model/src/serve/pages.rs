@@ -96,6 +96,20 @@ impl<T> Pages<T> {
         Self { page_tokens, pages, free, unused, unkept, by_contents, numbers, clock: 0 }
     }
 
+    /// Resizes a pool that no table uses, and evicts the pages that exceed it. The others move to its start. Returns
+    /// their old numbers, in ascending order.
+    pub(super) fn resize(&mut self, total: usize) -> Vec<u32> {
+        assert_eq!(self.used(), 0, "sessions release their pages before a resize");
+        (total..self.unused()).for_each(|_| _ = self.evict());
+        let kept = Vec::from_iter((0..self.total() as u32).filter(|page| self.number(*page).is_some()));
+        let listed = self.unused.values_mut().chain(self.by_contents.values_mut()).chain(self.numbers.values_mut());
+        listed.for_each(|page| *page = kept.partition_point(|old| old < page) as u32);
+        self.pages.retain(|page| page.cached.is_some());
+        self.pages.resize_with(total, || Page { tables: 0, cached: None });
+        self.free = (kept.len() as u32..total as u32).rev().collect();
+        kept
+    }
+
     pub fn page_tokens(&self) -> usize {
         self.page_tokens
     }

@@ -22,6 +22,11 @@ impl SavedRows {
         self.pages = Vec::new();
     }
 
+    /// Keeps only these pages, renumbered from 0.
+    pub(super) fn keep(&mut self, pages: &[u32]) {
+        self.pages = pages.iter().map(|page| std::mem::take(self.slot(*page))).collect();
+    }
+
     /// Stores `rows` from `position` on, for a session with this page `table`.
     pub(super) fn write(&mut self, table: &[u32], position: usize, rows: &[f32]) {
         for (position, row) in (position..).zip(rows.chunks_exact(self.width)) {

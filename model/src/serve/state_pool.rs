@@ -116,6 +116,15 @@ impl StatePool {
         Self { size, page_tokens, slots: vec![Slot::default(); size.total()], running: 0 }
     }
 
+    /// Resizes a pool that no table uses. The kept snapshots, which must fit, move to its start. Returns their old slots.
+    pub(super) fn resize(&mut self, size: StateSlots) -> Vec<u32> {
+        let kept = (0..).zip(&self.slots).filter_map(|(index, slot)| slot.is_kept.then_some(index)).collect();
+        self.slots.retain(|slot| slot.is_kept);
+        self.slots.resize(size.total(), Slot::default());
+        self.size = size;
+        kept
+    }
+
     /// The number of slots that sessions reference.
     #[cfg(test)]
     pub(super) fn used(&self) -> usize {

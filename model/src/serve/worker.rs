@@ -305,7 +305,10 @@ impl Worker {
     fn reconfigure(&mut self, change: Reconfiguration) {
         let state = self.executor.state().clone();
         match change {
-            Reconfiguration::ResizeKv { tokens } => {
+            Reconfiguration::CarryKv { tokens } if self.executor.can_export_pages() => {
+                return self.batches.resize_pool(&mut self.executor, pages_for(tokens, state.options.page_tokens));
+            }
+            Reconfiguration::ResizeKv { tokens } | Reconfiguration::CarryKv { tokens } => {
                 self.executor.resize_kv(pages_for(tokens, state.options.page_tokens))
             }
             Reconfiguration::UnloadTrunk => self.executor.unload_trunk(),

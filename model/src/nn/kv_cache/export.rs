@@ -20,6 +20,12 @@ pub(crate) enum CachePool {
     State,
 }
 
+/// The pages of each pool that survive a resize: the old number of each, indexed by its new one. The full pool is first.
+pub(crate) type Carried = Vec<(CachePool, Vec<u32>)>;
+
+/// Pages per copy in a resize, which bounds a GPU's staging buffers.
+const COPY_PAGES: usize = 16;
+
 /// Why pages cannot be exported or imported. The cache is unchanged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ExportError {
@@ -154,6 +160,30 @@ impl KvCache {
             offset += part.bytes;
         }
         Ok(())
+    }
+
+    /// Moves the `carried` pages into a cache of another size. Each group passes through host memory, and is freed
+    /// before its successor is allocated.
+    pub(crate) fn resized(self, kernels: &dyn DynKernels, plan: CachePlan, carried: &Carried) -> Self {
+        let (plan, mut memory) = (plan.split_for(kernels), Vec::new());
+        for (group, old) in self.memory.into_iter().enumerate() {
+            let mut copies = Vec::new();
+            for (pool, pages) in carried {
+                let renumbered = Vec::from_iter(0..pages.len() as u32);
+                let parts = (plan.first_layer..).map_while(|layer| plan.parts(layer, *pool)).flatten();
+                for part in parts.filter(|part| part.group == group) {
+                    for (from, to) in pages.chunks(COPY_PAGES).zip(renumbered.chunks(COPY_PAGES)) {
+                        let [from, to] = [from, to].map(|pages| part.device_pages(pages, plan.page_tokens));
+                        copies.push((part.slot, to, kernels.export_pages(&old, part.slot, &from)));
+                    }
+                }
+            }
+            drop(old);
+            let mut new = plan.groups[group].allocate(kernels);
+            copies.into_iter().for_each(|(slot, to, bytes)| kernels.import_pages(&mut new, slot, &to, &bytes));
+            memory.push(new);
+        }
+        Self { plan, memory }
     }
 
     fn checked_parts(

@@ -7,6 +7,7 @@
 use std::{borrow::Cow, mem, ops::Range};
 
 use super::{Admission, HEADROOM_TOKENS, Origin, Pools, Request, RequestId, Sequence, SessionId, pages_for};
+use crate::nn::kv_cache::Carried;
 use crate::serve::{
     images::cache_tokens,
     pools::{PageChain, Targets},
@@ -33,6 +34,11 @@ impl Sequence {
 impl Admission {
     pub(in crate::serve) fn pools(&self) -> &Pools {
         &self.pages
+    }
+
+    /// Like [`replace_pool`](Self::replace_pool), but keeps the cached pages that fit.
+    pub(in crate::serve) fn resize_pool(&mut self, pages: usize) -> (Vec<RequestId>, Carried) {
+        (self.preempt_all(), self.pages.resize(pages))
     }
 
     /// Starts collecting [chains](Self::take_chains).

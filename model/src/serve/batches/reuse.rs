@@ -201,6 +201,15 @@ impl Batches {
         self.tier.as_ref()?.deadline()
     }
 
+    /// Like [`replace_pool`](Self::replace_pool), but keeps the cached pages that fit, and moves them on the device.
+    pub(in crate::serve) fn resize_pool(&mut self, executor: &mut Executor, pages: usize) {
+        let (stopped, carried) = self.admission.resize_pool(pages);
+        stopped.into_iter().for_each(|id| self.stop(id));
+        self.saved_rows.iter_mut().for_each(|rows| rows.keep(&carried[0].1));
+        executor.carry_kv(pages, &carried);
+        self.fit_requests();
+    }
+
     /// Drops the disk tier's work after the pools have been emptied.
     pub(super) fn reset_tier(&mut self) {
         self.admission.take_chains();

@@ -2,7 +2,7 @@
 
 use super::Executor;
 use crate::{
-    nn::kv_cache::{CachePool, ExportError},
+    nn::kv_cache::{CachePool, Carried, ExportError},
     serve::error::EngineError,
 };
 
@@ -37,5 +37,17 @@ impl Executor {
             let (_, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
             cache.import(&**kernels, layer, pool, pages, bytes).map_err(refused)
         })
+    }
+
+    pub(crate) fn can_export_pages(&self) -> bool {
+        self.kernels.can_export_pages()
+    }
+
+    /// Like [`resize_kv`](Self::resize_kv), but keeps the `carried` pages.
+    pub(crate) fn carry_kv(&mut self, pages: usize, carried: &Carried) {
+        self.unload_mtp();
+        self.state.count(|activity| activity.pages = pages);
+        let Some((trunk, old)) = self.trunk.take() else { return };
+        self.trunk = Some((trunk, old.resized(&*self.kernels, self.state.cache_plan(), carried)));
     }
 }

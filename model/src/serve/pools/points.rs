@@ -5,8 +5,13 @@
 //!
 //! Invariant: a window pool or the state pool evicts a page or snapshot only after all points that use it are dropped.
 
+use coel_common::slots::StateSlots;
+
 use super::{Pools, Tables, WindowPool};
-use crate::serve::retention::{ChatId, Forks, Point, STRIDE};
+use crate::{
+    nn::kv_cache::{CachePool, Carried},
+    serve::retention::{ChatId, Forks, Point, STRIDE},
+};
 
 impl Pools {
     /// Starts the chat of a session that holds only cached pages. `matched` has the keys of its longest match.
@@ -121,5 +126,26 @@ impl Pools {
                 _ => break,
             }
         }
+    }
+
+    /// Resizes the pools, which no session may use, and evicts only what exceeds them.
+    pub(in crate::serve) fn resize(&mut self, pages: usize) -> Carried {
+        let mut carried = vec![(CachePool::Full, self.full.resize(pages))];
+        self.drop_unreachable();
+        let slots = StateSlots::for_tokens(pages * self.page_tokens());
+        while self.state.is_some() && self.points.len() > slots.total() {
+            let points = Vec::from_iter(self.points.keys().map(|point| (*point, Some(1))));
+            self.drop_point(self.retention.cheapest(&points).expect("there are points").0);
+        }
+        for index in 0..self.windows.len() {
+            let total = self.windows[index].window.pool_pages(pages);
+            self.free_window_pages(index, self.windows[index].pages.total().saturating_sub(total));
+            let kept = self.windows[index].pages.resize(total);
+            let listed = self.points.values_mut().flat_map(|pages| &mut pages[index]);
+            listed.for_each(|page| *page = kept.partition_point(|old| old < page) as u32);
+            carried.push((CachePool::Window(index), kept));
+        }
+        carried.extend(self.state.as_mut().map(|pool| (CachePool::State, pool.resize(slots))));
+        carried
     }
 }

@@ -89,6 +89,17 @@ impl World {
         self.started.retain(|session, _| self.clients[session].request.is_none_or(|id| !requests.contains(&id)));
     }
 
+    fn resize(&mut self, pages: usize) {
+        let (stopped, carried) = self.admission.resize_pool(pages);
+        self.stop(stopped);
+        let moved = |pool: usize, page: &u32| Some(carried[pool].1.binary_search(page).ok()? as u32);
+        let rows = self.memory.iter();
+        self.memory =
+            rows.filter_map(|((pool, page, at), row)| Some(((*pool, moved(*pool, page)?, *at), *row))).collect();
+        let states = self.states.iter();
+        self.states = states.filter_map(|(slot, state)| Some((moved(self.windows.len(), slot)?, *state))).collect();
+    }
+
     fn admit(&mut self) {
         while self.admission.has_changed() {
             let changes = self.admission.admit(|| 0);
@@ -186,6 +197,22 @@ fn a_prefix_is_a_hit_only_where_its_window_is_cached() {
 }
 
 #[test]
+fn a_full_cache_keeps_its_latest_chat_in_a_smaller_pool() {
+    for (windows, has_state) in [(&[][..], false), (&[9, 100], false), (&[], true), (&[41], true)] {
+        let mut world = World::new(8000, windows).with_state(has_state);
+        for chat in 1..40 {
+            world.run(chat.into(), 0, &[chat; 240]);
+            world.close(SessionId(chat.into()));
+        }
+        for (session, pages) in [(40, 600), (41, 70), (42, 2000)] {
+            world.resize(pages);
+            assert_eq!(world.run(session, 0, &[39; 241]), 1, "{windows:?}, {has_state}, {pages}");
+            world.close(SessionId(session));
+        }
+    }
+}
+
+#[test]
 fn a_rollback_recomputes_only_what_the_window_has_lost() {
     let (mut world, all) = (World::new(2000, &[9]), tokens(1500, 1));
     world.run(1, 0, &all);
@@ -263,6 +290,9 @@ fn every_row_reads_its_own_prefix_and_every_request_finishes() {
                     world.stop(stopped);
                     world.memory.clear();
                     world.states.clear();
+                }
+                (16, _) if world.in_batch.is_empty() => {
+                    world.resize(world.capacity / PAGE + random.random_range(0..200))
                 }
                 (17, _) => _ = world.in_batch.pop_first().map(|(session, _)| world.admission.left_batch(session)),
                 (18..29, _) => {

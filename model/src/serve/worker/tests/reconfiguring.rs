@@ -72,3 +72,28 @@ fn requests_wait_for_a_new_trunk_and_reuse_no_page_of_the_old_one() {
     bench.rest();
     assert_eq!(poll(&mut request).expect("the request has finished").1.unwrap().0.logits, exact.0);
 }
+
+#[test]
+fn every_kind_of_cache_is_carried_into_a_smaller_and_a_larger_pool() {
+    use super::families::{bench_of, prompt};
+    for family in ["deepseek-v3", "deepseek-v4", "gemma4", "qwen3_5-moe"] {
+        let (mut bench, _dir) = bench_of(family, 1024);
+        let last = |bench: &mut Bench, tokens: &[u32]| {
+            let (mut session, before) = (bench.open(tokens.len()), bench.engine.activity().rows);
+            let mut request = Box::pin(session.advance(tokens, Want::Last));
+            loop {
+                match request.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                    Poll::Ready(result) => return (result.unwrap().logits, bench.engine.activity().rows - before),
+                    Poll::Pending => bench.rest(),
+                };
+            }
+        };
+        last(&mut bench, &prompt(97, 1));
+        let (expected, _) = last(&mut bench, &prompt(97, 2));
+        for tokens in [128, 2048] {
+            reconfigure(&mut bench, Reconfiguration::CarryKv { tokens });
+            assert!(last(&mut bench, &prompt(97, 2)) == (expected.clone(), 1), "{family} in {tokens} tokens");
+            assert_eq!(bench.engine.kv_tokens(), tokens);
+        }
+    }
+}

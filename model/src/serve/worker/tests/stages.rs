@@ -132,6 +132,20 @@ fn requests_that_compete_for_tiny_pools_all_finish_with_the_right_logits() {
 }
 
 #[test]
+fn a_resized_stage_keeps_its_pages_and_their_output_rows() {
+    let mut chain = Chain::new("mixtral", &[256, 256]);
+    let (engines, tokens) = (chain.engines(), text(90, 2));
+    chain.run(Route::open(&engines, 100, 1).advance(0, &text(90, 1), Want::Last, async || {}));
+    let mut route = Route::open(&engines, 100, 2);
+    let expected = chain.run(route.advance(0, &tokens, Want::Last, async || {}));
+    let before = engines[0].activity().rows;
+    chain.run(engines[0].resize_kv_keeping_cache(100)).unwrap();
+    chain.run(engines[1].resize_kv(100)).unwrap();
+    assert!(chain.run(route.advance(89, &tokens[89..], Want::Last, async || {})) == expected);
+    assert!(engines[0].activity().rows - before < 32);
+}
+
+#[test]
 fn the_older_request_wins_a_page_deadlock() {
     for priorities in [[1, 2], [2, 1]] {
         let mut chain = Chain::new("mixtral", &[100, 100]);
