@@ -15,12 +15,14 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 from harness import LOOPBACK, Node, cleanup, metrics, post, until
 
 PASSAGES, WORDS, ROUNDS = 256, 40, 3
+# Indexing runs in bursts beside a chat, so a sample must span many of them.
+DECODE_S = 4
 
 
 def passages() -> list[str]:
@@ -51,24 +53,43 @@ def interference(node: Node, texts: list[str]) -> dict[str, float]:
         with post(f"{node.api}/v1/completions", {"prompt": "Once upon", "max_tokens": 300, "temperature": 0}) as reply:
             reply.read()
 
-    def measure() -> list[float]:
-        return [median(seconds(work) for _ in range(5)) for work in (lambda: embed(node, ["What is a mesh?"]), decode)]
+    def measure() -> tuple[float, float]:
+        """The time of a query, and the mean time of a reply."""
+        query = median(seconds(lambda: embed(node, ["What is a mesh?"])) for _ in range(5))
+        replies: list[float] = []
+        while sum(replies) < DECODE_S:
+            replies.append(seconds(decode))
+        return query, mean(replies)
 
-    def index() -> None:
-        while not done.is_set():
-            embed(node, texts)
+    def while_indexing() -> tuple[float, float]:
+        def index() -> None:
+            while not done.is_set():
+                embed(node, texts)
+
+        done, indexer = threading.Event(), threading.Thread(target=index)
+        before = metrics(node.api)["coel_embedding_inputs_total"]
+        indexer.start()
+        try:
+            until("the indexing", lambda: metrics(node.api)["coel_embedding_inputs_total"] > before)
+            return measure()
+        finally:
+            done.set()
+            indexer.join()
 
     decode()
-    alone, done, indexer = measure(), threading.Event(), threading.Thread(target=index)
-    before = metrics(node.api)["coel_embedding_inputs_total"]
-    indexer.start()
-    try:
-        until("the indexing", lambda: metrics(node.api)["coel_embedding_inputs_total"] > before)
-        beside = measure()
-    finally:
-        done.set()
-        indexer.join()
-    return {"query_ms": 1e3 * alone[0], "query_ms_indexing": 1e3 * beside[0], "decode_kept": alone[1] / beside[1]}
+    alone, beside = [measure()], []
+    for _ in range(ROUNDS):
+        beside.append(while_indexing())
+        alone.append(measure())
+    replies = [reply for _, reply in alone]
+    kept = [mean(replies[at : at + 2]) / reply for at, (_, reply) in enumerate(beside)]
+    return {
+        "query_ms": 1e3 * median(query for query, _ in alone),
+        "query_ms_indexing": 1e3 * median(query for query, _ in beside),
+        "decode_kept": median(kept),
+        "decode_kept_min": min(kept),
+        "decode_alone_spread": max(replies) / min(replies),
+    }
 
 
 def main(coel: str, model: str, chat_model: str | None = None) -> None:
