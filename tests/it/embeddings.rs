@@ -148,7 +148,9 @@ async fn a_chat_keeps_its_cache_when_its_grown_kv_pool_makes_room() {
     let experts = sizes.experts_bytes(Precision::Exact) + sizes.largest_expert_bytes(Precision::Exact);
     let memory_bytes = sizes.fixed_bytes(12_288, Precision::Exact) + experts + 50_000;
     let mut mesh = Mesh::new(launcher()).unwrap();
-    let node = &*mesh.create(NodeSpec { memory_bytes, ..spec("a") }).await.unwrap();
+    let mut node = NodeSpec { memory_bytes, ..spec("a") };
+    node.flags.extend(["--cache-disk", "0"].map(Into::into));
+    let node = &*mesh.create(node).await.unwrap();
     import(node, &fixture(), MODEL).await;
     let (text, _) = complete(node).await;
     until(node, |status| status["own"]["kv_tokens"] == 12_288).await;
@@ -157,13 +159,29 @@ async fn a_chat_keeps_its_cache_when_its_grown_kv_pool_makes_room() {
     until(node, |status| status["own"]["kv_tokens"] == 8192 && status["own"]["encoder_bytes"] == 0).await;
     assert_eq!(complete(node).await, (text.clone(), json!(96)));
     embed(node, "bert", &passages(50)).await;
-    assert_eq!(complete(node).await, (text, json!(96)));
+    assert_eq!(complete(node).await, (text.clone(), json!(96)));
     let status = until(node, |status| status["own"]["encoder_bytes"] != 0).await;
     let chat = &status["model_details"][1];
-    assert!(chat["default"] == true && chat["loads"] == 1 && chat["prefix_cache"]["memory_tokens"] == 96, "{chat}");
+    assert!(chat["default"] == true && chat["loads"] == 1 && chat["prefix_cache"]["memory_tokens"] == 192, "{chat}");
 
     coel_at(&node.data(), ["model", "rm", "bert"]).await.printed();
     until(node, |status| status["own"]["kv_tokens"] == 12_288 && status["own"]["encoder_bytes"] == 0).await;
+    assert_eq!(complete(node).await, (text, json!(96)));
+}
+
+#[tokio::test]
+async fn memory_pressure_frees_an_idle_encoder_and_its_tokenizer() {
+    let _turn = turn().await;
+    let mesh = lone_node().await;
+    let node = &mesh.nodes()[0];
+    import_embedder(node, "bert").await;
+    let vectors = embed(node, "bert", &passages(2)).await;
+    let status = until(node, |_| true).await;
+    let without_tokenizer = status["model_details"][0]["memory_bytes"].as_u64().unwrap();
+    assert!(status["own"]["encoder_bytes"].as_u64().unwrap() > without_tokenizer, "{status}");
+    std::fs::write(node.data().join("load.json"), json!({ "memory": 0.8, "critical": true }).to_string()).unwrap();
+    until(node, |status| status["own"]["encoder_bytes"] == 0).await;
+    assert_eq!(embed(node, "bert", &passages(2)).await, vectors);
 }
 
 #[tokio::test]
@@ -183,7 +201,10 @@ async fn a_full_node_pages_experts_and_keeps_its_precision_context_and_cache() {
         assert_eq!(embed(node, "bert", &passages(50)).await, vectors);
         assert!(pages(&until(node, |_| true).await));
         assert_eq!(complete(node).await.0, text);
-        coel_at(&node.data(), ["model", "unload", "bert"]).await.printed();
+        // In the second round, it is freed for being idle.
+        if round == 1 {
+            coel_at(&node.data(), ["model", "unload", "bert"]).await.printed();
+        }
         let status = until(node, |status| !pages(status)).await;
         assert_eq!(status["model_details"][1]["prefix_cache"]["memory_tokens"], 96 * round);
         serves(&node.data(), 5120, true).await;

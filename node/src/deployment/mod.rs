@@ -116,6 +116,7 @@ impl Deployment {
             offer: offer.clone(),
             traffic: traffic.clone(),
             metrics: metrics.clone(),
+            loans: node.broker.loans().clone(),
             keeps_standby: config.keeps_standby(),
         });
         let hosting = HostingHandles {

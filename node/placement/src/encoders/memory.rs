@@ -1,6 +1,7 @@
 //! Divides the memory that a node's encoders need among the chat models that have to leave it free.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// At most this part of a budget is set aside for embedding models that have not been used yet.
 const ASIDE_PARTS: u64 = 4;
@@ -39,18 +40,44 @@ pub struct Accounts {
     pub held_bytes: u64,
     /// The further memory that they wait for.
     pub awaited_bytes: u64,
+    /// The embedding tokenizers of an entry node.
+    pub tokenizer_bytes: u64,
+    /// The rows of encoded images. They outlast their requests, so no experts are paged for them.
+    pub row_bytes: u64,
     /// See [`Reserve::aside_bytes`].
     pub aside_bytes: u64,
 }
 
 impl Accounts {
+    /// The bounds of [`Self::idle_max`].
+    pub const IDLE_MIN: Duration = Duration::from_secs(3);
+    pub const IDLE_MAX: Duration = Duration::from_secs(300);
+
     fn total(&self, bytes: fn(&Occupancy) -> u64) -> u64 {
         self.models.values().map(bytes).fold(0, u64::saturating_add)
     }
 
     /// The memory that all encoders together can get. With `displaces`, KV pools may shrink and experts be paged.
     pub fn room(&self, displaces: bool) -> u64 {
-        self.budget_bytes.saturating_sub(self.total(if displaces { |it| it.least } else { |it| it.grown }))
+        let models = self.total(if displaces { |it| it.least } else { |it| it.grown });
+        self.budget_bytes.saturating_sub(models).saturating_sub(self.tokenizer_bytes)
+    }
+
+    /// The memory of encoders, their tokenizers and their results.
+    pub fn encoder_bytes(&self) -> u64 {
+        self.held_bytes + self.tokenizer_bytes + self.row_bytes
+    }
+
+    /// How long an encoder or a tokenizer stays in memory without a job. An orphan is the tower of an unloaded model.
+    pub fn idle_max(&self, is_tower: bool, is_orphan: bool, is_pressed: bool) -> Duration {
+        let grown = self.total(|it| it.grown);
+        let displaces = grown > 0 && self.held_bytes + self.tokenizer_bytes > self.budget_bytes.saturating_sub(grown);
+        // A tower loads much faster than it encodes, so experts return for the reply instead of staying paged.
+        match (is_pressed || (displaces && is_tower), displaces || is_orphan) {
+            (true, _) => Self::IDLE_MIN,
+            (_, true) => Duration::from_secs(30),
+            _ => Self::IDLE_MAX,
+        }
     }
 
     /// The memory that chat models do not use now. Encoders never hold more for longer than it takes to unload them.
@@ -60,8 +87,9 @@ impl Accounts {
 
     /// The part of its budget that the model with this `lease` must leave free.
     pub fn reserve(&self, lease: u64) -> Reserve {
-        let wanted = self.held_bytes + self.awaited_bytes;
-        Reserve { bytes: self.part(lease, wanted), aside_bytes: self.part(lease, wanted.max(self.aside_bytes)) }
+        let wanted = self.held_bytes + self.awaited_bytes + self.tokenizer_bytes;
+        let aside = wanted.max(self.aside_bytes).saturating_add(self.row_bytes);
+        Reserve { bytes: self.part(lease, wanted), aside_bytes: self.part(lease, aside) }
     }
 
     /// Takes `bytes` from unleased memory, then from every model's free memory, then from grown KV pools, and last from

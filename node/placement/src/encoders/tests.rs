@@ -115,6 +115,30 @@ fn memory_comes_from_free_space_then_grown_pools_then_experts() {
     assert_eq!(set_aside(100, vec![('a', 60), ('b', 15), ('c', 10)]), [('b', 15), ('c', 10)].into());
 }
 
+/// A model with 10 bytes free, 10 in a grown pool and 30 in experts that may be paged.
+fn accounts(held_bytes: u64, tokenizer_bytes: u64, row_bytes: u64) -> Accounts {
+    let models = [(1, Occupancy { used: 90, budget: 100, grown: 90, planned: 80, least: 50 })].into();
+    Accounts { budget_bytes: 100, models, held_bytes, tokenizer_bytes, row_bytes, ..Accounts::default() }
+}
+
+#[test]
+fn tokenizers_count_like_weights_and_image_rows_page_no_experts() {
+    let node = accounts(5, 20, 7);
+    assert_eq!((node.room(false), node.room(true), node.encoder_bytes()), (0, 30, 32));
+    assert_eq!(node.reserve(1), Reserve { bytes: 25, aside_bytes: 32 });
+}
+
+#[test]
+fn an_idle_encoder_goes_sooner_the_more_it_costs() {
+    // An embedding model, a tower, an orphaned tower, and an embedding model under pressure.
+    let cases = [(false, false, false), (true, false, false), (true, true, false), (false, false, true)];
+    let seconds =
+        |node: Accounts| cases.map(|(tower, orphan, pressed)| node.idle_max(tower, orphan, pressed).as_secs());
+    assert_eq!(seconds(accounts(8, 2, 50)), [300, 300, 30, 3]);
+    assert_eq!(seconds(accounts(8, 3, 0)), [30, 3, 3, 3]);
+    assert_eq!(seconds(Accounts { tokenizer_bytes: 9, ..Accounts::default() })[0], 300, "a node without a budget");
+}
+
 #[test]
 fn work_beside_decoding_keeps_a_tenth_of_the_time_after_its_burst() {
     let step = Duration::from_millis(10);

@@ -11,7 +11,7 @@ use coel_placement::internal::encoders::{Lane, chunks};
 use coel_store::ModelId;
 use tokio_util::sync::CancellationToken;
 
-use super::job::{Config, Job};
+use super::job::{Config, Job, TOKENIZER_TOKEN_BYTES};
 use super::{Encoders, Record};
 use crate::base::system::run_blocking;
 use crate::mesh::OwnOffer;
@@ -27,6 +27,7 @@ impl Running {
         self.0.change(|it| {
             it.counts.running = it.counts.running.saturating_add_signed(change);
             it.counts.requests_total += u64::from(change > 0);
+            it.asked_at = Some(Instant::now());
             self.1.set_activity(0, it.counts.running, false);
         });
     }
@@ -48,18 +49,17 @@ impl Encoders {
         };
         let running = Running(self.record(model), self.0.view.offer().for_model(model));
         running.count(1);
-        let read = || async { self.0.store.tokenizer(model, &encoder.entry).await.map(Arc::new) };
-        let cached = running.0.change(|it| {
-            let cached = it.tokenizer.take().map(|(cached, _)| cached).unwrap_or_default();
-            it.tokenizer.insert((cached, Instant::now())).0.clone()
-        });
-        // Wake the task that frees the tokenizer.
-        self.0.hosted.send_if_modified(|_| !cached.initialized());
+        let read = || async {
+            let bytes = config.vocab_size as u64 * TOKENIZER_TOKEN_BYTES;
+            let charge = self.0.loans.charge(|it| &mut it.tokenizer_bytes, bytes);
+            self.0.store.tokenizer(model, &encoder.entry).await.map(|tokenizer| Arc::new((tokenizer, charge)))
+        };
+        let cached = running.0.change(|it| it.tokenizer.clone());
         let tokenizer = cached.get_or_try_init(read).await.map_err(ServiceError::NotReady)?.clone();
         let (limit, dropped) =
             (config.tokens_max.min(request.tokens_max.unwrap_or(usize::MAX)), CancellationToken::new());
         let _guard = dropped.clone().drop_guard();
-        let (inputs, truncated) = run_blocking(move || tokenize(&tokenizer, &request, limit, &dropped)).await?;
+        let (inputs, truncated) = run_blocking(move || tokenize(&tokenizer.0, &request, limit, &dropped)).await?;
 
         let lengths: Vec<_> = inputs.iter().map(|input| input.tokens.len()).collect();
         let (lane, mut inputs) = (Lane::of(&lengths, config.is_reranker()), inputs.into_iter());

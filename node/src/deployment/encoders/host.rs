@@ -11,7 +11,7 @@ use coel_api::internal::ModelKind;
 use coel_gossip::Incoming;
 use coel_model::internal::compute_threads;
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Lane, set_aside};
+use coel_placement::internal::encoders::{Accounts, Lane, set_aside};
 use coel_store::{BlobId, ModelId};
 use tokio::time::timeout;
 use tracing::info;
@@ -28,11 +28,6 @@ use crate::deployment::hosting::loans::Loan;
 use crate::mesh::advert::EncoderAdvert;
 use crate::mesh::foreground::Need;
 
-/// An encoder is freed after this long without a job.
-const IDLE_MAX: Duration = Duration::from_secs(300);
-/// The same while experts are paged for it, and for the tower of an unloaded model.
-const IDLE_MAX_UNWELCOME: Duration = Duration::from_secs(30);
-const SWEEP_PERIOD: Duration = Duration::from_secs(3);
 /// The longest wait for memory. A KV pool shrinks only after the requests that could outgrow it have ended.
 const FREEING_MAX: Duration = Duration::from_secs(600);
 /// How often a job starts before it gives up on a node whose chat models keep taking their memory back.
@@ -45,6 +40,8 @@ pub(super) struct Hosted {
     version: BlobId,
     used_at: Mutex<Instant>,
     weights: Weights,
+    /// A tower's last job and its result, for a chat that moves to another entry node. It uses the idle working memory.
+    last: Mutex<Option<(Arc<Job>, Vec<f32>)>>,
     /// Dropped last.
     pub loan: Loan,
 }
@@ -107,7 +104,7 @@ impl Encoders {
     }
 
     pub(super) fn unload_here(&self, model: ModelId) {
-        drop(self.record(model).change(|it| it.tokenizer.take()));
+        drop(self.record(model).change(|it| std::mem::take(&mut it.tokenizer)));
         self.0.hosted.send_modify(|all| drop(all.remove(&model)));
     }
 
@@ -121,8 +118,13 @@ impl Encoders {
             Job::Load { .. } | Job::Unload => return Ok(Vec::new()),
         };
         let job = call.job.clone();
+        if let Some((_, rows)) = lock(&hosted.last).as_ref().filter(|(last, _)| *last == job) {
+            return Ok(rows.clone());
+        }
         let work: Work = Box::new(move |cpu, proceed| {
+            *lock(&hosted.last) = None;
             let result = hosted.weights.compute(&job, cpu, proceed);
+            *lock(&hosted.last) = result.as_ref().ok().filter(|_| lane == Lane::Image).map(|rows| (job, rows.clone()));
             *lock(&hosted.used_at) = Instant::now();
             result
         });
@@ -164,6 +166,10 @@ impl Encoders {
     /// Loads the encoder with a loan of `bytes`, or raises its loan to that.
     async fn load_here(&self, encoder: Registered, bytes: u64, displaces: bool) -> Result<Arc<Hosted>, Fault> {
         let (node, model, version) = (&self.0, encoder.model, encoder.version);
+        if displaces && bytes > node.loans.accounts().room(true) {
+            let records = lock(&node.records);
+            records.values().for_each(|it| it.change(|it| it.free_tokenizer(Duration::ZERO)));
+        }
         self.check_room(model, bytes, displaces)?;
         if self.loaded(&encoder, 0).is_none() {
             node.store.fetch(model, &encoder.entry).await.map_err(Fault::Unavailable)?;
@@ -176,7 +182,11 @@ impl Encoders {
         let left = self.check_room(model, bytes, displaces)?;
         // A tower gets a margin, so that each larger photo does not resize the KV pool again.
         let peak = bytes + if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
-        self.record(model).change(|it| it.aside_bytes = if bytes > it.aside_bytes { peak } else { it.aside_bytes });
+        let shrinks = now.held_bytes + peak > now.room(false) && now.models.values().any(|it| it.grown > it.planned);
+        self.record(model).change(|it| {
+            it.aside_bytes = if bytes > it.aside_bytes { peak } else { it.aside_bytes };
+            it.displaced_at = (shrinks || it.displaced_at.is_some()).then(Instant::now);
+        });
         node.hosted.send_modify(|all| {
             let others = all.iter().filter(|(id, _)| **id != model);
             let mut others: Vec<_> = others.map(|(id, it)| (idle_time(it), *id, it.loan.bytes())).collect();
@@ -198,7 +208,8 @@ impl Encoders {
         }
         let (tensors, label) = (node.store.tensors(model, &encoder.entry).await, encoder.label());
         let weights = run_blocking(move || encoder.load(&tensors?)).await.map_err(Fault::Unavailable)?;
-        let hosted = Arc::new(Hosted { version, used_at: Mutex::new(Instant::now()), weights, loan });
+        let hosted =
+            Arc::new(Hosted { version, used_at: Mutex::new(Instant::now()), weights, last: Mutex::default(), loan });
         node.hosted.send_modify(|all| drop(all.insert(model, hosted.clone())));
         self.record(model).change(|it| it.counts.loads_total += 1);
         self.sweep();
@@ -208,20 +219,21 @@ impl Encoders {
 
     /// Calls [`Self::sweep`] whenever its inputs change, until the node stops.
     pub async fn follow(self) {
-        let (node, mut held) = (&self.0, (0, 0));
+        let (node, mut held) = (&self.0, 0);
         let (mut log, mut accounts, mut hosted) =
             (node.view.watch_mesh(), node.loans.changes(), node.hosted.subscribe());
         loop {
             self.sweep();
-            let tokenizers = lock(&node.records).values().filter(|it| it.change(|it| it.tokenizer.is_some())).count();
-            if std::mem::replace(&mut held, (self.held_bytes(), tokenizers)) > held {
+            let Accounts { held_bytes, tokenizer_bytes, .. } = node.loans.accounts();
+            let displaces = lock(&node.records).values().any(|it| it.change(|it| it.displaced_at.is_some()));
+            if std::mem::replace(&mut held, held_bytes + tokenizer_bytes) > held {
                 run_blocking(trim_heap).await;
             }
             tokio::select! {
                 Ok(()) = log.changed() => {}
                 _ = accounts.changed() => {}
                 _ = hosted.changed() => {}
-                () = beat::sleep(SWEEP_PERIOD), if held != (0, 0) => {}
+                () = beat::sleep(Accounts::IDLE_MIN), if held > 0 || displaces => {}
             }
         }
     }
@@ -232,17 +244,14 @@ impl Encoders {
         let known = state.encoders().filter_map(|(id, _)| Some((id, Registered::find(&state, id).ok()?)));
         let known: BTreeMap<_, _> = known.collect();
         let allowance = *node.view.offer().allowance().borrow();
-        let used_bytes = accounts.budget_bytes - accounts.unused_bytes() + accounts.held_bytes;
+        let used_bytes =
+            accounts.budget_bytes - accounts.unused_bytes() + accounts.held_bytes + accounts.tokenizer_bytes;
         let is_pressed = allowance.critical || allowance.memory_bytes.is_some_and(|allowed| allowed < used_bytes);
         let is_orphan = |id| !state.is_embedder(id) && state.resident(id).is_none();
+        let idle_max = |id| accounts.idle_max(!state.is_embedder(id), is_orphan(id), is_pressed);
         let stays = |id: &ModelId, hosted: &Arc<Hosted>| {
-            let idle_max = match is_orphan(*id) || accounts.held_bytes > accounts.room(false) {
-                _ if is_pressed => SWEEP_PERIOD,
-                true => IDLE_MAX_UNWELCOME,
-                false => IDLE_MAX,
-            };
             known.get(id).is_some_and(|it| it.version == hosted.version)
-                && idle_time(hosted) < idle_max
+                && idle_time(hosted) < idle_max(*id)
                 && accounts.held_bytes <= accounts.unused_bytes()
         };
         node.hosted.send_if_modified(|all| all.extract_if(.., |id, hosted| !stays(id, hosted)).count() > 0);
@@ -255,9 +264,11 @@ impl Encoders {
             let (is_loading, is_loaded) = (record.loading.try_lock().is_err(), self.memory_bytes(id) > 0);
             let used = record.change(|it| {
                 if !is_loading && !is_loaded {
-                    it.aside_bytes = if is_orphan(id) { 0 } else { it.aside_bytes.min(idle_aside_max(encoder)) };
+                    let returns = it.displaced_at.take_if(|at| at.elapsed() >= Accounts::IDLE_MAX).is_some();
+                    it.aside_bytes =
+                        if returns || is_orphan(id) { 0 } else { it.aside_bytes.min(idle_aside_max(encoder)) };
                 }
-                it.tokenizer.take_if(|(_, used_at)| used_at.elapsed() >= IDLE_MAX);
+                it.free_tokenizer(idle_max(id));
                 it.aside_bytes
             });
             aside_bytes = aside_bytes.saturating_add(used.max(unused.get(&id).copied().unwrap_or(0)));

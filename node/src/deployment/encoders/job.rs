@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 /// Memory is set aside for inputs up to this length. Longer ones are rare, and can need gigabytes.
 const EXPECTED_TOKENS_MAX: usize = 8192;
+/// A tokenizer's memory per token of its vocabulary. Unigram's trie is the largest: 300 MB for 250,000 tokens.
+pub(super) const TOKENIZER_TOKEN_BYTES: u64 = 1200;
 
 /// One call to a host. Its result is a list of floats.
 #[derive(Debug, Clone, PartialEq)]
@@ -131,7 +133,8 @@ impl Registered {
     /// The memory to set aside before the first use. `None` for a tower, which many users never need.
     pub fn expected_bytes(&self) -> Option<u64> {
         let Config::Embedder(config) = &self.config else { return None };
-        Some(self.entry.weights.bytes.saturating_add(working_bytes(config, config.tokens_max.min(EXPECTED_TOKENS_MAX))))
+        let working = working_bytes(config, config.tokens_max.min(EXPECTED_TOKENS_MAX));
+        Some(self.entry.weights.bytes.saturating_add(working + config.vocab_size as u64 * TOKENIZER_TOKEN_BYTES))
     }
 
     /// The number of floats that `job` returns.

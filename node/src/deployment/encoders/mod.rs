@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use self::host::Hosted;
 use self::job::{Job, Registered};
 use self::lanes::Lanes;
-use super::hosting::loans::Loans;
+use super::hosting::loans::{Charge, Loans};
 use super::hosting::{Loaded, WeakLoaded};
 use crate::base::metrics::Metrics;
 use crate::config::NodeConfig;
@@ -78,10 +78,22 @@ struct Record {
 #[derive(Default)]
 struct Usage {
     counts: Counts,
-    /// The tokenizer and its last use. It is freed like the weights, since a multilingual one takes 300 MB.
-    tokenizer: Option<(Arc<OnceCell<Arc<EmbeddingTokenizer>>>, Instant)>,
+    /// Freed like the weights. Each running request holds a reference.
+    tokenizer: Arc<OnceCell<Arc<(EmbeddingTokenizer, Charge)>>>,
+    /// When a request last began or ended on this node.
+    asked_at: Option<Instant>,
     /// The memory that stays set aside for it because it has run here.
     aside_bytes: u64,
+    /// When it was last loaded, if that memory comes from a grown KV pool.
+    displaced_at: Option<Instant>,
+}
+
+impl Usage {
+    fn free_tokenizer(&mut self, idle_max: Duration) {
+        if self.counts.running == 0 && self.asked_at.take_if(|at| at.elapsed() >= idle_max).is_some() {
+            self.tokenizer = Arc::default();
+        }
+    }
 }
 
 impl Record {
@@ -205,8 +217,8 @@ impl Encoders {
         self.0.hosted.borrow().get(&model).map_or(0, |it| it.loan.bytes())
     }
 
-    /// The memory of all encoders on this node, including those that are being loaded or freed.
+    /// The memory of all encoders on this node, with their tokenizers and image rows.
     pub fn held_bytes(&self) -> u64 {
-        self.0.loans.accounts().held_bytes
+        self.0.loans.accounts().encoder_bytes()
     }
 }

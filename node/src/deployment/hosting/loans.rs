@@ -1,7 +1,8 @@
 //! Lends encoders the memory that the node's chat models do not use.
 //!
 //! Invariant: chat models and encoders together stay within the budget. A loan is granted only from unused memory, and
-//! a chat model announces what it is about to allocate, and waits until the encoders have returned it.
+//! a chat model announces what it is about to allocate, and waits until the encoders have returned it. A [`Charge`]
+//! is the exception: a node without any budget takes requests too, so it never waits, and the models make room for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,6 +44,25 @@ impl Loans {
     /// Opens an empty loan.
     pub fn open(&self) -> Loan {
         Loan { from: self.clone(), bytes: AtomicU64::new(0) }
+    }
+
+    /// Adds `bytes` to an `account`.
+    pub fn charge(&self, account: fn(&mut Accounts) -> &mut u64, bytes: u64) -> Charge {
+        self.change(|accounts| *account(accounts) += bytes);
+        Charge { from: self.clone(), account, bytes }
+    }
+}
+
+/// The memory of a tokenizer or of an image's rows, which is counted until this is dropped.
+pub(crate) struct Charge {
+    from: Loans,
+    account: fn(&mut Accounts) -> &mut u64,
+    bytes: u64,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.from.change(|accounts| *(self.account)(accounts) -= self.bytes);
     }
 }
 

@@ -5,13 +5,14 @@
 
 mod store;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
 use coel_model::internal::{ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, with_images};
 use coel_model::serve::session::SessionOptions;
+use coel_os::sync::lock;
 use coel_pipeline::Resume;
 use coel_pipeline::internal::{Images, Span};
 use coel_store::{ModelId, NodeId};
@@ -23,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::Stages;
 use super::link::HEADER_TIMEOUT;
 use crate::base::ids;
+use crate::deployment::hosting::loans::Charge;
 use crate::mesh::MeshView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 pub(crate) use store::{ImageStore, Offer};
@@ -68,6 +70,7 @@ impl Stages {
             // A standby is not worth encoding an image again.
             may_encode: job.stages.is_some(),
             runtime: Handle::current(),
+            charge: Arc::default(),
         };
         with_images(options, layout.style(), layout.spans().into(), Arc::new(source))
     }
@@ -81,6 +84,8 @@ struct FromEntry {
     entry: NodeId,
     may_encode: bool,
     runtime: Handle,
+    /// For the latest image, since a session holds one at a time.
+    charge: Arc<Mutex<Option<Charge>>>,
 }
 
 impl ImageSource for FromEntry {
@@ -90,10 +95,12 @@ impl ImageSource for FromEntry {
         }
         let source = self.clone();
         self.runtime.spawn(async move {
-            tokio::select! {
-                rows = source.pull(key) => drop(reply.send(rows)),
-                () = reply.closed() => {}
-            }
+            let rows = tokio::select! {
+                rows = source.pull(key) => rows,
+                () = reply.closed() => return,
+            };
+            *lock(&source.charge) = rows.as_ref().ok().map(|rows| source.own.charge(rows));
+            drop(reply.send(rows));
         });
     }
 }

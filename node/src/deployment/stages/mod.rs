@@ -26,6 +26,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use super::hosting::batches::Batches;
+use super::hosting::loans::Loans;
 use super::hosting::{LoadProgress, Loaded};
 use crate::base::metrics::Metrics;
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
@@ -50,6 +51,7 @@ pub(crate) struct StageHandles {
     pub offer: OwnOffer,
     pub traffic: OwnTraffic,
     pub metrics: Arc<Metrics>,
+    pub loans: Loans,
     /// `--standby`.
     pub keeps_standby: bool,
 }
@@ -78,7 +80,8 @@ impl Stages {
         settings.standby = node.keeps_standby;
         settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
-        let (prefixes, images, busy, uploads, stopped) = Default::default();
+        let images = images::ImageStore::new(node.loans.clone());
+        let (prefixes, busy, uploads, stopped) = Default::default();
         Self(Arc::new(Inner { node, switchboard, prefixes, images, busy, uploads, stopped }))
     }
 

@@ -89,8 +89,7 @@ impl DeviceView<'_> {
                 .then_some(Action::AwaitLongRequests(self.index, most));
             return wait.into_iter().chain([Action::SetKvPool(self.index, Some(most))]).collect();
         }
-        // A resize makes running requests restore or recompute their KV cache, so grow the pool only while no request
-        // uses it.
+        // A resize preempts running requests, so grow the pool only while no request uses it.
         let may_grow = self.is_placed && !self.is_gpu && self.engine.pool.pages_used == 0 && !machine.is_shedding();
         vec![Action::SetKvPool(self.index, (*now < allowed && may_grow).then_some(allowed))]
     }

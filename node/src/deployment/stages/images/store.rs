@@ -15,6 +15,8 @@ use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::deployment::hosting::loans::{Charge, Loans};
+
 /// The size limit of the recent rows, which always include the latest image. A cached prefix often ends inside an
 /// image, so the next turn needs that one again.
 const RECENT_BYTES_MAX: usize = 64 << 20;
@@ -24,13 +26,13 @@ type Encode = Box<dyn Fn() -> BoxFuture<'static, Result<Vec<f32>, ServiceError>>
 
 /// The images for one model. Cloning is cheap.
 #[derive(Clone, Default)]
-pub(crate) struct ImageStore(Arc<Mutex<State>>);
+pub(crate) struct ImageStore(Arc<Mutex<State>>, Loans);
 
 #[derive(Default)]
 struct State {
     offered: BTreeMap<Key, Offered>,
     /// The most recently used first.
-    recent: VecDeque<(Key, ImageRows)>,
+    recent: VecDeque<(Key, ImageRows, Charge)>,
 }
 
 struct Offered {
@@ -50,6 +52,15 @@ pub(crate) struct Offer {
 }
 
 impl ImageStore {
+    pub fn new(loans: Loans) -> Self {
+        Self(Arc::default(), loans)
+    }
+
+    /// Counts `rows` against the node's memory.
+    pub(super) fn charge(&self, rows: &[f32]) -> Charge {
+        self.1.charge(|it| &mut it.row_bytes, size_of_val(rows) as u64)
+    }
+
     pub fn offer(&self, key: Key, encode: Encode) -> Offer {
         let new = Offered {
             offers: 0,
@@ -72,7 +83,7 @@ impl ImageStore {
     pub fn ask(&self, key: Key, may_encode: bool, reply: ImageReply) {
         let State { offered, recent } = &mut *lock(&self.0);
         let Some(image) = offered.get_mut(&key) else { return drop(reply.send(Err("the request has ended".into()))) };
-        if let Some(found) = recent.iter().position(|(other, _)| *other == key).and_then(|at| recent.remove(at)) {
+        if let Some(found) = recent.iter().position(|(other, ..)| *other == key).and_then(|at| recent.remove(at)) {
             _ = reply.send(Ok(found.1.clone()));
             return recent.push_front(found);
         }
@@ -98,11 +109,12 @@ impl ImageStore {
         }
         if let Ok(rows) = result {
             let mut bytes = size_of_val(&*rows);
-            recent.retain(|(_, older)| {
+            recent.retain(|(_, older, _)| {
                 bytes += size_of_val(&**older);
-                bytes <= RECENT_BYTES_MAX
+                // Rows that a session still reads would not be freed, so they stay counted.
+                bytes <= RECENT_BYTES_MAX || Arc::strong_count(older) > 1
             });
-            recent.push_front((key, rows));
+            recent.push_front((key, rows.clone(), self.charge(&rows)));
         }
     }
 }
@@ -183,14 +195,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_least_recently_used_rows_are_dropped() {
-        let (store, half) = (ImageStore::default(), ImageRows::from(vec![0.0; RECENT_BYTES_MAX / 8]));
+    async fn the_least_recently_used_rows_are_dropped_and_the_rest_are_counted() {
+        let (store, half) = (ImageStore::default(), || ImageRows::from(vec![0.0; RECENT_BYTES_MAX / 8]));
         let _offers = [1, 2, 3].map(|key| offer(&store, key));
         let has = |key| ask(&store, key, false).try_recv().unwrap().is_ok();
         for key in [1, 2, 3] {
-            store.finish([key; 32], Ok(half.clone()));
+            store.finish([key; 32], Ok(half()));
             assert!(has(1));
         }
         assert_eq!([2, 3].map(has), [false, true]);
+        let halves = || store.1.accounts().row_bytes as usize / (RECENT_BYTES_MAX / 2);
+        let _prefilling = [1, 3].map(|key| ask(&store, key, false));
+        assert_eq!(halves(), 2);
+        store.finish([2; 32], Ok(half()));
+        assert_eq!(halves(), 3);
+        store.clear();
+        assert_eq!(halves(), 0);
     }
 }
