@@ -44,7 +44,7 @@ fn engine_fault(device: Device, error: EngineError) -> Stop {
 }
 
 async fn resize_kv(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
-    engine.resize_kv(tokens).await?;
+    engine.resize_kv_keeping_cache(tokens).await?;
     let max_model_len = tokens.min(engine.config().max_position_embeddings);
     info!(tokens, size = %Size(engine.memory().kv_bytes_reserved), max_model_len, "KV cache");
     Ok(())
