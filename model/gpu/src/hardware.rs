@@ -55,7 +55,7 @@ pub struct DeviceMemory {
     /// Memory that this process could still allocate.
     pub free: u64,
     pub total: u64,
-    /// The device is integrated or a software renderer, so its allocations also use up host memory.
+    /// Allocations also use up host memory, as on a software renderer or an integrated GPU without memory of its own.
     pub shares_host_memory: bool,
 }
 

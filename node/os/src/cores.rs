@@ -13,12 +13,21 @@ pub fn physical_cores() -> usize {
 }
 
 fn machine_cores() -> Option<usize> {
-    // Each compute step waits for its slowest thread, so count only the performance cores.
     #[cfg(target_os = "macos")]
-    if let Some(cores) = crate::macos::sysctl_number(c"hw.perflevel0.physicalcpu") {
-        return Some(cores as usize);
+    if let Some(cores) = fast_cores(crate::macos::sysctl) {
+        return Some(cores);
     }
     sysinfo::System::physical_core_count()
+}
+
+/// An Apple chip's cores other than its efficiency cores, since each compute step waits for its slowest thread. Level 0
+/// is the fastest. Old systems do not name the levels.
+#[cfg(any(target_os = "macos", test))]
+fn fast_cores(sysctl: impl Fn(&std::ffi::CStr) -> Option<Vec<u8>>) -> Option<usize> {
+    let read = |level: usize, key: &str| sysctl(&std::ffi::CString::new(format!("hw.perflevel{level}.{key}")).ok()?);
+    let is_fast = |&level: &usize| level == 0 || read(level, "name").is_some_and(|it| !it.starts_with(b"Efficiency"));
+    let cores = |level| Some(u32::from_le_bytes(*read(level, "physicalcpu")?.first_chunk()?) as usize);
+    (0..).take_while(is_fast).map(cores).sum()
 }
 
 fn count_cores(cpus: &BTreeSet<usize>, siblings: impl Fn(usize) -> Option<String>) -> Option<usize> {
@@ -77,6 +86,25 @@ mod tests {
         let cores = ["\t0-9\n", "0-3", "0,4", "1,4-5,9", "9-10", ""]
             .map(|list| count_cores(&procfs::parse_list(list)?, siblings));
         assert_eq!(cores, [Some(6), Some(4), Some(1), Some(3), None, None]);
+    }
+
+    #[test]
+    fn every_kind_of_apple_core_counts_except_efficiency_cores() {
+        let cores = |levels: &[(&str, u32)]| {
+            fast_cores(|variable| {
+                let (level, key) = variable.to_str().ok()?.strip_prefix("hw.perflevel")?.split_once('.')?;
+                let (name, cores) = levels.get(level.parse::<usize>().ok()?)?;
+                match key {
+                    "name" if !name.is_empty() => Some(format!("{name}\0").into()),
+                    "physicalcpu" => Some(cores.to_le_bytes().into()),
+                    _ => None,
+                }
+            })
+        };
+        assert_eq!(cores(&[("Super", 5), ("Performance", 10)]), Some(15), "M5 Pro");
+        assert_eq!(cores(&[("Performance", 8), ("Efficiency", 4)]), Some(8), "M4 Pro");
+        assert_eq!(cores(&[("", 8), ("", 2)]), Some(8), "M1 Pro, without names");
+        assert_eq!(cores(&[]), None);
     }
 
     #[test]

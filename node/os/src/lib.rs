@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod beacon;
+pub mod carve_out;
 pub mod cgroup;
 pub mod channel;
 pub mod child;
@@ -14,6 +15,7 @@ pub mod cores;
 pub mod durable;
 pub mod file;
 pub mod folders;
+pub mod local_network;
 pub mod machine;
 #[cfg(target_os = "macos")]
 mod macos;

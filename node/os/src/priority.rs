@@ -85,6 +85,24 @@ fn set(nice: i32) -> io::Result<()> {
     crate::windows::check(unsafe { SetThreadPriority(GetCurrentThread(), priority) })
 }
 
+/// Opts all threads of the process out of power throttling. Windows otherwise may run a process without a visible
+/// window at a low clock rate, or on the efficiency cores.
+#[cfg(windows)]
+pub(crate) fn disable_power_throttling() -> io::Result<()> {
+    use windows_sys::Win32::System::Threading::{
+        GetCurrentProcess, PROCESS_POWER_THROTTLING_CURRENT_VERSION, PROCESS_POWER_THROTTLING_EXECUTION_SPEED,
+        PROCESS_POWER_THROTTLING_STATE, ProcessPowerThrottling, SetProcessInformation,
+    };
+    let state = PROCESS_POWER_THROTTLING_STATE {
+        Version: PROCESS_POWER_THROTTLING_CURRENT_VERSION,
+        ControlMask: PROCESS_POWER_THROTTLING_EXECUTION_SPEED,
+        StateMask: 0,
+    };
+    let (pointer, bytes) = (std::ptr::from_ref(&state).cast(), size_of_val(&state) as u32);
+    // SAFETY: `state` has the type that this class expects, and outlives the call.
+    crate::windows::check(unsafe { SetProcessInformation(GetCurrentProcess(), ProcessPowerThrottling, pointer, bytes) })
+}
+
 #[cfg(test)]
 mod tests {
     use std::thread::spawn;

@@ -23,12 +23,15 @@ impl Drop for TerminalMode {
     }
 }
 
-/// Runs a program's `main` with Unix's defaults on every system: ANSI escape sequences work, and the stack has 8 MiB.
+/// Runs a program's `main` with Unix's defaults on every system: ANSI escape sequences work, the stack has 8 MiB, and
+/// a process in the background runs at full speed.
 pub fn run_main<T: Send>(main: impl FnOnce() -> T + Send) -> T {
     #[cfg(unix)]
     return main();
     #[cfg(windows)]
     std::thread::scope(|scope| {
+        // Versions of Windows without power throttling refuse the call.
+        let _ = crate::priority::disable_power_throttling();
         system::enable_escapes(&std::io::stdout());
         system::enable_escapes(&std::io::stderr());
         let thread = std::thread::Builder::new().name("main".into()).stack_size(8 << 20).spawn_scoped(scope, main);

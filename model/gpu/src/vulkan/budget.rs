@@ -26,6 +26,8 @@ struct Listed {
     handle: vk::PhysicalDevice,
     name: String,
     shares_host_memory: bool,
+    /// The memory that the firmware sets aside for an integrated GPU, and the memory that is left to the host.
+    carve_out: Option<(u64, u64)>,
     /// Whether the device supports Vulkan 1.1 and `VK_EXT_memory_budget`.
     has_budget: bool,
 }
@@ -49,10 +51,14 @@ fn devices() -> &'static [Listed] {
                 extension.extension_name_as_c_str().is_ok_and(|name| name == ash::ext::memory_budget::NAME)
             };
             let shared = [vk::PhysicalDeviceType::INTEGRATED_GPU, vk::PhysicalDeviceType::CPU];
+            let is_integrated = properties.device_type == vk::PhysicalDeviceType::INTEGRATED_GPU;
+            let carve_out =
+                is_integrated.then(|| coel_os::carve_out::bytes(properties.vendor_id, properties.device_id));
             Listed {
                 handle,
                 name: properties.device_name_as_c_str().unwrap_or_default().to_string_lossy().into_owned(),
                 shares_host_memory: shared.contains(&properties.device_type),
+                carve_out: carve_out.flatten().map(|bytes| (bytes, coel_os::machine::memory_bytes())),
                 has_budget: properties.api_version >= vk::API_VERSION_1_1
                     && extensions.is_ok_and(|all| all.iter().any(is_budget)),
             }
@@ -81,5 +87,32 @@ pub(super) fn memory(name: &str, same_name_index: usize) -> Option<DeviceMemory>
     let local = heaps.filter(|(_, heap)| heap.flags.contains(vk::MemoryHeapFlags::DEVICE_LOCAL));
     let (index, heap) = local.max_by_key(|(_, heap)| heap.size)?;
     let free = budget.heap_budget[index].saturating_sub(budget.heap_usage[index]);
-    Some(DeviceMemory::new(if device.has_budget { free } else { heap.size }, heap.size, device.shares_host_memory))
+    let heap =
+        DeviceMemory::new(if device.has_budget { free } else { heap.size }, heap.size, device.shares_host_memory);
+    Some(device.carve_out.and_then(|(bytes, host_bytes)| dedicated(heap, bytes, host_bytes)).unwrap_or(heap))
+}
+
+/// The part of an integrated GPU's heap that is not host memory. `None` if the GPU gets clearly more by sharing the
+/// host's. The heap alone does not tell: RADV reports two thirds of the sum of both kinds as device-local.
+fn dedicated(heap: DeviceMemory, carve_out_bytes: u64, host_bytes: u64) -> Option<DeviceMemory> {
+    let (total, used) = (heap.total.min(carve_out_bytes), heap.total - heap.free);
+    (total >= heap.total.min(host_bytes) / 4 * 3).then(|| DeviceMemory::new(total.saturating_sub(used), total, false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_carve_out_is_the_devices_own_memory() {
+        // A Strix Halo with 128 GiB. Sizes are in MiB, after the readings in llama.cpp's issue 16832 and
+        // memtest_vulkan's issue 66.
+        let own = |free, total, carve_out| {
+            let own = dedicated(DeviceMemory::new(free, total, true), carve_out, 131_072 - carve_out)?;
+            Some((own.free, own.total, own.shares_host_memory))
+        };
+        assert_eq!(own(62_259, 65_536, 65_536), Some((62_259, 65_536, false)), "Windows");
+        assert_eq!(own(137_000, 137_536, 98_304), Some((97_768, 98_304, false)), "RADV's heap exceeds the machine");
+        assert_eq!(own(72_341, 72_341, 512), None, "RADV's heap is almost all host memory");
+    }
 }

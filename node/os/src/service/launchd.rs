@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::manager::{AT_BOOT, AT_LOGIN, Manager, ask, no_home, run};
 use super::unit::{HEADING, Unit, shell_name};
 use crate::access::{Open, open_private};
+use crate::local_network;
 
 const LABEL: &str = "coel.node";
 /// The grace period before launchd kills a stopping node.
@@ -50,6 +51,11 @@ impl Manager for Launchd {
         run(&mut self.launchctl("enable")?)?;
         run(Command::new("launchctl").args(["bootstrap", &self.domain()?]).arg(self.path()?))?;
         Ok(if self.is_system { AT_BOOT } else { AT_LOGIN })
+    }
+
+    fn advice(&self) -> Option<String> {
+        let risk = "macOS may keep this service from reaching machines on your network.";
+        (!self.is_system && local_network::is_restricted()).then(|| format!("{risk} {}.", local_network::REMEDY))
     }
 
     fn stop(&self) -> io::Result<()> {

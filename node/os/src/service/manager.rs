@@ -36,6 +36,11 @@ pub trait Manager {
     /// boot or at login.
     fn start(&self, unit: &Unit) -> io::Result<&'static str>;
 
+    /// A step that the user may have to take after the installation.
+    fn advice(&self) -> Option<String> {
+        None
+    }
+
     /// Stops the service, and waits until the node has exited.
     fn stop(&self) -> io::Result<()>;
 

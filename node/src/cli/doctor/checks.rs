@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coel_gossip::relay_of;
 use coel_model::serve::device::{Device, DeviceError};
+use coel_os::local_network;
 use coel_store::NodeId;
 use humantime::format_duration;
 use serde::Serialize;
@@ -263,6 +264,14 @@ pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Fi
     }
 }
 
+/// Recognizes Local Network Privacy on a Mac: this command reaches a peer on the LAN, and the node does not.
+pub fn local_network(peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Option<Finding> {
+    let mut on_lan = replies.iter().filter(|(endpoint, _)| local_network::contains(endpoint.address.ip()));
+    let is_blocked = peer.liveness == "down" && on_lan.any(|(_, reply)| *reply == Reply::Answer);
+    let found = format!("this command reaches {} and the node does not, so macOS may be blocking the node", peer.name);
+    is_blocked.then(|| failed("local network", found, local_network::REMEDY))
+}
+
 fn live_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let answers = |transport| {
         let mut of = replies.iter().filter(|(endpoint, _)| endpoint.transport == transport);
@@ -417,6 +426,18 @@ mod tests {
         check(&down, &[], &idle, "no address", Some("`coel up`"));
         let suspect = NodeStatus { heard_s: Some(4.2), ..member("suspect", 3) };
         check(&suspect, &[Silence, Silence], &idle, "silent for 4 s", Some("sleeps"));
+    }
+
+    #[test]
+    fn a_lan_peer_that_only_the_command_reaches_suggests_local_network_privacy() {
+        let finding = |liveness, address: &str, reply| {
+            let endpoint = Endpoint { transport: Transport::Tcp, address: address.parse().unwrap() };
+            local_network(&member(liveness, 3), &[(endpoint, reply)])
+        };
+        assert!(finding("down", "10.0.0.7:4600", Reply::Answer).unwrap().remedy.unwrap().contains("System Settings"));
+        assert_eq!(finding("up", "10.0.0.7:4600", Reply::Answer), None);
+        assert_eq!(finding("down", "10.0.0.7:4600", Reply::Silence), None);
+        assert_eq!(finding("down", "100.64.0.7:4600", Reply::Answer), None, "a VPN is not restricted");
     }
 
     #[test]

@@ -165,7 +165,10 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     }
     let offsets = ask::<BTreeMap<NodeId, i64>>(&config.data, &Request::Clocks, |_, _, _| ()).await;
     let clocks = checks::clocks(&status.nodes, &offsets.unwrap_or_default());
-    let peers = peers.iter().zip(&replies).map(|(peer, replies)| checks::peer(peer, replies, &idle));
+    let peers = peers.iter().zip(&replies);
+    let blocked = peers.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));
+    let blocked = blocked.filter(|_| coel_os::local_network::is_restricted());
+    let peers = peers.map(|(peer, replies)| checks::peer(peer, replies, &idle)).chain(blocked);
     let single = status.extra.single_copies.iter().filter(|single| !single.stalled);
     let only_embeds = !models.is_empty() && models.iter().all(|model| !model.kind.generates());
     let models = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));

@@ -206,6 +206,7 @@ fn install(manager: &dyn Manager, unit: &Unit) -> Result<(), Failure> {
     if !dropped.is_empty() {
         writeln!(out, "Removed, because they are not set now: {}", Vec::from_iter(dropped).join(", "))?;
     }
+    manager.advice().iter().try_for_each(|line| writeln!(out, "{line}"))?;
     Ok(writeln!(out, "{started}\nLogs: {}", manager.logs()?)?)
 }
 
