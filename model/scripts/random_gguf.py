@@ -141,7 +141,7 @@ def qwen(architecture: str, path: str, layers: int, vocab: int, *, size: str = "
     if size == "quarter":
         hidden, experts, used, heads, key_heads = 1024, 128, 4, 8, 8
     elif size == "small":
-        hidden, width, experts, used, heads, head, key_heads, state = (256, 256, 16, 2, 4, 64, 4, 32)
+        hidden, width, experts, used, heads, head, key_heads, state = 256, 256, 16, 2, 4, 64, 4, 32
     value_heads = 2 * key_heads
     inner = value_heads * state
     model = Model(path, architecture, layers, hidden, vocab)

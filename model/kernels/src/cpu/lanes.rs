@@ -416,9 +416,9 @@ mod x86 {
         unsafe {
             // The broadcast is part of the load, so this takes one instruction less than widening and shifting.
             let raw = _mm256_broadcastsi128_si256(_mm_loadu_si128(from.cast()));
-            let order = std::mem::transmute::<[u32; 8], __m256i>(std::array::from_fn(|at| {
-                0x0100_8080 + 0x0202_0000 * at as u32
-            }));
+            let order = _mm256_setr_epi16(
+                -1, 0x100, -1, 0x302, -1, 0x504, -1, 0x706, -1, 0x908, -1, 0xB0A, -1, 0xD0C, -1, 0xF0E,
+            );
             _mm256_castsi256_ps(_mm256_shuffle_epi8(raw, order))
         }
     }

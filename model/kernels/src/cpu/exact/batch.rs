@@ -85,7 +85,10 @@ unsafe fn panels<V: Lanes, const C: usize>(
                 }
                 for (tile, partial) in partial.as_chunks_mut::<C>().0[..outputs.div_ceil(C)].iter_mut().enumerate() {
                     // A partial tile repeats the last row.
-                    let from = std::array::from_fn(|c| weights.as_ptr().add((tile * C + c).min(outputs - 1) * stride));
+                    let mut from = [weights.as_ptr(); C];
+                    for c in 0..C {
+                        from[c] = from[c].add((tile * C + c).min(outputs - 1) * stride);
+                    }
                     macro_rules! by_count {
                         ($($count:literal)*) => {
                             match (count, dtype) {

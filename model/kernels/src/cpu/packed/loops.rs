@@ -78,7 +78,10 @@ macro_rules! kernel {
                 use $unpack as unpack;
                 // SAFETY: guaranteed by the caller. `unpack` initializes the groups that `multiply` reads.
                 unsafe {
-                    if let ([row], [sums]) = (rows, &mut *sums) {
+                    // Without VNNI, 512-bit vectors are used only for batches.
+                    if const { !(<$dot>::NARROW && P == 1) }
+                        && let ([row], [sums]) = (rows, &mut *sums)
+                    {
                         return loops::single::<$dot, F>(block, x, *row, sums);
                     }
                     let multiply = match F::BITS {
@@ -483,8 +486,11 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                     high[r][part] = D::add(high[r][part], self.high[part].levels[quad], values, quad);
                 }
             });
-            for (low, high) in low.as_flattened_mut().iter_mut().zip(high.as_flattened()) {
-                *low = low.dot_pairs(D::Vector::splat(0x1_0001)).add(high.dot_pairs(D::Vector::splat(0x10_0010)));
+            let (one, sixteen) = (D::Vector::splat(0x1_0001), D::Vector::splat(0x10_0010));
+            for r in 0..R {
+                for part in 0..P {
+                    low[r][part] = low[r][part].dot_pairs(one).add(high[r][part].dot_pairs(sixteen));
+                }
             }
             low
         }
