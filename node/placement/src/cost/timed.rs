@@ -96,7 +96,10 @@ impl RecentTimes {
             let old_s = old.and_then(|old| old.row_s(sizes, phase));
             is_news |= old_s.is_none_or(|old_s| !is_within(CHANGE_MIN, old_s, new_s));
         }
-        if is_news {
+        // A phase without timings falls back to the benchmark, so wait a while for those that were advertised.
+        let was_timed = |phase| self.advertised.as_ref().is_some_and(|old| old.row_s(sizes, phase).is_some());
+        let loses_phase = [DECODE, PREFILL].into_iter().any(|it| was_timed(it) && best.row_s(sizes, it).is_none());
+        if is_news && (!loses_phase || self.requests.iter().any(|requests| requests.len() == REQUESTS.end)) {
             self.advertised = Some(best);
         }
     }

@@ -265,8 +265,8 @@ impl Staging {
             Some((node, known.filter(|(old, _)| old.is_like(speed)).unwrap_or((speed, now))))
         });
         self.speeds = speeds.collect();
-        let is_steady =
-            self.speeds.values().map(|(_, since)| *since).chain(self.times.1).all(|at| now >= at + STEADY_FOR);
+        let timed_at = self.times.1.filter(|at| now >= *at + TIMES_WAIT);
+        let is_steady = timed_at == self.times.1 && self.speeds.values().all(|(_, since)| now >= *since + STEADY_FOR);
         self.moved.retain(|at| now < *at + HOUR);
         let hold = HOLD_FOR * 2u32.pow(self.moved.len().min(8) as u32);
         let gain_min = match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
@@ -274,7 +274,7 @@ impl Staging {
             age if age < SETTLE_FOR || !is_steady => LARGE_GAIN,
             _ => SETTLED_GAIN,
         };
-        Hysteresis { gain_min, timed_at: self.times.1.filter(|at| now >= *at + TIMES_WAIT) }
+        Hysteresis { gain_min, timed_at }
     }
 }
 

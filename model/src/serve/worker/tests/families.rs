@@ -12,7 +12,8 @@ pub(super) fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::Temp
     let (from, dir) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family), tempfile::tempdir());
     let dir = dir.unwrap();
     let mut config: serde_json::Value = serde_json::from_slice(&fs::read(from.join("config.json")).unwrap()).unwrap();
-    config["max_position_embeddings"] = kv_tokens.into();
+    let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
+    text["max_position_embeddings"] = kv_tokens.into();
     fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
     fs::copy(from.join("model.safetensors"), dir.path().join("model.safetensors")).unwrap();
     (Bench::over(dir.path(), Box::new(CpuKernels::default()), None, kv_tokens), dir)

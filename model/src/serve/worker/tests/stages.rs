@@ -24,10 +24,13 @@ struct Chain(Vec<Bench>);
 impl Chain {
     /// One worker for each of `kv_tokens`. Each runs one layer, except the last, which runs all remaining layers.
     fn new(family: &str, kv_tokens: &[usize]) -> Self {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family);
+        Self::over(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family), kv_tokens)
+    }
+
+    fn over(dir: &Path, kv_tokens: &[usize]) -> Self {
         let now = Instant::now();
         let stage = |(index, tokens): (usize, &usize)| {
-            let checkpoint = Checkpoint::open(&dir).unwrap();
+            let checkpoint = Checkpoint::open(dir).unwrap();
             let layers = index..if index + 1 == kv_tokens.len() { checkpoint.spec().layers().len() } else { index + 1 };
             let options = EngineOptions { kv_tokens: *tokens, page_tokens: 4, ..EngineOptions::default() };
             let setup = EngineSetup::default().with_layers(layers);
@@ -37,7 +40,7 @@ impl Chain {
         };
         let mut chain = Self(kv_tokens.iter().enumerate().map(stage).collect());
         for engine in chain.engines() {
-            chain.run(engine.load_checkpoint(&Checkpoint::open(&dir).unwrap())).unwrap();
+            chain.run(engine.load_checkpoint(&Checkpoint::open(dir).unwrap())).unwrap();
         }
         chain
     }
@@ -202,4 +205,18 @@ fn a_shutdown_fails_work_that_is_queued_or_in_a_batch() {
     drop(chain);
     assert!(matches!(poll_once(in_batch), Some(Err(EngineError::Stopped))));
     assert!(matches!(poll_once(queued), Some(Err(EngineError::Stopped))));
+}
+
+#[test]
+fn long_chunks_on_stages_match_one_engine() {
+    let (mut whole, dir) = families::bench_of("qwen3_5-moe-text", 1024);
+    let (mut chain, tokens) = (Chain::over(dir.path(), &[1024; 2]), families::prompt(400, 1));
+    chain.0.iter_mut().for_each(|bench| bench.worker.batches.set_long_rows(416));
+    let (mut rows, mut lineage, mut logits) = (None, Lineage::TOKENS, Vec::new());
+    for engine in chain.engines() {
+        let mut session = engine.open_stage(400, 0).unwrap();
+        let ran = chain.run(session.run(0, &tokens, rows, lineage, Want::Last)).unwrap();
+        (rows, lineage, logits) = (Some(ran.rows), ran.lineage, ran.advanced.logits);
+    }
+    assert!(logits == whole.alone(&tokens).0);
 }
