@@ -178,6 +178,12 @@ fn vulkan_returns_the_bytes_that_it_imported() {
             let mut placed = Placed::new(&*kernels, &model, precision, [7, 3, 4, 0, 5], 2);
             let imported = placed.fill(&*kernels);
             assert!(placed.export(&*kernels) == imported, "{:?} at {precision}", model.spec().family());
+
+            let mut carried = Vec::from_iter(placed.prefix().into_iter().map(|(_, pool, pages)| (pool, pages)));
+            carried.truncate(placed.cache.plan.windows.len() + 2);
+            let plan = CachePlan::new(model.spec(), 0..model.spec().layers().len(), 5, PAGE_TOKENS, precision);
+            let cache = placed.cache.resized(&*kernels, plan, &carried);
+            assert!(Placed { cache, pages: [0, 1, 2, 3, 4], slot: 0 }.export(&*kernels) == imported, "after a resize");
         }
     }
 }

@@ -90,9 +90,12 @@ fn every_kind_of_cache_is_carried_into_a_smaller_and_a_larger_pool() {
         };
         last(&mut bench, &prompt(97, 1));
         let (expected, _) = last(&mut bench, &prompt(97, 2));
+        // Recurrent state resumes from its snapshot, a page earlier.
+        let (_, rows) = last(&mut bench, &prompt(97, 2));
+        assert!(rows <= 17);
         for tokens in [128, 2048] {
             reconfigure(&mut bench, Reconfiguration::CarryKv { tokens });
-            assert!(last(&mut bench, &prompt(97, 2)) == (expected.clone(), 1), "{family} in {tokens} tokens");
+            assert!(last(&mut bench, &prompt(97, 2)) == (expected.clone(), rows), "{family} in {tokens} tokens");
             assert_eq!(bench.engine.kv_tokens(), tokens);
         }
     }
