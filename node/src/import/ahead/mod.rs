@@ -1,9 +1,10 @@
 //! Loads and sends each part of a checkpoint in the pass that hashes it, ahead of the model's registration.
 //!
 //! The headers predict each node's layers. The importer keeps its own in memory, and those of peers until they have
-//! fetched them. It sends each [`peer`] lists of hashed blobs, and an empty list when hashing is done. The stream closes
-//! when the import ends, and the peer then deletes the blobs that no registered model lists. Failures and wrong
-//! predictions only cost time: `hosting` reads or fetches whatever is missing.
+//! fetched them. It sends each [`peer`] lists of hashed blobs, and an empty list when hashing is done. The peer replies
+//! with those that it has already or has no room for. The stream closes when the import ends, and the peer then deletes
+//! the blobs that no registered model lists. Failures and wrong predictions only cost time: `hosting` reads or fetches
+//! whatever is missing.
 
 mod pace;
 mod peer;
@@ -96,7 +97,7 @@ impl Ahead {
             } else if let Some(peer) = mesh.state.members.get(&node).and_then(|member| ids::peer_id(&member.peer)) {
                 info!(%node, ?layers, "sending a node its expected layers while hashing");
                 let (lists, queued) = unbounded_channel();
-                tokio::spawn(send_lists(gossip.clone(), peer, queued));
+                tokio::spawn(send_lists(gossip.clone(), peer, Preload::of(&importer.blobs).clone(), queued));
                 peers.push(Peer { needs: parts.iter().map(needs).collect(), lists, announced: Mutex::default() });
             }
         }
@@ -206,7 +207,13 @@ impl Digest for PartDigest<'_> {
     }
 }
 
-async fn send_lists(gossip: Handle, peer: PeerId, mut lists: UnboundedReceiver<Vec<BlobEntry>>) -> Option<()> {
+/// Sends a peer its lists, and removes the blobs that it declines from the outbox.
+async fn send_lists(
+    gossip: Handle,
+    peer: PeerId,
+    preload: Preload,
+    mut lists: UnboundedReceiver<Vec<BlobEntry>>,
+) -> Option<()> {
     // Retry, because a peer that has just started does not accept streams yet.
     let mut stream = loop {
         match gossip.open(peer, PROTOCOL).await {
@@ -215,10 +222,20 @@ async fn send_lists(gossip: Handle, peer: PeerId, mut lists: UnboundedReceiver<V
             Err(_) => tokio::time::sleep(RETRY).await,
         }
     };
-    while let Some(list) = lists.recv().await {
-        stream.send(&Frame::new(Bytes::new(), cbor::to_vec(&list).ok()?)).await.ok()?;
+    loop {
+        tokio::select! {
+            biased;
+            declined = stream.recv() => {
+                for blob in decode_ahead(&declined.ok()??.payload)? {
+                    (0..blob.chunks.len() as u32).for_each(|chunk| _ = preload.take_chunk(blob.id, chunk));
+                }
+            }
+            list = lists.recv() => {
+                let frame = Frame::new(Bytes::new(), cbor::to_vec(&list?).ok()?);
+                stream.send(&frame).await.ok()?;
+            }
+        }
     }
-    Some(())
 }
 
 #[cfg(test)]

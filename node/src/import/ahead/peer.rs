@@ -1,8 +1,10 @@
 //! Downloads and preloads the blobs that an importer announces.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use coel_gossip::{Incoming, PeerId};
+use bytes::Bytes;
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
 use coel_store::{BlobEntry, BlobId, cbor};
 use coel_transfer::fetch::FETCHES_MAX;
 use coel_transfer::sources::{BlobSource, Likelihood, Priority, Source};
@@ -19,6 +21,23 @@ use crate::import::Importer;
 /// The most blobs that a node accepts for one import.
 const BLOBS_MAX: usize = 1 << 16;
 const TRIES: usize = 20;
+const DECLINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The bytes and the number of blobs that an import may still add to this disk.
+struct Room {
+    bytes: u64,
+    blobs: usize,
+}
+
+impl Room {
+    fn take(&mut self, blob: &BlobEntry) -> bool {
+        let fits = blob.bytes <= self.bytes && self.blobs > 0;
+        if fits {
+            (self.bytes, self.blobs) = (self.bytes - blob.bytes, self.blobs - 1);
+        }
+        fits
+    }
+}
 
 /// Decodes a frame's list of blobs; `None` if any entry is invalid.
 pub fn decode_ahead(payload: &[u8]) -> Option<Vec<BlobEntry>> {
@@ -29,26 +48,34 @@ pub fn decode_ahead(payload: &[u8]) -> Option<Vec<BlobEntry>> {
 /// Serves one import at a time.
 pub(crate) async fn serve(mut incoming: Incoming, node: Importer) {
     while let Some((peer, mut stream)) = incoming.next().await {
-        let lists = stream::unfold(&mut stream, |stream| async move {
-            let list = decode_ahead(&stream.recv().await.ok()??.payload)?;
-            Some((list, stream))
-        });
         let (blobs, sources) = (node.blobs.clone(), [source(&node, peer)]);
         // Use at most half of the free space, in case the leader assigns other layers than the predicted ones.
-        let room_bytes = run_blocking(move || blobs.space_bytes(0) / 2).await;
+        let room = Room { bytes: run_blocking(move || blobs.space_bytes(0) / 2).await, blobs: BLOBS_MAX };
         let (node, sources, session) = (&node, &sources, &Session::begin(&node));
-        let fetch = |blob: BlobEntry| {
-            node.blobs.bytes(&blob.id).is_err().then_some(async move {
-                session.preload.expect(blob.id);
-                let fetched = node.fetcher.replace("a part of a new model", &blob, sources, Priority::Placed).await;
-                fetched.inspect_err(|error| debug!(%error, "no longer downloading ahead of an import")).is_ok()
-            })
+        let lists = stream::unfold((&mut stream, room), |(stream, mut room)| async move {
+            let list = decode_ahead(&stream.recv().await.ok()??.payload).filter(|list| !list.is_empty())?;
+            let (wanted, declined): (Vec<_>, Vec<_>) =
+                list.into_iter().partition(|blob| node.blobs.bytes(&blob.id).is_err() && room.take(blob));
+            if !declined.is_empty() {
+                decline(stream, &Frame::new(Bytes::new(), cbor::to_vec(&declined).ok()?)).await;
+            }
+            Some((wanted, (stream, room)))
+        });
+        let fetch = |blob: BlobEntry| async move {
+            session.preload.expect(blob.id);
+            let fetched = node.fetcher.replace("a part of a new model", &blob, sources, Priority::Placed).await;
+            fetched.inspect_err(|error| debug!(%error, "no longer downloading ahead of an import")).is_ok()
         };
-        let begun = download(lists.boxed(), room_bytes, fetch).await;
+        let begun = download(lists.boxed(), fetch).await;
         debug!(blobs = begun.len(), "downloaded ahead of an import");
         while let Ok(Some(_)) = stream.recv().await {}
         delete_unused(node, begun).await;
     }
+}
+
+/// Tells the importer not to wait for a list of blobs. The timeout prevents a deadlock while both send long lists.
+async fn decline(stream: &mut FrameStream, list: &Frame) {
+    let _ = tokio::time::timeout(DECLINE_TIMEOUT, stream.send(list)).await;
 }
 
 fn source(node: &Importer, peer: PeerId) -> BlobSource {
@@ -58,33 +85,26 @@ fn source(node: &Importer, peer: PeerId) -> BlobSource {
     BlobSource { source: Source::Peer(peer), name, likelihood: Likelihood::Serves }
 }
 
-/// Fetches the listed blobs that fit in `room_bytes`, until an empty list arrives or a fetch fails. Returns the blobs
-/// whose download was started. `fetch` returns `None` to skip a blob.
+/// Fetches the listed blobs until the lists end or a fetch fails. Returns the blobs whose download was started.
 async fn download<F: Future<Output = bool>>(
     mut lists: impl Stream<Item = Vec<BlobEntry>> + Unpin,
-    mut room_bytes: u64,
-    fetch: impl Fn(BlobEntry) -> Option<F>,
+    fetch: impl Fn(BlobEntry) -> F,
 ) -> Vec<BlobId> {
     let (mut queue, mut running, mut begun) = (VecDeque::<BlobEntry>::new(), FuturesUnordered::new(), Vec::new());
     loop {
         while running.len() < FETCHES_MAX
             && let Some(blob) = queue.pop_front()
         {
-            let id = blob.id;
-            running.extend(fetch(blob).inspect(|_| begun.push(id)));
+            begun.push(blob.id);
+            running.push(fetch(blob));
         }
         let list = tokio::select! {
             biased;
             Some(is_fetched) = running.next() => if is_fetched { continue } else { None },
-            list = lists.next() => list.filter(|list| !list.is_empty()),
+            list = lists.next() => list,
         };
         let Some(list) = list else { return begun };
-        for blob in list {
-            if blob.bytes <= room_bytes && queue.len() + begun.len() < BLOBS_MAX {
-                room_bytes -= blob.bytes;
-                queue.push_back(blob);
-            }
-        }
+        queue.extend(list);
     }
 }
 
@@ -122,13 +142,18 @@ mod tests {
         BlobEntry::of(&vec![1; bytes])
     }
 
+    #[test]
+    fn a_blob_that_does_not_fit_takes_no_room() {
+        let mut room = Room { bytes: 10, blobs: 2 };
+        assert_eq!([2, 9, 3, 1].map(|bytes| room.take(&blob(bytes))), [true, false, true, false]);
+    }
+
     #[tokio::test]
-    async fn peer_prefetches_missing_blobs_that_fit_until_stopped() {
-        let lists = [vec![blob(1), blob(2)], vec![blob(9), blob(3)], vec![], vec![blob(4)]];
-        let begun = download(stream::iter(lists), 10, |blob| (blob.bytes != 2).then(pending)).await;
-        assert_eq!(begun, [blob(1).id, blob(3).id]);
+    async fn downloads_stop_at_the_last_list_or_the_first_failure() {
+        let lists = [vec![blob(1)], vec![], vec![blob(3)]];
+        assert_eq!(download(stream::iter(lists), |_| pending()).await, [blob(1).id, blob(3).id]);
         let endless = stream::iter([(0..200).map(blob).collect()]).chain(stream::pending());
-        assert_eq!(download(endless, u64::MAX, |_| Some(ready(false))).await.len(), FETCHES_MAX);
+        assert_eq!(download(endless, |_| ready(false)).await.len(), FETCHES_MAX);
     }
 
     #[test]
