@@ -16,7 +16,7 @@
 //! has applied are a prefix of those that it applies later.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use coel_store::simulation::Process;
@@ -304,7 +304,8 @@ impl Seen {
 
 /// Prints an event if `COEL_TRACE` is set.
 pub fn trace(what: &str) {
-    if std::env::var_os("COEL_TRACE").is_some() {
+    static IS_SET: LazyLock<bool> = LazyLock::new(|| std::env::var_os("COEL_TRACE").is_some());
+    if *IS_SET {
         println!("{what}");
     }
 }
