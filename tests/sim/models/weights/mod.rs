@@ -314,6 +314,12 @@ fn a_helper_that_leaves_during_a_pull_hands_over_its_share() {
     assert_caught(history, Bug::LeavesDuringAPull, 5472, "left with the last copy");
 }
 
+/// A replica's download finishes while an eviction waits for a sleeping importer, whose files are then overwritten.
+#[test]
+fn a_slow_eviction_keeps_a_download_that_became_the_last_copy() {
+    assert_eq!(history(7005, None).0.violation, None);
+}
+
 #[test]
 fn a_seed_with_disks_replays_exactly() {
     crate::seeds(8).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coel_store::{ModelId, Precision, Split, Update, Wish};
+use coel_store::{ExpertId, ModelId, Precision, Split, Update, Wish};
 
 use super::importing::Import;
 use super::{Edit, Home};
@@ -93,7 +93,7 @@ fn a_download_that_finishes_during_an_eviction_is_kept() {
         let [importer, node] = run.form_of([10, 10], &[SPARSE]).await?;
         importer.operate(vec![Update::Replicas(1)]);
         let model = run.import_on(&importer, Kind::Sparse).await?;
-        let [whole, begun] = [0, 1].map(|part| &catalog::facts(model).manifest.trunk[part].slices.exact);
+        let [whole, begun] = [0, 1].map(|at| &catalog::facts(model).manifest.experts[&ExpertId::new(0, at)].exact);
         node.disk(|disk| (disk.write(whole, true), disk.write(begun, false)));
         node.clone().spawn(async move {
             // The eviction judges both files, and then waits for the importer to check the larger one.
