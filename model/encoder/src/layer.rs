@@ -42,7 +42,8 @@ impl Linear {
         let reshaped = tensors.get(&name).filter(|view| view.shape.len() != 2).and_then(|view| {
             let stored = tensors.matrix(&name, &view.shape).ok()?;
             match stored.encoding() {
-                Some(encoding) => Matrix::packed(stored.memory().clone(), encoding, outputs, inputs),
+                Some(encoding) => Matrix::packed(stored.memory().clone(), encoding, outputs, inputs)
+                    .map(|matrix| matrix.with_global_scale(stored.global_scale())),
                 None => Matrix::new(stored.memory().clone(), stored.dtype(), outputs, inputs),
             }
         });
