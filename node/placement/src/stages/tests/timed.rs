@@ -1,6 +1,7 @@
 //! Corrections of a cut from the timings of real requests.
 
 use coel_common::internal::{BatchTimes, EngineTimes};
+use coel_store::Precision::Exact;
 
 use super::*;
 use crate::cost::timed::RecentTimes;
