@@ -22,7 +22,7 @@ pub(crate) async fn follow(preload: Preload, loans: Loans, mut allowance: watch:
     loop {
         let (accounts, allowed, preload) = (loans.accounts(), *allowance.borrow(), preload.clone());
         let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
-        let free = accounts.unused_bytes().saturating_sub(accounts.held_bytes + accounts.awaited_bytes + withheld);
+        let free = accounts.unused_bytes().saturating_sub(accounts.encoder_bytes() + accounts.awaited_bytes + withheld);
         run_blocking(move || preload.set_limit(if allowed.critical { 0 } else { free })).await;
         tokio::select! {
             _ = changes.changed() => {}
