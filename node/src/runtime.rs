@@ -468,8 +468,7 @@ async fn serve(
     let (raft_log, join_view) = (log.clone(), parts.view.clone());
     task("raft", calls.serve(raft_network::PROTOCOL, Access::Members, |calls| raft_network::serve(calls, raft_log)));
     let (helper, importer) = (parts.helper, parts.commands.importer.clone());
-    let allowance = parts.view.offer().allowance();
-    task("preload", Box::pin(preload::follow(Preload::of(&blobs).clone(), broker.loans().clone(), allowance)));
+    task("preload", Box::pin(preload::follow(Preload::of(&blobs).clone(), broker.loans().clone(), parts.view.clone())));
     task("ahead", calls.serve(ahead::PROTOCOL, Access::Members, |calls| ahead::serve(calls, importer)));
     let importer = parts.commands.importer.clone();
     task("staging", calls.serve(staging::PROTOCOL, Access::Members, |calls| staging::serve(calls, importer)));

@@ -6,29 +6,44 @@ use coel_model::budget::inventory::range_needs;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::Preload;
 use coel_store::{BlobId, Precision};
-use tokio::sync::watch;
 
 use super::blobs::{WantedPart, trunk_parts};
 use super::loans::Loans;
 use super::machine::{Action, Role};
-use super::{Hosted, HostingHandles};
+use super::{Hosted, HostingHandles, RETRY};
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::placement::Allowance;
+use crate::mesh::MeshView;
 
-/// Adjusts the limit to the node's models, its encoders and memory pressure. Runs until the task is dropped.
-pub(crate) async fn follow(preload: Preload, loans: Loans, mut allowance: watch::Receiver<Allowance>) {
-    let mut changes = loans.changes();
+/// Adjusts the limit to the node's models, its encoders and memory pressure, and keeps the weights for as long as a
+/// model is loading. Runs until the task is dropped.
+pub(crate) async fn follow(preload: Preload, loans: Loans, view: MeshView) {
+    let (mut changes, mut allowance, mut kept) = (loans.changes(), view.offer().allowance(), None);
     loop {
         let (accounts, allowed, preload) = (loans.accounts(), *allowance.borrow(), preload.clone());
         let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
         let free = accounts.unused_bytes().saturating_sub(accounts.encoder_bytes() + accounts.awaited_bytes + withheld);
-        run_blocking(move || preload.set_limit(if allowed.critical { 0 } else { free })).await;
+        let is_used = preload.bytes() > 0;
+        let released = std::mem::replace(&mut kept, (is_used && is_loading(&view)).then(|| preload.enable()));
+        run_blocking(move || {
+            drop(released);
+            preload.set_limit(if allowed.critical { 0 } else { free });
+        })
+        .await;
         tokio::select! {
             _ = changes.changed() => {}
             Ok(()) = allowance.changed() => {}
+            () = tokio::time::sleep(RETRY), if is_used => {}
         }
     }
+}
+
+fn is_loading(view: &MeshView) -> bool {
+    let state = view.mesh();
+    state.chat_models().filter(|model| state.resident(*model).is_some()).any(|model| {
+        let own = view.members_of(model).remove(&view.node());
+        own.is_none_or(|own| !own.is_ready || own.bytes_held < own.bytes_assigned)
+    })
 }
 
 fn blob_ids<'a>(parts: impl IntoIterator<Item = WantedPart<'a>>) -> BTreeSet<BlobId> {

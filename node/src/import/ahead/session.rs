@@ -11,9 +11,8 @@ use crate::base::system::{run_blocking, trim_heap};
 use crate::import::Importer;
 use crate::mesh::MeshView;
 
-/// A registered model's preloaded weights are freed once no load has taken any for this long. It exceeds the time that
-/// the leader waits for offers.
-const UNUSED_AFTER: Duration = Duration::from_secs(40);
+/// The time in which a new model must begin to load. Hosting then keeps its preloaded weights until it is ready.
+const LOAD_WITHIN: Duration = Duration::from_secs(15);
 
 /// Enables preloading during an import. Dropping it frees the weights, unless a model was registered meanwhile.
 pub(super) struct Session {
@@ -34,11 +33,10 @@ impl Drop for Session {
     fn drop(&mut self) {
         let Ok(runtime) = Handle::try_current() else { return };
         let is_registered = self.view.mesh().chat_models().any(|id| !self.earlier_models.contains(&id));
-        let (preload, guard, mut before) = (self.preload.clone(), self.guard.take(), u64::MAX);
+        let guard = self.guard.take();
         runtime.spawn(async move {
-            while is_registered && (1..before).contains(&preload.bytes()) {
-                before = preload.bytes();
-                tokio::time::sleep(UNUSED_AFTER).await;
+            if is_registered {
+                tokio::time::sleep(LOAD_WITHIN).await;
             }
             run_blocking(move || drop(guard)).await;
             run_blocking(trim_heap).await;
