@@ -193,6 +193,13 @@ pub(crate) fn correct(
     DeviceSpeed::extrapolate(speeds, at_start);
     for own in 1..speeds.len() {
         let is_alike = |&other: &usize| model.are_alike([speeds[other], speeds[own]], [times[other], times[own]]);
-        speeds[own] = speeds[(0..own).find(is_alike).unwrap_or(own)];
+        let Some(other) = (0..own).find(is_alike).map(|other| speeds[other]) else { continue };
+        // A phase without timings may come from a disturbed benchmark, so the faster one counts.
+        let faster = |a: [f64; 3], b: [f64; 3]| if a.iter().sum::<f64>() <= b.iter().sum::<f64>() { a } else { b };
+        let (byte_s, mac_s) = (faster(other.byte_s, speeds[own].byte_s), faster(other.mac_s, speeds[own].mac_s));
+        speeds[own] = other;
+        for speed in speeds[..=own].iter_mut().filter(|speed| **speed == other) {
+            (speed.byte_s, speed.mac_s) = (byte_s, mac_s);
+        }
     }
 }
