@@ -114,7 +114,8 @@ impl Image {
             if self.format == ImageFormat::Jpeg
                 && let Some(jpeg) = Jpeg::new(&self.bytes).filter(Jpeg::is_misread)
             {
-                let samples = jpeg.decode_scans(self.size.oriented(self.orientation));
+                let decode = |file| Self::new(file).ok()?.decode().ok();
+                let samples = jpeg.decode_scans(self.size.oriented(self.orientation), decode);
                 return Ok((samples.ok_or_else(|| damaged("a scan of the JPEG file is malformed"))?, ColorType::Rgb8));
             }
             let decoder = open(&self.bytes, self.format)?;

@@ -1,6 +1,9 @@
 //! The structure of a JPEG file, for the files that the decoder would misread without an error.
 
-use crate::{file::Image, pixels::Size, resize::Filter};
+use crate::{
+    pixels::{Pixels, Size},
+    resize::Filter,
+};
 
 const PROGRESSIVE_FRAME: u8 = 0xC2;
 const START_OF_SCAN: u8 = 0xDA;
@@ -59,7 +62,7 @@ impl<'a> Jpeg<'a> {
     }
 
     /// The RGB samples of a YCbCr file with one scan per component. Each scan is decoded as a greyscale file.
-    pub fn decode_scans(&self, Size { width, height }: Size) -> Option<Vec<u8>> {
+    pub fn decode_scans(&self, Size { width, height }: Size, decode: fn(Vec<u8>) -> Option<Pixels>) -> Option<Vec<u8>> {
         let mut pixels = vec![[0; 3]; width * height];
         for (channel, &[id, sampling, table]) in self.components.iter().enumerate() {
             let ratio = |shift: u8| {
@@ -70,7 +73,7 @@ impl<'a> Jpeg<'a> {
             let (across, down) = (ratio(4)?, ratio(0)?);
             let stored = Size { width: width.div_ceil(across), height: height.div_ceil(down) };
             let full = Size { width: stored.width * across, height: stored.height * down };
-            let plane = Image::new(self.greyscale(id, table, stored)?).ok()?.decode().ok()?;
+            let plane = decode(self.greyscale(id, table, stored)?)?;
             let plane = plane.resized(full, Filter::Bilinear);
             let values = plane.lines([0, 0], Size { width, height }).flat_map(|line| line.iter().step_by(3));
             pixels.iter_mut().zip(values).for_each(|(pixel, value)| pixel[channel] = *value);

@@ -417,6 +417,13 @@ impl Engine {
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::ResizeKv { tokens }, reply }).await
     }
 
+    /// Like [`resize_kv`](Self::resize_kv), but keeps as much of the prefix cache as fits.
+    #[doc(hidden)]
+    pub async fn resize_kv_keeping_cache(&self, tokens: usize) -> Result<(), EngineError> {
+        let tokens = if self.layers().is_empty() { 0 } else { tokens };
+        self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::CarryKv { tokens }, reply }).await
+    }
+
     /// Loads expert `id` from its exact blob, its base blob, or base and refine; one already held is replaced.
     pub async fn load_expert(&self, id: ExpertId, blobs: impl Into<PartBlobs>) -> Result<(), EngineError> {
         let tensors = Tensors::parse_part(blobs.into(), &id.to_string())?;

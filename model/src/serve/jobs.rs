@@ -117,15 +117,6 @@ pub(crate) enum Reconfiguration {
     UnloadTrunk,
 }
 
-impl super::engine::Engine {
-    /// Like [`resize_kv`](Self::resize_kv), but keeps as much of the prefix cache as fits.
-    #[doc(hidden)]
-    pub async fn resize_kv_keeping_cache(&self, tokens: usize) -> Result<(), EngineError> {
-        let tokens = if self.layers().is_empty() { 0 } else { tokens };
-        self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::CarryKv { tokens }, reply }).await
-    }
-}
-
 /// The sending side of the queue.
 #[derive(Clone, Debug)]
 pub(crate) struct JobQueue {
