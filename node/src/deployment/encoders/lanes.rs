@@ -99,7 +99,7 @@ impl Shared {
             let run = || work(pool.get_or_insert_with(|| Cpu::new(threads)), &mut proceed);
             let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
             // The last step counts too, and is a large part of a short job.
-            if self.is_outranked(lane) {
+            if outcome.is_ok() && self.is_outranked(lane) {
                 pace.charge(lap());
             }
             self.is_running[lane as usize].store(false, Ordering::Relaxed);
