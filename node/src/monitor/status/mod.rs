@@ -362,8 +362,8 @@ pub struct OwnStatus {
 pub struct WireStatus {
     /// The mode in use. If a KL budget was set, this is the mode that the budget selects for this model.
     pub mode: WireMode,
-    /// The mode's KL divergence on this model if every expert is remote. While calibration is pending, this is an
-    /// assumed value. `None` if the model will not be calibrated.
+    /// The mode's KL divergence on this model if every expert is remote. Until the model is calibrated, this is an
+    /// assumed value. `None` if the model cannot be calibrated.
     pub kl_nats: Option<f32>,
     /// The KL divergence of every wire precision, by name.
     pub costs: BTreeMap<String, f32>,
