@@ -25,8 +25,9 @@ impl TowerConfig {
             Some(other) => return Err(format!("coel does not support the vision tower of {other:?} models")),
             None => return Ok(None),
         };
+        let separate = parse(PROCESSOR_FILES[0])?;
         let processor = match parse(PROCESSOR_FILES[1])?.values["image_processor"].take() {
-            Value::Null => parse(PROCESSOR_FILES[0])?,
+            Value::Null => separate,
             values => Settings { name: PROCESSOR_FILES[1], values },
         };
         let mut config = family(&whole, &vision, &processor)?;

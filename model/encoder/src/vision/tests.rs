@@ -117,6 +117,15 @@ fn checkpoints_give_the_pixels_and_rows_of_transformers() {
 }
 
 #[test]
+fn each_damaged_processor_file_is_refused_by_name() {
+    for damaged in ["preprocessor_config.json", "processor_config.json"] {
+        let intact = |file: &str| fs::read(path("idefics3").join(file)).ok();
+        let read = |file: &str| if file == damaged { Some(b"not JSON".to_vec()) } else { intact(file) };
+        assert!(TowerConfig::from_files(&read).unwrap_err().starts_with(damaged));
+    }
+}
+
+#[test]
 fn layouts_give_the_prompts_of_transformers() {
     for name in CHECKPOINTS {
         let (config, expected) = (checkpoint(name).0, read_json(&format!("references/{name}.json")));
