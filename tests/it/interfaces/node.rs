@@ -41,7 +41,8 @@ pub async fn exposed() -> Interfaces {
     let folder = tempfile::tempdir().unwrap();
     let (data, log) = (folder.path().join("data"), folder.path().join("log"));
     let mut up = command(UP);
-    up.arg("--data").arg(&data);
+    // A lossy wire needs a calibration, so the status has a task in progress.
+    up.args(["--quality", "bf16", "--data"]).arg(&data);
     let mut node = Process::start(up, &log).unwrap();
     let api = guarded(async {
         loop {
