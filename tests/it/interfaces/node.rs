@@ -42,7 +42,7 @@ pub async fn exposed() -> Interfaces {
     let (data, log) = (folder.path().join("data"), folder.path().join("log"));
     let mut up = command(UP);
     // A lossy wire needs a calibration, so the status has a task in progress.
-    up.args(["--quality", "bf16", "--data"]).arg(&data);
+    up.env("COEL_QUALITY", "bf16").arg("--data").arg(&data);
     let mut node = Process::start(up, &log).unwrap();
     let api = guarded(async {
         loop {

@@ -255,6 +255,7 @@ pub struct EngineStart {
 
 /// The outcome of an action.
 #[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "there is one event per action")]
 pub enum Event {
     Done,
     /// The action was abandoned at the state machine's request.
