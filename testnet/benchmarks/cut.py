@@ -2,8 +2,9 @@
 
     python3 testnet/benchmarks/cut.py target/release/coel MODEL [STARTS]
 
-A machine is one core, and the model is held at Q4. In every other start, beginning with the first, busy loops share one
-machine's core until the model serves. Prefill is measured after the first start, in alternating rounds.
+A machine is one core, and the model is held at Q4. In every other start, beginning with the second, busy loops share one
+machine's core until the model serves. The lone machine runs afterwards, because the pair would take it for outside load
+and move their cut.
 """
 
 import json
@@ -36,6 +37,10 @@ def request(node: harness.Node, prompt_tokens: int, max_tokens: int) -> float:
     return time.monotonic() - start
 
 
+def prefill(node: harness.Node) -> float:
+    return round(statistics.median(512 / request(node, 512, 1) for _ in range(ROUNDS)), 1)
+
+
 def cut(node: harness.Node) -> int:
     """The first layer of the second stage, once both serve and no move is pending."""
 
@@ -61,7 +66,7 @@ def serve(stack: ExitStack, machines: int) -> harness.Node:
 
 for start in range(int(STARTS[0]) if STARTS else 2):
     with harness.cleanup() as stack:
-        is_disturbed = start % 2 == 0
+        is_disturbed = start % 2 == 1
         with ExitStack() as load:
             for _ in range(2 if is_disturbed else 0):
                 harness.spawn(load, *on(1), "sh", "-c", "while :; do :; done")
@@ -71,9 +76,7 @@ for start in range(int(STARTS[0]) if STARTS else 2):
             request(two, 256, 16)
         time.sleep(3)
         print(json.dumps({"disturbed": is_disturbed, "first_cut": before, "cut": cut(two)}), flush=True)
-        if start == 0:
-            one = serve(stack, 1)
-            rates = [[512 / request(node, 512, 1) for node in (one, two)] for _ in range(ROUNDS)]
-            medians = [round(statistics.median(column), 1) for column in zip(*rates)]
-            ratio = round(statistics.median(both / alone for alone, both in rates), 2)
-            print(json.dumps({"tokens_s": medians, "two_over_one": ratio, "cut": cut(two)}), flush=True)
+        both = prefill(two)
+    with harness.cleanup() as stack:
+        alone = prefill(serve(stack, 1))
+    print(json.dumps({"tokens_s": [alone, both], "two_over_one": round(both / alone, 2)}), flush=True)
