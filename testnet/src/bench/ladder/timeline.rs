@@ -141,8 +141,8 @@ pub(super) async fn run(
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
     let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
     let bits = [0, 1, 2, 4].map(|state| files.bits_per_weight(&mixes[state]));
-    // Compare with the ranges ever used, since the calibration and later changes lower some experts again.
-    let overhead = cloud_ratios(files, &states[1].1)[1].max(cloud_ratios(files, &states[4].1)[1]);
+    // After the rungs have changed, compare with the ranges ever used, since earlier downloads are no longer in use.
+    let overhead = cloud_ratios(files, &states[1].1)[0].max(cloud_ratios(files, &states[4].1)[1]);
     Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
 }
 
