@@ -81,6 +81,14 @@ DEEPSEEK_V4 = dict(moe_intermediate_size=32, n_routed_experts=4, num_key_value_h
                    q_lora_rank=32, o_groups=2, o_lora_rank=32, index_n_heads=8, index_head_dim=32, index_topk=2,
                    sliding_window=6, swiglu_limit=1.5, num_hidden_layers=3, compress_ratios=[0, 4, 128], rope_theta=1e4,
                    compress_rope_theta=4e4, rope=dict(rope_type="yarn", factor=4.0, original_max_position_embeddings=32))
+NEMOTRON_H = dict(head_dim=16, intermediate_size=64, moe_intermediate_size=32, moe_shared_expert_intermediate_size=64,
+                  n_routed_experts=6, mamba_num_heads=6, mamba_head_dim=16, n_groups=3, ssm_state_size=32, chunk_size=8,
+                  routed_scaling_factor=2.5)
+INDEXED = dict(intermediate_size=64, moe_intermediate_size=32, n_routed_experts=4, n_group=1, topk_group=1,
+               num_attention_heads=2, num_key_value_heads=2, q_lora_rank=32, kv_lora_rank=32, qk_nope_head_dim=32,
+               qk_rope_head_dim=16, v_head_dim=16, index_n_heads=8, index_head_dim=32, index_topk=6)
+GLM5_NEXT = dict(INDEXED, qk_rope_head_dim=0, linear_num_heads=2, linear_head_dim=32, swiglu_limit=1.5,
+                 num_hidden_layers=3, mlp_layer_types=["dense", "sparse", "sparse"], hc_sinkhorn_iters=3, hc_eps=0.01)
 
 # Between them: grouped and single heads, head_dim given and derived, each kind of q/k norm, biases, clipping, weights
 # normalised or not, tied heads, dense layers first, last and between; sliding windows and rotary scaling that show within
@@ -275,10 +283,38 @@ FAMILIES = {
         "DeepseekV4Config",
         dict(DEEPSEEK_V4, num_hash_layers=1, max_position_embeddings=512, rope=dict(DEEPSEEK_V4["rope"], factor=16.0)),
     ),
+    "nemotron-h": ("NemotronHConfig", dict(NEMOTRON_H, hybrid_override_pattern="MEM*E-", layer_norm_epsilon=0.01)),
+    "nemotron-h-latent": (
+        "NemotronHConfig",
+        dict(NEMOTRON_H, hybrid_override_pattern="M*EEM", moe_latent_size=32, moe_intermediate_size=96, n_routed_experts=4,
+             mamba_num_heads=4, mamba_head_dim=32, n_groups=2, ssm_state_size=16, conv_kernel=3),
+    ),
+    "deepseek-v32": (
+        "DeepseekV32Config",
+        dict(INDEXED, first_k_dense_replace=1, rope_theta=1e4, rope=DEEPSEEK_V3["rope"]),
+    ),
+    "glm-moe-dsa": (
+        "GlmMoeDsaConfig",
+        dict(INDEXED, num_hidden_layers=4, first_k_dense_replace=2, indexer_types=["full", "full", "shared", "shared"],
+             index_topk=7, rms_norm_eps=0.01, rope_theta=1e4),
+    ),
+    "glm5-next": (
+        "Glm5NextTextConfig",
+        dict(GLM5_NEXT, layer_types=["linear_attention", "indexed_attention", "linear_attention"], index_kpool=4,
+             index_topk=8, rms_norm_eps=0.01),
+    ),
+    "glm5-next-shared": (
+        "Glm5NextTextConfig",
+        dict(GLM5_NEXT, layer_types=["linear_attention", "indexed_attention", "indexed_attention"], index_kpool=2,
+             indexer_types=["full", "full", "shared"], hc_mult=2, linear_lower_bound=None, linear_num_heads=3,
+             linear_conv_kernel_dim=3),
+    ),
 }
 
 QWEN_VISION = dict(depth=1, hidden_size=8, intermediate_size=8, num_heads=2, patch_size=2, num_position_embeddings=4,
                    out_hidden_size=64)
+GLM_VISION = dict(depth=1, hidden_size=8, intermediate_size=8, num_heads=2, patch_size=2, out_hidden_size=64,
+                  projection_intermediate_size=8)
 
 # The configurations that wrap a text model, with their vision encoders.
 MULTIMODAL: dict[str, tuple[str, dict[str, Any]]] = {
@@ -288,6 +324,8 @@ MULTIMODAL: dict[str, tuple[str, dict[str, Any]]] = {
     "qwen4-exp": ("Qwen4ExpConfig", QWEN_VISION),
     "qwen4": ("Qwen4Config", QWEN_VISION),
     "qwen4-moe": ("Qwen4MoeConfig", QWEN_VISION),
+    "glm5-next": ("Glm5NextConfig", GLM_VISION),
+    "glm5-next-shared": ("Glm5NextConfig", GLM_VISION),
     "kimi-k25": (
         "Kimi_K25Config",
         dict(num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1, patch_size=2,
@@ -476,6 +514,15 @@ def publish_deepseek_v4_fp4(config: Config, tensors: Tensors) -> None:
         tensors[name.replace(".weight", ".scale")] = exponents.view(torch.float8_e8m0fnu)
 
 
+def publish_nemotron_h(config: Config, tensors: Tensors) -> None:
+    """A pattern in place of the list of layer types, and F32 for the router's bias and the scan's parameters."""
+    letters = {"linear_attention": "M", "moe": "E", "full_attention": "*", "mlp": "-"}
+    pattern = "".join(letters[kind] for kind in config.pop("layers_block_type"))
+    config.update(hybrid_override_pattern=pattern, num_hidden_layers=len(pattern))
+    del config["time_step_limit"]
+    widen(tensors, "e_score_correction_bias", "A_log", "mixer.D")
+
+
 # What turns a saved checkpoint into the form in which its family is published.
 PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "qwen3_5-moe": publish_qwen3_5,
@@ -495,6 +542,8 @@ PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "qwen4-moe": publish_qwen4_exp,
     "deepseek-v4": publish_deepseek_v4,
     "deepseek-v4-fp4": publish_deepseek_v4_fp4,
+    "nemotron-h": publish_nemotron_h,
+    "deepseek-v32": publish_deepseek,
 }
 QUANTIZED = ["deepseek-v3-fp8", "deepseek-v4-fp4", "gpt-oss-mxfp4", "kimi-k2-int4"]
 
@@ -525,7 +574,7 @@ def draw_weights(model: torch.nn.Module, seed: int) -> None:
         elif "q_norm" in name and family.startswith("gemma4"):
             # Its scores are not divided by the root of the head size.
             values = 0.4 + 0.1 * values
-        elif "norm" in name or name.endswith(("per_expert_scale", "hc.scale", "hc_scale")):
+        elif "norm" in name or name.endswith(("per_expert_scale", "hc.scale", "hc_scale", "mixer.D")):
             values = 1 + 0.3 * values
         elif name.endswith("tid2eid"):
             order = torch.rand(len(parameter), model.config.n_routed_experts, generator=generator).argsort(dim=-1)
@@ -539,6 +588,13 @@ def draw_weights(model: torch.nn.Module, seed: int) -> None:
             values = 8 + 2 * values
         elif name.endswith("layer_scalar"):
             values = 0.8 + 0.1 * values
+        elif name.endswith("forget_gate.A_log"):
+            values = 0.4 * values
+        elif name.endswith("forget_gate.dt_bias"):
+            # From channels that forget at once to channels that remember every token.
+            values = 2 * values - 3
+        elif name.endswith("compress_ape"):
+            values = 0.8 * values
         elif name.endswith("A_log"):
             # From heads that forget within two tokens to heads that remember all of them.
             values = 1.5 * values - 1.5
@@ -549,7 +605,7 @@ def draw_weights(model: torch.nn.Module, seed: int) -> None:
             values = values * 1.2 / math.sqrt(parameter.shape[-2])
         elif name.endswith("bias"):
             values = 0.3 * values
-        elif "embed_tokens" in name:
+        elif "embed_tokens" in name or name == "model.embeddings.weight":
             # Wide ones that are also the head would make every token follow itself. Gemma scales them up.
             values = values * (0.15 if model.config.tie_word_embeddings or family.startswith("gemma4") else 1.0)
         else:
@@ -578,8 +634,9 @@ def make_checkpoint(name: str, folder: Path) -> None:
     else:
         model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     draw_weights(model, seed=sum(map(ord, name)))
-    # Multimodal checkpoints other than Kimi's are published with fused experts, as transformers holds them.
-    model.to(torch.bfloat16).save_pretrained(folder, save_original_format=name not in MULTIMODAL or name == "kimi-k25")
+    # Multimodal checkpoints other than Kimi's and GLM's are published with fused experts, as transformers holds them.
+    is_fused = name in MULTIMODAL and not name.startswith(("kimi", "glm"))
+    model.to(torch.bfloat16).save_pretrained(folder, save_original_format=not is_fused)
     if name in PUBLISHED:
         keys, tensors = json.loads((folder / "config.json").read_text()), load_file(folder / "model.safetensors")
         tensors = {name: tensor.clone() for name, tensor in tensors.items()}
@@ -635,7 +692,7 @@ class Reference:
     def __init__(self, folder: Path):
         keys = json.loads((folder / "config.json").read_text())
         loader, config = transformers.AutoModelForCausalLM, None
-        if keys["model_type"] in ("kimi_k25", "qwen3_vl_moe"):
+        if keys["model_type"] in ("kimi_k25", "qwen3_vl_moe", "glm5_next"):
             loader = transformers.AutoModelForImageTextToText
         elif keys["model_type"] == "kimi_k2":
             config = transformers.DeepseekV3Config.from_dict({**keys, "model_type": "deepseek_v3"})
