@@ -305,7 +305,9 @@ async fn the_expert_split_resumes_after_a_restart_an_unload_and_a_crash() {
 async fn other_families_resume() {
     check_family("deepseek-v4", Split::Layers).await;
     check_family("gemma4", Split::Layers).await;
+    check_family("nemotron-h", Split::Layers).await;
     check_family("qwen3_5-moe", Split::Experts).await;
+    check_family("glm5-next", Split::Experts).await;
 }
 
 #[tokio::test]

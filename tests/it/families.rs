@@ -83,6 +83,14 @@ async fn other_families_work_in_both_splits() {
     }
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn mamba_and_indexed_latent_attention_work_in_both_splits() {
+    for family in ["nemotron-h", "nemotron-h-latent", "deepseek-v32", "glm5-next", "glm-moe-dsa"] {
+        check_family(family).await;
+    }
+}
+
 /// If an n-gram table's file changes, the engine refuses to read the table until it is loaded again.
 #[tokio::test]
 #[cfg_attr(windows, ignore = "changes a file that a node has mapped")]

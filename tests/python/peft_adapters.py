@@ -48,6 +48,12 @@ GATE_UP, DOWN = "experts.gate_up_proj", "experts.down_proj"
 FUSED: dict[str, Any] = {"target_modules": ATTENTION, "target_parameters": [GATE_UP, DOWN]}
 # Every projection of a mixer that an adapter can update.
 MIXERS = r"model\.(language_model\.)?layers\.\d+\.(self|linear)_attn\.(compressor\.)?(?!kv_b|o_a)\w+_proj\w*"
+GLM5_MIXERS = MIXERS.replace("compressor", "forget_gate")
+# PEFT refuses Mamba's `out_proj`.
+NEMOTRON: dict[str, Any] = {
+    "target_modules": r".*\.mixer\.(shared_experts\.)?(?!out_)\w+_proj",
+    "target_parameters": ["experts.up_proj", DOWN],
+}
 
 Tensors = dict[str, torch.Tensor]
 
@@ -79,7 +85,7 @@ class Bench:
 
     def __init__(self, coel: Path, path: Path, scratch: Path) -> None:
         self.coel, self.path, self.scratch, self.folders = coel, path, scratch, 0
-        needs_images = path.name in ("kimi-k25", "qwen3-vl-moe")
+        needs_images = path.name in ("glm5-next", "kimi-k25", "qwen3-vl-moe")
         loader = transformers.AutoModelForImageTextToText if needs_images else transformers.AutoModelForCausalLM
         self.model = loader.from_pretrained(path, dtype=torch.float32).eval()
         torch.manual_seed(0)
@@ -320,10 +326,14 @@ CASES: dict[Path, Cases] = {
 }
 for family in [
     *("deepseek-v3", "deepseek-v4", "gemma4", "gemma4-dense", "glm4-moe", "glm4-moe-lite", "gpt-oss", "kimi-k25"),
-    *("minimax-m2", "qwen3-next", "qwen3-vl-moe", "qwen3_5", "qwen3_5-moe", "qwen4-exp"),
+    *("minimax-m2", "qwen3-next", "qwen3-vl-moe", "qwen3_5", "qwen3_5-moe", "qwen4-exp", "deepseek-v32", "glm-moe-dsa"),
 ]:
     experts = None if family in ("gemma4-dense", "qwen3_5") else [GATE_UP, DOWN]
     CASES[FAMILIES / family] = {"mixers and experts": partial(saved, target_modules=MIXERS, target_parameters=experts)}
+CASES[FAMILIES / "glm5-next"] = {
+    "mixers and experts": partial(saved, target_modules=GLM5_MIXERS, target_parameters=[GATE_UP, DOWN])
+}
+CASES[FAMILIES / "nemotron-h-latent"] = {"mixers and experts": partial(saved, **NEMOTRON)}
 CASES[FAMILIES / "deepseek-v3"]["kv_b_proj"] = partial(refused, cause="head by head", target_modules=["kv_b_proj"])
 
 
@@ -339,10 +349,12 @@ def main() -> int:
     transformers.logging.disable_progress_bar()
     if arguments.record:
         mixers = [(family, MIXERS) for family in ("gemma4", "gpt-oss", "qwen3-next")]
-        for family, modules in [("granite-moe", ATTENTION), ("qwen2-moe-normed", SHARED), *mixers]:
+        for family, modules in [("granite-moe", ATTENTION), ("qwen2-moe-normed", SHARED), ("glm5-next", GLM5_MIXERS), *mixers]:
             with tempfile.TemporaryDirectory() as scratch:
                 bench = Bench(Path(), FAMILIES / family, Path(scratch))
                 record(bench, target_modules=modules, target_parameters=[GATE_UP, DOWN])
+        with tempfile.TemporaryDirectory() as scratch:
+            record(Bench(Path(), FAMILIES / "nemotron-h-latent", Path(scratch)), **NEMOTRON)
         return 0
 
     failures, count, start = 0, 0, time.monotonic()

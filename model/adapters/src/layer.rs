@@ -12,7 +12,8 @@ use crate::{AdapterError, Lora, Target};
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ExpertAdapter {
-    /// `[2 * width, hidden]`: the gate's outputs, then up's. They share A, as they do in PEFT.
+    /// `[2 * width, hidden]`: the gate's outputs, then up's. They share A, as they do in PEFT. An ungated
+    /// expert has only up.
     pub gate_up: Option<Lora>,
     pub down: Option<Lora>,
 }

@@ -23,7 +23,7 @@ pub enum Target {
     QueryDown,
     KeyValueDown,
     /// The four `Delta` targets belong to DeltaNet. Qwen3-Next fuses the gate into `DeltaInput`, and alpha into
-    /// `DeltaBeta`.
+    /// `DeltaBeta`. Mamba-2 has only `DeltaInput`, which is its whole `in_proj`.
     DeltaInput,
     DeltaGate,
     DeltaBeta,
@@ -31,14 +31,21 @@ pub enum Target {
     /// `PoolValue` and `PoolGate` belong to compressed attention.
     PoolValue,
     PoolGate,
-    /// A routed expert's gate and up as one matrix, `[2 * width, hidden]`, with the gate's outputs first.
+    /// `DeltaAlphaDown` and `DeltaGateDown` precede `DeltaAlpha` and `DeltaGate` in per-channel delta attention.
+    DeltaAlphaDown,
+    DeltaGateDown,
+    /// `RoutedDown` and `RoutedUp` lead into and out of the latent space of routed experts.
+    RoutedDown,
+    RoutedUp,
+    /// A routed expert's gate and up as one matrix, `[2 * width, hidden]`, with the gate's outputs first. An ungated
+    /// expert has only up.
     ExpertGateUp(u16),
     ExpertDown(u16),
 }
 
 /// The targets outside routed experts, each with its role and its name in messages. Blobs store the index, so only
 /// append.
-const TRUNK: [(Target, Role, &str); 15] = [
+const TRUNK: [(Target, Role, &str); 19] = [
     (Target::Query, Role::Query, "q_proj"),
     (Target::Key, Role::Key, "k_proj"),
     (Target::Value, Role::Value, "v_proj"),
@@ -54,6 +61,10 @@ const TRUNK: [(Target, Role, &str); 15] = [
     (Target::DeltaAlpha, Role::DeltaAlpha, "in_proj_a"),
     (Target::PoolValue, Role::PoolValue, "compressor.kv_proj"),
     (Target::PoolGate, Role::PoolGate, "compressor.gate_proj"),
+    (Target::DeltaAlphaDown, Role::DeltaAlphaDown, "f_a_proj"),
+    (Target::DeltaGateDown, Role::DeltaGateDown, "g_a_proj"),
+    (Target::RoutedDown, Role::RoutedDown, "fc1_latent_proj"),
+    (Target::RoutedUp, Role::RoutedUp, "fc2_latent_proj"),
 ];
 
 /// The targets of a layer outside its routed experts, ascending, each with transformers' tensor. Empty if there is no
@@ -91,8 +102,9 @@ impl Target {
             return tensor.shape.try_into().ok();
         };
         let experts = spec.layers().get(layer)?.experts().filter(|experts| usize::from(index) < experts.count)?;
-        let (hidden, width) = (spec.config().hidden_size, experts.width);
-        Some(if self == Self::ExpertDown(index) { [hidden, width] } else { [2 * width, hidden] })
+        let (hidden, width) = (spec.expert_row_width(), experts.width);
+        let parts = 1 + usize::from(spec.has_gates());
+        Some(if self == Self::ExpertDown(index) { [hidden, width] } else { [parts * width, hidden] })
     }
 
     pub(crate) fn of_role(role: Role) -> Option<Self> {

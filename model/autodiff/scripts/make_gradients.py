@@ -30,13 +30,19 @@ FAMILIES = [
     "qwen3-moe-dense-first",
     # Each of the others has operations or a tensor layout of its own.
     "deepseek-v3",
+    "deepseek-v32",
     "deepseek-v4",
     "gemma4",
     "glm4-moe",
     "glm4-moe-lite",
+    "glm-moe-dsa",
+    "glm5-next",
+    "glm5-next-shared",
     "gpt-oss",
     "kimi-k25",
     "minimax-m2",
+    "nemotron-h",
+    "nemotron-h-latent",
     "qwen3-next",
     "qwen3-vl-moe",
     "qwen3_5",
@@ -46,15 +52,21 @@ FAMILIES = [
 ]
 # The modules that can be updated, in the order of `Target`.
 MODULES = [
-    r"self_attn\.q(_b)?_proj",
-    r"self_attn\.k_proj",
-    r"self_attn\.v_proj",
-    r"(self|linear)_attn\.(o|o_b|out)_proj",
-    *(rf"mlp\.(shared_experts?\.)?{name}_proj" for name in ["gate", "up", "down"]),
+    r"(self_attn|mixer)\.q(_b)?_proj",
+    r"(self_attn|mixer)\.k_proj",
+    r"(self_attn|mixer)\.v_proj",
+    r"(self_attn|linear_attn|mixer)\.(o|o_b|out)_proj",
+    *(rf"(mlp|mixer)\.(shared_experts?\.)?{name}_proj" for name in ["gate", "up", "down"]),
     r"self_attn\.q_a_proj",
     r"self_attn\.kv_(a_proj_with_mqa|proj)",
-    *(rf"linear_attn\.in_proj_{name}" for name in ["qkvz?", "z", "ba?", "a"]),
+    r"(linear_attn\.in_proj_qkvz?|mixer\.in_proj)",
+    r"(linear_attn\.in_proj_z|self_attn\.g_b_proj)",
+    r"(linear_attn\.in_proj_ba?|self_attn\.b_proj)",
+    r"(linear_attn\.in_proj_a|self_attn\.forget_gate\.f_b_proj)",
     *(rf"self_attn\.compressor\.{name}_proj" for name in ["kv", "gate"]),
+    r"self_attn\.forget_gate\.f_a_proj",
+    r"self_attn\.g_a_proj",
+    *(rf"mixer\.{name}_latent_proj" for name in ["fc1", "fc2"]),
 ]
 SCALE = 1.5
 
@@ -75,7 +87,7 @@ def targets(model: torch.nn.Module, layers: int) -> Iterator[tuple[str, int | No
         names = [name for name in parameters if re.match(prefix, name)]
         for module in MODULES:
             yield from ((name, None) for name in names if re.fullmatch(rf"{prefix}{module}\.weight", name))
-        fused = [name for end in ["experts.gate_up_proj", "experts.down_proj"] for name in names if name.endswith(end)]
+        fused = [name for end in ["up_proj", "down_proj"] for name in names if name.endswith(end)]
         for expert in range(len(parameters[fused[0]]) if fused else 0):
             yield from ((name, expert) for name in fused if expert % 4 != 3)
 
@@ -88,7 +100,7 @@ def draw(start: int, rows: int, cols: int) -> torch.Tensor:
 
 def reference(family: str, tokens: torch.Tensor) -> dict[str, torch.Tensor]:
     """Cross-entropy from the third token of each sequence on, then the KL divergence from the base model on the last."""
-    needs_images = family in ["kimi-k25", "qwen3-vl-moe"]
+    needs_images = family in ["glm5-next", "glm5-next-shared", "kimi-k25", "qwen3-vl-moe"]
     loader = transformers.AutoModelForImageTextToText if needs_images else transformers.AutoModelForCausalLM
     model = loader.from_pretrained(
         CRATE.parent / "tests" / "families" / family,
@@ -129,4 +141,4 @@ def write(name: str, families: list[str], tokens: torch.Tensor) -> None:
 
 if __name__ == "__main__":
     write("gradients", FAMILIES, sequences(14))
-    write("long_gradients", ["deepseek-v4", "qwen4-exp"], sequences(70)[:2])
+    write("long_gradients", ["deepseek-v4", "glm5-next", "nemotron-h", "qwen4-exp"], sequences(70)[:2])

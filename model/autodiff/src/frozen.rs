@@ -16,7 +16,7 @@ use crate::source::experts;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Site {
     Trunk(Role),
-    /// A routed expert's gate and up, which are one projection with two matrices.
+    /// A routed expert's gate and up, which are one projection with two matrices, or up alone if it is ungated.
     GateUp(u16),
     Down(u16),
 }
@@ -53,9 +53,11 @@ pub(crate) fn expert_matrices<M>(
 ) -> Result<Matrices<M>, LoadError> {
     let mut matrices = Matrices::new();
     for id in experts(spec, layer) {
-        let [gate, up, down] = layer_weights::expert(spec, id, tensors)?.map(&load);
-        matrices.insert(Site::GateUp(id.index), vec![gate, up]);
-        matrices.insert(Site::Down(id.index), vec![down]);
+        let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
+        let activation = gate.activation();
+        let first = if activation.is_gated() { vec![gate, up] } else { vec![up.with_activation(activation)] };
+        matrices.insert(Site::GateUp(id.index), first.into_iter().map(&load).collect());
+        matrices.insert(Site::Down(id.index), vec![load(down)]);
     }
     Ok(matrices)
 }

@@ -79,9 +79,11 @@ impl Memory {
             + streams.kept
             + streams.passing
             + 2.0 * lookups;
+        let reusing = (0..spec.layers().len()).filter(|layer| !spec.can_cut_before(*layer));
+        let selection = reusing.map(|layer| work.selection(spec, layer)).fold(0.0, f64::max);
         Self {
             layer: (all + scratch + 4.0 * 2.0 * lookups) as u64,
-            input: (4.0 * work.rows * width + 256.0) as u64,
+            input: (4.0 * (work.rows * width + selection) + 256.0) as u64,
             activations: kept as u64,
             head: (4.0 * head + scratch + LAYER_OVERHEAD) as u64,
         }
@@ -109,6 +111,12 @@ struct Work {
 }
 
 impl Work {
+    /// The size, in values, of the lists of groups that the rows attend to in `layer`.
+    fn selection(&self, spec: &ModelSpec, layer: usize) -> f64 {
+        let Some(indexer) = spec.indexer_for(&spec.layers()[layer]) else { return 0.0 };
+        self.rows * (2.0 * (self.longest / indexer.keys.block as f64).min(indexer.top_k as f64) + 6.0)
+    }
+
     /// Value counts for a layer under [`primitives::Fused`]: saved activations, and peak temporaries.
     fn fused(&self, sizes: &Sizes) -> [f64; 2] {
         let (&Self { rows, longest, rank, threads }, &Sizes { hidden, head_dim, q, kv, block, top_k, expert, .. }) =

@@ -185,6 +185,9 @@ impl Model {
         require(layers.start <= layers.end && layers.end <= count, || {
             format!("the model has layers 0..{count}, not {layers:?}")
         })?;
+        require(layers.is_empty() || self.spec.can_cut_before(layers.start), || {
+            format!("a stage cannot start at layer {}, which reuses an earlier layer's indexer", layers.start)
+        })?;
         for (&layer, updates) in adapter.range(layers.clone()) {
             check_shapes(updates, &self.spec, layer).map_err(|error| Error::Invalid(error.to_string()))?;
         }

@@ -75,7 +75,9 @@ impl<B: Backend, K: Primitives<B>> Operations<Autodiff<B>> for Recording<'_, B, 
     }
 
     fn gated(&self, x: Var<B>) -> Var<B> {
-        let (gate, up) = (self.linear(&x, Role::Gate), self.linear(&x, Role::Up));
+        let gate = self.activation.is_gated().then(|| self.linear(&x, Role::Gate));
+        let up = self.linear(&x, Role::Up);
+        let gate = gate.unwrap_or_else(|| up.clone());
         self.linear(&self.primitives.activate(self.activation, gate, up), Role::Down)
     }
 

@@ -1,6 +1,6 @@
 //! The forward and backward passes over a range of layers, one layer and one graph at a time.
 
-use std::{any::Any, cell::RefCell, collections::BTreeMap, marker::PhantomData, ops::Range, sync::Arc};
+use std::{any::Any, cell::RefCell, collections::BTreeMap, marker::PhantomData, mem, ops::Range, sync::Arc};
 
 use burn::tensor::backend::Backend;
 use coel_adapters::{LayerAdapter, internal::pieces};
@@ -74,6 +74,8 @@ enum Kept {
 struct Input {
     rows: Vec<f32>,
     lookups: Lookups,
+    /// The groups that an earlier layer chose for each row, if this layer reuses them.
+    selection: Vec<Vec<usize>>,
 }
 
 /// Keeps a layer's tensors alive while its graph runs.
@@ -144,7 +146,8 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         Recorded { graph: Graph::new(self.primitives.platform().device(), trains), frozen: Frozen::new() }
     }
 
-    /// Runs the burn executor's blocks for a layer whose tensors are lent to `recorded`.
+    /// Runs the burn executor's blocks for a layer whose tensors are lent to `recorded`. Also returns its routing and
+    /// selection.
     fn record(
         &self,
         visit: &Visit<'_>,
@@ -152,7 +155,7 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         lent: &Lent<K::Matrix>,
         input: Input,
         needs_input_gradient: bool,
-    ) -> (Array<B>, Routing) {
+    ) -> (Array<B>, Routing, Vec<Vec<usize>>) {
         let (Recorded { graph, frozen }, Self { spec, primitives, threads, .. }) = (recorded, self);
         let (x, none) = (graph.input(input.rows, spec.residual_width(), needs_input_gradient), LayerAdapter::default());
         let ops = Recording {
@@ -164,14 +167,15 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
             pieces: pieces(spec, visit.layer),
             graph: RefCell::new(&mut *graph),
         };
-        let mut sequences = Whole { primitives, threads, layout: visit.layout, unused: Vec::new() };
+        let mut sequences =
+            Whole { primitives, threads, layout: visit.layout, unused: Vec::new(), selection: input.selection };
         let (tokens, mut routing) = (input.lookups.beside(&x), Routing::default());
         let output = Layer::new(spec, visit.layer, &ops).apply(x, &mut sequences, tokens, |x, gates, chosen| {
             let (routes, used) = Routes::new(gates.dims::<2>()[1], chosen);
             routing = used;
             ops.experts(x, gates, routes)
         });
-        (graph.finish(sequences.unused.into_iter().fold(output, tie)), routing)
+        (graph.finish(sequences.unused.into_iter().fold(output, tie)), routing, sequences.selection)
     }
 
     /// Runs one layer's backward pass, and adds its updates' gradients to `gradients`. Returns the input gradient,
@@ -222,6 +226,7 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
     ) -> Result<Forward, Error> {
         let (mut stream, mut routing, mut entries) = (input, Vec::new(), Vec::new());
         let lookups = Lookups::split_off(&self.spec, layers.clone(), layout.positions.len(), &mut stream)?;
+        let mut selection = Vec::new();
         for (layer, lookups) in layers.clone().zip(lookups) {
             // The embedding is frozen, so nothing before the model's first update needs a gradient.
             let needs_input_gradient = layers.start > 0 || !entries.is_empty();
@@ -232,10 +237,15 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
             };
             stream = borrow(source, Part::Layer(layer), |tensors| {
                 let (visit, mut recorded) = (Visit { layer, tensors, layout: &layout, adapter }, self.start(whole));
-                let (lent, input) = (self.lend(&visit, &recorded.frozen)?, Input { rows: stream, lookups });
+                let lent = self.lend(&visit, &recorded.frozen)?;
+                let input = Input { rows: stream, lookups, selection: mem::take(&mut selection) };
                 let copy = (taped && !whole).then(|| input.clone());
-                let (output, used) = self.record(&visit, &mut recorded, &lent, input, whole && needs_input_gradient);
+                let (output, used, chosen) =
+                    self.record(&visit, &mut recorded, &lent, input, whole && needs_input_gradient);
                 routing.push(used);
+                if !self.spec.can_cut_before(layer + 1) {
+                    selection = chosen;
+                }
                 if taped {
                     let kept = copy.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
                     entries.push(Entry { needs_input_gradient, kept });

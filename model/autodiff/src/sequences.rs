@@ -30,6 +30,7 @@ pub(crate) struct Whole<'a, B: Backend, K> {
     pub(crate) layout: &'a Arc<Layout>,
     /// Values that the layer's output does not depend on, because no sequence is as long as a group.
     pub(crate) unused: Vec<Var<B>>,
+    pub(crate) selection: Vec<Vec<usize>>,
 }
 
 impl<B: Backend, K: Primitives<B>> Whole<'_, B, K> {
@@ -108,6 +109,10 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         let mut rows: Vec<_> = ends.iter().flat_map(newest_first).collect();
         rows.chunks_mut(len).for_each(<[_]>::reverse);
         Some((self.gather(&x, rows), ends.iter().map(|end| self.layout.positions[*end] / ratio).collect()))
+    }
+
+    fn selection(&mut self) -> &mut Vec<Vec<usize>> {
+        &mut self.selection
     }
 
     fn top_groups(

@@ -1,12 +1,14 @@
 //! The blocks' [`Sequences`] for serving: earlier tokens are in pages or in recurrent state.
 
+use std::iter;
+
 use burn::tensor::backend::Backend;
 use coel_kernels::{
     internal::{Coordinates, ImageLayout, Side, causal_parts, coordinates},
     kv::Span,
     recurrent::StateSpan,
 };
-use coel_weights::config::DeltaNet;
+use coel_weights::config::{DeltaNet, Recurrence};
 
 use crate::{
     array::Array,
@@ -29,6 +31,7 @@ pub(crate) struct Cached<'a, B: Backend> {
     /// One for each span, or empty.
     pub(crate) images: &'a [ImageLayout],
     pub(crate) sides: Vec<(Side, SideCache<'a, B>)>,
+    pub(crate) selection: Vec<Vec<usize>>,
 }
 
 impl<'a, B: Backend> Cached<'a, B> {
@@ -36,6 +39,23 @@ impl<'a, B: Backend> Cached<'a, B> {
     fn take(&mut self, side: Side) -> SideCache<'a, B> {
         let index = self.sides.iter().position(|(each, _)| *each == side);
         self.sides.swap_remove(index.expect("a layer gets its side caches")).1
+    }
+
+    /// The selection as rows that the engine can keep between layers, padded with -1.
+    pub(crate) fn selection_rows(&self) -> Array<B> {
+        let width = self.selection.iter().map(Vec::len).fold(1, usize::max);
+        let mut values = Vec::with_capacity(self.selection.len() * width);
+        for groups in &self.selection {
+            values.extend(groups.iter().map(|group| *group as f32).chain(iter::repeat(-1.0)).take(width));
+        }
+        Array::new(values, [self.selection.len(), width], self.platform.device())
+    }
+
+    /// The inverse of [`selection_rows`](Self::selection_rows).
+    pub(crate) fn load_selection(&mut self, rows: Array<B>) {
+        let ([_, width], values) = (rows.dims(), self.platform.download(rows));
+        let groups = |row: &[f32]| row[..row.partition_point(|it| *it >= 0.0)].iter().map(|it| *it as usize).collect();
+        self.selection = values.chunks(width).map(groups).collect();
     }
 
     /// Prepends the `history` rows in the recurrent state of `span` to `x`, and stores the last `history` rows of the
@@ -131,6 +151,10 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
         side.top_groups(self.platform, q, weights, ratio, count)
     }
 
+    fn selection(&mut self) -> &mut Vec<Vec<usize>> {
+        &mut self.selection
+    }
+
     /// The recurrent form, one token after the other.
     fn delta_rule(&mut self, spec: &DeltaNet, [q, k, v, beta, decay]: [Array<B>; 5]) -> Array<B> {
         let DeltaNet { value_heads: heads, key_dim, value_dim, .. } = *spec;
@@ -138,7 +162,8 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
         // Each input gets a row for each token and value head.
         let key_rows = (0..rows * heads).map(|row| row / heads * spec.key_heads + spec.key_head(row % heads));
         let [q, k] = [q, k].map(|x| x.rows_of(key_dim).rows(key_rows.clone()));
-        let (v, beta, decay) = (v.rows_of(value_dim), beta.rows_of(1), decay.rows_of(1));
+        let decays = spec.decay_width() / heads;
+        let (v, beta, decay) = (v.rows_of(value_dim), beta.rows_of(1), decay.rows_of(decays));
 
         let (first, mut outputs) = (spec.window_values(), Vec::with_capacity(rows));
         for span in self.states {
@@ -149,9 +174,12 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
                     let width = x.dims::<2>()[1];
                     x.clone().slice(0, row * heads..(row + 1) * heads).reshape([heads, 1, width])
                 };
-                state = state * of(&decay);
-                let delta = (of(&v) - platform.matmul(of(&k), state.clone())) * of(&beta);
-                state = state + of(&k).reshape([heads, key_dim, 1]) * delta;
+                state = state * of(&decay).reshape([heads, decays, 1]);
+                let error = match spec.recurrence {
+                    Recurrence::Mamba2 => of(&v),
+                    _ => of(&v) - platform.matmul(of(&k), state.clone()),
+                };
+                state = state + of(&k).reshape([heads, key_dim, 1]) * (error * of(&beta));
                 outputs.push(platform.matmul(of(&q), state.clone()).rows_of(heads * value_dim));
             }
             pool.write(platform, self.slot, span.write, first, state);

@@ -13,7 +13,7 @@ use coel_kernels::{
     recurrent::{StateShape, StateSpan},
 };
 use coel_weights::{
-    config::{ConfigError, ModelSpec},
+    config::{ConfigError, LayerSpec, ModelSpec},
     error::LoadError,
     tensors::Tensors,
 };
@@ -32,7 +32,8 @@ use crate::{
 /// A range of a model's layers on a burn backend, without their routed experts.
 ///
 /// Layers are indexed as in the whole model, and methods panic for an index outside the range. Activations have the
-/// shape `[n, hidden_size]`, and the residual `[n, residual_width]`.
+/// shape `[n, hidden_size]`, and the residual `[n, residual_width]`. The input and output of routed experts have
+/// `expert_row_width`.
 pub struct Decoder<B: Backend> {
     platform: Arc<dyn Platform<B>>,
     spec: ModelSpec,
@@ -53,7 +54,8 @@ impl<B: Backend> Decoder<B> {
         layers: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
-        if spec.layers()[layers.clone()].iter().any(|layer| layer.reads_tokens() || layer.pools().next().is_some()) {
+        let needs_engine = |layer: &LayerSpec| layer.reads_tokens() || layer.pools().next().is_some();
+        if spec.layers()[layers.clone()].iter().any(needs_engine) || !spec.can_cut_before(layers.start) {
             let supported = "on a bare Decoder; an engine with the burn executor runs it";
             let source =
                 ConfigError::Unsupported { field: "architectures", value: format!("{:?}", spec.family()), supported };
@@ -92,7 +94,7 @@ impl<B: Backend> Decoder<B> {
         slot: usize,
         spans: &[Span<'_>],
     ) -> [Tensor<B, 2>; 2] {
-        self.mix_cached(layer, residual, self.cached(cache, slot, spans), None, &[])
+        self.mix_cached(layer, residual, &mut self.cached(cache, slot, spans), None, &[])
     }
 
     /// Like [`mix`](Self::mix), for a recurrent layer. `None` for any other.
@@ -105,12 +107,14 @@ impl<B: Backend> Decoder<B> {
         spans: &[StateSpan],
     ) -> Option<[Tensor<B, 2>; 2]> {
         self.spec.layers()[layer].delta_net()?;
-        Some(self.mix_cached(layer, residual, Cached { states: spans, ..self.cached(cache, slot, &[]) }, None, &[]))
+        let mut cached = Cached { states: spans, ..self.cached(cache, slot, &[]) };
+        Some(self.mix_cached(layer, residual, &mut cached, None, &[]))
     }
 
     /// Sequences without recurrent state or side caches.
     pub(crate) fn cached<'a>(&'a self, cache: &'a mut Cache<B>, slot: usize, spans: &'a [Span<'a>]) -> Cached<'a, B> {
-        Cached { platform: &*self.platform, cache, slot, spans, states: &[], images: &[], sides: Vec::new() }
+        let (sides, selection) = Default::default();
+        Cached { platform: &*self.platform, cache, slot, spans, states: &[], images: &[], sides, selection }
     }
 
     /// [`mix`](Self::mix) for a layer of any kind, with LoRA applied to the `adapted` rows.
@@ -118,11 +122,21 @@ impl<B: Backend> Decoder<B> {
         &self,
         layer: usize,
         residual: Tensor<B, 2>,
-        mut cached: Cached<'_, B>,
+        cached: &mut Cached<'_, B>,
         ngrams: Option<Array<B>>,
         adapted: &[AdaptedRows<'_>],
     ) -> [Tensor<B, 2>; 2] {
-        self.with_layer(layer, adapted, |layer| layer.mix(residual.into(), ngrams, &mut cached)).map(Into::into)
+        self.with_layer(layer, adapted, |layer| layer.mix(residual.into(), ngrams, cached)).map(Into::into)
+    }
+
+    /// [`mix`](Self::mix) for a layer without a mixer, which needs no cache.
+    pub(crate) fn skip_mixer(
+        &self,
+        layer: usize,
+        residual: Tensor<B, 2>,
+        adapted: &[AdaptedRows<'_>],
+    ) -> [Tensor<B, 2>; 2] {
+        self.with_layer(layer, adapted, |layer| layer.after_mixer(residual.into())).map(Into::into)
     }
 
     pub(crate) fn spec(&self) -> &ModelSpec {

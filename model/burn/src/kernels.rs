@@ -230,14 +230,25 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
     }
 
     fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
-        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, images, .. } = of;
+        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, images, selection, .. } = of;
         let mut cached = Cached { states, images, ..self.0.cached(self.typed_cache(cache), slot, spans) };
         for SideShape { side, .. } in SideShape::of_layer(&self.0.spec().layers()[layer]) {
             let Paged { cache, slot, spans } = sides.take(side);
             cached.sides.push((side, SideCache { pages: self.typed_cache(cache).pages_mut(), slot, spans }));
         }
         let ngrams = ngrams.map(|rows| self.typed(rows).into());
-        Some(self.0.mix_cached(layer, self.typed(residual), cached, ngrams, adapted).map(|rows| self.erased(rows)))
+        if !self.0.spec().can_cut_before(layer) {
+            cached.load_selection(self.typed(selection.as_deref()?.as_ref()?).into());
+        }
+        let mixed = self.0.mix_cached(layer, self.typed(residual), &mut cached, ngrams, adapted);
+        if !self.0.spec().can_cut_before(layer + 1) {
+            *selection? = Some(self.erased(cached.selection_rows().into()));
+        }
+        Some(mixed.map(|rows| self.erased(rows)))
+    }
+
+    fn skip_mixer(&self, layer: usize, residual: &DeviceRows, adapted: &[AdaptedRows<'_>]) -> Option<[DeviceRows; 2]> {
+        Some(self.0.skip_mixer(layer, self.typed(residual), adapted).map(|rows| self.erased(rows)))
     }
 
     fn recurrent_mix(

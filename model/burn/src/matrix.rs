@@ -66,7 +66,7 @@ impl<B: Backend> Matrix<B> {
     pub fn new(platform: &dyn Platform<B>, weight: Weight) -> Self {
         let (rows, cols) = (weight.rows(), weight.cols());
         let (bias, activation) = (weight.bias().map(<[f32]>::to_vec), weight.activation());
-        if platform.is_host() || weight.encoding().is_some() {
+        if platform.is_host() || weight.encoding().is_some() || rows == 0 {
             return Self { rows, cols, storage: Storage::Host(weight), bias, activation };
         }
         let upload = |rows| Tile::upload(&weight, rows, platform.device());

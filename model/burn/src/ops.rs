@@ -38,11 +38,16 @@ fn gated<B: Backend>(platform: &dyn Platform<B>, x: Array<B>, block: &Gated<Matr
         None => matrix.times(platform, x),
     };
     let x = x.transposed();
-    let hidden = activate(block.gate.activation(), project(&block.gate, &x), project(&block.up, &x));
-    project(&block.down, &hidden).transposed()
+    project(&block.down, &hidden(block, &|index| project(block.each()[index], &x))).transposed()
 }
 
-/// The input of a gated block's down projection.
+/// The input of a block's down projection. `project` computes the gate (0) or up (1).
+fn hidden<B: Backend>(block: &Gated<Matrix<B>>, project: &dyn Fn(usize) -> Array<B>) -> Array<B> {
+    let (activation, up) = (block.gate.activation(), project(1));
+    activate(activation, if activation.is_gated() { project(0) } else { up.clone() }, up)
+}
+
+/// The input of a block's down projection. An ungated block passes `up` as its `gate`.
 pub fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>) -> Array<B> {
     match activation {
         Activation::Silu => silu(gate) * up,
@@ -55,6 +60,7 @@ pub fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>
             (gate.clone() * alpha).sigmoid() * gate * (up.clamp(-limit, limit) + 1.0)
         }
         Activation::ClampedSilu { limit } => silu(gate.clamp(f32::MIN, limit)) * up.clamp(-limit, limit),
+        Activation::Relu2 => gate.clamp(0.0, f32::MAX) * up,
         other => unreachable!("{other:?} needs a definition here"),
     }
 }
@@ -92,7 +98,7 @@ pub(crate) fn adapted_gated<B: Backend>(
         let matrix = block.each()[index];
         add_terms(platform, linear(platform, x, matrix, matrix.bias(platform).as_ref()), x, terms, index)
     };
-    project(2, &activate(block.gate.activation(), project(0, &x), project(1, &x)))
+    project(2, &hidden(block, &|index| project(index, &x)))
 }
 
 /// `ln(1 + exp(x))`, without overflow.
@@ -115,6 +121,12 @@ pub(crate) fn rms<B: Backend>(x: Array<B>, width: usize, eps: f32) -> Array<B> {
     let (shape, x) = (x.dims::<2>(), x.rows_of(width));
     let mean_square = (x.clone() * x.clone()).row_sums() / width as f32;
     (x / (mean_square + eps).sqrt()).reshape(shape)
+}
+
+/// Subtracts each row's mean.
+pub(crate) fn centered<B: Backend>(x: Array<B>) -> Array<B> {
+    let [_, width] = x.dims();
+    x.clone() - x.row_sums() / width as f32
 }
 
 /// The softmax of each row.
@@ -158,6 +170,9 @@ pub(crate) fn angles_at(
 /// [`rotate`] for the first `2 * angles.half()` values of each head.
 pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
     let ([rows, width], turned) = (x.dims(), 2 * angles.half());
+    if turned == 0 {
+        return x;
+    }
     let [cos, sin] = [angles.cos(), angles.sin()].map(|t| Array::new(t.to_vec(), [rows, angles.half()], &x.device()));
     if turned == head_dim {
         return rotate(x, &cos, &sin);

@@ -80,14 +80,22 @@ fn groups(layer: &LayerSpec, rows: usize, context: usize) -> Buffers {
 fn selection(layer: &LayerSpec, rows: usize, context: usize) -> Buffers {
     let Some(indexer) = layer.indexer() else { return Vec::new() };
     let groups = context.div_ceil(indexer.keys.block);
-    vec![(2, rows * groups.min(indexer.top_k)), (8, rows.min(QUERIES) * groups.min(indexer.top_k + KEYS))]
+    // Latent attention keeps a copy for later layers, and the previous indexer's until it is replaced.
+    let copies = if layer.latent().is_some() { 6 } else { 2 };
+    vec![(copies, rows * groups.min(indexer.top_k)), (8, rows.min(QUERIES) * groups.min(indexer.top_k + KEYS))]
 }
 
 fn mixer(layer: &LayerSpec, rows: usize, context: usize, threads: usize) -> Buffers {
     if let Some(net) = layer.delta_net() {
-        // The convolution's input, terms and output; queries and keys for each value head; the state and its updates.
+        // The convolution's input, terms and output; queries and keys for each value head; decays; the state and its
+        // updates.
         let keys = rows * net.value_heads * net.key_dim;
-        return vec![(8, (rows + net.conv_kernel) * net.conv_width()), (2, keys), (6, layer.state_per_sequence())];
+        return vec![
+            (8, (rows + net.conv_kernel) * net.conv_width()),
+            (2, keys),
+            (3, rows * net.decay_width()),
+            (6, layer.state_per_sequence()),
+        ];
     }
     let shape = match &layer.mixer {
         Mixer::Attention(attention) => [attention.heads, attention.q_width(), attention.kv_width()],

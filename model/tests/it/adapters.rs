@@ -301,7 +301,8 @@ fn pytorch() -> Tensors {
 }
 
 /// One family for each mixer and activation that [`MIXED`] lacks.
-const EXTENDED: [&str; 5] = ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "qwen4-exp"];
+const EXTENDED: [&str; 7] =
+    ["deepseek-v3", "deepseek-v4", "gemma4", "glm5-next", "gpt-oss", "nemotron-h-latent", "qwen4-exp"];
 
 #[test]
 fn adapter_losses_match_pytorch_on_both_executors() {

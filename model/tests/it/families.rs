@@ -212,7 +212,7 @@ fn tokens_and_logits(name: &str, file: &str) -> (Vec<u32>, Vec<f32>) {
 /// group.
 #[test]
 fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
-    for name in ["qwen4-exp", "deepseek-v4"] {
+    for name in ["qwen4-exp", "deepseek-v4", "glm-moe-dsa", "glm5-next-shared", "nemotron-h"] {
         let engine = start(&open(name), ExecutorKind::Burn, 2048);
         let (tokens, logits) = tokens_and_logits(name, "reference.safetensors");
         let prompts = tokens.chunks(tokens.len() / 3).zip(logits.chunks(logits.len() / 3));
@@ -304,6 +304,12 @@ fn a_changed_field_fails_the_reference_check() {
         ("deepseek-v4", "hc_sinkhorn_iters", json!(2)),
         ("deepseek-v4", "hc_eps", json!(1e-6)),
         ("deepseek-v4", "swiglu_limit", json!(1.6)),
+        ("nemotron-h", "layer_norm_epsilon", json!(1e-5)),
+        ("deepseek-v32", "index_topk", json!(7)),
+        ("glm-moe-dsa", "index_topk", json!(8)),
+        ("glm5-next", "index_topk", json!(12)),
+        ("glm5-next", "linear_lower_bound", json!(-4.0)),
+        ("glm5-next", "swiglu_limit", json!(1.6)),
     ] {
         let report = change(name, key, value);
         assert!(report.max_rel_logit_error > 1e-3 && !report.passed, "{name} with another {key}: {report:?}");
@@ -405,7 +411,17 @@ fn every_familys_matrices_can_be_sliced() {
 
 #[test]
 fn a_random_checkpoint_of_another_depth_has_its_familys_tensors() {
-    for name in ["qwen3_5-moe", "gemma4", "glm4-moe-lite", "qwen4-exp", "deepseek-v4", "../quantized/gpt-oss-mxfp4"] {
+    for name in [
+        "qwen3_5-moe",
+        "gemma4",
+        "glm4-moe-lite",
+        "qwen4-exp",
+        "deepseek-v4",
+        "nemotron-h",
+        "glm-moe-dsa",
+        "glm5-next",
+        "../quantized/gpt-oss-mxfp4",
+    ] {
         let dir = tempfile::tempdir().unwrap();
         SynthSpec::new(&family(name).display().to_string(), Some(5), 1).unwrap().write(dir.path(), |_, _| {}).unwrap();
         let checkpoint = Checkpoint::open(dir.path()).unwrap();

@@ -8,6 +8,8 @@ use std::{
     ops::Range,
 };
 
+use coel_adapters::Target;
+use coel_weights::config::{LayerSpec, Recurrence};
 use rand::{SeedableRng, seq::SliceRandom};
 use rand_chacha::ChaCha8Rng;
 
@@ -91,6 +93,18 @@ pub(crate) fn micro_batches(sequences: &[&[u32]], rows_max: usize, sequences_max
     }
     batches.extend((start < sequences.len()).then_some(start..sequences.len()));
     batches
+}
+
+/// Whether a run trains `target`, a matrix of `layer` outside its routed experts.
+pub(crate) fn trains(settings: &Settings, layer: &LayerSpec, target: Target) -> bool {
+    match target {
+        // Dense layers train their feed-forward block instead of experts. Matrices that all experts share stay frozen.
+        Target::Gate | Target::Up | Target::Down => layer.experts().is_none() && settings.expert_share > 0,
+        Target::RoutedDown | Target::RoutedUp => false,
+        // PEFT refuses to load an adapter that updates Mamba's `out_proj`.
+        Target::Output => layer.delta_net().is_none_or(|net| net.recurrence != Recurrence::Mamba2),
+        _ => true,
+    }
 }
 
 /// The smallest set of experts that has `percent` of the gate weight `mass`.

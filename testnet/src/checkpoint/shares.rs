@@ -52,7 +52,8 @@ impl Shares {
 
     /// Memory for any one of `stages` equal stages, with its experts.
     pub fn stage(&self, stages: usize) -> u64 {
-        let boundary = |stage: usize| stage * self.layers() / stages;
+        let can_cut = |layer: &usize| self.sizes.spec().can_cut_before(*layer);
+        let boundary = |stage: usize| (0..=stage * self.layers() / stages).rfind(can_cut).unwrap_or(0);
         (0..stages).map(|stage| self.range_bytes(boundary(stage)..boundary(stage + 1))).max().unwrap_or(0)
     }
 

@@ -42,6 +42,8 @@ struct Keys {
     alpha_pattern: Option<Map<String, Value>>,
     base_model_name_or_path: Option<String>,
     peft_version: Option<String>,
+    #[serde(default)]
+    target_parameters: Value,
 }
 
 pub(super) struct Config {
@@ -53,6 +55,7 @@ pub(super) struct Config {
     is_rank_stabilized: bool,
     ranks: Patterns,
     alphas: Patterns,
+    parameters: Value,
 }
 
 impl Config {
@@ -73,7 +76,13 @@ impl Config {
             is_rank_stabilized: keys.use_rslora.unwrap_or(false),
             ranks: patterns("rank_pattern", keys.rank_pattern)?,
             alphas: patterns("alpha_pattern", keys.alpha_pattern)?,
+            parameters: keys.target_parameters,
         })
+    }
+
+    /// Whether `target_parameters` selects the parameter `name`.
+    pub fn targets(&self, name: &str) -> bool {
+        self.parameters.as_array().into_iter().flatten().filter_map(Value::as_str).any(|end| name.ends_with(end))
     }
 
     /// The scale of the module or parameter `name`, whose tensors have rank `rank`.

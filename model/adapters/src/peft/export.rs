@@ -59,7 +59,7 @@ fn modules<'a>(adapter: &'a Adapter, spec: &ModelSpec) -> Vec<Module<'a>> {
             if let Some(highest) = loras.iter().flatten().max_by_key(|lora| lora.rank()) {
                 let (shape, rank, is_parameter) = (highest.shape(), highest.rank(), module != target);
                 let tensors = names::tensors(&names::in_model(spec, layer, &module));
-                let alternates = target.ends_with(names::FUSED[0]) && names::alternates_experts(spec);
+                let alternates = target.ends_with(names::fused(spec)[0]) && names::alternates_experts(spec);
                 modules.push(Module { layer, target, is_parameter, alternates, tensors, shape, rank, loras });
             }
         };
@@ -73,7 +73,7 @@ fn modules<'a>(adapter: &'a Adapter, spec: &ModelSpec) -> Vec<Module<'a>> {
             // PEFT wraps the module once for each parameter, so the first one ends up inside the second's wrapper.
             let module = if which == 0 && has_down { format!("{experts}.base_layer") } else { experts.into() };
             let loras = (0..count).map(|expert| updates.get(Target::of_expert(expert as u16)[which])).collect();
-            add(names::parameter(experts, which), module, loras);
+            add(names::parameter(spec, experts, which), module, loras);
         }
     }
     modules

@@ -66,7 +66,7 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
     // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter
     // does.
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
-    let shown = fused.find_map(|module| module.fused(spec).ok()?.1);
+    let shown = fused.find_map(|module| module.fused(config, spec).ok()?.1);
     let is_oriented = shown.unwrap_or(config.is_oriented || names::alternates_experts(spec));
     let mut halves = BTreeMap::<_, [Option<Lora>; 2]>::new();
     for module in &modules {
@@ -215,12 +215,15 @@ impl Module<'_> {
         Lora::new(rank, config.scale(&self.name, rank)?, self.a.values(), transposed(&self.b.values(), rank))
     }
 
-    /// The index in [`names::FUSED`] of the parameter that this module updates, and whether A is the input-side factor,
+    /// The index in [`names::fused`] of the parameter that this module updates, and whether A is the input-side factor,
     /// which is `None` for a square matrix.
-    fn fused(&self, spec: &ModelSpec) -> Result<(usize, Option<bool>), AdapterError> {
+    fn fused(&self, config: &Config, spec: &ModelSpec) -> Result<(usize, Option<bool>), AdapterError> {
         let found = [self.b.rows, self.a.columns];
-        for (which, target) in Target::of_expert(0).into_iter().enumerate() {
-            let [outputs, inputs] = self.expected(spec, target)?;
+        // An ungated expert's up has the shape of its transposed down, so the names decide between them.
+        let [up, down] = [0, 1].map(|which| config.targets(&names::parameter(spec, &self.name, which)));
+        let is_up = self.name.ends_with(".base_layer") || (up && !down);
+        for which in if is_up { [0, 1] } else { [1, 0] } {
+            let [outputs, inputs] = self.expected(spec, Target::of_expert(0)[which])?;
             if found == [outputs, inputs] || found == [inputs, outputs] {
                 return Ok((which, (inputs != outputs).then_some(found == [outputs, inputs])));
             }
@@ -239,14 +242,14 @@ impl Module<'_> {
         is_oriented: bool,
         adapter: &mut Adapter,
     ) -> Result<(), AdapterError> {
-        let (which, shown) = self.fused(spec)?;
+        let (which, shown) = self.fused(config, spec)?;
         let count = spec.layers()[self.layer].experts().map_or(1, |experts| experts.count);
         if !self.a.rows.is_multiple_of(count) {
             let why = format!("lora_A of {} has {} rows, which {count} experts cannot share", self.name, self.a.rows);
             return Err(AdapterError::WrongModel(why));
         }
         let rank = self.a.rows / count;
-        let scale = config.scale(&names::parameter(&self.name, which), rank)?;
+        let scale = config.scale(&names::parameter(spec, &self.name, which), rank)?;
         let (all_a, all_bt) = (self.a.values(), transposed(&self.b.values(), self.b.columns));
         for (expert, a) in all_a.chunks(rank * self.a.columns).enumerate() {
             let bt = all_bt.chunks(self.b.rows).skip(expert).step_by(count).collect::<Vec<_>>().concat();

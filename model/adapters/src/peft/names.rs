@@ -14,7 +14,9 @@ const PREFIX: &str = "base_model.model.";
 const WRAPPERS: [&str; 3] = ["_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"];
 
 /// The two fused parameters of a layer's experts, in the order that transformers declares them.
-pub(super) const FUSED: [&str; 2] = ["gate_up_proj", "down_proj"];
+pub(super) fn fused(spec: &ModelSpec) -> [&'static str; 2] {
+    [if spec.has_gates() { "gate_up_proj" } else { "up_proj" }, "down_proj"]
+}
 
 /// The coel matrix that a PEFT module maps to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,11 +48,13 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
 /// The layer and place of a module. The error says what the module is instead.
 pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'static str> {
     const UNKNOWN: &str = "a module that the model does not have";
-    let parts: Vec<_> =
-        module.split('.').skip_while(|part| matches!(*part, "model" | "language_model" | "text_model")).collect();
+    let parts: Vec<_> = module
+        .split('.')
+        .skip_while(|part| matches!(*part, "model" | "language_model" | "text_model" | "backbone"))
+        .collect();
     let (layer, rest) = match parts[..] {
         ["layers", layer, ref rest @ ..] => (layer.parse().map_err(|_| UNKNOWN)?, rest),
-        ["embed_tokens"] => return Err("the token embedding"),
+        ["embed_tokens" | "embeddings"] => return Err("the token embedding"),
         ["lm_head"] => return Err("the output head"),
         [encoder, ..] if ["visual", "vision", "connector", "audio"].iter().any(|word| encoder.contains(word)) => {
             return Err("an image or audio encoder");
@@ -58,7 +62,10 @@ pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'
         _ => return Err(UNKNOWN),
     };
     let name = rest.join(".");
-    if let Some((target, _)) = trunk_modules(spec, layer).find(|(_, module)| *module == name) {
+    // GLM's checkpoints have no `forget_gate`, which transformers adds when it loads them.
+    if let Some((target, _)) =
+        trunk_modules(spec, layer).find(|(_, module)| *module == name || module.replace("forget_gate.", "") == name)
+    {
         return Ok((layer, Place::Matrix(target)));
     }
     // Fall back to the standard names. The caller reports a target that this layer turns out to lack.
@@ -74,18 +81,21 @@ pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'
             named(&Target::ATTENTION, name)?
         }
         ["experts"] | ["experts", "base_layer"] => Place::Experts,
-        ["mlp" | "block_sparse_moe", "gate" | "router", ..] | ["router", ..] => return Err("the router"),
+        ["mlp" | "block_sparse_moe" | "mixer", "gate" | "router", ..] | ["router", ..] => return Err("the router"),
         ["mlp", "shared_expert_gate"] => return Err("the gate of the shared expert"),
-        ["mlp" | "block_sparse_moe", "experts"] | ["mlp" | "block_sparse_moe", "experts", "base_layer"] => {
+        ["mlp" | "block_sparse_moe" | "mixer", "experts", ref wrapper @ ..]
+            if matches!(wrapper, [] | ["base_layer"]) =>
+        {
             Place::Experts
         }
         // Granite before transformers 5.
         ["block_sparse_moe", "input_linear" | "output_linear"] => Place::Experts,
-        ["mlp" | "block_sparse_moe", "experts", expert, name] => {
+        ["mlp" | "block_sparse_moe" | "mixer", "experts", expert, name] => {
             let expert = expert.parse().map_err(|_| UNKNOWN)?;
             match name {
-                "gate_proj" | "w1" => Place::ExpertHalf { expert, half: 0 },
-                "up_proj" | "w3" => Place::ExpertHalf { expert, half: 1 },
+                "up_proj" if !spec.has_gates() => Place::Matrix(Target::ExpertGateUp(expert)),
+                "gate_proj" | "w1" if spec.has_gates() => Place::ExpertHalf { expert, half: 0 },
+                "up_proj" | "w3" if spec.has_gates() => Place::ExpertHalf { expert, half: 1 },
                 "down_proj" | "w2" => Place::Matrix(Target::ExpertDown(expert)),
                 _ => return Err(UNKNOWN),
             }
@@ -96,10 +106,10 @@ pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'
     Ok((layer, place))
 }
 
-/// The name that `rank_pattern` and `alpha_pattern` match for fused parameter `which` of [`FUSED`], held by `module`.
-pub(super) fn parameter(module: &str, which: usize) -> String {
+/// The name that `rank_pattern` and `alpha_pattern` match for fused parameter `which` of [`fused`], held by `module`.
+pub(super) fn parameter(spec: &ModelSpec, module: &str, which: usize) -> String {
     match module.trim_end_matches(".base_layer") {
-        module if module.ends_with("experts") => format!("{module}.{}", FUSED[which]),
+        module if module.ends_with("experts") => format!("{module}.{}", fused(spec)[which]),
         module => format!("{module}.weight"),
     }
 }
@@ -121,6 +131,7 @@ pub(super) fn experts(spec: &ModelSpec) -> &'static str {
     match spec.family() {
         Family::GraniteMoe => "block_sparse_moe.experts",
         Family::Gemma4 => "experts",
+        Family::NemotronH => "mixer.experts",
         _ => "mlp.experts",
     }
 }
@@ -129,7 +140,7 @@ pub(super) fn experts(spec: &ModelSpec) -> &'static str {
 /// later.
 pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     match spec.family() {
-        Family::Qwen3VlMoe => true,
+        Family::Qwen3VlMoe | Family::Glm5Next => true,
         Family::Gemma4 => is_wrapped(spec) || spec.is_gguf(),
         Family::KimiK2 | Family::Llama | Family::Qwen3 => is_wrapped(spec),
         _ => false,

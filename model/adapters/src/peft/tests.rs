@@ -62,7 +62,9 @@ fn update(adapter: &Adapter, target: Target) -> &Lora {
 #[test]
 fn import_and_export_match_recorded_peft_adapters() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for family in ["gemma4", "gpt-oss", "granite-moe", "qwen2-moe-normed", "qwen3-next"] {
+    for family in
+        ["gemma4", "glm5-next", "gpt-oss", "granite-moe", "nemotron-h-latent", "qwen2-moe-normed", "qwen3-next"]
+    {
         let (spec, dir) = (tiny(family), root.join("recorded").join(family));
         let adapter = import(&dir, &spec).unwrap();
 
@@ -72,7 +74,7 @@ fn import_and_export_match_recorded_peft_adapters() {
                 let own = names::trunk_modules(&spec, *layer).find(|(other, _)| *other == target);
                 let module =
                     names::in_model(&spec, *layer, own.as_ref().map_or(names::experts(&spec), |(_, name)| name));
-                let name = names::parameter(&module, usize::from(matches!(target, Target::ExpertDown(_))));
+                let name = names::parameter(&spec, &module, usize::from(matches!(target, Target::ExpertDown(_))));
                 let dot = |row: &[f64]| row.iter().zip(0..).map(|(w, at)| w * f64::from(at).sin()).sum::<f64>();
                 found.entry(name).or_default().extend(product(lora).chunks(lora.inputs()).map(dot));
             }
@@ -104,9 +106,28 @@ fn unsupported_target_modules_are_refused_by_name() {
         ("deepseek-v3", "self_attn.q_proj", "does not have"),
         ("deepseek-v4", "self_attn.compressor.indexer.kv_proj", "indexer"),
         ("gemma4", "router.proj", "the router"),
+        ("glm-moe-dsa", "self_attn.indexer.wq_b", "indexer"),
+        ("nemotron-h", "mixer.gate", "the router"),
+        ("nemotron-h", "mixer.experts.0.gate_proj", "does not have"),
         ("qwen4-exp", "ple.key_proj", "n-gram"),
     ] {
         assert_refused(imported(&tiny(family), json!({"r": 2}), &pair(module, [192, 32], 2)), cause);
+    }
+}
+
+#[test]
+fn the_matrices_of_ungated_experts_are_told_apart() {
+    let spec = tiny("nemotron-h");
+    for (target, name) in Target::of_expert(2).into_iter().zip(["up_proj", "down_proj"]) {
+        let (shape, mut adapter, dir) = (target.shape(&spec, 1).unwrap(), Adapter::new(&spec), tempdir().unwrap());
+        adapter.layers.entry(1).or_default().insert(target, testing::lora(shape, 2, 1.0, 0));
+        export(&adapter, &spec, dir.path(), false).unwrap();
+        assert_eq!(import(dir.path(), &spec).unwrap(), adapter);
+
+        // The model's own code has a module for each expert, under `backbone`.
+        let mut tensors = pair(&format!("mixer.experts.2.{name}"), shape, 2);
+        tensors.iter_mut().for_each(|tensor| tensor.0 = tensor.0.replace("model.layers", "backbone.layers"));
+        assert_eq!(update(&imported(&spec, json!({"r": 2}), &tensors).unwrap(), target).shape(), shape);
     }
 }
 

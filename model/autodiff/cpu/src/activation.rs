@@ -12,17 +12,18 @@ use crate::{
 };
 
 /// `g * sigmoid(linear * g + cubic * g^3) * (u + offset)`, after clamping `g <= limit` and `|u| <= limit`. Every
-/// activation has this form.
+/// activation has this form. Squared ReLU has a step in place of the sigmoid, and takes `u` as `g`.
 #[derive(Clone, Copy, PartialEq)]
 pub struct Gating {
     linear: f32,
     cubic: f32,
     offset: f32,
     limit: f32,
+    is_step: bool,
 }
 
 impl Gating {
-    const SILU: Self = Self { linear: 1.0, cubic: 0.0, offset: 0.0, limit: f32::INFINITY };
+    const SILU: Self = Self { linear: 1.0, cubic: 0.0, offset: 0.0, limit: f32::INFINITY, is_step: false };
 
     pub fn of(activation: Activation) -> Self {
         match activation {
@@ -34,6 +35,7 @@ impl Gating {
             }
             Activation::ClampedSwiglu { alpha, limit } => Self { linear: alpha, offset: 1.0, limit, ..Self::SILU },
             Activation::ClampedSilu { limit } => Self { limit, ..Self::SILU },
+            Activation::Relu2 => Self { is_step: true, ..Self::SILU },
             other => unreachable!("{other:?} needs a definition here"),
         }
     }
@@ -59,7 +61,8 @@ impl Gating {
     fn factors(self, gate: f32, up: f32) -> [f32; 3] {
         let g = if gate > self.limit { self.limit } else { gate };
         let u = if up.abs() > self.limit { self.limit.copysign(up) } else { up };
-        [g, sigmoid(g * (self.linear + self.cubic * g * g)), u + self.offset]
+        let open = if self.is_step { f32::from(g > 0.0) } else { sigmoid(g * (self.linear + self.cubic * g * g)) };
+        [g, open, u + self.offset]
     }
 }
 

@@ -1,9 +1,9 @@
-//! The recurrence of a gated delta net over sequences that share prefixes.
+//! The recurrence of a gated delta net or of Mamba-2, over sequences that share prefixes.
 //!
 //! No state is kept between the passes. A segment replays its prefix, and the backward pass recomputes states from
 //! checkpoints.
 
-use coel_weights::config::DeltaNet;
+use coel_weights::config::{DeltaNet, Recurrence};
 
 use crate::{
     Isa, Threads,
@@ -25,6 +25,14 @@ pub struct DeltaRule<'a> {
     pub inputs: [&'a [f32]; 5],
 }
 
+/// One head's part of a row.
+struct Token<'a> {
+    /// The decay is one value, or one for each key channel.
+    inputs: [&'a [f32]; 5],
+    /// Whether the update subtracts the state's prediction from the value, which Mamba-2 does not.
+    corrects: bool,
+}
+
 impl DeltaRule<'_> {
     /// The number of per-head states that a thread holds, for sequences of up to `longest` tokens.
     pub fn states(longest: f64) -> f64 {
@@ -33,7 +41,7 @@ impl DeltaRule<'_> {
 
     /// Values of one head in each input.
     fn widths(&self) -> [usize; 5] {
-        [self.spec.key_dim, self.spec.key_dim, self.spec.value_dim, 1, 1]
+        [self.spec.key_dim, self.spec.key_dim, self.spec.value_dim, 1, self.spec.decay_width() / self.spec.value_heads]
     }
 
     /// The offset of a value head's part of a row in an input.
@@ -45,8 +53,10 @@ impl DeltaRule<'_> {
         index * self.widths()[input]
     }
 
-    fn token(&self, row: usize, head: usize) -> [&[f32]; 5] {
-        std::array::from_fn(|input| &self.inputs[input][self.start(input, row, head)..][..self.widths()[input]])
+    fn token(&self, row: usize, head: usize) -> Token<'_> {
+        let inputs =
+            std::array::from_fn(|input| &self.inputs[input][self.start(input, row, head)..][..self.widths()[input]]);
+        Token { inputs, corrects: self.spec.recurrence != Recurrence::Mamba2 }
     }
 
     /// Adds one head's `values` to `sums`, which are shaped like an input.
@@ -66,7 +76,7 @@ impl DeltaRule<'_> {
                 for row in sequence(self.forest, segment) {
                     advance(isa, self.token(row, head), &mut state, &mut error);
                     if segment.contains(&row) {
-                        read(isa, &state, self.token(row, head)[0], &mut out[row * dim..][..dim]);
+                        read(isa, &state, self.token(row, head).inputs[0], &mut out[row * dim..][..dim]);
                     }
                 }
             }
@@ -141,15 +151,18 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
 }
 
 per_isa! {
-    /// Updates `state [key_dim, value_dim]` with a token. Sets `error` to the token's value minus the decayed state's
-    /// prediction for its key.
-    fn advance<V>(token: [&[f32]; 5], state: &mut [f32], error: &mut [f32]) {
-        let ([_, k, v, ..], beta, decay) = (token, token[3][0], token[4][0]);
+    /// Updates `state [key_dim, value_dim]` with a token. Sets `error` to the token's value, minus the decayed state's
+    /// prediction for its key if it `corrects`.
+    fn advance<V>(token: Token<'_>, state: &mut [f32], error: &mut [f32]) {
+        let ([_, k, v, _, decays], beta) = (token.inputs, token.inputs[3][0]);
+        let channels = k.iter().copied().zip(decays.iter().copied().cycle());
         error.copy_from_slice(v);
-        for (k, state) in k.iter().zip(state.chunks_exact(v.len())) {
-            add_scaled(error, -decay * k, state);
+        if token.corrects {
+            for ((k, decay), state) in channels.clone().zip(state.chunks_exact(v.len())) {
+                add_scaled(error, -decay * k, state);
+            }
         }
-        for (k, state) in k.iter().zip(state.chunks_exact_mut(v.len())) {
+        for ((k, decay), state) in channels.zip(state.chunks_exact_mut(v.len())) {
             for (state, error) in state.iter_mut().zip(&*error) {
                 *state = decay * *state + beta * k * error;
             }
@@ -169,8 +182,8 @@ per_isa! {
 per_isa! {
     /// Backpropagates through one token. Adds its gradients to `sums`, and steps `d_state` back to the previous state.
     /// `states` has the states before and after the token, and `d` is its output gradient.
-    fn advance_backward<V>(token: [&[f32]; 5], states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
-        let ([q, k, ..], beta, decay, [dq, dk, dv, d_beta, d_decay]) = (token, token[3][0], token[4][0], sums);
+    fn advance_backward<V>(token: Token<'_>, states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
+        let ([q, k, .., decays], beta, [dq, dk, dv, d_beta, d_decay]) = (token.inputs, token.inputs[3][0], sums);
         let (dim, (before, after)) = (d.len(), states.split_at(d_state.len()));
         // The gradient of `beta * error`.
         let mut d_update = vec![0.0; dim];
@@ -182,9 +195,14 @@ per_isa! {
         add_scaled(dv, beta, &d_update);
         d_beta[0] += dot(&d_update, error);
         for (i, (d_state, before)) in d_state.chunks_exact_mut(dim).zip(before.chunks_exact(dim)).enumerate() {
-            dk[i] += beta * (dot(d_state, error) - decay * dot(before, &d_update));
-            add_scaled(d_state, -beta * k[i], &d_update);
-            d_decay[0] += dot(d_state, before);
+            let channel = i.min(decays.len() - 1);
+            let (decay, mut d_key) = (decays[channel], dot(d_state, error));
+            if token.corrects {
+                d_key -= decay * dot(before, &d_update);
+                add_scaled(d_state, -beta * k[i], &d_update);
+            }
+            dk[i] += beta * d_key;
+            d_decay[channel] += dot(d_state, before);
             for d in d_state {
                 *d = if (*d * decay).abs() < NEGLIGIBLE { 0.0 } else { *d * decay };
             }

@@ -1,6 +1,7 @@
 //! A layer's routed experts: `y = sum over chosen experts of gate weight * down(activation(gate x, up x))`.
 //!
-//! Each matrix carries its bias, and the gate matrix also carries the activation.
+//! Each matrix carries its bias, and the first one also carries the activation. An ungated expert has only up in
+//! `gate_up`.
 
 use std::cmp::Reverse;
 
@@ -86,9 +87,11 @@ impl Mixture<'_> {
 
     /// The input of the down projection, with the gate weights applied.
     fn activate(&self, expert: &Expert<'_>, gate_up: &[f32]) -> Vec<f32> {
-        let (width, mut out) = (expert.down.inputs(), vec![0.0; gate_up.len() / 2]);
-        for ((row, gate_up), out) in expert.rows.iter().zip(gate_up.chunks(2 * width)).zip(out.chunks_mut(width)) {
-            expert.gating().forward(&gate_up[..width], &gate_up[width..], self.gates[self.gate(expert, *row)], out);
+        let (width, both) = (expert.down.inputs(), expert.gate_up.outputs());
+        let mut out = vec![0.0; expert.rows.len() * width];
+        for ((row, gate_up), out) in expert.rows.iter().zip(gate_up.chunks(both)).zip(out.chunks_mut(width)) {
+            let (gate, up) = (&gate_up[..width], &gate_up[both - width..]);
+            expert.gating().forward(gate, up, self.gates[self.gate(expert, *row)], out);
         }
         out
     }
@@ -147,10 +150,19 @@ impl Mixture<'_> {
         let mut d_gates: Vec<_> = dy.chunks(self.hidden()).map(through_bias).collect();
         drop(dy);
 
-        let each = rows.iter().zip(values.chunks_mut(2 * width)).zip(d_active.chunks_mut(width));
+        let each = rows.iter().zip(values.chunks_mut(gate_up.outputs())).zip(d_active.chunks_mut(width));
         for (((row, values), d), d_gate) in each.zip(&mut d_gates) {
-            let (gate, up) = values.split_at_mut(width);
-            *d_gate += expert.gating().backward(gate, up, self.gates[self.gate(expert, *row)], d);
+            let mut backward = |gate: &mut [f32], up: &mut [f32]| {
+                *d_gate += expert.gating().backward(gate, up, self.gates[self.gate(expert, *row)], d);
+            };
+            match values.split_at_mut(width) {
+                (up, []) => {
+                    let mut gate = up.to_vec();
+                    backward(&mut gate, up);
+                    add(Isa::best(), up, &gate);
+                }
+                (gate, up) => backward(gate, up),
+            }
         }
 
         let d_low = gate_up.low_gradient(threads, &values);

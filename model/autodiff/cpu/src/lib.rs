@@ -9,7 +9,7 @@
 //! | [`experts`] | a layer's routed experts |
 //! | [`attention`] | causal attention over sequences that share prefixes |
 //! | `attention::heads` | its loops, with sinks and masks |
-//! | `delta_rule` | the DeltaNet recurrence over such sequences |
+//! | `delta_rule` | the DeltaNet and Mamba-2 recurrences over such sequences |
 //! | `activation` | the activations of gated blocks |
 //! | [`linear`] | a frozen projection with a low-rank update |
 //! | [`rows`], `rotary` | norms, rotation, SwiGLU and losses |

@@ -3,7 +3,7 @@
 use coel_adapters::{Target, internal::trunk_targets};
 use coel_autodiff_cpu::{attention::QUERIES, internal::DeltaRule};
 use coel_weights::{
-    config::{LayerSpec, Mixer, Mixing, ModelSpec, Shared},
+    config::{LayerSpec, Mixer, Mixing, ModelSpec, Recurrence, Shared},
     layout::layer_tensors,
     matrix::Activation,
 };
@@ -70,11 +70,11 @@ impl Sizes {
             [sizes.experts, sizes.top_k, sizes.expert] =
                 [experts.count, experts.router.top_k, experts.width].map(|size| size as f64);
         }
-        // Up to two of transformers' matrices are split in two here, and each half has a copy of A.
+        // Splitting transformers' matrices gives up to two more, and each has a copy of A.
         sizes.updates = 2.0 * sizes.hidden + sizes.experts * (2.0 * sizes.hidden + 3.0 * sizes.expert);
         for (target, tensor) in trunk_targets(spec, index) {
             sizes.updates += tensor.shape.iter().sum::<usize>() as f64;
-            if target == Target::Gate {
+            if target == Target::Up {
                 sizes.block = tensor.shape[0] as f64;
             }
         }
@@ -90,8 +90,17 @@ impl ExtraBuffers {
         // The inputs and results of Gemma's other norms.
         let branches = layer.experts().is_some_and(|experts| experts.shared == Shared::Normed);
         further.add(work.rows * hidden, f64::from(2 * u8::from(layer.norm.outputs) + 4 * u8::from(branches)), 0.0);
+        // The router and the shared expert each norm the residual again, beside the latent input and output.
+        if let Some(latent) = layer.experts().and_then(|experts| experts.latent_width) {
+            further.add(work.rows, 6.0 * hidden + 2.0 * latent as f64, 0.0);
+        }
         further.mixer(layer, work);
         further.groups(layer, work);
+        if spec.indexer_for(layer).is_some() {
+            further.masks(work);
+            // The second copy is for the next layer.
+            further.add(work.selection(spec, index), if layer.latent().is_some() { 2.0 } else { 1.0 }, 0.0);
+        }
         further.streams(spec, work.rows, 2.0);
         if let Some(ngrams) = &layer.ngrams {
             // Keys, queries, values and the convolution's result, each before and after its norm or activation.
@@ -117,31 +126,37 @@ impl ExtraBuffers {
             Mixer::Compressed(it) => 2 * it.query_rank + it.output_width() + 3 * it.rope_dim,
             Mixer::DeltaNet(it) => {
                 // Heads are summed in a fixed order, so the gradients of all of them may be buffered.
-                let gradients =
-                    rows * (5 * it.conv_width() + it.value_heads * (2 * it.key_dim + it.value_dim + 2)) as f64;
+                let heads = it.value_heads * (2 * it.key_dim + it.value_dim) + 2 * it.decay_width();
+                let gradients = rows * (5 * it.conv_width() + heads) as f64;
                 let states = DeltaRule::states(longest) * ((it.key_dim + 1) * it.value_dim) as f64 + 4.0 * longest;
                 self.add(gradients + threads.min(it.value_heads as f64) * states, 0.0, 1.0);
                 // The steps from the convolution to the delta rule, and those of the gated norm.
-                5 * it.conv_width() + 6 * it.value_width() + 16 * it.value_heads + 4 * it.conv_kernel
+                let rank = if let Recurrence::ChannelDelta { rank, .. } = it.recurrence { rank } else { 0 };
+                let gates = 8 * (it.value_heads + it.decay_width()) + 2 * rank;
+                5 * it.conv_width() + 6 * it.value_width() + gates + 4 * it.conv_kernel
             }
             _ => 0,
         };
         self.add(rows, kept as f64, 0.0);
     }
 
-    fn groups(&mut self, layer: &LayerSpec, &Work { rows, longest, .. }: &Work) {
+    /// Masks have a byte for each query and key, and an index for each key.
+    fn masks(&mut self, &Work { rows, longest, .. }: &Work) {
+        self.add(2.0 * longest, 0.0, rows / 4.0 + 4.0 * (rows / QUERIES as f64 + POOLED_SEGMENTS_MAX as f64));
+    }
+
+    fn groups(&mut self, layer: &LayerSpec, work @ &Work { rows, longest, .. }: &Work) {
         let segments = POOLED_SEGMENTS_MAX as f64;
         for pool in layer.pools() {
             // A segment's first group repeats rows of its prefix.
             let gathered = (rows / pool.block as f64 + segments).min(rows) * pool.span() as f64;
             self.add(gathered, 2.0 * pool.width as f64 + 4.0, 4.0 * pool.input_width() as f64);
-            self.add(rows * pool.width as f64, 2.0, 0.0);
-            // Masks have a byte for each query and key, and an index for each key.
-            self.add(2.0 * longest, 0.0, rows / 4.0 + 4.0 * (rows / QUERIES as f64 + segments));
+            self.add(rows * pool.width as f64, if pool.token_norm { 5.0 } else { 2.0 }, 0.0);
+            self.masks(work);
         }
         if let Some(indexer) = layer.indexer() {
             let (groups, queries) = (longest / indexer.keys.block as f64, (indexer.heads * indexer.keys.width) as f64);
-            self.add(rows, queries + 2.0 * groups.min(indexer.top_k as f64) + 6.0, 5.0 * queries);
+            self.add(rows, queries, 5.0 * queries);
             self.add(groups * (QUERIES * indexer.heads + indexer.keys.width) as f64, 0.0, 3.0);
         }
     }

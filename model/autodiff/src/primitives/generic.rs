@@ -185,7 +185,8 @@ impl<B: Backend> Primitives<B> for Generic<B> {
             let rows = rows.iter().copied().map(Some);
             let both = self.linear(&take(x, rows.clone()), frozen, Site::GateUp(index), updates);
             let ([_, width], activation) = (both.dims(), frozen.get()[&Site::GateUp(index)][0].activation);
-            let hidden = activate(activation, both.clone().slice(1, 0..width / 2), both.slice(1, width / 2..width));
+            let each = if activation.is_gated() { width / 2 } else { width };
+            let hidden = activate(activation, both.clone().slice(1, 0..each), both.slice(1, width - each..width));
             let output = self.linear(&hidden, frozen, Site::Down(index), updates);
             take(&(output * take(&gates, routes.cells(index).map(Some))), inverse(rows, count))
         };

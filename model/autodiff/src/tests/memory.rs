@@ -73,7 +73,18 @@ fn passes_stay_within_the_estimate() {
     check_leaks(&Tiny::open("qwen2-moe-normed", Precision::Exact), 200);
     // Its pools and its indexer leave branches of the graph that the output does not depend on.
     check_leaks(&Tiny::open("deepseek-v4", Precision::Exact), 20);
-    for family in ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "granite-moe", "qwen3_5", "qwen4-exp"] {
+    for family in [
+        "deepseek-v3",
+        "deepseek-v4",
+        "gemma4",
+        "glm-moe-dsa",
+        "glm5-next",
+        "gpt-oss",
+        "granite-moe",
+        "nemotron-h-latent",
+        "qwen3_5",
+        "qwen4-exp",
+    ] {
         let tiny = Tiny::open(family, Precision::Exact);
         let stored = tiny.layers().map(|layer| tiny.source()(Part::Layer(layer)).unwrap().data_bytes()).max().unwrap();
         let lent = lent_bytes(&tiny.spec, stored);

@@ -43,7 +43,7 @@ fn assert_matches(found: &Step, losses: &[f32], mut gradients: &[f32], tolerance
 fn gradients_are_those_of_pytorch() {
     let reference = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/gradients.safetensors"));
     let names: Vec<_> = reference.iter().filter_map(|(name, _)| name.strip_suffix(".losses")).collect();
-    assert_eq!(names.len(), 21);
+    assert_eq!(names.len(), 27);
     for family in names {
         let tiny = Tiny::open(family, Precision::Exact);
         let [losses, gradients] =
@@ -108,6 +108,8 @@ fn both_implementations_agree_on_slices_and_long_sequences() {
         ("granite-moe", Precision::Q8, [120, 110, 100]),
         ("gpt-oss", Precision::Q8, [60, 9, 20]),
         ("deepseek-v4", Precision::Q8, [60, 9, 20]),
+        ("nemotron-h-latent", Precision::Q8, [40, 9, 20]),
+        ("glm-moe-dsa", Precision::Q4, [60, 9, 20]),
         ("qwen4-exp", Precision::Q4, [60, 9, 20]),
     ] {
         let (tiny, sequences) = (Tiny::open(family, precision), sequences(&lengths, 5));
@@ -145,11 +147,23 @@ fn bits_do_not_depend_on_threads_ranges_or_checkpointing() {
 }
 
 #[test]
+fn a_shared_selection_survives_recomputation_and_cannot_be_cut() {
+    let (tiny, sequences) = (Tiny::open("glm-moe-dsa", Precision::Exact), sequences(&[20, 14], 9));
+    let (mut model, adapter) = (tiny.on(CPU), tiny.adapter(1));
+    let expected = step(&tiny, &mut model, &[tiny.layers()], &sequences, &adapter, ALL);
+    assert!(step(&tiny, &mut model, &[0..1, 1..4], &sequences, &adapter, INPUTS) == expected);
+
+    let input = model.embed(&[1]).unwrap();
+    let error = model.forward(2..4, &pack(&[[1]]).batch, input, &adapter, ALL).err().unwrap();
+    assert!(error.to_string().contains("cannot start at layer 2"), "{error}");
+}
+
+#[test]
 fn long_sequences_have_the_gradients_of_pytorch() {
     // The sequences span several delta-rule checkpoints and attention blocks. Each layer is its own range, and is
     // recomputed in the backward pass.
     let reference = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/long_gradients.safetensors"));
-    for family in ["deepseek-v4", "qwen4-exp"] {
+    for family in ["deepseek-v4", "glm5-next", "nemotron-h", "qwen4-exp"] {
         let tiny = Tiny::open(family, Precision::Exact);
         let [losses, gradients] =
             ["losses", "gradients"].map(|kind| reference.floats(&format!("{family}.{kind}")).unwrap().1);
@@ -165,8 +179,11 @@ fn gguf_and_safetensors_give_the_same_gradients() {
     for family in [
         "deepseek-v3",
         "gemma4",
+        "glm-moe-dsa",
+        "glm5-next",
         "kimi-k25",
         "llama-3",
+        "nemotron-h",
         "qwen3-next",
         "qwen3_5-moe",
         "qwen4-exp",

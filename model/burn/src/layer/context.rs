@@ -86,8 +86,12 @@ pub trait Sequences<B: Backend> {
         count: usize,
     ) -> Vec<Vec<usize>>;
 
-    /// The delta rule, `[n, value_width]`. The inputs are unit queries and keys, values, beta and decay, with a row for
-    /// each token.
+    /// The groups that the latest indexer over latent attention chose. The caller carries them to the layers that reuse
+    /// them.
+    fn selection(&mut self) -> &mut Vec<Vec<usize>>;
+
+    /// The delta rule, `[n, value_width]`. The inputs are queries, keys, values, beta and decay, with a row for each
+    /// token. Mamba-2 adds `beta * v` to the state without subtracting the state's prediction.
     fn delta_rule(&mut self, spec: &DeltaNet, inputs: [Array<B>; 5]) -> Array<B>;
 }
 

@@ -16,8 +16,18 @@ pub type Chosen = Vec<Vec<(u16, f32)>>;
 impl<B: Backend> Layer<'_, B> {
     /// The router's logits, `[n, experts]`.
     pub(crate) fn scores(&self, residual: Array<B>, normed: Array<B>) -> Array<B> {
-        let x = if self.has(Role::RouterNorm) { self.norm(residual, Role::RouterNorm) } else { normed };
+        let x = if self.has(Role::RouterNorm) {
+            self.norm(residual, Role::RouterNorm)
+        } else {
+            self.trunk_input(residual, normed)
+        };
         self.linear(&x, Role::Router)
+    }
+
+    /// The block's normed input, which `normed` is unless the routed experts have their own norm or a latent space.
+    fn trunk_input(&self, residual: Array<B>, normed: Array<B>) -> Array<B> {
+        let differs = self.has(Role::RoutedNorm) || self.has(Role::RoutedDown);
+        if differs { self.input(residual, StreamRoles::FEED_FORWARD) } else { normed }
     }
 
     /// The best experts of each row, with the weights of their outputs. Ties go to the lower index.
@@ -83,13 +93,12 @@ impl<B: Backend> Layer<'_, B> {
     /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer
     /// has any.
     pub(crate) fn feed_forward(&self, residual: Array<B>, normed: Array<B>, routed: Option<Array<B>>) -> Array<B> {
-        let own = self.has(Role::Gate).then(|| {
-            let x =
-                if self.has(Role::RoutedNorm) { self.norm(residual.clone(), Role::FeedForwardNorm) } else { normed };
+        let own = self.has(Role::Up).then(|| {
+            let x = self.trunk_input(residual.clone(), normed);
             let output = self.norm(self.ops.gated(x.clone()), Role::SharedOutputNorm);
             if self.has(Role::SharedGate) { output * self.linear(&x, Role::SharedGate).sigmoid() } else { output }
         });
-        let routed = routed.map(|routed| self.norm(routed, Role::RoutedOutputNorm));
+        let routed = routed.map(|routed| self.norm(self.project(routed, Role::RoutedUp), Role::RoutedOutputNorm));
         let residual = match routed.into_iter().chain(own).reduce(|routed, shared| routed + shared) {
             Some(output) => {
                 self.add(residual, self.norm(output, Role::FeedForwardOutputNorm), StreamRoles::FEED_FORWARD)

@@ -9,7 +9,10 @@ use coel_weights::{
 };
 
 use super::{Layer, Sequences};
-use crate::{array::Array, ops::HIDDEN};
+use crate::{
+    array::Array,
+    ops::{self, HIDDEN},
+};
 
 impl<B: Backend> Layer<'_, B> {
     /// The groups that each of the normed rows `x` attends to. Queries are projected from `query_input`.
@@ -36,11 +39,30 @@ impl<B: Backend> Layer<'_, B> {
         x: &Array<B>,
         sequences: &mut dyn Sequences<B>,
     ) -> Option<Array<B>> {
-        let is_mean = spec.pooling == Pooling::Mean;
-        let inputs = self.ops.linears(x, &[roles.value, roles.gate][..if is_mean { 1 } else { 2 }]);
-        let (inputs, groups) = sequences.group_rows(side, Array::cat(inputs, 1), spec.block, spec.span())?;
+        let count = if spec.pooling == Pooling::Mean { 1 } else { 2 };
+        let mut inputs = self.ops.linears(x, &[roles.value, roles.gate][..count]);
+        if spec.token_norm {
+            let normed =
+                self.ops.rms_norm(ops::centered(inputs[0].clone()), &self.vector(roles.norm), Pool::TOKEN_NORM_EPS);
+            inputs[0] = normed + self.vector(Role::IndexPoolNormBias);
+        }
+        let mut pooled = match spec.span() {
+            1 => inputs.swap_remove(0),
+            _ => {
+                let (inputs, groups) = sequences.group_rows(side, Array::cat(inputs, 1), spec.block, spec.span())?;
+                self.reduce(spec, roles, inputs, &groups)
+            }
+        };
+        if !spec.token_norm {
+            pooled = self.norm(pooled, roles.norm);
+        }
+        Some(self.rotate(pooled, spec.width, &self.angles(sequences.coordinates(spec.block))))
+    }
+
+    /// Reduces the `inputs` of each of `groups` to one row.
+    fn reduce(&self, spec: Pool, roles: PoolRoles, inputs: Array<B>, groups: &[usize]) -> Array<B> {
         let by_channel = |x: Array<B>| x.transpose_each(spec.span(), spec.width);
-        let pooled = if is_mean {
+        let pooled = if spec.pooling == Pooling::Mean {
             by_channel(inputs).row_sums() / spec.block as f32
         } else {
             let width = spec.projected_width();
@@ -49,13 +71,12 @@ impl<B: Backend> Layer<'_, B> {
             if spec.pooling == Pooling::Overlapping {
                 // The first group has no previous one.
                 let mask = groups.iter().flat_map(|group| [if *group == 0 { HIDDEN } else { 0.0 }, 0.0]).collect();
-                logits = logits + Array::new(mask, [2 * groups.len(), 1], &x.device());
+                logits = logits + Array::new(mask, [2 * groups.len(), 1], &inputs.device());
                 [values, logits] = [values, logits].map(|x| overlapping_halves(spec, x, groups.len()));
             }
             (by_channel(values) * self.ops.softmax(by_channel(logits))).row_sums()
         };
-        let angles = self.angles(sequences.coordinates(spec.block));
-        Some(self.rotate(self.norm(pooled.rows_of(spec.width), roles.norm), spec.width, &angles))
+        pooled.rows_of(spec.width)
     }
 }
 

@@ -5,7 +5,7 @@
 
 use burn::tensor::backend::Backend;
 use coel_weights::{
-    config::{LayerSpec, Mixer, ModelSpec, Multipliers},
+    config::{Indexer, LayerSpec, Mixer, ModelSpec, Multipliers},
     internal::StreamRoles,
     layout::Role,
 };
@@ -36,13 +36,16 @@ pub(crate) const IN_LAYOUT: &str = "the layout has every tensor that the layer's
 pub struct Layer<'a, B: Backend> {
     ops: &'a dyn Operations<B>,
     spec: &'a LayerSpec,
+    /// The indexer whose choice the layer attends to, which may be that of an earlier layer.
+    selector: Option<&'a Indexer>,
     multipliers: Option<Multipliers>,
 }
 
 impl<'a, B: Backend> Layer<'a, B> {
     /// `ops` has the [layer's tensors](Parameters::of_layer).
     pub fn new(spec: &'a ModelSpec, layer: usize, ops: &'a dyn Operations<B>) -> Self {
-        Self { ops, spec: &spec.layers()[layer], multipliers: spec.multipliers() }
+        let layer = &spec.layers()[layer];
+        Self { ops, spec: layer, selector: spec.indexer_for(layer), multipliers: spec.multipliers() }
     }
 
     /// The whole layer in one step. `experts` sums the routed experts' outputs, given their input, their weights
@@ -73,10 +76,18 @@ impl<'a, B: Backend> Layer<'a, B> {
         if let Some(spec) = &self.spec.ngrams {
             residual = self.add_ngrams(spec, residual, &ngrams.expect("the caller looks up the n-grams"), sequences);
         }
-        let output = self.mixer(&self.input(residual.clone(), StreamRoles::MIXER), sequences);
-        let residual = self.add(residual, self.norm(output, Role::MixerOutputNorm), StreamRoles::MIXER);
+        if self.spec.mixer != Mixer::None {
+            let output = self.mixer(&self.input(residual.clone(), StreamRoles::MIXER), sequences);
+            residual = self.add(residual, self.norm(output, Role::MixerOutputNorm), StreamRoles::MIXER);
+        }
+        self.after_mixer(residual)
+    }
+
+    /// The results of [`mix`](Self::mix), given the first of them.
+    pub(crate) fn after_mixer(&self, residual: Array<B>) -> [Array<B>; 2] {
         let norm = if self.has(Role::RoutedNorm) { Role::RoutedNorm } else { Role::FeedForwardNorm };
-        [residual.clone(), self.input(residual, StreamRoles { norm, ..StreamRoles::FEED_FORWARD })]
+        let x = self.input(residual.clone(), StreamRoles { norm, ..StreamRoles::FEED_FORWARD });
+        [residual, self.project(x, Role::RoutedDown)]
     }
 
     fn mixer(&self, x: &Array<B>, sequences: &mut dyn Sequences<B>) -> Array<B> {
@@ -124,6 +135,11 @@ impl<'a, B: Backend> Layer<'a, B> {
             Some(weight) => self.ops.rms_norm(x, &weight, self.spec.norm.eps),
             None => x,
         }
+    }
+
+    /// The projection with this role, if the layer has one.
+    fn project(&self, x: Array<B>, role: Role) -> Array<B> {
+        if self.has(role) { self.linear(&x, role) } else { x }
     }
 
     fn linear(&self, x: &Array<B>, role: Role) -> Array<B> {

@@ -48,6 +48,10 @@ impl Parameters {
                 _ => parameters.vectors.extend(source.vector(role).map(|values| (role, values))),
             }
         }
+        if let Some([gate, ..]) = source.feed_forward() {
+            // An ungated block has a gate of zero rows, which is not among the roles.
+            parameters.matrices.insert(Role::Gate, vec![gate]);
+        }
         parameters
     }
 }

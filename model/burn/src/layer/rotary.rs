@@ -14,6 +14,9 @@ impl<B: Backend> Layer<'_, B> {
 
     /// Rotates the start of each head or, in compressed attention, adjacent pairs at its end.
     pub(super) fn rotate(&self, x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
+        if angles.half() == 0 {
+            return x;
+        }
         if self.spec.compressed().is_none() {
             return self.ops.rotate(x, head_dim, angles);
         }

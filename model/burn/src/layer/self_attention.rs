@@ -54,24 +54,38 @@ impl<B: Backend> Layer<'_, B> {
     ) -> Array<B> {
         let angles = self.angles(sequences.coordinates(1));
         let norm = |x, role| self.ops.rms_norm(x, &self.vector(role), spec.norm_eps);
-        let rotate = |x| self.ops.rotate(x, spec.rope_dim, &angles);
+        // Appends the rotated `part` of each head of `source` to that head's row of `latent`.
+        let with_rotated = |latent: Array<B>, source: Array<B>, part: Range<usize>| {
+            if part.is_empty() {
+                return latent;
+            }
+            let rotated = self.rotate(of_heads(source, part.end, part), spec.rope_dim, &angles);
+            Array::cat(vec![latent, rotated.rows_of(spec.rope_dim)], 1)
+        };
 
         let down = self.linear(x, Role::KeyValueDown);
         let latent = norm(down.clone().slice(1, 0..spec.kv_rank), Role::LatentNorm);
-        let row = Array::cat(vec![latent, rotate(down.slice(1, spec.kv_rank..spec.row_width()))], 1);
+        let row = with_rotated(latent, down, spec.kv_rank..spec.row_width());
 
-        let q = match spec.query_rank {
-            Some(_) => self.linear(&norm(self.linear(x, Role::QueryDown), Role::QueryNorm), Role::Query),
-            None => self.linear(x, Role::Query),
+        let query_input = match spec.query_rank {
+            Some(_) => norm(self.linear(x, Role::QueryDown), Role::QueryNorm),
+            None => x.clone(),
         };
-        let of_heads = |part: Range<usize>| {
-            q.clone().rows_of(spec.head_dim()).slice(1, part.clone()).rows_of(spec.heads * part.len())
-        };
-        let absorbed = self.ops.head_linear(&of_heads(0..spec.nope_dim), Role::KeyUp).rows_of(spec.kv_rank);
-        let rotated = rotate(of_heads(spec.nope_dim..spec.head_dim())).rows_of(spec.rope_dim);
-        let q = Array::cat(vec![absorbed, rotated], 1).rows_of(spec.heads * spec.row_width());
+        if let Some(indexer) = &spec.indexer {
+            *sequences.selection() = self.index(indexer, x, &query_input, sequences);
+        }
+        let groups = self.selector.map(|indexer| Groups {
+            ratio: indexer.keys.block,
+            chosen: Some(sequences.selection().clone()),
+            keys: GroupKeys::Positions,
+        });
 
-        let how = Attend { value_dim: spec.kv_rank, ..Attend::new(spec.row_width(), spec.score_scale) };
+        let q = self.linear(&query_input, Role::Query);
+        let absorbed = self.ops.head_linear(&of_heads(q.clone(), spec.head_dim(), 0..spec.nope_dim), Role::KeyUp);
+        let q = with_rotated(absorbed.rows_of(spec.kv_rank), q, spec.nope_dim..spec.head_dim());
+        let q = q.rows_of(spec.heads * spec.row_width());
+
+        let how = Attend { value_dim: spec.kv_rank, groups, ..Attend::new(spec.row_width(), spec.score_scale) };
         self.linear(&self.ops.head_linear(&sequences.attend(q, row, None, how), Role::ValueUp), Role::Output)
     }
 
@@ -98,4 +112,10 @@ impl<B: Backend> Layer<'_, B> {
         let mixed = self.unrotate(sequences.attend(q, row, None, how), head_dim, &angles);
         self.linear(&self.ops.head_linear(&mixed, Role::OutputDown), Role::Output)
     }
+}
+
+/// Keeps `part` of each head of a row.
+fn of_heads<B: Backend>(x: Array<B>, head_dim: usize, part: Range<usize>) -> Array<B> {
+    let width = x.dims::<2>()[1] / head_dim * part.len();
+    x.rows_of(head_dim).slice(1, part).rows_of(width)
 }

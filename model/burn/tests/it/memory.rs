@@ -46,7 +46,7 @@ fn the_cache_and_a_batch_stay_within_their_bounds() {
             assert!(used <= bound, "{rows} rows after {past} at {precision} and {kv} take {used} of {bound} bytes");
         }
     }
-    for name in ["qwen4-exp", "deepseek-v4"] {
+    for name in ["qwen4-exp", "deepseek-v4", "nemotron-h-latent", "glm5-next-shared"] {
         let checkpoint = Checkpoint::open(&families().join(name)).unwrap();
         let (spec, tokens) = (checkpoint.spec(), Vec::from_iter(0..256));
         let mut model = Model::load(&mut *kernels, spec, checkpoint.tensors().clone(), CONTEXT, KvPrecision::F16);

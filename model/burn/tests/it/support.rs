@@ -67,7 +67,7 @@ fn layer_cache(
     layer: usize,
     tokens: usize,
     kv: KvPrecision,
-) -> DeviceCache {
+) -> Option<DeviceCache> {
     let (layer, pages) = (&spec.layers()[layer], tokens.div_ceil(PAGE_TOKENS));
     let shape = |heads, kv_heads, head_dim| CacheShape {
         layers: 1,
@@ -80,14 +80,14 @@ fn layer_cache(
     };
     if let Some(net) = layer.delta_net() {
         let delta = DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
-        return kernels.state_cache(StateShape::new(1, 2, delta));
+        return Some(kernels.state_cache(StateShape::new(1, 2, delta)));
     }
     if let Some(compressed) = layer.compressed() {
-        return kernels.latent_cache(shape(compressed.heads, 1, compressed.head_dim));
+        return Some(kernels.latent_cache(shape(compressed.heads, 1, compressed.head_dim)));
     }
     match (layer.latent(), layer.attention()) {
-        (Some(latent), _) => kernels.latent_cache(shape(latent.heads, 1, latent.row_width())),
-        (_, attention) => kernels.cache(attention.map(|a| shape(a.heads, a.kv_heads, a.head_dim)).unwrap()),
+        (Some(latent), _) => Some(kernels.latent_cache(shape(latent.heads, 1, latent.row_width()))),
+        (_, attention) => attention.map(|a| kernels.cache(shape(a.heads, a.kv_heads, a.head_dim))),
     }
 }
 
@@ -116,7 +116,7 @@ pub struct Model<'a> {
     tensors: Tensors,
     decoders: [Box<dyn Decoder>; 2],
     experts: BTreeMap<ExpertId, DeviceExpert>,
-    caches: Vec<DeviceCache>,
+    caches: Vec<Option<DeviceCache>>,
     sides: Vec<Vec<(SideShape, DeviceCache)>>,
     /// The tokens so far.
     tokens: Vec<u32>,
@@ -173,6 +173,7 @@ impl<'a> Model<'a> {
         self.slot = 1 - self.slot;
         self.tokens.resize(past, 0);
         self.tokens.extend(tokens.iter().map(|token| *token as u32));
+        let (width, mut selection) = (self.spec.expert_row_width(), None);
         for (layer, spec) in self.spec.layers().iter().enumerate() {
             let (decoder, spans) = (&self.decoders[layer.min(1)], [Span { rows, past, pages: &self.pages }]);
             let ngrams = spec.ngrams.as_ref().map(|ngrams| {
@@ -185,13 +186,19 @@ impl<'a> Model<'a> {
             });
             let tables = self.sides[layer].iter().map(|(shape, _)| GroupPages::new(PAGE_TOKENS, shape.ratio));
             let tables: Vec<_> = tables.map(|groups| groups.table(&self.pages)).collect();
-            let mut mixing = Mixing::new(&mut self.caches[layer], 0, &spans);
-            for ((shape, cache), pages) in self.sides[layer].iter_mut().zip(&tables) {
-                mixing.sides.insert(shape.side, Paged { cache, slot: 0, spans: vec![Span { rows, past, pages }] });
-            }
-            mixing.states = if spec.delta_net().is_some() { &states } else { &[] };
-            mixing.ngrams = ngrams.as_ref();
-            let [residual, normed] = decoder.mix_layer(layer, &stream, mixing).unwrap();
+            let mixed = if let Some(cache) = &mut self.caches[layer] {
+                let mut mixing = Mixing::new(cache, 0, &spans);
+                for ((shape, cache), pages) in self.sides[layer].iter_mut().zip(&tables) {
+                    mixing.sides.insert(shape.side, Paged { cache, slot: 0, spans: vec![Span { rows, past, pages }] });
+                }
+                mixing.states = if spec.delta_net().is_some() { &states } else { &[] };
+                mixing.ngrams = ngrams.as_ref();
+                mixing.selection = Some(&mut selection);
+                decoder.mix_layer(layer, &stream, mixing)
+            } else {
+                decoder.skip_mixer(layer, &stream, &[])
+            };
+            let [residual, normed] = mixed.unwrap();
             let routed = spec.experts().map(|experts| {
                 let scores = decoder.stream_scores(layer, &residual, &normed);
                 let routes = match token_experts(&self.spec, layer, &self.tensors).unwrap() {

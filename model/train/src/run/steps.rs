@@ -73,10 +73,8 @@ impl Run {
         for (layer, routing) in routing.iter().enumerate() {
             let experts = plan::covering_experts(&routing.mass, settings.expert_share);
             let experts = experts.into_iter().flat_map(|expert| Target::of_expert(expert as u16));
-            // Dense layers train their feed-forward block instead of experts. A shared expert stays frozen.
-            let has_block = layers[layer].experts().is_none() && settings.expert_share > 0;
             let trunk = trunk_targets(&self.spec, layer).into_iter().map(|(target, _)| target);
-            let targets = trunk.filter(|target| has_block || !Target::BLOCK.contains(target)).chain(experts);
+            let targets = trunk.filter(|target| plan::trains(settings, &layers[layer], *target)).chain(experts);
             let mut weights = start(layer);
             weights.initialize(&self.spec, layer, targets, settings.rank, settings.alpha(), settings.seed)?;
             report.parameters += weights.parameters();

@@ -217,23 +217,44 @@ fn a_run_on_every_file_of_a_folder_resumes() {
     }
 }
 
+/// Trains a family's tiny checkpoint in one process and with a stage for each layer, and returns the adapter.
+fn train_on_stages(family: &str, expert_share: u8) -> coel_adapters::Adapter {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/families").join(family);
+    let (model, dir) = (LocalModel::open(&folder, None).unwrap(), tempfile::tempdir().unwrap());
+    let open = |name| {
+        let mut job = Job { kl_text: Some("It rained all night.".into()), ..job(dir.path(), "banana") };
+        job.settings.expert_share = expert_share;
+        Run::open(&dir.path().join(name), job, &model.spec, &model.text).unwrap()
+    };
+    let (expected, mut run) = (finish(&mut open("whole"), &model), open("split"));
+    let stage = |layer| Box::new(Remote(worker(&model, layer..layer + 1, 1 << 30), |_: &Request| Ok(()))) as _;
+    let stages = (0..model.spec.layers().len()).map(stage).collect();
+    let base = Base::new(model.spec.clone(), model.text.clone(), model.tensors().clone()).unwrap();
+    run.train(&mut Pipeline::new(base, stages, CPU, Arc::default()).unwrap(), &mut drop).unwrap();
+    assert!(run.adapter().unwrap() == expected, "{family}");
+    assert!(run.report().validation_loss.after < run.report().validation_loss.before, "{family}");
+    expected
+}
+
 #[test]
 fn layers_that_read_tokens_train_on_stages_without_them() {
     for family in ["deepseek-v4", "qwen4-exp"] {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/families").join(family);
-        let (model, dir) = (LocalModel::open(&folder, None).unwrap(), tempfile::tempdir().unwrap());
-        let open = |name| {
-            let job = Job { kl_text: Some("It rained all night.".into()), ..job(dir.path(), "banana") };
-            Run::open(&dir.path().join(name), job, &model.spec, &model.text).unwrap()
-        };
-        let (expected, mut run) = (finish(&mut open("whole"), &model), open("split"));
-        let stage = |layer| Box::new(Remote(worker(&model, layer..layer + 1, 1 << 30), |_: &Request| Ok(()))) as _;
-        let stages = (0..model.spec.layers().len()).map(stage).collect();
-        let base = Base::new(model.spec.clone(), model.text.clone(), model.tensors().clone()).unwrap();
-        run.train(&mut Pipeline::new(base, stages, CPU, Arc::default()).unwrap(), &mut drop).unwrap();
-        assert!(run.adapter().unwrap() == expected, "{family}");
-        assert!(run.report().validation_loss.after < run.report().validation_loss.before, "{family}");
+        train_on_stages(family, Settings::default().expert_share);
     }
+}
+
+#[test]
+fn layers_with_one_block_train_only_matrices_that_peft_loads() {
+    let layers = train_on_stages("nemotron-h-latent", 100).layers;
+    let targets = |layer| Vec::from_iter(layers[&layer].pairs().map(|(target, _)| target));
+    assert_eq!(targets(0), [coel_adapters::Target::DeltaInput]);
+    assert_eq!(targets(1), coel_adapters::Target::ATTENTION);
+    assert!(targets(2).iter().all(|target| target.expert().is_some()) && !targets(2).is_empty());
+
+    // Without experts, some stages have nothing to train.
+    let mut layers = train_on_stages("nemotron-h-latent", 0).layers;
+    layers.retain(|_, updates| !updates.is_empty());
+    assert_eq!(Vec::from_iter(layers.into_keys()), [0, 1, 4]);
 }
 
 #[test]
