@@ -111,8 +111,8 @@ pub(crate) enum CallFormat {
     Kimi,
     /// `<invoke name="NAME">` and `<parameter name="NAME">` tags.
     MiniMax,
-    /// DeepSeek-V4's variant of those tags.
-    Dsml,
+    /// DeepSeek's variant of those tags, since V3.2.
+    Dsml(super::markup::dsml::Version),
 }
 
 /// The reason that a text does not begin with a call.

@@ -108,6 +108,8 @@ struct Template {
     needs_parts: OnceLock<bool>,
     /// Whether it writes `<think>` anywhere.
     has_reasoning: bool,
+    /// Whether it writes an empty reasoning without line breaks.
+    has_tight_tags: bool,
 }
 
 impl Template {
@@ -118,6 +120,7 @@ impl Template {
             efforts: OnceLock::new(),
             needs_parts: OnceLock::new(),
             has_reasoning: source.contains(THOUGHT.0),
+            has_tight_tags: source.contains(&[THOUGHT.0, THOUGHT.1].concat()),
         })
     }
 }
@@ -265,11 +268,14 @@ impl ChatTemplate {
         };
         let is_off = thinking::is_off(&conversation.variables);
         let mut variables = markup::variables(self.markup, conversation, is_off);
-        if variables.contains_key(thinking::EFFORT) {
+        if is_off || variables.contains_key(thinking::EFFORT) {
             self.efforts(template).adapt(&mut variables);
         }
-        let mut prompt =
-            if is_off { thinking::render_off(&variables, add_generation_prompt, render) } else { render(&variables) }?;
+        let mut prompt = if is_off {
+            thinking::render_off(&variables, add_generation_prompt, template.has_tight_tags, render)
+        } else {
+            render(&variables)
+        }?;
         if add_generation_prompt {
             markup::finish_prompt(self.markup, is_off, template.has_reasoning, &mut prompt);
         }
@@ -312,11 +318,11 @@ impl ChatTemplate {
     }
 
     fn efforts(&self, template: &Template) -> Efforts {
-        let accepts = |variables: &Map<String, Json>| {
+        let render = |variables: &Map<String, Json>| {
             let variables = self.variables(&vec![Message::user("Hi")].into(), &as_text, variables, true);
-            template.program.render(variables, NaiveDateTime::default()).is_ok()
+            template.program.render(variables, NaiveDateTime::default()).ok()
         };
-        *template.efforts.get_or_init(|| Efforts::detect(accepts))
+        *template.efforts.get_or_init(|| Efforts::detect(render))
     }
 
     /// Whether the template prints a message only if its content is a list of parts.

@@ -335,7 +335,11 @@ impl Grammars {
         };
         let has_own_syntax = matches!(
             format,
-            CallFormat::Tagged | CallFormat::Keyed { .. } | CallFormat::Gemma | CallFormat::MiniMax | CallFormat::Dsml
+            CallFormat::Tagged
+                | CallFormat::Keyed { .. }
+                | CallFormat::Gemma
+                | CallFormat::MiniMax
+                | CallFormat::Dsml(_)
         );
         let matcher = match compile(form, style) {
             // Fall back to JSON arguments. The native syntax compiles parts of a schema separately, and a part can fail

@@ -69,13 +69,27 @@ pub(crate) mod minimax {
     pub const CLOSE_CALLS: &str = "</minimax:tool_call>";
 }
 
-/// DeepSeek-V4's tags are ordinary text, except for the `PREFIX` of their names.
+/// The tags of DeepSeek-V3.2 and V4 are ordinary text, except for the `PREFIX` of their names.
 pub(crate) mod dsml {
     pub const PREFIX: &str = "｜DSML｜";
     /// Distinguishes V4's tokenizer from that of V3.2, whose tags differ.
     pub const REMINDER: &str = "<｜latest_reminder｜>";
-    /// The name of the tag around all calls.
-    pub const CALLS: &str = "tool_calls";
+
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum Version {
+        V3_2,
+        V4,
+    }
+
+    impl Version {
+        /// The name of the tag around all calls.
+        pub fn calls(self) -> &'static str {
+            match self {
+                Self::V3_2 => "function_calls",
+                Self::V4 => "tool_calls",
+            }
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +99,7 @@ pub(crate) enum Markup {
     DeepSeek,
     Kimi,
     MiniMax,
-    Dsml,
+    Dsml(dsml::Version),
 }
 
 impl Markup {
@@ -108,7 +122,8 @@ impl Markup {
                 &[OPEN_CALLS, CLOSE_CALLS, OPEN_CALL, CLOSE_CALL, SEPARATOR]
             }
             Self::MiniMax => &[minimax::OPEN_CALLS, minimax::CLOSE_CALLS],
-            Self::Dsml => &[dsml::PREFIX, dsml::REMINDER],
+            Self::Dsml(dsml::Version::V3_2) => &[dsml::PREFIX],
+            Self::Dsml(dsml::Version::V4) => &[dsml::PREFIX, dsml::REMINDER],
         }
     }
 
@@ -118,7 +133,7 @@ impl Markup {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],
             Self::Gemma => &[gemma::OPEN_RESULT, gemma::CLOSE_TURN],
-            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Dsml => &[],
+            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Dsml(_) => &[],
         }
     }
 
@@ -126,7 +141,7 @@ impl Markup {
     fn interrupting(self) -> &'static [&'static str] {
         match self {
             Self::Kimi => &[kimi::OPEN_CALLS, kimi::OPEN_CALL],
-            Self::Dsml => &[dsml::PREFIX],
+            Self::Dsml(_) => &[dsml::PREFIX],
             Self::Harmony | Self::Gemma | Self::DeepSeek | Self::MiniMax => &[],
         }
     }
@@ -143,8 +158,9 @@ pub(crate) struct Markers {
 impl Markers {
     /// `added` gives the id of an added token.
     pub fn find(added: impl Fn(&str) -> Option<u32>) -> Option<Self> {
-        // Try `Dsml` before `DeepSeek`, because V4's tokenizer also has the markers of V3.
-        let all = [Markup::Harmony, Markup::Gemma, Markup::Dsml, Markup::DeepSeek, Markup::Kimi, Markup::MiniMax];
+        // Try DeepSeek's newest format first, because each of its tokenizers keeps the earlier markers.
+        let [v4, v3_2] = [dsml::Version::V4, dsml::Version::V3_2].map(Markup::Dsml);
+        let all = [Markup::Harmony, Markup::Gemma, v4, v3_2, Markup::DeepSeek, Markup::Kimi, Markup::MiniMax];
         all.into_iter().find_map(|markup| {
             Some(Self { markup, ids: markup.markers().iter().map(|name| added(name)).collect::<Option<_>>()? })
         })

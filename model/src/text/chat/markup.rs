@@ -8,6 +8,7 @@ use super::thinking::{EFFORT, SWITCHES};
 use super::{Conversation, typescript};
 use crate::text::answer::THOUGHT;
 use crate::text::markup::Markup;
+use crate::text::markup::dsml::Version;
 use crate::text::markup::gemma::CLOSE_TURN;
 use crate::text::markup::harmony::{NO_ANALYSIS, START};
 
@@ -31,8 +32,8 @@ pub(super) fn variables(
         },
         // These models reason only on request, and their templates read either `enable_thinking` or `thinking`, so set
         // both.
-        Some(Markup::Gemma | Markup::DeepSeek | Markup::Dsml) => {
-            if markup == Some(Markup::Dsml) && effort.is_some_and(|effort| effort == "xhigh") {
+        Some(Markup::Gemma | Markup::DeepSeek | Markup::Dsml(_)) => {
+            if markup == Some(Markup::Dsml(Version::V4)) && effort.is_some_and(|effort| effort == "xhigh") {
                 variables.to_mut()[EFFORT] = "max".into();
             }
             let is_asked = effort.is_some() || SWITCHES.iter().any(|name| given.get(*name) == Some(&true.into()));

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{ChatError, DEFAULT};
-use crate::text::markup::Markup;
+use crate::text::markup::{Markup, dsml::Version};
 use crate::text::tokenizer::config::{CONFIG, Files, TokenizerConfig};
 
 /// The file name under which a user's template is stored with the model. A non-empty file replaces all other templates.
@@ -25,7 +25,10 @@ pub(super) struct Source {
 
 /// coel's own template, for a model whose publisher provides no Jinja template.
 pub(super) fn built_in(markup: Option<Markup>) -> Option<Source> {
-    (markup == Some(Markup::Dsml)).then(|| Source { file: "coel", text: include_str!("deepseek_v4.jinja").into() })
+    let Some(Markup::Dsml(version)) = markup else { return None };
+    let settings =
+        format!("{{%- set is_v4 = {} -%}}{{%- set calls_tag = '{}' -%}}", version == Version::V4, version.calls());
+    Some(Source { file: "coel", text: settings + "\n" + include_str!("dsml.jinja") })
 }
 
 #[derive(Deserialize)]

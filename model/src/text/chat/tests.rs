@@ -312,3 +312,12 @@ fn a_list_in_a_namespace_works_as_a_queue() {
     let template = ChatTemplate::from_files(Some(source.as_bytes()), None).unwrap();
     assert_eq!(template.render(&vec![Message::user("Hi")].into(), true).unwrap(), "a1 ['a2', 'a3']");
 }
+
+/// GLM-5.3's template inspects every tool result in this way.
+#[test]
+fn a_number_after_a_dot_is_an_index() {
+    let source = "{% macro first(all) %}{% for m in all %}{{ m.content.0.output is defined }}{% break %}{% endfor %}\
+        {% endmacro %}{{ first(messages) }} {{ messages.0.content + '!' if messages.0.role == 'user' }}";
+    let template = ChatTemplate::from_files(Some(source.as_bytes()), None).unwrap();
+    assert_eq!(template.render(&vec![Message::user("Hi")].into(), true).unwrap(), "False Hi!");
+}

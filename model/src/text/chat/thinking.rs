@@ -1,5 +1,5 @@
 //! Turns a model's reasoning off, translating between the variables that requests use for this and those that templates
-//! read. Also replaces a reasoning effort that the template would refuse.
+//! read. Also replaces a reasoning effort that the template would refuse or mistake for the highest.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -17,25 +17,41 @@ const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh",
 /// The levels in [`EFFORTS`] that a template accepts. For example, Qwen3.8's template refuses all but `low`, `medium`
 /// and `xhigh`.
 #[derive(Clone, Copy)]
-pub(super) struct Efforts([bool; EFFORTS.len()]);
+pub(super) struct Efforts {
+    accepted: [bool; EFFORTS.len()],
+    /// Whether it writes `max` for the levels that it does not know, as GLM-5.2 and 5.3 do.
+    falls_back_to_max: bool,
+}
 
 impl Efforts {
-    /// `accepts` says whether the template renders with these variables.
-    pub fn detect(accepts: impl Fn(&Map<String, Value>) -> bool) -> Self {
-        Self(EFFORTS.map(|effort| {
+    /// `render` returns the template's output for these variables, or `None` if it fails.
+    pub fn detect(render: impl Fn(&Map<String, Value>) -> Option<String>) -> Self {
+        let prompts = EFFORTS.map(|effort| {
             let switches = SWITCHES.into_iter().map(|name| (name.to_owned(), true.into()));
-            accepts(&switches.chain([(EFFORT.to_owned(), effort.into())]).collect())
-        }))
+            render(&switches.chain([(EFFORT.to_owned(), effort.into())]).collect())
+        });
+        let says_max =
+            |prompt: &Option<String>| prompt.as_ref().is_some_and(|text| text.to_lowercase().contains("max"));
+        let [_, minimal, .., high, _, max] = &prompts;
+        let falls_back_to_max = minimal == max && says_max(max) && !says_max(high);
+        let is_mistaken = |level: usize| falls_back_to_max && EFFORTS[level] != "max" && prompts[level] == *max;
+        Self {
+            accepted: std::array::from_fn(|level| prompts[level].is_some() && !is_mistaken(level)),
+            falls_back_to_max,
+        }
     }
 
-    /// Replaces a refused effort with the nearest accepted one, choosing the higher one on a tie. It never turns
-    /// reasoning on or off.
+    /// Replaces an effort that is not accepted with the nearest one that is, choosing the higher one on a tie. A prompt
+    /// without reasoning gets the lowest effort if it would otherwise ask for the highest.
     pub fn adapt(self, variables: &mut Cow<'_, Map<String, Value>>) {
-        let asked = EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort));
-        let Some(asked) = asked.filter(|asked| !self.0[*asked] && !is_off(variables)) else { return };
-        let accepted = (1..EFFORTS.len()).filter(|level| self.0[*level]);
+        let asked = match is_off(variables) {
+            true => self.falls_back_to_max.then_some(0),
+            false => EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort)),
+        };
+        let Some(asked) = asked.filter(|asked| !self.accepted[*asked]) else { return };
+        let accepted = (1..EFFORTS.len()).filter(|level| self.accepted[*level]);
         if let Some(nearest) = accepted.min_by_key(|level| (level.abs_diff(asked), Reverse(*level))) {
-            variables.to_mut()[EFFORT] = EFFORTS[nearest].into();
+            variables.to_mut().insert(EFFORT.into(), EFFORTS[nearest].into());
         }
     }
 }
@@ -50,10 +66,12 @@ fn has_no_effort(variables: &Map<String, Value>) -> bool {
     variables.get(EFFORT).and_then(Value::as_str).is_some_and(|effort| effort.eq_ignore_ascii_case("none"))
 }
 
-/// Renders with every switch off, and closes the reasoning if the template opens it anyway.
+/// Renders with every switch off, and closes the reasoning if the template opens it anyway. If `has_tight_tags`, the
+/// model expects no line breaks in an empty reasoning.
 pub(super) fn render_off<E>(
     variables: &Map<String, Value>,
     add_generation_prompt: bool,
+    has_tight_tags: bool,
     render: impl Fn(&Map<String, Value>) -> Result<String, E>,
 ) -> Result<String, E> {
     let mut variables = variables.clone();
@@ -71,7 +89,9 @@ pub(super) fn render_off<E>(
         rendered => rendered?,
     };
     let [open, close, ..] = MARKERS;
-    if add_generation_prompt && prompt.trim_end().ends_with(open) {
+    if add_generation_prompt && has_tight_tags && prompt.ends_with(open) {
+        prompt.push_str(close);
+    } else if add_generation_prompt && prompt.trim_end().ends_with(open) {
         prompt.truncate(prompt.trim_end().len());
         prompt.extend(["\n\n", close, "\n\n"]);
     }
@@ -99,6 +119,19 @@ mod tests {
         assert_eq!(used(source), ["", "low", "low", "medium", "xhigh", "xhigh", "xhigh"]);
         assert_eq!(used("{{ reasoning_effort }}"), EFFORTS);
         assert_eq!(render(source, &json!({"reasoning_effort": "none", "enable_thinking": true})), "low");
+    }
+
+    #[test]
+    fn a_low_effort_never_becomes_the_highest() {
+        let used = |source: &str| EFFORTS.map(|effort| render(source, &json!({"reasoning_effort": effort})));
+        let glm_5_2 = "{{ ('High' if reasoning_effort == 'high' else 'Max') if enable_thinking is not false }}";
+        assert_eq!(used(glm_5_2), ["", "High", "High", "High", "High", "Max", "Max"]);
+        let glm_5_3 = "{{ (reasoning_effort if reasoning_effort in ['low', 'high'] else 'max') | capitalize }}";
+        assert_eq!(used(glm_5_3), ["Low", "Low", "Low", "High", "High", "Max", "Max"]);
+        let source = [glm_5_3, "{{ '<think></think>' if messages[1] }}<think>"].concat();
+        assert_eq!(render(&source, &json!({})), "Max<think>");
+        assert_eq!(render(&source, &json!({"enable_thinking": false})), "Low<think></think>");
+        assert_eq!(used("MiniMax{{ '!' if reasoning_effort == 'high' }}")[..4], ["MiniMax"; 4]);
     }
 
     #[test]

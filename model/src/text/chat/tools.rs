@@ -79,7 +79,9 @@ fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Opt
         Some(Markup::Gemma) if shows(&[gemma::OPEN_CALL, "call:", PROBE_TOOL]) => CallFormat::Gemma,
         Some(Markup::Kimi) if shows(&[kimi::SEPARATOR]) => CallFormat::Kimi,
         Some(Markup::MiniMax) if shows(&[minimax::OPEN_CALLS, "\n<invoke name=\"", PROBE_TOOL]) => CallFormat::MiniMax,
-        Some(Markup::Dsml) if shows(&[dsml::PREFIX, "invoke name=\"", PROBE_TOOL]) => CallFormat::Dsml,
+        Some(Markup::Dsml(version)) if shows(&[dsml::PREFIX, "invoke name=\"", PROBE_TOOL]) => {
+            CallFormat::Dsml(version)
+        }
         _ if shows(&["<tool_call>\n<function=", PROBE_TOOL]) => CallFormat::Tagged,
         _ if shows(&["<tool_call>", PROBE_TOOL, "\n", ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: true },
         _ if shows(&["<tool_call>", PROBE_TOOL, ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: false },
@@ -161,7 +163,7 @@ impl ToolSupport {
     /// Rewrites the conversation's tools, calls and results into the form that the template and the model expect.
     pub fn adapt(self, conversation: &Conversation) -> Cow<'_, Conversation> {
         let mut conversation = self.complete(conversation);
-        if matches!(self.format, CallFormat::Kimi | CallFormat::MiniMax | CallFormat::Dsml) {
+        if matches!(self.format, CallFormat::Kimi | CallFormat::MiniMax | CallFormat::Dsml(_)) {
             results::sort(&mut conversation.to_mut().messages);
         }
         if self.format == CallFormat::Kimi {

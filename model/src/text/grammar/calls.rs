@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 
 use super::{GrammarError, Tokens, lark_string as literal, schema};
 use crate::text::answer::{ARGUMENT_KEY, ARGUMENT_VALUE, CallFormat};
-use crate::text::markup::dsml::CALLS;
 use crate::text::markup::{deepseek, gemma, harmony, kimi, minimax};
 use shape::{Member, Schema, Shape};
 
@@ -95,8 +94,9 @@ pub(super) fn grammar(
         CallFormat::MiniMax => {
             (format!(r#"/\n{{1,3}}/? {} "\n""#, marker(minimax::OPEN_CALLS)), None, marker(minimax::CLOSE_CALLS))
         }
-        CallFormat::Dsml => {
-            let [open, close] = [format!("<@{CALLS}>\n"), format!("</@{CALLS}>")].map(|tag| rules.dsml(&tag));
+        CallFormat::Dsml(version) => {
+            let calls = version.calls();
+            let [open, close] = [format!("<@{calls}>\n"), format!("</@{calls}>")].map(|tag| rules.dsml(&tag));
             (format!(r"/\n{{1,2}}/? {open}"), None, close)
         }
     };
@@ -164,7 +164,7 @@ impl Rules<'_> {
                 let (open, close) = (literal(&format!("<invoke name=\"{tool}\">\n")), literal("\n</invoke>\n"));
                 self.or_json(native, schema, |json| format!("{open} {json} {close}"))
             }
-            CallFormat::Dsml => self.dsml_call(tool, schema),
+            CallFormat::Dsml(_) => self.dsml_call(tool, schema),
             CallFormat::Kimi => {
                 use kimi::{CLOSE_CALL, NAMESPACE, OPEN_CALL, SEPARATOR};
                 let [open, separator, close] = [OPEN_CALL, SEPARATOR, CLOSE_CALL].map(|name| tokens.marker(name));

@@ -1,4 +1,4 @@
-//! Finds the calls of MiniMax-M2 and DeepSeek-V4: a block of `invoke` tags, each with a `parameter` tag per argument.
+//! Finds the calls of MiniMax-M2 and DSML: a block of `invoke` tags, each with a `parameter` tag per argument.
 //!
 //! The tags mix control tokens and text. A control token is buffered as [`BREAK`] plus its name, so plain text cannot
 //! open a block. A call is buffered until it is complete. Input that turns out not to be a call is released unchanged.
@@ -40,15 +40,15 @@ impl Invokes {
             Markup::MiniMax => {
                 ([minimax::OPEN_CALLS, minimax::CLOSE_CALLS].map(|name| format!("{BREAK}{name}")), String::new())
             }
-            Markup::Dsml => {
+            Markup::Dsml(version) => {
                 let prefix = format!("{BREAK}{}", dsml::PREFIX);
-                (["<", "</"].map(|start| format!("{start}{prefix}{}>", dsml::CALLS)), prefix)
+                (["<", "</"].map(|start| format!("{start}{prefix}{}>", version.calls())), prefix)
             }
             _ => return None,
         };
         let [invoke, parameter] =
             ["invoke", "parameter"].map(|name| (format!("<{prefix}{name} name=\""), format!("</{prefix}{name}>")));
-        let is_typed = markup == Markup::Dsml;
+        let is_typed = matches!(markup, Markup::Dsml(_));
         Some(Self { block: block.into(), invoke, parameter, is_typed, state: State::Outside, held: String::new() })
     }
 

@@ -94,7 +94,7 @@ impl Reader {
             Markup::Harmony => latest.find(|(_, marker)| *marker == harmony::START),
             Markup::Gemma => latest.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
             Markup::DeepSeek => None,
-            Markup::Kimi | Markup::MiniMax | Markup::Dsml => {
+            Markup::Kimi | Markup::MiniMax | Markup::Dsml(_) => {
                 return Some(Self { thinking: thinking_after(prompt, tokenizer), ..new(State::Text) });
             }
         };

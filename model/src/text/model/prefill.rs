@@ -16,7 +16,7 @@ impl TextModel {
     }
 
     fn has_bare_tags(&self) -> bool {
-        self.tokenizer.markers().is_some_and(|markers| matches!(markers.markup, Markup::Kimi | Markup::Dsml))
+        self.tokenizer.markers().is_some_and(|markers| matches!(markers.markup, Markup::Kimi | Markup::Dsml(_)))
     }
 
     /// Appends the reasoning and the content of `prefill` to a prompt from [`render`](Self::render). Returns whether

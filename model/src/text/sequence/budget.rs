@@ -32,7 +32,7 @@ impl Budget {
         let end = match markup {
             Some(Markup::Harmony) => [harmony::END, harmony::START, "assistant", harmony::CHANNEL].concat(),
             Some(Markup::Gemma) => ["\n", gemma::CLOSE_CHANNEL].concat(),
-            Some(Markup::Kimi | Markup::Dsml) => THOUGHT.1.to_owned(),
+            Some(Markup::Kimi | Markup::Dsml(_)) => THOUGHT.1.to_owned(),
             Some(Markup::DeepSeek | Markup::MiniMax) | None => ["\n", THOUGHT.1].concat(),
         };
         let mut closing: Vec<_> = encode(&end)?.into_iter().map(|token| vec![token]).collect();

@@ -1,4 +1,4 @@
-//! The grammar of DeepSeek-V4's tool calls. Each parameter has an attribute that marks its value as a string or JSON,
+//! The grammar of DeepSeek's DSML calls. Each parameter has an attribute that marks its value as a string or JSON,
 //! and a closing tag that contains a control token.
 
 use serde_json::Value;

@@ -105,7 +105,7 @@ fn a_final_call_inside_unclosed_reasoning_is_returned_as_a_call() {
             prompt.check(&reply.replace(end, more), &json!([["thought", "Hm"], ["weather", arguments()], ["now", {}]]));
         }
         // These four families cannot begin a constrained call until they have closed the reasoning.
-        if !matches!(format, CallFormat::Harmony | CallFormat::Gemma | CallFormat::Kimi | CallFormat::Dsml) {
+        if !matches!(format, CallFormat::Harmony | CallFormat::Gemma | CallFormat::Kimi | CallFormat::Dsml(_)) {
             for constraint in
                 [prompt.either(schemas(), false), prompt.constrain(&Form::Calls { tools: schemas(), several: false })]
             {

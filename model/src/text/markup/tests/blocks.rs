@@ -1,7 +1,8 @@
-//! Tests Kimi, MiniMax-M2 and DeepSeek-V4. These models reason between `<think>` tags, and then write all their tool
-//! calls in one block.
+//! Tests Kimi, MiniMax-M2, and DeepSeek-V3.2 and V4. These models reason between `<think>` tags, and then write all
+//! their tool calls in one block.
 
 use super::*;
+use crate::text::markup::dsml::Version::{V3_2, V4};
 use crate::text::model::tests::published;
 
 static KIMI_25: LazyLock<TextModel> =
@@ -11,11 +12,17 @@ static MINIMAX: LazyLock<TextModel> = LazyLock::new(|| {
     let call = "<minimax:tool_call>\n<invoke name=\"{{ f.name }}\">{{ f.arguments }}";
     model(&[], &[Markup::MiniMax.markers(), &TAGS[..2]].concat(), [LIST, call, "{{ '<think>\n' }}"])
 });
-// DeepSeek-V4 is published without a chat template.
-static DEEPSEEK_4: LazyLock<TextModel> = LazyLock::new(|| {
+static DEEPSEEK_32: LazyLock<TextModel> = LazyLock::new(|| without_template(V3_2));
+static DEEPSEEK_4: LazyLock<TextModel> = LazyLock::new(|| without_template(V4));
+
+fn without_template(version: dsml::Version) -> TextModel {
     let roles = ["<｜User｜>", "<｜Assistant｜>", "<｜end▁of▁sentence｜>"];
-    with_template(&[], &[Markup::DeepSeek.markers(), Markup::Dsml.markers(), &TAGS[..2], &roles].concat(), None)
-});
+    with_template(
+        &[],
+        &[Markup::DeepSeek.markers(), Markup::Dsml(version).markers(), &TAGS[..2], &roles].concat(),
+        None,
+    )
+}
 
 fn kimi(end: &str) -> TextModel {
     let call = "{{ c.id }}<|tool_call_argument_begin|>{{ f.arguments | tojson }}";
@@ -46,7 +53,7 @@ fn in_kimi(id: &str, json: &str) -> String {
 }
 
 /// `json` and `texts` are the same arguments, as a JSON object and as name-value pairs.
-pub(super) fn families(json: &str, texts: [(&str, &str); 4]) -> [Family; 4] {
+pub(super) fn families(json: &str, texts: [(&str, &str); 4]) -> [Family; 5] {
     let family = |model, format, reasoning, weather, end, more| Family {
         model,
         format,
@@ -73,8 +80,16 @@ pub(super) fn families(json: &str, texts: [(&str, &str); 4]) -> [Family; 4] {
             "<invoke name=\"now\">\n</invoke>\n</minimax:tool_call>",
         ),
         family(
+            &*DEEPSEEK_32,
+            CallFormat::Dsml(V3_2),
+            "Hm</think>",
+            in_dsml("weather", &typed).replace("tool_calls", "function_calls"),
+            "</｜DSML｜function_calls>",
+            "<｜DSML｜invoke name=\"now\">\n\n</｜DSML｜invoke>\n</｜DSML｜function_calls>",
+        ),
+        family(
             &*DEEPSEEK_4,
-            CallFormat::Dsml,
+            CallFormat::Dsml(V4),
             "Hm</think>",
             in_dsml("weather", &typed),
             "</｜DSML｜tool_calls>",
@@ -232,6 +247,7 @@ fn each_model_uses_its_own_reasoning_switch() {
         (&*KIMI_THINKING, ["|>", "|>", "|><think></think>"]),
         (&kimi("<|im_middle|>"), ["|>"; 3]),
         (&*MINIMAX, [";<think>\n", ";<think>\n", ";<think>\n\n</think>\n\n"]),
+        (&*DEEPSEEK_32, ["｜></think>", "｜><think>", "｜></think>"]),
         (&*DEEPSEEK_4, ["｜></think>", "｜><think>", "｜></think>"]),
     ] {
         for (variables, end) in variables.iter().zip(ends) {
@@ -261,7 +277,39 @@ fn deepseek_v4_chats_without_a_template_of_its_own() {
     assert!(DEEPSEEK_4.render(&chat).unwrap().ends_with(&turns("<think>Hm", "<think>")));
     chat.tools.clear();
     assert_eq!(DEEPSEEK_4.render(&chat).unwrap(), format!("{start}{}", turns("", "<think>")));
-    assert_eq!(with_template(&[], Markup::Dsml.markers(), Some("own")).render(&chat).unwrap(), "own");
+    assert_eq!(with_template(&[], Markup::Dsml(V4).markers(), Some("own")).render(&chat).unwrap(), "own");
+}
+
+#[test]
+fn deepseek_v3_2_keeps_results_in_its_own_turn_and_reasoning_until_the_next_user_message() {
+    let call = Message { reasoning: Some("Hm".into()), ..calling(&[("a", "now"), ("b", "code")]) };
+    let mut chat = chat(&json!({"reasoning_effort": "max"}));
+    chat.messages.extend([call, result(Some("b"), "2"), result(Some("a"), "1")]);
+    let check = |chat: &Conversation, reasoning: &str, end: &str| {
+        let turns = dsml(&format!(
+            "}}\n</functions>\n<｜User｜>Hi<｜Assistant｜>{reasoning}</think>\n\n<@function_calls>\n\
+             <@invoke name=\"now\">\n\n</@invoke>\n<@invoke name=\"code\">\n\n</@invoke>\n</@function_calls>\
+             <｜end▁of▁sentence｜>\n\n<function_results>\n<result>1</result>\n<result>2</result>\n\
+             </function_results>\n\n{end}"
+        ));
+        let prompt = DEEPSEEK_32.render(chat).unwrap();
+        assert!(prompt.starts_with("<｜begin▁of▁sentence｜>\n\n## Tools") && prompt.ends_with(&turns), "{prompt}");
+    };
+    check(&chat, "<think>Hm", "<think>");
+    chat.messages.push(Message::user("U"));
+    check(&chat, "", "</think><｜User｜>U<｜Assistant｜><think>");
+    chat.messages.insert(4, Message::new("assistant", "A"));
+    check(&chat, "", "</think>A<｜end▁of▁sentence｜><｜User｜>U<｜Assistant｜><think>");
+}
+
+#[test]
+fn deepseek_v3_2_can_call_tools_with_the_template_of_v3_1() {
+    let markers = [Markup::DeepSeek.markers(), Markup::Dsml(V3_2).markers()].concat();
+    let model = model(&[], &markers, ["", "{{ f.name + '<｜tool▁sep｜>' + f.arguments }}", ""]);
+    assert!(model.render(&chat(&json!({}))).unwrap().contains("<tool_call>"));
+    let prompt = Prompt::new(Box::leak(model.into()), None);
+    prompt.check("<tool_call>\n{\"name\": \"now\", \"arguments\": {}}\n</tool_call>", &json!([["now", {}]]));
+    prompt.check(&in_dsml("now", "").replace("tool_calls", "function_calls"), &json!([["now", {}]]));
 }
 
 /// Renders an assistant turn with two tool calls through each published template. That text must parse as the same
