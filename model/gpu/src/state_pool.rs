@@ -1,17 +1,16 @@
-//! The recurrent state of gated DeltaNet layers on the device, and the three launches that advance it.
+//! The state of recurrent layers on the device, and the launches that advance it.
 
-use coel_kernels::recurrent::{DeltaNet, DeltaShape, StateShape, StateSpan};
+use coel_kernels::recurrent::{DeltaNet, DeltaShape, Rule, StateShape, StateSpan};
 use cubecl::{CubeCount, Runtime};
 
 use crate::{
     device::{
         delta::{self, RatesLaunch},
         product::NONE,
-        quantize,
     },
     launch::launch,
     matrix::GpuVector,
-    queue::{Memo, Queue, Words, cubes},
+    queue::{Memo, Queue, Words},
 };
 
 /// One buffer of slots per layer, allocated up front.
@@ -44,6 +43,33 @@ fn tables(spans: &[StateSpan], shape: StateShape) -> [Vec<u32>; 2] {
     [rows, bounds]
 }
 
+fn rates<R: Runtime>(a: &Words, b: &Words, weights: &DeltaNet<'_, GpuVector>) -> RatesLaunch<R> {
+    RatesLaunch::new(a.arg(), b.arg(), weights.decay.words.arg(), weights.step_bias.words.arg())
+}
+
+/// The decay factors of [`Rule::ChannelDelta`], in the shape of their projection `a`.
+fn channel_decay<R: Runtime>(
+    queue: &Queue<R>,
+    a: &Words,
+    weights: &DeltaNet<'_, GpuVector>,
+    lower_bound: Option<f32>,
+) -> Words {
+    let (width, out) = (weights.step_bias.values.len(), queue.empty(a.len()));
+    let key_dim = width / weights.decay.values.len();
+    // SAFETY: the caller has checked that `a` and the bias have `key_dim` columns for each head.
+    unsafe {
+        launch!(
+            delta::channel_decay::ChannelDecay,
+            queue,
+            CubeCount::new_2d(width.div_ceil(delta::THREADS) as u32, (a.len() / width) as u32),
+            delta::THREADS,
+            [rates(a, a, weights), out.arg(), width as u32, key_dim as u32, lower_bound.unwrap_or_default()],
+            [lower_bound.is_some()]
+        );
+    }
+    out
+}
+
 impl StatePool {
     pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: StateShape) -> Self {
         let words = shape.slots * slot_values(shape.delta);
@@ -51,32 +77,46 @@ impl StatePool {
         Self { shape, layers: (0..shape.layers).map(|_| queue.reserve(words)).collect(), tables: Memo::default() }
     }
 
+    pub(crate) fn shape(&self) -> DeltaShape {
+        self.shape.delta
+    }
+
     /// The only buffer of `layer`, and the words that a slot takes in it.
     pub(crate) fn buffers(&self, layer: usize) -> (&[Words], usize) {
         (&self.layers[layer..=layer], slot_values(self.shape.delta))
     }
 
-    /// Advances the state of `spans` in `layer`, and writes the gated, normed outputs to `out` as f32 and int8.
+    /// Advances the state of `spans` in `layer`, and returns the outputs before their gate and norm.
     pub(crate) fn advance<R: Runtime>(
         &mut self,
         queue: &Queue<R>,
         layer: usize,
         spans: &[StateSpan],
-        [qkv, z, b, a]: [Words; 4],
-        weights: DeltaNet<'_, GpuVector>,
-        (out, int8_at): &(Words, u32),
-    ) {
+        [qkv, b, a]: [Words; 3],
+        weights: &DeltaNet<'_, GpuVector>,
+    ) -> Words {
         let shape = self.shape.delta;
         let DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, .. } = shape;
         let (n, channels) = (spans.iter().map(|span| span.rows).sum::<usize>(), shape.channels());
-        let widths = [channels, value_heads * value_dim, value_heads, value_heads];
-        assert_eq!([&qkv, &z, &b, &a].map(Words::len), widths.map(|width| n * width));
-        let lengths = weights.vectors().map(|vector| vector.values.len());
-        assert_eq!(lengths, [taps * channels, value_heads, value_heads, value_dim]);
+        assert_eq!([qkv.len(), b.len()], [n * channels, n * value_heads]);
+        assert_eq!([weights.convolution.values.len(), weights.decay.values.len()], [taps * channels, value_heads]);
+        let decays = value_heads * if matches!(weights.rule, Rule::ChannelDelta { .. }) { key_dim } else { 1 };
+        assert_eq!([a.len(), weights.step_bias.values.len()], [n * decays, decays]);
+        let (rule, a, b, bias) = match weights.rule {
+            Rule::Delta => (delta::DELTA, a, &b, None),
+            Rule::ChannelDelta { lower_bound } => {
+                (delta::CHANNEL_DELTA, channel_decay(queue, &a, weights, lower_bound), &b, None)
+            }
+            Rule::StateSpace { convolution_bias, skip } => {
+                assert_eq!([convolution_bias.values.len(), skip.values.len()], [channels, value_heads]);
+                (delta::STATE_SPACE, a, &skip.words, Some(convolution_bias))
+            }
+            _ => panic!("the GPU kernels do not have this recurrence"),
+        };
         let tables = self.tables.get(tables(spans, self.shape), |[rows, bounds]| queue.upload_all([rows, bounds]));
         let ([rows, bounds], pool) = (&*tables, &self.layers[layer]);
-        let (convolved, outputs) = (queue.empty(qkv.len()), queue.empty(z.len()));
-        // SAFETY: all lengths and slots were checked above.
+        let (convolved, outputs) = (queue.empty(qkv.len()), queue.empty(n * value_heads * value_dim));
+        // SAFETY: all lengths and slots were checked above. The placeholder for a missing bias is not read.
         unsafe {
             launch!(
                 delta::convolve::Convolve,
@@ -86,12 +126,14 @@ impl StatePool {
                 [
                     qkv.arg(),
                     weights.convolution.words.arg(),
+                    bias.unwrap_or(weights.convolution).words.arg(),
                     rows.arg(),
                     pool.arg(),
                     convolved.arg(),
                     channels as u32,
                     taps as u32
-                ]
+                ],
+                [bias.is_some()]
             );
             launch!(
                 delta::delta_rule::DeltaRule,
@@ -100,7 +142,7 @@ impl StatePool {
                 delta::THREADS,
                 [
                     convolved.arg(),
-                    RatesLaunch::new(a.arg(), b.arg(), weights.decay.words.arg(), weights.step_bias.words.arg()),
+                    rates(&a, b, weights),
                     rows.arg(),
                     bounds.arg(),
                     pool.arg(),
@@ -110,25 +152,9 @@ impl StatePool {
                     value_dim as u32,
                     u32::from(weights.tiled)
                 ],
-                [key_dim]
-            );
-            launch!(
-                delta::gated_norm::GatedNorm,
-                queue,
-                cubes(z.len().div_ceil(quantize::THREADS)),
-                quantize::THREADS,
-                [
-                    outputs.arg(),
-                    z.arg(),
-                    weights.norm.words.arg(),
-                    out.arg(),
-                    *int8_at,
-                    z.len() as u32,
-                    value_dim as u32,
-                    weights.eps
-                ],
-                [weights.sigmoid_gate]
+                [rule, key_dim]
             );
         }
+        outputs
     }
 }

@@ -82,9 +82,6 @@ fn sliding_windows_yarn_multipliers_and_normed_sums_match_the_reference() {
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
 fn the_newer_families_match_transformers() {
-    if gpu().is_none() {
-        return;
-    }
     // The MXFP4 model has a loose tolerance, because its kernel rounds the inputs to 8 bits.
     for (name, error_max) in [
         ("qwen3_5-moe", 1e-4),
@@ -99,20 +96,43 @@ fn the_newer_families_match_transformers() {
         ("kimi-k2", 1e-4),
         ("kimi-k25", 1e-4),
         ("minimax-m2", 1e-4),
-        ("qwen4", 1e-4),
         ("qwen4-exp", 1e-4),
         ("qwen4-exp-text", 1e-4),
         ("deepseek-v4", 1e-4),
         ("../quantized/deepseek-v3-fp8", 1e-4),
         ("../quantized/gpt-oss-mxfp4", 0.05),
     ] {
-        let dir = families::family(name);
-        let model = LocalModel::open(&dir, device()).unwrap();
-        let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
-        assert!(report.max_rel_logit_error <= error_max && (report.passed || error_max > 1e-4), "{name}: {report:?}");
-        println!("{name}: logit error {:.1e}", report.max_rel_logit_error);
-        assert_eq!(counts_of_a_token(&model.engine).round_trips, 1, "{name}");
+        check_family(name, error_max);
     }
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn wide_indexer_heads_match_transformers() {
+    for name in ["qwen4", "qwen4-moe"] {
+        check_family(name, 1e-4);
+    }
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn mamba_and_indexed_latent_attention_match_transformers() {
+    for name in ["nemotron-h", "deepseek-v32", "glm-moe-dsa", "glm5-next", "glm5-next-shared", "nemotron-h-latent"] {
+        check_family(name, 1e-4);
+    }
+}
+
+/// Checks a tiny checkpoint against its reference, and that a token takes one round trip.
+fn check_family(name: &str, error_max: f64) {
+    if gpu().is_none() {
+        return;
+    }
+    let dir = families::family(name);
+    let model = LocalModel::open(&dir, device()).unwrap();
+    let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
+    assert!(report.max_rel_logit_error <= error_max && (report.passed || error_max > 1e-4), "{name}: {report:?}");
+    println!("{name}: logit error {:.1e}", report.max_rel_logit_error);
+    assert_eq!(counts_of_a_token(&model.engine).round_trips, 1, "{name}");
 }
 
 #[test]

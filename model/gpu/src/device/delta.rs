@@ -1,4 +1,4 @@
-//! Gated DeltaNet in its recurrent form: the convolution, the delta rule and the gated norm.
+//! Gated DeltaNet, Kimi delta attention and Mamba-2: the convolution, the recurrence and the gated norm.
 //!
 //! A layer's pool is `[slots, slot_values]`. A slot holds the convolution's window `[taps - 1, channels]`, then the
 //! matrices `[value_heads, key_dim, value_dim]`. Every token takes the same operations on an f32 state, so results are
@@ -21,11 +21,17 @@ pub const ROW_WORDS: usize = 3;
 pub const SPAN_WORDS: usize = 2;
 const L2_EPS: f32 = coel_kernels::recurrent::L2_EPS;
 
+/// The variants of `coel_kernels::recurrent::Rule`.
+pub const DELTA: u32 = 0;
+pub const CHANNEL_DELTA: u32 = 1;
+pub const STATE_SPACE: u32 = 2;
+
 /// The inputs of each value head's decay and update gates.
 #[derive(CubeLaunch, CubeType)]
 pub struct Rates {
-    /// The projections, `[n, value_heads]`.
+    /// The decay's projection `[n, value_heads]`, or for [`CHANNEL_DELTA`] the result of [`channel_decay`].
     pub a: Array<f32>,
+    /// The update gate's projection `[n, value_heads]`, or for [`STATE_SPACE`] the skip weights `[value_heads]`.
     pub b: Array<f32>,
     /// The weights, `[value_heads]`.
     pub decay: Array<f32>,
@@ -38,11 +44,13 @@ pub struct Rates {
 pub fn convolve(
     x: &Array<f32>,
     weights: &Array<f32>,
+    bias: &Array<f32>,
     rows: &Array<u32>,
     pool: &mut Array<f32>,
     out: &mut Array<f32>,
     channels: u32,
     taps: u32,
+    #[comptime] biased: bool,
 ) {
     let (channels, taps) = (channels as usize, taps as usize);
     let (row, channel) = (CUBE_POS_Y as usize, CUBE_POS_X as usize * THREADS + UNIT_POS as usize);
@@ -63,14 +71,109 @@ pub fn convolve(
                 pool[write as usize + (tap - 1usize) * channels + channel] = value;
             }
         }
+        if comptime!(biased) {
+            sum += bias[channel];
+        }
         out[row * channels + channel] = silu(sum);
     }
 }
 
-/// The delta rule over span `CUBE_POS_Z` in value head `CUBE_POS_Y`. `x` is the output of [`convolve`].
+/// The decay factor of each key channel in row `CUBE_POS_Y`. All columns of a head's matrix share these factors, so
+/// they are computed ahead of the recurrence.
+#[cube(launch_unchecked)]
+pub fn channel_decay(
+    rates: &Rates,
+    out: &mut Array<f32>,
+    width: u32,
+    key_dim: u32,
+    lower_bound: f32,
+    #[comptime] bounded: bool,
+) {
+    let channel = CUBE_POS_X as usize * THREADS + UNIT_POS as usize;
+    if channel < width as usize {
+        let at = (CUBE_POS_Y * width) as usize + channel;
+        let (rate, step) = (rates.decay[channel / key_dim as usize], rates.a[at] + rates.step_bias[channel]);
+        let exponent = if comptime!(bounded) { lower_bound * sigmoid(-rate * step) } else { rate * softplus(step) };
+        out[at] = exp(exponent);
+    }
+}
+
+/// The inputs of one token for one column of a head's matrix.
+#[derive(CubeType)]
+struct Token {
+    /// The offsets of the query and the key in the convolution's output.
+    query: usize,
+    key: usize,
+    value: f32,
+    head: usize,
+    /// The index of the row and head in `[n, value_heads]`.
+    at: usize,
+}
+
+/// Advances a column by the delta rule, and returns its output. Queries and keys are not L2-normalized in place: their
+/// dot products are scaled instead.
+#[cube]
+fn delta_step(
+    x: &Array<f32>,
+    rates: &Rates,
+    token: &Token,
+    state: &mut Array<f32>,
+    #[comptime] rule: u32,
+    #[comptime] key_dim: usize,
+) -> f32 {
+    let mut kept = 1.0f32;
+    if comptime!(rule == DELTA) {
+        kept = exp(rates.decay[token.head] * softplus(rates.a[token.at] + rates.step_bias[token.head]));
+    }
+    let mut recalled = 0.0f32;
+    let mut key_squares = 0.0f32;
+    #[unroll]
+    for index in 0..key_dim {
+        let k = x[token.key + index];
+        if comptime!(rule == CHANNEL_DELTA) {
+            kept = rates.a[token.at * key_dim + index];
+        }
+        state[index] *= kept;
+        recalled = fma(k, state[index], recalled);
+        key_squares = fma(k, k, key_squares);
+    }
+    let key_scale = 1.0f32 / f32::sqrt(key_squares + L2_EPS);
+    let delta = (token.value - recalled * key_scale) * sigmoid(rates.b[token.at]) * key_scale;
+    let mut output = 0.0f32;
+    let mut query_squares = 0.0f32;
+    #[unroll]
+    for index in 0..key_dim {
+        let q = x[token.query + index];
+        state[index] = fma(x[token.key + index], delta, state[index]);
+        output = fma(q, state[index], output);
+        query_squares = fma(q, q, query_squares);
+    }
+    output / f32::sqrt((query_squares + L2_EPS) * comptime!(key_dim as f32))
+}
+
+/// Advances a column by Mamba-2's rule, and returns its output.
+#[cube]
+fn state_space_step(
+    x: &Array<f32>,
+    rates: &Rates,
+    token: &Token,
+    state: &mut Array<f32>,
+    #[comptime] key_dim: usize,
+) -> f32 {
+    let step = softplus(rates.a[token.at] + rates.step_bias[token.head]);
+    let (kept, input) = (exp(rates.decay[token.head] * step), step * token.value);
+    let mut output = 0.0f32;
+    #[unroll]
+    for index in 0..key_dim {
+        state[index] = fma(x[token.key + index], input, state[index] * kept);
+        output = fma(x[token.query + index], state[index], output);
+    }
+    fma(rates.b[token.head], token.value, output)
+}
+
+/// The recurrence `rule` over span `CUBE_POS_Z` in value head `CUBE_POS_Y`. `x` is the output of [`convolve`].
 ///
-/// Columns of a head's matrix are independent, so each thread keeps one in registers for the whole span. Queries and
-/// keys are not L2-normalized in place: their dot products are scaled instead.
+/// Columns of a head's matrix are independent, so each thread keeps one in registers for the whole span.
 #[cube(launch_unchecked)]
 pub fn delta_rule(
     x: &Array<f32>,
@@ -83,6 +186,7 @@ pub fn delta_rule(
     key_heads: u32,
     value_dim: u32,
     tiled: u32,
+    #[comptime] rule: u32,
     #[comptime] key_dim: usize,
 ) {
     let (heads, key_heads, value_dim) = (CUBE_COUNT_Y as usize, key_heads as usize, value_dim as usize);
@@ -108,31 +212,13 @@ pub fn delta_rule(
         }
         for row in first..last + 1usize {
             let query = row * channels + key_head * key_dim;
-            let key = query + key_width;
-            let kept = exp(rates.decay[head] * softplus(rates.a[row * heads + head] + rates.step_bias[head]));
-            let mut recalled = 0.0f32;
-            let mut key_squares = 0.0f32;
-            #[unroll]
-            for index in 0..key_dim {
-                let k = x[key + index];
-                state[index] *= kept;
-                recalled = fma(k, state[index], recalled);
-                key_squares = fma(k, k, key_squares);
-            }
-            let key_scale = 1.0f32 / f32::sqrt(key_squares + L2_EPS);
             let value = x[row * channels + 2usize * key_width + head * value_dim + column];
-            let delta = (value - recalled * key_scale) * sigmoid(rates.b[row * heads + head]) * key_scale;
-            let mut output = 0.0f32;
-            let mut query_squares = 0.0f32;
-            #[unroll]
-            for index in 0..key_dim {
-                let q = x[query + index];
-                state[index] = fma(x[key + index], delta, state[index]);
-                output = fma(q, state[index], output);
-                query_squares = fma(q, q, query_squares);
-            }
-            let length = f32::sqrt((query_squares + L2_EPS) * comptime!(key_dim as f32));
-            out[(row * heads + head) * value_dim + column] = output / length;
+            let token = Token { query, key: query + key_width, value, head, at: row * heads + head };
+            out[token.at * value_dim + column] = if comptime!(rule == STATE_SPACE) {
+                state_space_step(x, rates, &token, &mut state, key_dim)
+            } else {
+                delta_step(x, rates, &token, &mut state, rule, key_dim)
+            };
         }
         #[unroll]
         for index in 0..key_dim {

@@ -1,4 +1,4 @@
-//! Kernels with one thread per output value. They also write the [int8 form](super::quantize) unless `int8_at` is zero.
+//! Kernels with one thread per output value. Given a nonzero `int8_at`, they write the [int8 form](super::quantize).
 
 use cubecl::prelude::*;
 
@@ -49,4 +49,26 @@ pub fn columns(x: &Array<f32>, out: &mut Array<u32>, int8_at: u32, values: u32, 
     let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
     let to = min(at, end - 1usize) as u32;
     emit(x[(to / count * run + first + to % count) as usize], at, end, out, int8_at);
+}
+
+/// Concatenates each row of `a`, `b` and `c`, whose columns start at 0, `b_at` and `c_at` in rows of `width` values.
+#[cube(launch_unchecked)]
+pub fn join_columns(
+    a: &Array<f32>,
+    b: &Array<f32>,
+    c: &Array<f32>,
+    out: &mut Array<f32>,
+    b_at: u32,
+    c_at: u32,
+    width: u32,
+) {
+    let (row, column) = (CUBE_POS_Y, CUBE_POS_X * CUBE_DIM + UNIT_POS);
+    let to = (row * width + column) as usize;
+    if column < b_at {
+        out[to] = a[(row * b_at + column) as usize];
+    } else if column < c_at {
+        out[to] = b[(row * (c_at - b_at) + column - b_at) as usize];
+    } else if column < width {
+        out[to] = c[(row * (width - c_at) + column - c_at) as usize];
+    }
 }

@@ -18,6 +18,26 @@ const DIGITS: usize = 16;
 /// Stride of the digits' counts in shared memory, padded to avoid bank conflicts.
 const COUNTS: usize = THREADS + 1;
 
+/// The layer norm of each row of `x`. Rows are single keys, so every thread sums its whole row.
+#[cube(launch_unchecked)]
+pub fn layer_norm(x: &Array<f32>, weight: &Array<f32>, bias: &Array<f32>, out: &mut Array<f32>, dim: u32, eps: f32) {
+    let (from, column) = ((CUBE_POS_Y * dim) as usize, CUBE_POS_X as usize * THREADS + UNIT_POS as usize);
+    if column < dim as usize {
+        let mut sum = 0.0f32;
+        for index in 0..dim as usize {
+            sum += x[from + index];
+        }
+        let mean = sum / f32::cast_from(dim);
+        let mut squares = 0.0f32;
+        for index in 0..dim as usize {
+            let centered = x[from + index] - mean;
+            squares = fma(centered, centered, squares);
+        }
+        let scale = 1.0f32 / f32::sqrt(squares / f32::cast_from(dim) + eps);
+        out[from + column] = fma(weight[column], (x[from + column] - mean) * scale, bias[column]);
+    }
+}
+
 /// Scores each visible group with one thread, which keeps the group's key in registers for all heads.
 #[cube(launch_unchecked)]
 pub fn score_groups(

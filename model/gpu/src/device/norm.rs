@@ -6,7 +6,7 @@
 use cubecl::prelude::*;
 
 use super::{
-    numbers::tree,
+    numbers::{silu, tree},
     quantize::{GROUP, put, spread},
 };
 
@@ -106,4 +106,15 @@ pub fn add_norm(a: &Array<f32>, b: &Array<f32>, norm: &Norm, sum: &mut Array<f32
         sum[at] = a[at] + b[at];
     }
     norm_row(sum, norm, out);
+}
+
+/// Multiplies `x` by `silu(z)` in place, and writes its norm to `out`.
+#[cube(launch_unchecked)]
+pub fn gate_then_norm(z: &Array<f32>, norm: &Norm, x: &mut Array<f32>, out: &mut Array<u32>) {
+    for turn in 0..turns(norm.width as usize) {
+        let at = CUBE_POS_X as usize * norm.width as usize + turn * THREADS + UNIT_POS as usize;
+        let value = x[at];
+        x[at] = value * silu(z[at]);
+    }
+    norm_row(x, norm, out);
 }

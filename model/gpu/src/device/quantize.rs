@@ -84,6 +84,8 @@ pub const SILU: u32 = 0;
 pub const GELU_TANH: u32 = 1;
 pub const CLAMPED_SWIGLU: u32 = 2;
 pub const CLAMPED_SILU: u32 = 3;
+/// Ignores the gate outputs, which are undefined.
+pub const RELU2: u32 = 4;
 
 /// Writes the hidden values `first..end` as f32 and int8. `first` must start a group. `gates_ups` has `values` gate
 /// outputs, followed by as many up outputs. Only [`CLAMPED_SWIGLU`] reads `alpha`, and only the clamped kinds read
@@ -107,6 +109,8 @@ pub fn activate(
     } else if comptime!(kind == GELU_TANH) {
         // (1 + tanh(y)) / 2 is the sigmoid of 2 y.
         gate * sigmoid(1.595_769f32 * (gate + 0.044_715f32 * (gate * gate * gate))) * up
+    } else if comptime!(kind == RELU2) {
+        select(up < 0.0f32, 0.0f32, up * up)
     } else {
         // Unlike `min` and `clamp`, these keep a NaN.
         let gate = select(gate > limit, limit, gate);

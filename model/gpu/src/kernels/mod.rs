@@ -39,7 +39,7 @@ use crate::{
     cache::{Contents, GpuCache},
     cuda,
     device::{
-        elementwise, memory,
+        elementwise, indexer, memory,
         norm::{self, NormLaunch},
         product::LINEAR,
         quantize::{self, GROUP_WORDS},
@@ -59,6 +59,7 @@ use crate::{
 pub mod compat;
 mod joined;
 mod products;
+mod recurrent;
 mod rotation;
 mod routing;
 mod streams;
@@ -435,13 +436,12 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         cache: &mut GpuCache,
         layer: usize,
         spans: &[StateSpan],
-        rows: [Rows<R>; 4],
+        [qkv, z, b, a]: [Rows<R>; 4],
         weights: DeltaNet<'_, GpuVector>,
     ) -> Rows<R> {
-        let dims = rows[1].dims();
-        let out = self.operand(dims);
-        cache.state().advance(&self.queue, layer, spans, rows.each_ref().map(floats), weights, &out);
-        self.rows(out.0, dims)
+        let pool = cache.state();
+        let outputs = pool.advance(&self.queue, layer, spans, [&qkv, &b, &a].map(floats), &weights);
+        self.gate_and_norm(outputs, &z, pool.shape(), &weights)
     }
 
     fn columns(&mut self, x: &Rows<R>, run: usize, first: usize, count: usize) -> Rows<R> {
@@ -497,6 +497,27 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
 
     fn has_stream_operations(&self) -> bool {
         true
+    }
+
+    fn join_columns(&mut self, parts: [Rows<R>; 3]) -> Rows<R> {
+        self.side_by_side(&parts)
+    }
+
+    fn layer_norm(&mut self, x: &Rows<R>, weight: &GpuVector, bias: &GpuVector, eps: f32) -> Rows<R> {
+        let [n, dim] = x.dims();
+        assert_eq!([weight.values.len(), bias.values.len()], [dim; 2]);
+        let out = self.queue.empty(n * dim);
+        // SAFETY: all lengths were checked above.
+        unsafe {
+            launch!(
+                indexer::layer_norm::LayerNorm,
+                self.queue,
+                CubeCount::new_2d(dim.div_ceil(indexer::THREADS) as u32, n as u32),
+                indexer::THREADS,
+                [words(x).arg(), weight.words.arg(), bias.words.arg(), out.arg(), dim as u32, eps]
+            );
+        }
+        self.rows(out, [n, dim])
     }
 
     fn rotate(&mut self, x: Rows<R>, how: Rotation<'_, GpuVector>) -> Rows<R> {

@@ -83,7 +83,9 @@ enum Stage<'a> {
 /// The tables of `experts` over rows of `d` values.
 pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, slabs_max: usize) -> [Table<Vec<u32>>; 2] {
     for Gated { gate, up, down } in experts.iter().flatten() {
-        assert!([gate.cols, up.cols, down.rows] == [d; 3] && [up.rows, down.cols] == [gate.rows; 2]);
+        assert!([gate.cols, up.cols, down.rows] == [d; 3] && down.cols == up.rows);
+        // The empty gate of an ungated expert has no parts, and so no entries.
+        assert_eq!(gate.rows, if gate.activation.is_gated() { up.rows } else { 0 });
     }
     [0..2, 2..3].map(|half| {
         let entries = experts.iter().map(|expert| {
@@ -155,7 +157,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let counts = work.iter().map(|work| work.rows.len());
         let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0), &gate_up);
         let plan = tables::plan(counts, unit_rows);
-        let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.gate.rows)));
+        let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.up.rows)));
         let (pairs, hidden) = tables::pairs(pairs);
         let units = plan.len() / tables::unit_words(unit_rows);
         let [first, second, words, pairs] = self.queue.upload_recurring([&gate_up.words, &down.words, &plan, &pairs]);
@@ -167,7 +169,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Some(ExpertTerms { expert: work.expert, pairs: (*pairs)?, at })
         });
         let activations = work.chunk_by(|a, b| a.expert.gate.activation == b.expert.gate.activation).map(|run| {
-            let values = run.iter().map(|work| work.rows.len() * work.expert.gate.rows.next_multiple_of(GROUP));
+            let values = run.iter().map(|work| work.rows.len() * work.expert.up.rows.next_multiple_of(GROUP));
             (run[0].expert.gate.activation, values.sum())
         });
         let (activations, terms): (Vec<_>, Vec<_>) = (activations.collect(), terms.collect());
@@ -218,6 +220,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Activation::GeluTanh => (quantize::GELU_TANH, 0.0, 0.0),
             Activation::ClampedSwiglu { alpha, limit } => (quantize::CLAMPED_SWIGLU, alpha, limit),
             Activation::ClampedSilu { limit } => (quantize::CLAMPED_SILU, 0.0, limit),
+            Activation::Relu2 => (quantize::RELU2, 0.0, 0.0),
             other => panic!("the GPU kernels have no activation {other:?}"),
         };
         let values = gates_ups.len() / 2;

@@ -240,7 +240,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
             let [first, second] = self.queue.upload_all([&gate_up.words, &down.words]);
             [gate_up.at(first), down.at(second)]
         });
-        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.gate.rows));
+        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.up.rows));
         let (shared, routed) = (widths.next_back().unwrap_or(0), widths.max().unwrap_or(0));
         let pairs = self.pairs.get([n, top_k, routed, shared], |_| {
             let of_row = |row| std::iter::repeat_n((row, routed), top_k).chain([(row, shared)]);

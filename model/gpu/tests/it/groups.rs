@@ -92,15 +92,19 @@ fn dilated_convolutions_match_the_cpu() {
 #[test]
 fn the_indexer_chooses_the_groups_that_the_cpu_does() {
     let Some(mut kernels) = gpu() else { return };
-    // DeepSeek-V4 and Qwen3.8. With one head, half of all scores are zero, so ties decide.
-    for (heads, dim, count, weighted, precision) in
-        [(64, 128, 512, true, F16), (4, 128, 512, false, F16), (1, 6, 400, true, Q8), (1, 6, 3, true, Q8)]
-    {
-        let spans = [span(2, 2), span(4 * 700 - 2, 6), span(4 * count - 2, 6)];
+    // DeepSeek-V4, GLM-5 and Qwen4. With one head, half of all scores are zero, so ties decide.
+    for (heads, dim, ratio, count, weighted, precision) in [
+        (64, 128, 4, 512, true, F16),
+        (32, 128, 1, 2048, true, F16),
+        (6, 256, 4, 512, false, F32),
+        (1, 6, 4, 400, true, Q8),
+        (1, 6, 4, 3, true, Q8),
+    ] {
+        let spans = [span(2, 2), span(4 * 700 - 2, 6), span(ratio * count - 2, 6)];
         let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| {
-            let (cache, at) = (filled(kernels, shape(702, 1, dim, precision)), positions(&spans));
+            let (cache, at) = (filled(kernels, shape(4 * 702 / ratio, 1, dim, precision)), positions(&spans));
             let (q, weights) = (rows_at(kernels, &at, heads * dim, 1), rows_at(kernels, &at, heads, 9));
-            let chosen = kernels.top_groups(&q, weighted.then_some(&weights), &cache, 1, &spans, 4, count);
+            let chosen = kernels.top_groups(&q, weighted.then_some(&weights), &cache, 1, &spans, ratio, count);
             kernels.download(chosen)
         });
         check(&found, &expected, &format!("{count} groups by {heads} heads"));
@@ -112,6 +116,8 @@ fn the_indexer_chooses_the_groups_that_the_cpu_does() {
 struct Layer {
     shape: CacheShape,
     window: Option<usize>,
+    /// The width of the values in a latent cache.
+    latent: Option<usize>,
     ratio: usize,
     count: usize,
 }
@@ -119,7 +125,7 @@ struct Layer {
 impl Layer {
     /// The outputs of `batches`. Each batch's flag says whether it passes a list of chosen groups.
     fn run(self, kernels: &mut dyn DynKernels, batches: &[(&[Span<'_>], bool)]) -> Vec<Vec<f32>> {
-        let Self { shape: main @ CacheShape { heads, head_dim, .. }, window, ratio, count } = self;
+        let Self { shape: main @ CacheShape { heads, head_dim, .. }, window, latent, ratio, count } = self;
         let (cache, sinks) = (filled(kernels, main), vector(kernels, heads, 1));
         let pooled = window.map(|_| filled(kernels, shape(3 * main.page_tokens / ratio, 1, head_dim, main.precision)));
         let list = |position: &usize| {
@@ -130,7 +136,7 @@ impl Layer {
         };
         let outputs = batches.iter().map(|&(spans, listed)| {
             let (at, mut how) = (positions(spans), Attend::new(0.2 / (head_dim as f32).sqrt()));
-            (how.window, how.sinks, how.latent) = (window, window.and(Some(&sinks)), window.and(Some(head_dim)));
+            (how.window, how.sinks, how.latent) = (window, window.and(Some(&sinks)), latent);
             let (q, chosen) =
                 (rows_at(kernels, &at, heads * head_dim, 2), kernels.upload(at.iter().flat_map(list).collect(), count));
             let groups = Groups {
@@ -146,10 +152,11 @@ impl Layer {
 
     fn compare(self, kernels: &mut dyn DynKernels) {
         let (end, full) = (3 * self.shape.page_tokens, (self.count + 1) * self.ratio - 1);
-        // Rows that see at most one group, the last rows that see at most `count`, and later rows.
-        let spans = [span(self.ratio - 2, 2), span(full - 3, 3), span(end - 3, 3)];
+        // Rows that see hardly any groups, the last rows that see at most `count`, and later rows.
+        let spans = [span(self.ratio.saturating_sub(2), 2), span(full - 3, 3), span(end - 3, 3)];
         let batches = [(&spans[..], true), (&spans[..2], false), (&[span(end - 2, 1)], true)];
-        let (found, width) = (self.run(kernels, &batches), self.shape.heads * self.shape.head_dim);
+        let (found, width) =
+            (self.run(kernels, &batches), self.shape.heads * self.latent.unwrap_or(self.shape.head_dim));
         for (found, expected) in found[0].chunks(width).zip(self.run(&mut oracle(), &batches[..1])[0].chunks(width)) {
             let off = distance(found, expected);
             assert!(off < 1e-5, "{self:?}: off by {off}");
@@ -163,9 +170,10 @@ impl Layer {
 fn attention_over_groups_matches_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     // The lists are longer than one run, and the last rows' windows begin in different runs.
-    Layer { shape: shape(774, 3, 24, Q8), window: Some(5), ratio: 2, count: 257 }.compare(&mut *kernels);
+    Layer { shape: shape(774, 3, 24, Q8), window: Some(5), latent: Some(24), ratio: 2, count: 257 }
+        .compare(&mut *kernels);
     let shape = CacheShape { kv_heads: 2, ..shape(300, 24, 16, F32) };
-    Layer { shape, window: None, ratio: 4, count: 64 }.compare(&mut *kernels);
+    Layer { shape, window: None, latent: None, ratio: 4, count: 64 }.compare(&mut *kernels);
 }
 
 #[test]
@@ -173,12 +181,23 @@ fn attention_over_groups_matches_the_cpu() {
 fn attention_over_groups_matches_the_cpu_at_full_size() {
     let Some(mut kernels) = gpu() else { return };
     // DeepSeek-V4-Flash, and Qwen3.8-Flash-Next.
-    let layer = Layer { shape: shape(2100, 64, 512, F16), window: Some(128), ratio: 4, count: 512 };
+    let layer = Layer { shape: shape(2100, 64, 512, F16), window: Some(128), latent: Some(512), ratio: 4, count: 512 };
     layer.compare(&mut *kernels);
     // The partial results of so many rows exceed the scratch buffer, so the last rows are computed in a second chunk.
     let (first, last) = ([span(0, 1); 171], [span(2099, 1)]);
     let found = layer.run(&mut *kernels, &[(&[&first[..], &last].concat(), true), (&last, true)]);
     check(&found[0][first.len() * 64 * 512..], &found[1], "a row of the second round");
     let shape = CacheShape { kv_heads: 2, ..shape(2100, 24, 256, F16) };
-    Layer { shape, window: None, ratio: 4, count: 512 }.compare(&mut *kernels);
+    Layer { shape, window: None, latent: None, ratio: 4, count: 512 }.compare(&mut *kernels);
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn latent_attention_over_chosen_tokens_matches_the_cpu_at_full_size() {
+    let Some(mut kernels) = gpu() else { return };
+    // GLM-5 chooses single tokens. GLM-5.3-Flash chooses groups, and its keys have no rotated part.
+    for (head_dim, ratio) in [(576, 1), (512, 16)] {
+        let shape = shape(2100, 64, head_dim, F16);
+        Layer { shape, window: None, latent: Some(512), ratio, count: 2048 / ratio }.compare(&mut *kernels);
+    }
 }

@@ -1,4 +1,4 @@
-//! Checks Gated DeltaNet, latent attention, attention with sinks and their helper operations against the CPU.
+//! Checks recurrent layers, latent attention, attention with sinks and their helper operations against the CPU.
 
 use coel_kernels::{
     DeviceRows, DynKernels,
@@ -7,7 +7,7 @@ use coel_kernels::{
     elementwise::Elementwise,
     internal::Streams,
     kv::{CacheShape, KvPrecision, Span},
-    recurrent::{DeltaNet, DeltaShape, StateShape, StateSpan},
+    recurrent::{DeltaNet, DeltaShape, Rule, StateShape, StateSpan},
 };
 use coel_weights::slices::Precision;
 
@@ -31,31 +31,51 @@ pub fn angles(positions: &[usize], half: usize) -> Angles {
     Angles::new(half, cos, sin)
 }
 
+#[derive(Clone, Copy, Debug)]
+enum Recurrence {
+    Delta { tiled: bool, sigmoid_gate: bool },
+    ChannelDelta(Option<f32>),
+    StateSpace,
+}
+
 /// Runs `batches` of spans, each with its first position, through one DeltaNet layer, and returns the outputs of each
 /// batch.
 fn delta_net(
     kernels: &mut dyn DynKernels,
     shape: DeltaShape,
-    [tiled, sigmoid_gate]: [bool; 2],
+    recurrence: Recurrence,
     batches: &[Vec<(usize, StateSpan)>],
 ) -> Vec<Vec<f32>> {
     let (mut pool, heads, mut rng) = (kernels.state_cache(StateShape::new(2, 4, shape)), shape.value_heads, rng(30));
+    let (decays, normed) = match recurrence {
+        Recurrence::Delta { .. } => (heads, shape.value_dim),
+        Recurrence::ChannelDelta(_) => (heads * shape.key_dim, shape.value_dim),
+        Recurrence::StateSpace => (heads, heads * shape.value_dim),
+    };
     let [convolution, rates, step_bias, norm] =
-        [shape.taps * shape.channels(), heads, heads, shape.value_dim].map(|count| rows(1, count, &mut rng));
+        [shape.taps * shape.channels(), heads, decays, normed].map(|count| rows(1, count, &mut rng));
+    let [convolution_bias, skip] = &[shape.channels(), heads].map(|count| kernels.vector(rows(1, count, &mut rng)));
     let decay = rates.iter().map(|rate| -rate.abs() / 20.0).collect();
     let vectors = [convolution, decay, step_bias, norm].map(|values| kernels.vector(values));
-    let widths = [shape.channels(), heads * shape.value_dim, heads, heads];
+    let widths = [shape.channels(), heads * shape.value_dim, heads, decays];
+    let weights = || {
+        let mut net = DeltaNet::new(vectors.each_ref(), 1e-6, false);
+        match recurrence {
+            Recurrence::Delta { tiled, sigmoid_gate } => (net.tiled, net.sigmoid_gate) = (tiled, sigmoid_gate),
+            Recurrence::ChannelDelta(lower_bound) => net.rule = Rule::ChannelDelta { lower_bound },
+            Recurrence::StateSpace => net.rule = Rule::StateSpace { convolution_bias, skip },
+        }
+        net
+    };
     // Fill all slots with NaN first: no result may depend on a slot's contents before it is written.
     let poison = widths.map(|width| kernels.upload(vec![f32::NAN; 4 * width], width));
     let all = [0, 1, 2, 3].map(|slot| StateSpan::new(1, None, slot));
-    kernels.delta_net(&mut pool, 1, &all, poison, DeltaNet::new(vectors.each_ref(), 1e-6, tiled));
+    kernels.delta_net(&mut pool, 1, &all, poison, weights());
     let outputs = batches.iter().map(|batch| {
         let positions: Vec<_> = batch.iter().flat_map(|(past, span)| *past..past + span.rows).collect();
         let spans: Vec<_> = batch.iter().map(|(_, span)| *span).collect();
         let inputs = [0, 1, 2, 3].map(|index| rows_at(kernels, &positions, widths[index], index as u64));
-        let mut weights = DeltaNet::new(vectors.each_ref(), 1e-6, tiled);
-        weights.sigmoid_gate = sigmoid_gate;
-        let out = kernels.delta_net(&mut pool, 1, &spans, inputs, weights);
+        let out = kernels.delta_net(&mut pool, 1, &spans, inputs, weights());
         kernels.download(out)
     });
     outputs.collect()
@@ -63,6 +83,32 @@ fn delta_net(
 
 #[test]
 fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
+    let (large, small) = (DeltaShape::new(2, 4, 128, 72, 4), DeltaShape::new(2, 6, 16, 8, 2));
+    let delta = |tiled, sigmoid_gate| Recurrence::Delta { tiled, sigmoid_gate };
+    check_recurrences(&[(large, delta(false, false)), (small, delta(true, false)), (small, delta(false, true))]);
+}
+
+#[test]
+fn mamba_and_channel_decay_match_the_cpu() {
+    check_recurrences(&[
+        (DeltaShape::new(2, 6, 8, 72, 4), Recurrence::StateSpace),
+        (DeltaShape::new(9, 9, 8, 24, 4), Recurrence::ChannelDelta(None)),
+        (DeltaShape::new(9, 9, 8, 24, 4), Recurrence::ChannelDelta(Some(-5.0))),
+    ]);
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn mamba_and_channel_decay_match_the_cpu_at_full_size() {
+    // Nemotron 3 Nano, and GLM-5.3-Flash.
+    check_recurrences(&[
+        (DeltaShape::new(8, 64, 128, 64, 4), Recurrence::StateSpace),
+        (DeltaShape::new(64, 64, 128, 128, 4), Recurrence::ChannelDelta(Some(-5.0))),
+    ]);
+}
+
+/// Checks that each layer matches the CPU, and has the same bits however a sequence is cut.
+fn check_recurrences(layers: &[(DeltaShape, Recurrence)]) {
     let Some(mut kernels) = gpu() else { return };
     let span = |past, rows, read, write| (past, StateSpan::new(rows, read, write));
     let batches = [
@@ -74,12 +120,11 @@ fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
         vec![span(3, 4, Some(2), 0), span(0, 1, None, 3), span(3, 9, Some(2), 1)],
         vec![span(7, 5, Some(0), 3), span(3, 1, Some(2), 1)],
     ];
-    let (large, small) = (DeltaShape::new(2, 4, 128, 72, 4), DeltaShape::new(2, 6, 16, 8, 2));
-    for (shape, options) in [(large, [false; 2]), (small, [true, false]), (small, [false, true])] {
+    for &(shape, recurrence) in layers {
         let [found, expected] =
-            [&mut *kernels, &mut oracle()].map(|kernels| delta_net(kernels, shape, options, &batches));
+            [&mut *kernels, &mut oracle()].map(|kernels| delta_net(kernels, shape, recurrence, &batches));
         let off = distance(&found.concat(), &expected.concat());
-        assert!(off < 2e-5, "{shape:?}: off by {off}");
+        assert!(off < 2e-5, "{shape:?}, {recurrence:?}: off by {off}");
         let width = shape.value_heads * shape.value_dim;
         for (batch, outputs) in batches.iter().zip(&found) {
             let whole = batch.iter().flat_map(|(past, span)| &found[0][past * width..(past + span.rows) * width]);
@@ -138,6 +183,7 @@ fn sinks_partial_rotation_large_heads_and_latent_rows_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     let layers = [
         Layer { has_sinks: true, window: Some(4), ..Layer::new(8, 1, 32, 4, KvPrecision::F32) },
+        Layer { has_sinks: true, ..Layer::new(8, 1, 32, 0, KvPrecision::F32) },
         Layer { has_sinks: true, ..Layer::new(4, 2, 200, 100, KvPrecision::Q8) },
         Layer { is_latent: true, ..Layer::new(3, 1, 576, 32, KvPrecision::F16) },
         Layer { is_latent: true, ..Layer::new(12, 1, 28, 4, KvPrecision::F32) },
@@ -169,6 +215,8 @@ fn elementwise_operations_and_norms_of_heads_match_the_cpu() {
             kernels.group_norm(&x, &kernels.vector(norm.repeat(3)), 96, 1e-6),
             kernels.elementwise(x.clone(), Elementwise::ScaledSilu(0.25)),
             kernels.read_streams(&x, &gate, Streams::Gated(3)),
+            kernels.layer_norm(&x, &kernels.vector(norm.repeat(3)), &kernels.vector(norm[..24].repeat(8)), 0.1),
+            kernels.join_columns([32, 200, 56].map(|width| rows_at(kernels, &[0, 1, 2], width, width as u64))),
         ]
     };
     let mut cpu = oracle();

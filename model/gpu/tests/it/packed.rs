@@ -217,6 +217,27 @@ fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
 }
 
 #[test]
+fn ungated_experts_match_the_cpu_and_keep_their_empty_gate() {
+    let Some(mut kernels) = gpu() else { return };
+    let (mut rng, d) = (rng(33), 256);
+    let ups = [Matrix::random(Encoding::Q4_K, 96, d, 1).unwrap(), fp8(64, d, [128, 32])];
+    let layer = ups.map(|up| Gated {
+        gate: Weight::from(up.row_range(0..0).unwrap()).with_activation(Activation::Relu2),
+        down: packed(Encoding::FP8, d, up.rows()),
+        up: up.into(),
+    });
+    let (x, work) = (rows(2, d, &mut rng), [(1, vec![1]), (0, vec![0]), (1, vec![0])]);
+    let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| experts(kernels, &x, &layer, &work));
+    for (found, expected) in found.iter().zip(&expected) {
+        assert!(distance(found, expected) < 1e-5, "off by {}", distance(found, expected));
+    }
+    for expert in layer {
+        let gate = kernels.expert_weights(&kernels.expert(expert)).gate;
+        assert_eq!((gate.rows(), gate.cols(), gate.activation()), (0, d, Activation::Relu2));
+    }
+}
+
+#[test]
 fn the_experts_of_a_layer_may_each_have_another_encoding() {
     let Some(mut kernels) = gpu() else { return };
     let layer = Vec::from_iter(Encoding::ALL.iter().map(|&encoding| Gated {

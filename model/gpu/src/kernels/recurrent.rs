@@ -1,0 +1,85 @@
+//! The launches around a recurrence: joining its inputs, and gating and norming its outputs.
+
+use burn_cubecl::CubeRuntime;
+use coel_kernels::recurrent::{DeltaNet, DeltaShape, Rule};
+use cubecl::CubeCount;
+
+use super::{GpuKernels, Rows, words};
+use crate::{
+    device::{delta, elementwise, norm, quantize},
+    launch::launch,
+    matrix::GpuVector,
+    queue::{Words, cubes},
+};
+
+impl<R: CubeRuntime> GpuKernels<R> {
+    pub(super) fn side_by_side(&self, [a, b, c]: &[Rows<R>; 3]) -> Rows<R> {
+        let [n, b_at] = a.dims();
+        assert_eq!([b.dims()[0], c.dims()[0]], [n; 2]);
+        let c_at = b_at + b.dims()[1];
+        let width = c_at + c.dims()[1];
+        let out = self.queue.empty(n * width);
+        // SAFETY: all parts have `n` rows.
+        unsafe {
+            launch!(
+                elementwise::join_columns::JoinColumns,
+                self.queue,
+                CubeCount::new_2d(width.div_ceil(quantize::THREADS) as u32, n as u32),
+                quantize::THREADS,
+                [words(a).arg(), words(b).arg(), words(c).arg(), out.arg(), b_at as u32, c_at as u32, width as u32]
+            );
+        }
+        self.rows(out, [n, width])
+    }
+
+    /// Applies the gate `z` and the norm to the outputs `y` of a recurrence, in the order of its rule.
+    pub(super) fn gate_and_norm(
+        &self,
+        y: Words,
+        z: &Rows<R>,
+        shape: DeltaShape,
+        weights: &DeltaNet<'_, GpuVector>,
+    ) -> Rows<R> {
+        let [n, width] = z.dims();
+        assert!(y.len() == n * width && width == shape.value_heads * shape.value_dim);
+        if matches!(weights.rule, Rule::StateSpace { .. }) {
+            assert!(weights.norm.values.len() == width && width.is_multiple_of(shape.key_heads));
+            let runs = n * shape.key_heads;
+            let (norm, out) = self.norm([runs, width / shape.key_heads], weights.norm, weights.eps);
+            // SAFETY: all lengths were checked above.
+            unsafe {
+                launch!(
+                    norm::gate_then_norm::GateThenNorm,
+                    self.queue,
+                    CubeCount::new_1d(runs as u32),
+                    norm::THREADS,
+                    [words(z).arg(), norm, y.arg(), out.arg()]
+                );
+            }
+            return self.rows(out, [n, width]);
+        }
+        assert_eq!(weights.norm.values.len(), shape.value_dim);
+        let (out, int8_at) = self.operand([n, width]);
+        // SAFETY: all lengths were checked above.
+        unsafe {
+            launch!(
+                delta::gated_norm::GatedNorm,
+                self.queue,
+                cubes(y.len().div_ceil(quantize::THREADS)),
+                quantize::THREADS,
+                [
+                    y.arg(),
+                    words(z).arg(),
+                    weights.norm.words.arg(),
+                    out.arg(),
+                    int8_at,
+                    y.len() as u32,
+                    shape.value_dim as u32,
+                    weights.eps
+                ],
+                [weights.sigmoid_gate]
+            );
+        }
+        self.rows(out, [n, width])
+    }
+}
