@@ -35,16 +35,29 @@ pub struct Mixing<'a> {
     pub ngrams: Option<&'a DeviceRows>,
     /// The images of each span's sequence. May be empty if none has any.
     pub images: &'a [ImageLayout],
+    /// The latest indexer's choice for these rows, in the decoder's own form. The caller keeps it between layers.
+    pub selection: Option<&'a mut Option<DeviceRows>>,
 }
 
 impl<'a> Mixing<'a> {
     pub fn new(cache: &'a mut DeviceCache, slot: usize, spans: &'a [Span<'a>]) -> Self {
-        Self { cache, slot, spans, states: &[], adapted: &[], sides: Sides::default(), ngrams: None, images: &[] }
+        Self {
+            cache,
+            slot,
+            spans,
+            states: &[],
+            adapted: &[],
+            sides: Sides::default(),
+            ngrams: None,
+            images: &[],
+            selection: None,
+        }
     }
 }
 
 /// A range of layers on a device. Layer indices refer to the whole model. Residual rows have
 /// [`residual_width`](ModelSpec::residual_width) values, and the inputs and outputs of blocks have `hidden_size`.
+/// Those of routed experts have [`expert_row_width`](ModelSpec::expert_row_width).
 pub trait Decoder: Send {
     /// The residual stream for rows of the embedding table.
     fn embed(&self, rows: DeviceRows) -> DeviceRows;
@@ -85,6 +98,17 @@ pub trait Decoder: Send {
             ([], _) => self.adapted_mix(layer, residual, cache, slot, spans, adapted),
             _ => self.recurrent_mix(layer, residual, cache, slot, states),
         }
+    }
+
+    /// Like [`mix`](Self::mix), for a layer without a mixer. `None` if the decoder does not support such layers.
+    #[doc(hidden)]
+    fn skip_mixer(
+        &self,
+        _layer: usize,
+        _residual: &DeviceRows,
+        _adapted: &[AdaptedRows<'_>],
+    ) -> Option<[DeviceRows; 2]> {
+        None
     }
 
     /// The router's logits, `[n, experts]`, for a layer with experts.

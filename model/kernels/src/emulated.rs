@@ -259,6 +259,10 @@ impl Kernels for EmulatedKernels {
         self.cpu.group_norm(x, weight, run, eps)
     }
 
+    fn layer_norm(&mut self, x: &Rows<Self>, weight: &Vec<f32>, bias: &Vec<f32>, eps: f32) -> Rows<Self> {
+        self.cpu.layer_norm(x, weight, bias, eps)
+    }
+
     fn rotate(&mut self, x: Rows<Self>, how: Rotation<'_, Vec<f32>>) -> Rows<Self> {
         self.cpu.rotate(x, how)
     }

@@ -63,7 +63,8 @@ pub fn is_batch_invariant(class: &str) -> bool {
     !class.starts_with("burn")
 }
 
-/// The three matrices of a gated feed-forward block: `down(activation(gate(x), up(x)))`, by default SwiGLU.
+/// The three matrices of a gated feed-forward block: `down(activation(gate(x), up(x)))`, by default SwiGLU. In an
+/// ungated block, `gate` has no rows.
 #[derive(Clone, Debug)]
 pub struct Gated<M> {
     pub gate: M,

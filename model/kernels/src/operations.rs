@@ -179,7 +179,7 @@ macro_rules! operations {
             /// Gated DeltaNet between its input and output projections: convolution, delta rule and gated norm. Takes
             /// the projections `qkv [n, channels]`, `z [n, value_heads * value_dim]`, `b` and `a [n, value_heads]` of
             /// the rows of `spans`. The result has the shape of `z`, and is bit-identical however a sequence is split
-            /// into spans.
+            /// into spans. Other recurrences are variants of [`Rule`](crate::recurrent::Rule).
             fn delta_net(
                 self: &mut Self,
                 _cache: &mut handle![Cache],
@@ -217,8 +217,8 @@ macro_rules! operations {
                 $crate::operations::unsupported("import_pages")
             };
 
-            /// Whether the device has the operations below, and DeltaNet's sigmoid gate. Layers with several residual
-            /// streams, an indexer or compressed attention are refused at load otherwise.
+            /// Whether the device has the operations below, DeltaNet's sigmoid gate and other rules, ungated experts,
+            /// and attention without rotation. Layers that need any of these are refused at load otherwise.
             #[doc(hidden)]
             fn has_stream_operations(self: &Self) -> bool {
                 false
@@ -234,6 +234,27 @@ macro_rules! operations {
                 _eps: f32
             ) -> handle![Rows] {
                 $crate::operations::unsupported("group_norm")
+            };
+
+            /// Concatenates the rows of three tensors: `[n, a]`, `[n, b]` and `[n, c]` give `[n, a + b + c]`.
+            #[doc(hidden)]
+            fn join_columns(self: &mut Self, parts: [handle![Rows]; 3]) -> handle![Rows] {
+                let n = parts[0].dims()[0];
+                let parts = parts.map(|part| (part.dims()[1], self.download(part)));
+                let runs = (0..n).flat_map(|row| parts.iter().map(move |(width, all)| &all[row * width..][..*width]));
+                self.upload(runs.collect::<Vec<_>>().concat(), parts.iter().map(|(width, _)| width).sum())
+            };
+
+            /// Layer norm of each row of `x`.
+            #[doc(hidden)]
+            fn layer_norm(
+                self: &mut Self,
+                _x: &handle![Rows],
+                _weight: &handle![Vector],
+                _bias: &handle![Vector],
+                _eps: f32
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("layer_norm")
             };
 
             /// Norms and rotates the heads of `x [n, heads * head_dim]`.
@@ -287,7 +308,7 @@ macro_rules! operations {
                 $crate::operations::unsupported("top_groups")
             };
 
-            /// Like `attend`, with one softmax over the stored rows that `groups` selects. Values are as wide as keys.
+            /// Like `attend`, with one softmax over the stored rows that `groups` selects.
             #[doc(hidden)]
             fn attend_groups(
                 self: &mut Self,

@@ -80,6 +80,32 @@ impl StateSpan {
 /// Added to the sum of squares when queries and keys are scaled to unit length.
 pub const L2_EPS: f32 = 1e-6;
 
+/// The update of a head's state `S [key_dim, value_dim]` by one row. With `t = a + step_bias`, the state first decays by
+/// `exp(decay[head] * softplus(t))`.
+#[non_exhaustive]
+pub enum Rule<'a, V> {
+    /// The gated delta rule.
+    Delta,
+    /// Kimi delta attention: the delta rule with a decay for each row of `S`. `a` and `step_bias` have `value_heads *
+    /// key_dim` columns. With a `lower_bound`, the decay is `exp(lower_bound * sigmoid(-decay[head] * t))`.
+    ChannelDelta { lower_bound: Option<f32> },
+    /// Mamba-2, whose `C`, `B` and `x` are the queries, keys and values, and whose groups are the key heads. `b` is
+    /// unused, and queries and keys are not normalized.
+    ///
+    /// ```text
+    /// S = S + outer(k, softplus(t) * v)
+    /// y = (transpose(S) q + skip[head] * v) * silu(z)
+    /// ```
+    ///
+    /// `y` is then normed in `key_heads` equal runs, and `norm` has a weight for each of its columns.
+    StateSpace {
+        /// Added to the convolution before its SiLU, `[channels]`.
+        convolution_bias: &'a V,
+        /// `D`, `[value_heads]`.
+        skip: &'a V,
+    },
+}
+
 /// The small weights of a gated DeltaNet layer.
 #[non_exhaustive]
 pub struct DeltaNet<'a, V> {
@@ -96,11 +122,12 @@ pub struct DeltaNet<'a, V> {
     pub tiled: bool,
     /// Whether the output is multiplied by `sigmoid(z)` instead of `silu(z)`.
     pub sigmoid_gate: bool,
+    pub rule: Rule<'a, V>,
 }
 
 impl<'a, V> DeltaNet<'a, V> {
     pub fn new([convolution, decay, step_bias, norm]: [&'a V; 4], eps: f32, tiled: bool) -> Self {
-        Self { convolution, decay, step_bias, norm, eps, tiled, sigmoid_gate: false }
+        Self { convolution, decay, step_bias, norm, eps, tiled, sigmoid_gate: false, rule: Rule::Delta }
     }
 
     /// The vectors, in the order that [`new`](Self::new) takes.

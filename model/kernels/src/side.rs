@@ -39,14 +39,17 @@ pub struct SideShape {
 }
 
 impl SideShape {
+    /// Whether `pool` needs a cache of inputs. The normed key of a single token is stored directly.
+    pub fn keeps_inputs(pool: Pool) -> bool {
+        !pool.token_norm || pool.block > 1
+    }
+
     /// The side caches of `layer`.
     pub fn of_layer(layer: &LayerSpec) -> Vec<Self> {
         let inputs = |side, width, window| Self { side, width, ratio: 1, window: Some(window) };
         let pooled = |pool: Pool, side, from| {
-            [
-                Self { side, width: pool.width, ratio: pool.block, window: None },
-                inputs(from, pool.input_width(), pool.span()),
-            ]
+            let inputs = Self::keeps_inputs(pool).then(|| inputs(from, pool.input_width(), pool.span()));
+            [Self { side, width: pool.width, ratio: pool.block, window: None }].into_iter().chain(inputs)
         };
         let attended = layer.compressed().and_then(|attention| attention.pool);
         let attended = attended.map(|pool| pooled(pool, Side::Compressed, Side::CompressorInputs));

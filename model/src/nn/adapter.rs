@@ -137,8 +137,12 @@ impl Layer {
         trunk.output = pairs.remove(&Role::Output);
         trunk.block = Some(Gated { gate, up, down }).filter(has_pairs);
         trunk.others = pairs;
+        let is_gated = spec.layers()[index].activation.is_gated();
         let experts = layer.experts.iter().filter_map(|(index, expert)| {
-            let [gate, up] = expert.gate_up.as_ref().map_or([None, None], |lora| split(lora).map(Some));
+            let [gate, up] = match &expert.gate_up {
+                Some(lora) if is_gated => split(lora).map(Some),
+                up => [None, pack(up.as_ref())],
+            };
             let block = Gated { gate, up, down: pack(expert.down.as_ref()) };
             has_pairs(&block).then(|| (*index, Arc::new(block)))
         });

@@ -148,6 +148,8 @@ pub struct Batch {
     pub(crate) stream: Stream,
     /// The rows' n-gram embeddings, for each layer with a table.
     pub(super) ngrams: BTreeMap<usize, DeviceRows>,
+    /// The groups that an indexer chose, while later layers reuse them.
+    pub(super) selection: Option<DeviceRows>,
     /// A host copy of `stream.input`, if it has been read back.
     pub(super) normed_values: Option<Vec<f32>>,
     /// Whether the host will read `stream.input` after the last layer.
@@ -188,6 +190,7 @@ impl Batch {
             layer,
             stream,
             ngrams: BTreeMap::new(),
+            selection: None,
             normed_values,
             wants_final_rows: false,
             on_device,

@@ -15,7 +15,7 @@ use std::{iter::repeat_n, ops::Range};
 use coel_common::internal::WHOLE_ROWS_MAX;
 use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, internal::Paged};
 use coel_weights::{
-    config::{Experts, Shared},
+    config::{Experts, Mixer, Shared},
     layout,
     memory::ReadError,
 };
@@ -146,7 +146,7 @@ impl ForwardContext<'_> {
         let weighted = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
         let weighted = held.iter().flat_map(|(_, group)| &group.pairs).map(weighted).collect();
         let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.stream.input, &work, &terms));
-        let sums = ExpertSums::new(batch.steps.clone(), self.trunk.config.hidden_size);
+        let sums = ExpertSums::new(batch.steps.clone(), self.trunk.spec.expert_row_width());
         PendingOutputs { values, pairs: weighted, shared, sums }
     }
 
@@ -164,7 +164,7 @@ impl ForwardContext<'_> {
         }
         let on_host = |route: &&Route| outputs.launched.as_ref().is_none_or(|launched| !launched.has(route.expert));
         let (expected, sums) = (batch.routes.iter().flatten().filter(on_host).count(), &outputs.sums);
-        let is_whole = sums.rows() == batch.routes.len() && sums.width() == self.trunk.config.hidden_size;
+        let is_whole = sums.rows() == batch.routes.len() && sums.width() == self.trunk.spec.expert_row_width();
         if !is_whole || sums.added() != expected {
             return Err(DecodeError::Outputs { expected, found: sums.added() });
         }
@@ -218,15 +218,23 @@ impl ForwardContext<'_> {
         Some(self.trunk.blocks.enter(self.kernels, batch.layer, residual))
     }
 
-    fn mix_sequences(&mut self, batch: &Batch) -> Stream {
-        let Batch { layer, chunks, windows, angles, journals, stream, .. } = batch;
+    fn mix_sequences(&mut self, batch: &mut Batch) -> Stream {
         let with_deepstack = self.add_deepstack(batch);
+        let Batch { layer, chunks, windows, angles, journals, stream, selection, .. } = batch;
         let (stream, images) = (with_deepstack.as_ref().unwrap_or(stream), &batch.images.layouts);
         let (adapted, ngrams) = (&batch.adapters.of_layer(*layer), batch.ngrams.get(layer));
-        self.cache.with_layer(*layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
-            let of = Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams, images };
+        if self.trunk.spec.layers()[*layer].mixer == Mixer::None {
+            return self.trunk.blocks.skip_mixer(self.kernels, *layer, stream, adapted);
+        }
+        let mixed = self.cache.with_layer(*layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
+            let of =
+                Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams, images, selection };
             self.trunk.blocks.mix(self.kernels, *layer, stream, of)
-        })
+        });
+        if self.trunk.spec.can_cut_before(*layer + 1) {
+            *selection = None;
+        }
+        mixed
     }
 
     /// Replays the journaled `positions` in all recurrent layers, reading the first of `slots` and writing the second.

@@ -149,6 +149,10 @@ impl CachePlan {
                         DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
                     Group::Recurrent(StateShape::new(0, self.state_slots, delta))
                 }
+                Mixer::None => {
+                    of_layers.push(Vec::new());
+                    continue;
+                }
                 mixer => unreachable!("no cache is defined for {mixer:?}"),
             };
             let sides = SideShape::of_layer(layer).into_iter().map(|side| {
@@ -306,6 +310,6 @@ impl KvCache {
                 _ => main = Some(paged),
             }
         }
-        work(main.expect("every layer has a main cache"), sides)
+        work(main.expect("every mixer has a main cache"), sides)
     }
 }

@@ -94,6 +94,7 @@ impl ForwardContext<'_> {
         let mut ahead = Batch::new(chunks, batch.windows.clone(), batch.angles.clone(), batch.layer + 1, stream);
         (ahead.adapters, ahead.journals) = (batch.adapters.clone(), batch.journals.clone());
         (ahead.ngrams, ahead.images) = (batch.ngrams.clone(), batch.images.clone());
+        ahead.selection = batch.selection.clone();
         self.compute_layers(&mut ahead);
         ahead
     }

@@ -189,7 +189,7 @@ impl Mtp {
         if let Some(routes) = block.route_on(kernels, stream, None) {
             let held = Vec::from_iter(self.experts.iter().map(Some));
             let outputs = block.launch(kernels, self.layer, stream, &routes, &held, &[]);
-            return Some(self.blocks.add_up(kernels, self.layer, stream, &outputs, None));
+            return Some(self.blocks.add_up(kernels, self.layer, stream, &outputs, None, &[]));
         }
         let scores = self.blocks.scores(kernels, self.layer, stream);
         let mut scores = kernels.download(scores);
@@ -244,7 +244,18 @@ impl Mtp {
             work(
                 &self.blocks,
                 self.layer,
-                Sequences { cache, slot, spans, angles, adapted: &[], journals: &[], sides, ngrams: None, images },
+                Sequences {
+                    cache,
+                    slot,
+                    spans,
+                    angles,
+                    adapted: &[],
+                    journals: &[],
+                    sides,
+                    ngrams: None,
+                    images,
+                    selection: &mut None,
+                },
             )
         })
     }

@@ -129,6 +129,7 @@ impl ForwardContext<'_> {
 
     fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> Stream {
         let fused = self.trunk.blocks.fused().expect("only fused blocks route on the device");
-        fused.add_up(self.kernels, batch.layer, &batch.stream, &launched.outputs, others)
+        let adapted = batch.adapters.of_layer(batch.layer);
+        fused.add_up(self.kernels, batch.layer, &batch.stream, &launched.outputs, others, &adapted)
     }
 }

@@ -112,7 +112,7 @@ impl ForwardContext<'_> {
 
     /// Runs one tile up to its next experts. Returns the tile if it has passed the last layer instead.
     pub(crate) fn advance_tile(&mut self, tiles: &mut Tiles) -> Option<Batch> {
-        let d = self.trunk.config.hidden_size;
+        let d = self.trunk.spec.expert_row_width();
         let mut batch = tiles.entered.pop_front().or_else(|| {
             let Routed { mut batch, input, sums } = tiles.current.pop_front()?;
             batch.stream.input = self.kernels.upload(input, d);
@@ -139,7 +139,7 @@ impl ForwardContext<'_> {
         tiles: &mut Tiles,
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
     ) -> Result<(), u16> {
-        let (d, tile_rows) = (self.trunk.config.hidden_size, tiles.current[0].sums.rows());
+        let (d, tile_rows) = (self.trunk.spec.expert_row_width(), tiles.current[0].sums.rows());
         // Each pair has its own input row here, so half of a tile's pairs fill the buffers.
         let groups = tiles.take_groups(TILE_ROWS * self.trunk.config.num_experts_per_tok / 2);
         let pairs = groups.iter().flat_map(|group| &group.pairs);

@@ -72,6 +72,10 @@ impl Trunk {
                 format!("{range:?} is not a range of the model's {layers} layers"),
             );
         }
+        if !spec.can_cut_before(range.start) {
+            let why = format!("a stage cannot start at layer {}, which reuses an earlier layer's indexer", range.start);
+            return refuse(io::ErrorKind::InvalidInput, why);
+        }
         let config = spec.config().clone();
         refuse_unused(tensors, &needed_tensors(spec, range.clone()))?;
         let embed = (range.start == 0).then(|| tensors.weight(layout::EMBED, [config.vocab_size, config.hidden_size]));
@@ -151,7 +155,7 @@ pub fn expert_weights(config: &ModelConfig, id: ExpertId, tensors: &Tensors) -> 
 pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
     let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
-    if !gate.is_mapped() {
+    if !up.is_mapped() {
         // The weights were copied, so release the source pages, which would otherwise stay resident too.
         tensors.release();
     }

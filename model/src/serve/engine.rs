@@ -539,8 +539,8 @@ impl Engine {
         self.queue.state.set_pipeline_depth(stages);
     }
 
-    /// Runs experts of one layer on `rows`, `[n, hidden_size]`. Each call is `(expert, row indices)`, and yields one
-    /// output row per index, in call order. All arguments are validated.
+    /// Runs experts of one layer on `rows`, `[n, expert_row_width]`. Each call is `(expert, row indices)`, and yields
+    /// one output row per index, in call order. All arguments are validated.
     pub async fn run_experts(
         &self,
         layer: u16,
@@ -565,8 +565,9 @@ impl Engine {
         adapters: &[RowAdapter],
     ) -> Result<Summed, EngineError> {
         let ExpertCall { layer, hidden, rows, routes, steps } = call;
-        if hidden != self.config().hidden_size || [routes.len(), steps.len()] != [rows.len() / hidden; 2] {
-            let (count, expected) = (steps.len(), self.config().hidden_size);
+        let expected = self.queue.state.spec.expert_row_width();
+        if hidden != expected || [routes.len(), steps.len()] != [rows.len() / hidden; 2] {
+            let count = steps.len();
             return Err(EngineError::Call(format!(
                 "got {count} rows of {hidden} values; each row needs {expected} values, a list of routes and a step"
             )));
@@ -622,7 +623,7 @@ impl Engine {
 
     fn check_call(&self, layer: u16, rows: &[f32], calls: &[(u16, Vec<u32>)]) -> Result<(), EngineError> {
         let config = self.config();
-        let (hidden, rows_max) = (config.hidden_size, self.queue.state.whole_rows_max());
+        let (hidden, rows_max) = (self.queue.state.spec.expert_row_width(), self.queue.state.whole_rows_max());
         let malformed = |why: String| Err(EngineError::Call(why));
         if !rows.len().is_multiple_of(hidden) {
             return malformed(format!("{} values are not a whole number of rows of {hidden}", rows.len()));

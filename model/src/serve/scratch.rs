@@ -3,7 +3,7 @@
 
 use coel_gpu::pools::Pools;
 use coel_weights::{
-    config::{FeedForward, Mixer, ModelSpec},
+    config::{FeedForward, Mixer, ModelSpec, Recurrence},
     layout,
 };
 
@@ -97,7 +97,8 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     buffers.extend([per_row(2 * width), input(width), per_row(outputs * config.hidden_size)]);
     buffers.push(floats(LOGIT_ROWS * config.vocab_size));
     let recurrent = spec.layers().iter().filter_map(|layer| layer.delta_net());
-    buffers.extend(recurrent.map(|net| floats(JOURNAL_ROWS * (net.conv_width() + net.value_width()))));
+    buffers
+        .extend(recurrent.map(|net| floats(JOURNAL_ROWS * (net.conv_width() + net.value_width() + net.decay_width()))));
     let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
     let partial = |heads: usize, kv_heads: usize, values: usize| {
         // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
@@ -132,6 +133,9 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         Mixer::DeltaNet(net) => {
             buffers.extend([per_row(net.conv_width() + net.value_width()); 2]);
             buffers.extend([input(net.value_width()); 2]);
+            if matches!(net.recurrence, Recurrence::ChannelDelta { .. }) {
+                buffers.extend([net.conv_width(), net.decay_width(), net.decay_width()].map(per_row));
+            }
         }
         _ => {}
     }

@@ -260,11 +260,11 @@ fn measure(
     source: &mut dyn SurveySource,
     Calibration { survey, gate_energy, .. }: &mut Calibration,
 ) -> Result<Vec<LayerOutputs>, SurveyError> {
-    let (d, surveyed) = (spec.config().hidden_size, batches.len() - wires.len());
+    let (d, surveyed) = (spec.expert_row_width(), batches.len() - wires.len());
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
     calls[surveyed..].iter_mut().zip(&mut *wires).for_each(|(call, wire)| wire.send(call, spec));
-    // Use the mean energy per residual stream, since an output is added to each stream.
-    let per_stream = |row: &[f32]| energy(row) / (row.len() / d) as f64;
+    // Use the residual's mean energy per `d` values, since an output is spread over all of it.
+    let per_stream = |row: &[f32]| energy(row) / (row.len() as f64 / d as f64);
     let energies = batches[..surveyed]
         .iter()
         .map(|batch| context.residual(batch).chunks_exact(spec.residual_width()).map(per_stream).collect());

@@ -108,7 +108,18 @@ fn the_newer_families_match_transformers_with_a_third_on_the_gpu() {
     if gpu().is_none() {
         return;
     }
-    for name in ["qwen3-next", "qwen3-vl-moe", "kimi-k2", "minimax-m2", "qwen4-exp", "deepseek-v4"] {
+    for name in [
+        "qwen3-next",
+        "qwen3-vl-moe",
+        "kimi-k2",
+        "minimax-m2",
+        "qwen4-exp",
+        "deepseek-v4",
+        "nemotron-h",
+        "nemotron-h-latent",
+        "glm-moe-dsa",
+        "glm5-next",
+    ] {
         let dir = family(name);
         let checkpoint = Checkpoint::open(&dir).unwrap();
         let expert_bytes = LocalModel::open(&dir, Device::Cpu).unwrap().engine.memory().expert_bytes;

@@ -140,7 +140,7 @@ fn every_family_rolls_drafts_back_on_one_engine_and_on_stages() {
 
 #[test]
 fn sessions_with_drafts_share_batches() {
-    for name in ["qwen3_5-moe", "gemma4", "qwen4-exp", "deepseek-v4"] {
+    for name in ["qwen3_5-moe", "gemma4", "qwen4-exp", "deepseek-v4", "nemotron-h", "glm-moe-dsa", "glm5-next"] {
         let engines = &[whole(&open(name))];
         let reference = &Reference::new(name, &engines[0]);
         thread::scope(|scope| (0..3).for_each(|seed| _ = scope.spawn(move || reference.decode(engines, seed))));
@@ -149,7 +149,14 @@ fn sessions_with_drafts_share_batches() {
 
 #[test]
 fn drafts_survive_the_loss_of_their_pages_and_leave_a_cached_prefix() {
-    for (name, cached) in [("qwen3_5-moe", 36), ("mixtral-window", 40), ("qwen4-exp", 36), ("deepseek-v4", 40)] {
+    for (name, cached) in [
+        ("qwen3_5-moe", 36),
+        ("mixtral-window", 40),
+        ("qwen4-exp", 36),
+        ("deepseek-v4", 40),
+        ("nemotron-h", 36),
+        ("glm-moe-dsa", 40),
+    ] {
         let engine = whole(&open(name));
         let Reference { tokens, logits, .. } = Reference::new(name, &engine);
         let mut session = engine.open_session(LENGTH).unwrap();
@@ -195,9 +202,21 @@ impl ExpertSource for Peer {
 /// To prefetch experts, lookahead runs the next layer on incomplete rows. Those rows must not stay in the journal.
 #[test]
 fn drafts_work_with_experts_on_disk_and_on_a_peer() {
-    ["qwen3_5-moe", "qwen3-next", "qwen3-vl-moe", "kimi-k2", "minimax-m2", "qwen4-exp", "deepseek-v4"]
-        .into_iter()
-        .for_each(check_offloaded);
+    [
+        "qwen3_5-moe",
+        "qwen3-next",
+        "qwen3-vl-moe",
+        "kimi-k2",
+        "minimax-m2",
+        "qwen4-exp",
+        "deepseek-v4",
+        "nemotron-h",
+        "nemotron-h-latent",
+        "glm-moe-dsa",
+        "glm5-next",
+    ]
+    .into_iter()
+    .for_each(check_offloaded);
 }
 
 fn check_offloaded(name: &str) {

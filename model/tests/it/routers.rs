@@ -119,6 +119,9 @@ fn packed_and_biased_experts_on_disk_have_the_same_bits_and_are_predicted() {
         "quantized/deepseek-v4-fp4",
         "quantized/kimi-k2-int4",
         "families/qwen3-vl-moe",
+        "families/nemotron-h",
+        "families/nemotron-h-latent",
+        "families/glm-moe-dsa",
         "families/deepseek-v4",
         "gguf/gemma4.gguf",
     ] {

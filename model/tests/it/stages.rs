@@ -106,7 +106,13 @@ fn open(name: &str) -> Checkpoint {
 }
 
 pub fn every_boundary(checkpoint: &Checkpoint) -> Vec<usize> {
-    (1..checkpoint.spec().layers().len()).collect()
+    (1..checkpoint.spec().layers().len()).filter(|layer| checkpoint.spec().can_cut_before(*layer)).collect()
+}
+
+#[test]
+fn a_stage_cannot_start_at_a_layer_that_reuses_an_indexer() {
+    let checkpoint = open("glm-moe-dsa");
+    check_refused(block_on(start(&checkpoint, 2..4).unwrap().load_checkpoint(&checkpoint)), "cannot start at layer 2");
 }
 
 #[test]
@@ -144,7 +150,7 @@ fn a_chain_on_a_gpu_is_bit_identical_to_one_engine() {
 
 #[test]
 fn the_executors_can_share_a_chain() {
-    for name in ["granite-moe", "qwen4-exp", "deepseek-v4"] {
+    for name in ["granite-moe", "qwen4-exp", "deepseek-v4", "nemotron-h-latent", "glm5-next"] {
         let checkpoint = open(name);
         let expected = Chain::new(&checkpoint, &[], 256).converse(1);
         let largest = expected.iter().fold(0.0f32, |most, logit| most.max(logit.abs()));
@@ -286,7 +292,17 @@ fn a_single_row_reports_the_routes_of_its_stage() {
 
 #[test]
 fn a_range_is_loaded_from_the_blobs_of_its_parts() {
-    let names = ["granite-moe", "mixtral", "llama", "qwen2-moe-windows", "qwen4-exp", "deepseek-v4"];
+    let names = [
+        "granite-moe",
+        "mixtral",
+        "llama",
+        "qwen2-moe-windows",
+        "qwen4-exp",
+        "deepseek-v4",
+        "nemotron-h-latent",
+        "deepseek-v32",
+        "glm5-next",
+    ];
     let tied = names.map(|name| {
         let checkpoint = open(name);
         let engines = (0..checkpoint.spec().layers().len()).map(|layer| {

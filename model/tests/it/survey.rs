@@ -98,8 +98,8 @@ fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
 }
 
 #[test]
-fn models_with_several_streams_are_calibrated_on_the_routes_of_an_engine() {
-    for name in ["qwen4-exp", "deepseek-v4", "../quantized/deepseek-v4-fp4"] {
+fn models_with_several_streams_or_latent_experts_are_calibrated_on_the_routes_of_an_engine() {
+    for name in ["qwen4-exp", "deepseek-v4", "nemotron-h-latent", "glm5-next-shared", "../quantized/deepseek-v4-fp4"] {
         let checkpoint = Checkpoint::open(&family(name)).unwrap();
         let (spec, tokens) = (checkpoint.spec(), &tokens(&checkpoint)[..50]);
         let found = Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 1, &mut Slicing::of(&checkpoint))

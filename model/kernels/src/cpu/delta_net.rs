@@ -1,4 +1,4 @@
-//! Gated DeltaNet in its recurrent form, and the pool of its state.
+//! Gated DeltaNet, Kimi delta attention and Mamba-2 in their recurrent form, and the pool of their state.
 //!
 //! A unit of work is one value head of one span. It convolves the head's inputs, then updates the state for all rows,
 //! one strip of columns at a time so that the strip stays in the L1 cache. Columns are independent and each is summed
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     math,
-    recurrent::{DeltaNet, DeltaShape, L2_EPS, StateShape, StateSpan},
+    recurrent::{DeltaNet, DeltaShape, L2_EPS, Rule, StateShape, StateSpan},
 };
 
 /// SIMD vectors per row of a strip. With a `key_dim` of 128, a strip takes 16 KiB.
@@ -75,6 +75,10 @@ impl StatePool {
         index * bytes..(index + 1) * bytes
     }
 
+    pub(super) fn key_heads(&self) -> usize {
+        self.shape.delta.key_heads
+    }
+
     pub(super) fn export(&self, layer: usize, slots: &[u32]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(slots.len() * self.exported_bytes());
         for &slot in slots {
@@ -109,7 +113,7 @@ impl StatePool {
 /// One thread's buffers; kept between calls.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// The head's convolved query, key and padded value, for each row.
+    /// The head's [`Row`]s, with whole padded values.
     inputs: Vec<Line>,
     gates: Vec<Gates>,
     /// The delta rule's outputs, `[rows, padded value_dim]`.
@@ -119,7 +123,9 @@ pub(super) struct Scratch {
 /// The scalars of one row and head.
 #[derive(Clone, Copy, Debug)]
 struct Gates {
+    /// 1 if each key channel has its own decay.
     decay: f32,
+    /// The strength of the write, which is the time step in Mamba-2.
     beta: f32,
     /// The dot product of the query and the key.
     overlap: f32,
@@ -137,7 +143,7 @@ struct Unit<'a> {
 }
 
 /// Runs the rows of `spans` through layer `layer` of `states`. Returns `[n, value_heads * value_dim]`. `scratch` has
-/// one entry per thread.
+/// one entry per thread. Mamba-2's norm spans several heads, and is left to the caller.
 #[allow(clippy::too_many_arguments)]
 pub(super) fn delta_net(
     pool: &mut Pool,
@@ -151,7 +157,8 @@ pub(super) fn delta_net(
 ) -> Vec<f32> {
     let StateShape { layers, slots, delta: shape } = states.shape;
     let DeltaShape { value_heads: heads, value_dim, .. } = shape;
-    let widths = [shape.channels(), heads * value_dim, heads, heads];
+    let decays = if matches!(weights.rule, Rule::ChannelDelta { .. }) { heads * shape.key_dim } else { heads };
+    let widths = [shape.channels(), heads * value_dim, heads, decays];
     let n: usize = spans.iter().map(|span| span.rows).sum();
     assert!(layer < layers && rows.map(<[f32]>::len) == widths.map(|width| n * width));
     for (index, span) in spans.iter().enumerate() {
@@ -252,6 +259,26 @@ impl Unit<'_> {
                 rest.iter_mut().zip(x).zip(weights).for_each(|((out, x), weight)| *out += x * weight);
             }
         }
+        if let Rule::StateSpace { convolution_bias, .. } = self.weights.rule {
+            out.iter_mut().zip(&convolution_bias[first..]).for_each(|(out, bias)| *out += bias);
+        }
+    }
+
+    /// Computes the decay of each key channel at `row`.
+    #[inline(always)]
+    fn channel_decays(&self, row: usize, lower_bound: Option<f32>, out: &mut [f32]) {
+        let (rate, biases, first) = (self.weights.decay[self.head], self.weights.step_bias, self.head * out.len());
+        prefetch(self.rows[3], (row + ROWS_AHEAD) * biases.len() + first, out.len());
+        let channels = out.iter_mut().zip(&self.rows[3][row * biases.len() + first..]).zip(&biases[first..]);
+        if let Some(bound) = lower_bound {
+            for ((out, a), bias) in channels {
+                *out = math::exp(bound * math::sigmoid(-rate * (a + bias)));
+            }
+        } else {
+            for ((out, a), bias) in channels {
+                *out = math::exp(rate * math::softplus(a + bias));
+            }
+        }
     }
 }
 
@@ -283,11 +310,13 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     let DeltaShape { key_heads, value_heads: heads, key_dim, value_dim, .. } = shape;
     let (rows, key_head, padded) = (b.len() / heads, weights.key_head(shape, head), value_dim.next_multiple_of(STRIP));
     let Scratch { inputs, gates, outputs } = scratch;
-    let len = rows * (2 * key_dim + padded);
-    let inputs = &mut Line::values(Line::grow(inputs, len.div_ceil(LANES)))[..len];
+    let convolved = 2 * key_dim + padded;
+    let stride = convolved + if matches!(weights.rule, Rule::ChannelDelta { .. }) { 2 * key_dim } else { 0 };
+    let inputs = &mut Line::values(Line::grow(inputs, (rows * stride).div_ceil(LANES)))[..rows * stride];
     outputs.resize(rows * padded, 0.0);
     gates.clear();
-    for (row, inputs) in inputs.chunks_exact_mut(2 * key_dim + padded).enumerate() {
+    for (row, inputs) in inputs.chunks_exact_mut(stride).enumerate() {
+        let (inputs, by_channel) = inputs.split_at_mut(convolved);
         let firsts = [key_head * key_dim, (key_heads + key_head) * key_dim, 2 * key_heads * key_dim + head * value_dim];
         for (part, len) in [key_dim, key_dim, value_dim].into_iter().enumerate() {
             // SAFETY: the caller enables the instruction set of `V`.
@@ -296,46 +325,48 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
         inputs[2 * key_dim + value_dim..].fill(0.0);
         inputs.iter_mut().for_each(|value| *value = math::silu(*value));
         let (q, k) = inputs[..2 * key_dim].split_at_mut(key_dim);
-        for (values, length) in [(&mut *q, 1.0 / (key_dim as f32).sqrt()), (&mut *k, 1.0)] {
-            // SAFETY: the caller enables the instruction set of `V`.
-            let scale = length / (unsafe { dot::<V>(values, values) } + L2_EPS).sqrt();
-            values.iter_mut().for_each(|value| *value *= scale);
-        }
-        let step = math::softplus(a[row * heads + head] + weights.step_bias[head]);
-        let (decay, beta) = (math::exp(weights.decay[head] * step), math::sigmoid(b[row * heads + head]));
-        // SAFETY: as above.
-        gates.push(Gates { decay, beta, overlap: unsafe { dot::<V>(q, k) } });
-    }
-    for (index, strip) in after.chunks_exact_mut(key_dim * STRIP).enumerate() {
-        let from = before.map(|(_, matrix)| &matrix[index * strip.len()..][..strip.len()]);
-        if from.is_none() {
-            strip.fill(0.0);
-        }
-        let row = |row: usize| {
-            let inputs = &inputs[row * (2 * key_dim + padded)..];
-            [&inputs[..key_dim], &inputs[key_dim..][..key_dim], &inputs[2 * key_dim + index * STRIP..][..STRIP]]
-        };
-        let to = strip.as_mut_ptr();
-        let mut from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
-        // SAFETY: as above. Both strips have `key_dim` rows.
-        unsafe {
-            let mut products = pass::<V, VECTORS>(from, to, key_dim, None, Some(row(0)));
-            for (at, gates) in gates.iter().enumerate() {
-                let update =
-                    Some(products.output(row(at), *gates, &mut outputs[at * padded + index * STRIP..][..STRIP]));
-                products = match at + 1 < rows {
-                    true if C > VECTORS => pass::<V, VECTORS>(from, to, key_dim, update, Some(row(at + 1))),
-                    // Narrower registers do not hold the sums and the update of a whole strip.
-                    true => pass::<V, 1>(from, to, key_dim, update, Some(row(at + 1))),
-                    false => pass::<V, VECTORS>(from, to, key_dim, update, None),
-                };
-                from = to;
+        let is_delta = !matches!(weights.rule, Rule::StateSpace { .. });
+        if is_delta {
+            for (values, length) in [(&mut *q, 1.0 / (key_dim as f32).sqrt()), (&mut *k, 1.0)] {
+                // SAFETY: the caller enables the instruction set of `V`.
+                let scale = length / (unsafe { dot::<V>(values, values) } + L2_EPS).sqrt();
+                values.iter_mut().for_each(|value| *value *= scale);
             }
+        }
+        // SAFETY: as above.
+        let (overlap, beta) = (unsafe { dot::<V>(q, k) }, math::sigmoid(b[row * heads + head]));
+        gates.push(if let Rule::ChannelDelta { lower_bound } = weights.rule {
+            let (written, decays) = by_channel.split_at_mut(key_dim);
+            written.copy_from_slice(k);
+            unit.channel_decays(row, lower_bound, decays);
+            for ((q, k), decay) in q.iter_mut().zip(k).zip(&*decays) {
+                (*q, *k) = (*q * decay, *k * decay);
+            }
+            Gates { decay: 1.0, beta, overlap }
+        } else {
+            let step = math::softplus(a[row * heads + head] + weights.step_bias[head]);
+            Gates { decay: math::exp(weights.decay[head] * step), beta: if is_delta { beta } else { step }, overlap }
+        });
+    }
+    let before = before.map(|(_, matrix)| matrix);
+    // SAFETY: as above.
+    unsafe {
+        match weights.rule {
+            Rule::Delta => scan::<V, C, DELTA>(key_dim, inputs, gates, before, after, outputs),
+            Rule::ChannelDelta { .. } => scan::<V, C, CHANNEL_DELTA>(key_dim, inputs, gates, before, after, outputs),
+            Rule::StateSpace { .. } => scan::<V, C, STATE_SPACE>(key_dim, inputs, gates, before, after, outputs),
         }
     }
     for (row, out) in outputs.chunks_exact_mut(padded).enumerate() {
         let (out, first) = (&mut out[..value_dim], (row * heads + head) * value_dim);
         prefetch(z, first + ROWS_AHEAD * heads * value_dim, value_dim);
+        if let Rule::StateSpace { skip, .. } = weights.rule {
+            let skip = skip[head];
+            for ((out, v), z) in out.iter_mut().zip(&inputs[row * stride + 2 * key_dim..]).zip(&z[first..]) {
+                *out = (*out + skip * v) * math::silu(*z);
+            }
+            continue;
+        }
         // SAFETY: as above.
         let scale = 1.0 / (unsafe { dot::<V>(out, out) } / value_dim as f32 + weights.eps).sqrt();
         for ((out, weight), z) in out.iter_mut().zip(weights.norm).zip(&z[first..]) {
@@ -344,10 +375,70 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// A row's query and key, and its value's columns in a strip.
-type Row<'a> = [&'a [f32]; 3];
+/// The variants of [`Rule`], as const generic arguments.
+const DELTA: u8 = 0;
+const CHANNEL_DELTA: u8 = 1;
+const STATE_SPACE: u8 = 2;
 
-/// `k^T S` and `q^T S` for one row and a strip of the state `S` before it.
+/// Takes a head's state matrix through the rows of `inputs`, from `before` to `after`.
+#[inline(always)]
+unsafe fn scan<V: Lanes, const C: usize, const RULE: u8>(
+    key_dim: usize,
+    inputs: &[f32],
+    gates: &[Gates],
+    before: Option<&[f32]>,
+    after: &mut [f32],
+    outputs: &mut [f32],
+) {
+    let (rows, stride, padded) = (gates.len(), inputs.len() / gates.len(), outputs.len() / gates.len());
+    for (index, strip) in after.chunks_exact_mut(key_dim * STRIP).enumerate() {
+        let from = before.map(|matrix| &matrix[index * strip.len()..][..strip.len()]);
+        if from.is_none() {
+            strip.fill(0.0);
+        }
+        let row = |row: usize| {
+            let (keys, rest) = inputs[row * stride..].split_at(2 * key_dim);
+            let (q, k) = keys.split_at(key_dim);
+            let (written, decays) =
+                if RULE == CHANNEL_DELTA { rest[padded..][..2 * key_dim].split_at(key_dim) } else { (k, &[][..]) };
+            Row { q, k, v: &rest[index * STRIP..][..STRIP], written, decays }
+        };
+        let to = strip.as_mut_ptr();
+        let mut from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
+        // Narrower registers do not hold both sums and the update of a whole strip.
+        let fits = C > VECTORS || RULE == STATE_SPACE;
+        // SAFETY: the caller enables the instruction set of `V`. Both strips have `key_dim` rows.
+        unsafe {
+            let mut products = pass::<V, VECTORS, RULE>(from, to, key_dim, None, Some(row(0)));
+            for (at, gates) in gates.iter().enumerate() {
+                let update =
+                    Some(products.output(row(at), *gates, &mut outputs[at * padded + index * STRIP..][..STRIP]));
+                products = match at + 1 < rows {
+                    true if fits => pass::<V, VECTORS, RULE>(from, to, key_dim, update, Some(row(at + 1))),
+                    true => pass::<V, 1, RULE>(from, to, key_dim, update, Some(row(at + 1))),
+                    false => pass::<V, VECTORS, RULE>(from, to, key_dim, update, None),
+                };
+                from = to;
+            }
+        }
+    }
+}
+
+/// One row's inputs to a strip.
+#[derive(Clone, Copy)]
+struct Row<'a> {
+    /// The query and key that read the state before it decays. They are multiplied by `decays`, if there are any.
+    q: &'a [f32],
+    k: &'a [f32],
+    /// The value's columns in the strip.
+    v: &'a [f32],
+    /// The key without decays.
+    written: &'a [f32],
+    /// One for each key channel, or none.
+    decays: &'a [f32],
+}
+
+/// `k^T S` and `q^T S` for one row and a strip of the state `S` before it. Mamba-2 recalls zeros.
 struct Products<V> {
     recalled: [V; VECTORS],
     read: [V; VECTORS],
@@ -357,14 +448,14 @@ struct Products<V> {
 #[derive(Clone, Copy)]
 struct Update<'a, V> {
     decay: V,
-    k: &'a [f32],
+    row: Row<'a>,
     delta: [V; VECTORS],
 }
 
 impl<V: Lanes> Products<V> {
     /// Writes the row's output `q^T S'`, computed as `decay * q^T S + (q . k) delta`.
     #[inline(always)]
-    unsafe fn output<'a>(&self, [_, k, v]: Row<'a>, gates: Gates, out: &mut [f32]) -> Update<'a, V> {
+    unsafe fn output<'a>(&self, row @ Row { v, .. }: Row<'a>, gates: Gates, out: &mut [f32]) -> Update<'a, V> {
         assert!(v.len() == STRIP && out.len() == STRIP);
         // SAFETY: the caller enables the instruction set of `V`, and the assertion checks the bounds.
         unsafe {
@@ -374,7 +465,7 @@ impl<V: Lanes> Products<V> {
                 delta[c] = v.add_product(negated, self.recalled[c]).times(V::splat(gates.beta));
                 delta[c].times(V::splat(gates.overlap)).add_product(decay, self.read[c]).store(out);
             }
-            Update { decay, k, delta }
+            Update { decay, row, delta }
         }
     }
 }
@@ -383,9 +474,9 @@ impl<V: Lanes> Products<V> {
 /// It takes `W` vectors of columns at a time.
 ///
 /// # Safety
-/// As [`Lanes`]. The strips, queries and keys have `key_dim` rows.
+/// As [`Lanes`]. The strips, queries, keys and decays have `key_dim` rows.
 #[inline(always)]
-unsafe fn pass<V: Lanes, const W: usize>(
+unsafe fn pass<V: Lanes, const W: usize, const RULE: u8>(
     from: *const f32,
     to: *mut f32,
     key_dim: usize,
@@ -397,20 +488,28 @@ unsafe fn pass<V: Lanes, const W: usize>(
         let (mut recalled, mut read) = ([V::zero(); VECTORS], [V::zero(); VECTORS]);
         for part in 0..VECTORS / W {
             for index in 0..key_dim {
-                let written = V::splat(update.as_ref().map_or(0.0, |update| *update.k.get_unchecked(index)));
-                let [q, k] = next.map_or([0.0; 2], |[q, k, _]| [*q.get_unchecked(index), *k.get_unchecked(index)]);
+                let written = V::splat(update.as_ref().map_or(0.0, |update| *update.row.written.get_unchecked(index)));
+                let [q, k] =
+                    next.map_or([0.0; 2], |Row { q, k, .. }| [*q.get_unchecked(index), *k.get_unchecked(index)]);
+                let decay = match &update {
+                    Some(update) if RULE == CHANNEL_DELTA => V::splat(*update.row.decays.get_unchecked(index)),
+                    Some(update) => update.decay,
+                    None => V::zero(),
+                };
                 for c in part * W..(part + 1) * W {
                     let at = index * STRIP + c * LANES;
                     let mut state = V::load(from.add(at));
                     match &update {
                         Some(update) => {
-                            state = written.times(update.delta[c]).add_product(update.decay, state);
+                            state = written.times(update.delta[c]).add_product(decay, state);
                             state.store(to.add(at));
                         }
                         None => fetch_far(to.add(at).cast()),
                     }
                     if next.is_some() {
-                        recalled[c] = recalled[c].add_product(V::splat(k), state);
+                        if RULE != STATE_SPACE {
+                            recalled[c] = recalled[c].add_product(V::splat(k), state);
+                        }
                         read[c] = read[c].add_product(V::splat(q), state);
                     }
                 }

@@ -1,4 +1,4 @@
-//! Batched evaluation of gated feed-forward experts.
+//! Batched evaluation of feed-forward experts, with or without a gate.
 //!
 //! [`experts`] uses two main parallel regions regardless of the number of experts. The first computes `gate(x)` and
 //! `up(x)` and combines them with the [`Activation`], in pieces of [`GROUP`] hidden columns. That is also the
@@ -86,7 +86,7 @@ pub(super) fn experts(
     // An expert with many rows becomes one item for each pass, which leaves the order of the outputs unchanged.
     let (mut passes, mut their_pairs) = (Vec::with_capacity(work.len()), Vec::new());
     for (index, &ExpertWork { expert, rows }) in work.iter().enumerate() {
-        for rows in rows.chunks(pass_rows(rows.len(), &expert.gate)) {
+        for rows in rows.chunks(pass_rows(rows.len(), &expert.up)) {
             passes.push(ExpertWork { expert, rows });
             their_pairs.extend(pairs.get(index).copied());
         }
@@ -113,7 +113,7 @@ pub(super) fn experts(
 
     // Buffers are assigned by descending size, so retained memory does not depend on the order of `work`.
     let mut by_need: Vec<usize> = (0..work.len()).collect();
-    by_need.sort_by_key(|index| Reverse(work[*index].rows.len() * work[*index].expert.gate.rows()));
+    by_need.sort_by_key(|index| Reverse(work[*index].rows.len() * work[*index].expert.up.rows()));
     let mut places = vec![0; work.len()];
     by_need.iter().zip(0..).for_each(|(index, place)| places[*index] = place);
     let mut free: Vec<_> = hidden.iter_mut().map(Some).collect();
@@ -123,9 +123,12 @@ pub(super) fn experts(
     let mut pieces = Vec::new();
     for (index, work) in work.iter().enumerate() {
         let hidden = free[places[index]].take().expect("each expert has its own buffer");
-        let (expert, rows, width) = (work.expert, work.rows.len(), work.expert.gate.rows());
+        let (expert, rows, width) = (work.expert, work.rows.len(), work.expert.up.rows());
         assert!(expert.gate.cols() == d && expert.up.cols() == d && expert.down.rows() == d);
-        assert!(expert.up.rows() == width && expert.down.cols() == width);
+        assert!(
+            expert.gate.rows() == width * usize::from(expert.gate.activation().is_gated())
+                && expert.down.cols() == width
+        );
         match reads_int8(&expert.down) {
             true => (hidden.quantized.reset(rows, width), hidden.values.clear()),
             false => (hidden.quantized.reset(0, 0), hidden.values.resize(rows * width, 0.0)),
@@ -220,7 +223,7 @@ fn striped_outputs(pool: &mut Pool, isa: Isa, batch: Batch<'_>, work: &[ExpertWo
     let (mut matmuls, mut pieces) = (Vec::new(), Vec::new());
     for (work, outputs) in work.iter().zip(&mut outputs).filter(|(work, _)| work.rows.len() == 1) {
         for (weight, output) in work.expert.each().into_iter().zip(outputs) {
-            if striped(weight).is_some() {
+            if weight.rows() > 0 && striped(weight).is_some() {
                 output.resize(blocks(weight) * BLOCK_ROWS, 0.0);
                 pieces.extend((0..blocks(weight)).map(|block| (matmuls.len(), block)));
                 matmuls.push((weight, work.rows, Shares::of(output)));
@@ -278,7 +281,7 @@ fn gate_up_terms(
 unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, batch: Batch<'_>) {
     const HALVES: usize = GROUP / BLOCK_ROWS;
     let expert = item.work.expert;
-    let width = expert.gate.rows();
+    let width = expert.up.rows();
     let mut gate = [[[0.0; BLOCK_ROWS]; HALVES]; HELD];
     let mut sums = [Held([[0.0; BLOCK_ROWS]; HELD]); 2];
     for (part, rows) in item.work.rows.chunks(HELD).enumerate() {
@@ -286,7 +289,9 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
             let index = group * HALVES + half;
             let [Held(gates), Held(ups)] = &mut sums;
             let (gates, ups) = (&mut gates[..rows.len()], &mut ups[..rows.len()]);
-            for (side, sums) in [&mut *gates, &mut *ups].into_iter().enumerate() {
+            for (side, sums) in
+                [&mut *gates, &mut *ups].into_iter().enumerate().skip(usize::from(expert.gate.rows() == 0))
+            {
                 let (weight, terms) = (expert.each()[side], item.terms[side]);
                 match item.outputs[side].as_chunks().0.get(index) {
                     Some(outputs) => sums[0] = *outputs,
@@ -353,6 +358,11 @@ unsafe fn activate_body<V: Lanes, const R: usize, const C: usize>(
             for (gate, u) in gate.iter_mut().zip(up) {
                 let (g, u) = clamped(*gate, *u, limit);
                 *gate = math::silu(g) * u;
+            }
+        }
+        Activation::Relu2 => {
+            for (out, u) in gate.iter_mut().zip(up) {
+                *out = if *u < 0.0 { 0.0 } else { u * u };
             }
         }
         other => unreachable!("{other:?} is not computed here"),

@@ -30,7 +30,7 @@ use crate::{
     groups::{Groups, Pooling, completed},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
-    recurrent::{DeltaNet, StateShape, StateSpan},
+    recurrent::{DeltaNet, Rule, StateShape, StateSpan},
     rotation::Rotation,
     streams::{StreamGates, Streams},
 };
@@ -339,7 +339,14 @@ impl Kernels for CpuKernels {
         let Self { pool, isa, delta_net: scratch, .. } = self;
         let (width, rows) = (rows[1].dims()[1], rows.map(primitive));
         let rows = rows.each_ref().map(|rows| rows.storage());
-        tensor(delta_net::delta_net(pool, *isa, scratch, cache.states(), layer, spans, rows, &weights), width)
+        let out =
+            tensor(delta_net::delta_net(pool, *isa, scratch, cache.states(), layer, spans, rows, &weights), width);
+        match weights.rule {
+            Rule::StateSpace { .. } => {
+                self.group_norm(&out, weights.norm, width / cache.states().key_heads(), weights.eps)
+            }
+            _ => out,
+        }
     }
 
     fn can_export_pages(&self) -> bool {
@@ -364,6 +371,15 @@ impl Kernels for CpuKernels {
             for ((x, weight), out) in x.chunks_exact(run).zip(weight.chunks_exact(run)).zip(out.chunks_exact_mut(run)) {
                 primitives::rms_norm(isa, x, weight, eps, out);
             }
+        })
+    }
+
+    fn layer_norm(&mut self, x: &FlexRows, weight: &Vec<f32>, bias: &Vec<f32>, eps: f32) -> FlexRows {
+        assert!(weight.len() == x.dims()[1] && bias.len() == weight.len());
+        self.map_rows([x], x.dims(), |isa, _, [x], out| {
+            let mean = x.iter().sum::<f32>() / x.len() as f32;
+            primitives::rms_norm(isa, &Vec::from_iter(x.iter().map(|x| x - mean)), weight, eps, out);
+            low_rank::add(out, bias);
         })
     }
 
@@ -438,7 +454,11 @@ impl Kernels for CpuKernels {
         let chosen = chosen.as_ref().map(FlexTensor::storage);
         let groups = Groups { ratio: groups.ratio, chosen: chosen.as_ref(), pooled: groups.pooled };
         sparse::attend_groups(pool, *isa, scratch, &mut q, &cache.positions(layer, spans), &how, &groups);
-        tensor(q, width)
+        let (out, dim) = (tensor(q, width), cache.shape().head_dim);
+        match how.latent {
+            Some(rank) if rank < dim => self.columns(&out, dim, 0, rank),
+            _ => out,
+        }
     }
 
     fn stream_gates(&mut self, logits: FlexRows, how: StreamGates<'_, Vec<f32>>) -> FlexRows {

@@ -9,7 +9,7 @@ use crate::{
     groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::Term,
-    recurrent::{DeltaNet, StateShape, StateSpan},
+    recurrent::{DeltaNet, Rule, StateShape, StateSpan},
     rotation::Rotation,
     streams::{StreamGates, Streams},
 };
@@ -87,7 +87,14 @@ arguments! {
     };
     DeltaNet<'a, DeviceVector> => Value<DeltaNet<'a, K::Vector>>, |weights| {
         let typed = DeltaNet::new(weights.vectors().map(DeviceVector::get::<K>), weights.eps, weights.tiled);
-        Value(DeltaNet { sigmoid_gate: weights.sigmoid_gate, ..typed })
+        let rule = match weights.rule {
+            Rule::Delta => Rule::Delta,
+            Rule::ChannelDelta { lower_bound } => Rule::ChannelDelta { lower_bound },
+            Rule::StateSpace { convolution_bias, skip } => {
+                Rule::StateSpace { convolution_bias: convolution_bias.get::<K>(), skip: skip.get::<K>() }
+            }
+        };
+        Value(DeltaNet { sigmoid_gate: weights.sigmoid_gate, rule, ..typed })
     };
     Rotation<'a, DeviceVector> => Value<Rotation<'a, K::Vector>>, |how| {
         let Rotation { head_dim, first, interleaved, inverse, norm, eps, angles } = how;

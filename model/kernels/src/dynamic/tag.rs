@@ -16,7 +16,7 @@ use crate::{
     groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::Term,
-    recurrent::{DeltaNet, StateShape, StateSpan},
+    recurrent::{DeltaNet, Rule, StateShape, StateSpan},
     rotation::Rotation,
     streams::{StreamGates, Streams},
 };
@@ -96,7 +96,12 @@ handles! {
     [] DeviceWork<'_> => |work, visit| work.expert.each_tag(visit);
     [] Rotary<'_, DeviceVector> => |rotary, visit| rotary.norms.each_tag(visit);
     [] Attend<'_, DeviceVector> => |how, visit| how.sinks.each_tag(visit);
-    [] DeltaNet<'_, DeviceVector> => |weights, visit| weights.vectors().each_tag(visit);
+    [] DeltaNet<'_, DeviceVector> => |weights, visit| {
+        weights.vectors().each_tag(visit);
+        if let Rule::StateSpace { convolution_bias, skip } = weights.rule {
+            [convolution_bias, skip].each_tag(visit);
+        }
+    };
     [] Rotation<'_, DeviceVector> => |how, visit| how.norm.each_tag(visit);
     [] Pooling<'_, DeviceVector> => |how, visit| how.bias.each_tag(visit);
     [] StreamGates<'_, DeviceVector> => |how, visit| [how.scale, how.bias].each_tag(visit);

@@ -1,4 +1,4 @@
-//! Gated DeltaNet, attention with sinks and latent attention, against their definitions in f64.
+//! Recurrent mixers, attention with sinks and latent attention, against their definitions in f64.
 
 use coel_kernels::{
     DynKernels,
@@ -7,7 +7,7 @@ use coel_kernels::{
     cpu::{CpuKernels, isa::Isa},
     elementwise::Elementwise,
     kv::{CacheShape, KvPrecision, Span},
-    recurrent::{DeltaNet, DeltaShape, StateShape, StateSpan},
+    recurrent::{DeltaNet, DeltaShape, Rule, StateShape, StateSpan},
 };
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::Precision};
 
@@ -16,11 +16,19 @@ use crate::{
     support::{bits, linear, oracle, rng, rows, weight},
 };
 
-/// A DeltaNet layer, and its inputs for one sequence.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Delta,
+    Channels(Option<f32>),
+    Mamba,
+}
+
+/// A recurrent layer, and its inputs for one sequence.
 struct Delta {
     shape: DeltaShape,
     tiled: bool,
-    vectors: [Vec<f32>; 4],
+    kind: Kind,
+    vectors: [Vec<f32>; 6],
     inputs: [Vec<f32>; 4],
 }
 
@@ -28,69 +36,78 @@ impl Delta {
     const ROWS: usize = 9;
     const EPS: f32 = 1e-5;
 
-    fn new(shape: DeltaShape, tiled: bool) -> Self {
+    fn new(shape: DeltaShape, tiled: bool, kind: Kind) -> Self {
         let (rng, heads) = (&mut rng(1), shape.value_heads);
-        let mut vectors = [shape.taps * shape.channels(), heads, heads, shape.value_dim].map(|len| rows(1, len, rng));
+        let decays = if matches!(kind, Kind::Channels(_)) { heads * shape.key_dim } else { heads };
+        let widths = [shape.channels(), heads * shape.value_dim, heads, decays];
+        let norm = if kind == Kind::Mamba { widths[1] } else { shape.value_dim };
+        let mut vectors = [shape.taps * widths[0], heads, decays, norm, widths[0], heads].map(|len| rows(1, len, rng));
         vectors[1].iter_mut().for_each(|decay| *decay = -0.1 * decay.abs());
-        Self { shape, tiled, vectors, inputs: Self::widths(shape).map(|width| rows(Self::ROWS, width, rng)) }
-    }
-
-    fn widths(shape: DeltaShape) -> [usize; 4] {
-        [shape.channels(), shape.value_heads * shape.value_dim, shape.value_heads, shape.value_heads]
+        Self { shape, tiled, kind, vectors, inputs: widths.map(|width| rows(Self::ROWS, width, rng)) }
     }
 
     fn reference(&self) -> Vec<f64> {
         let DeltaShape { key_heads, value_heads: heads, key_dim: dk, value_dim: dv, taps, .. } = self.shape;
-        let [convolution, decay, step_bias, norm] = self.vectors.each_ref().map(|values| wide(values));
+        let [convolution, decay, step_bias, norm, bias, skip] = self.vectors.each_ref().map(|values| wide(values));
         let [x, z, b, a] = self.inputs.each_ref().map(|values| wide(values));
-        let (channels, mut out) = (self.shape.channels(), Vec::new());
+        let (channels, is_mamba, mut out) = (self.shape.channels(), self.kind == Kind::Mamba, Vec::new());
         let mut states = vec![vec![vec![0.0; dk]; dv]; heads];
         for t in 0..Self::ROWS {
             let convolved = (0..channels).map(|at| {
                 let term = |back: usize| convolution[(taps - 1 - back) * channels + at] * x[(t - back) * channels + at];
-                (0..taps.min(t + 1)).map(term).sum::<f64>()
+                (0..taps.min(t + 1)).map(term).sum::<f64>() + if is_mamba { bias[at] } else { 0.0 }
             });
             let c: Vec<f64> = convolved.map(|sum| sum * sigmoid(sum)).collect();
             for (h, state) in states.iter_mut().enumerate() {
                 let key_head = if self.tiled { h % key_heads } else { h / (heads / key_heads) };
                 let [q, k] = [key_head, key_heads + key_head].map(|head| {
                     let values = &c[head * dk..][..dk];
-                    values.iter().map(|value| value / (dot(values, values) + 1e-6).sqrt()).collect::<Vec<_>>()
+                    let length = if is_mamba { 1.0 } else { (dot(values, values) + 1e-6).sqrt() };
+                    values.iter().map(|value| value / length).collect::<Vec<_>>()
                 });
-                let g = (decay[h] * (a[t * heads + h] + step_bias[h]).exp().ln_1p()).exp();
-                let columns = state.iter_mut().zip(&c[2 * key_heads * dk + h * dv..]).map(|(column, v)| {
-                    column.iter_mut().for_each(|value| *value *= g);
-                    let delta = (v - dot(column, &k)) * sigmoid(b[t * heads + h]);
+                let logit = |at: usize| a[t * step_bias.len() + at] + step_bias[at];
+                let step = |at: usize| logit(at).exp().ln_1p();
+                let log_decay = |channel: usize| match self.kind {
+                    Kind::Channels(Some(bound)) => f64::from(bound) * sigmoid(-decay[h] * logit(h * dk + channel)),
+                    Kind::Channels(None) => decay[h] * step(h * dk + channel),
+                    Kind::Delta | Kind::Mamba => decay[h] * step(h),
+                };
+                out.extend(state.iter_mut().zip(&c[2 * key_heads * dk + h * dv..]).map(|(column, v)| {
+                    column.iter_mut().enumerate().for_each(|(channel, value)| *value *= log_decay(channel).exp());
+                    let delta = if is_mamba { v * step(h) } else { (v - dot(column, &k)) * sigmoid(b[t * heads + h]) };
                     column.iter_mut().zip(&k).for_each(|(value, k)| *value += k * delta);
-                    dot(column, &q) / (dk as f64).sqrt()
-                });
-                let o: Vec<f64> = columns.collect();
-                let rms = (dot(&o, &o) / dv as f64 + f64::from(Self::EPS)).sqrt();
-                let gated = o.iter().zip(&norm).zip(&z[(t * heads + h) * dv..]);
-                out.extend(gated.map(|((o, weight), z)| weight * o / rms * z * sigmoid(*z)));
+                    if is_mamba { dot(column, &q) + skip[h] * v } else { dot(column, &q) / (dk as f64).sqrt() }
+                }));
             }
         }
-        out
+        let gated = Vec::from_iter(out.iter().zip(z).map(|(o, z)| o * z * sigmoid(z)));
+        let (normed, run) = if is_mamba { (&gated, heads * dv / key_heads) } else { (&out, dv) };
+        let rms = Vec::from_iter(normed.chunks(run).map(|o| (dot(o, o) / run as f64 + f64::from(Self::EPS)).sqrt()));
+        gated.iter().enumerate().map(|(at, o)| norm[at % norm.len()] * o / rms[at / run]).collect()
     }
 
     /// The outputs of each batch, whose spans are `(first row, span)`.
     fn run(&self, kernels: &mut dyn DynKernels, batches: &[&[(usize, StateSpan)]]) -> Vec<Vec<f32>> {
         let mut cache = kernels.state_cache(StateShape::new(2, 4, self.shape));
-        let (vectors, widths) = (self.vectors.clone().map(|values| kernels.vector(values)), Self::widths(self.shape));
+        let [vectors @ .., convolution_bias, skip] = &self.vectors.clone().map(|values| kernels.vector(values));
+        let widths = self.inputs.each_ref().map(|input| input.len() / Self::ROWS);
+        let weights = |tiled| {
+            let mut weights = DeltaNet::new(vectors.each_ref(), Self::EPS, tiled);
+            weights.rule = match self.kind {
+                Kind::Delta => Rule::Delta,
+                Kind::Channels(lower_bound) => Rule::ChannelDelta { lower_bound },
+                Kind::Mamba => Rule::StateSpace { convolution_bias, skip },
+            };
+            weights
+        };
         let outputs = batches.iter().map(|batch| {
             let (ranges, spans): (Vec<_>, Vec<_>) =
                 batch.iter().map(|(first, span)| ((*first, span.rows), *span)).unzip();
             let rows =
                 std::array::from_fn(|at| kernels.select(&kernels.upload(self.inputs[at].clone(), widths[at]), &ranges));
-            let out = kernels.delta_net(
-                &mut cache,
-                1,
-                &spans,
-                rows.clone(),
-                DeltaNet::new(vectors.each_ref(), Self::EPS, self.tiled),
-            );
+            let out = kernels.delta_net(&mut cache, 1, &spans, rows.clone(), weights(self.tiled));
             // Write a different state to the other layer of the same slots, to check that layers do not overlap.
-            kernels.delta_net(&mut cache, 0, &spans, rows, DeltaNet::new(vectors.each_ref(), Self::EPS, !self.tiled));
+            kernels.delta_net(&mut cache, 0, &spans, rows, weights(!self.tiled));
             kernels.download(out)
         });
         outputs.collect()
@@ -100,13 +117,17 @@ impl Delta {
 #[test]
 fn delta_net_follows_its_definition_however_rows_are_split() {
     let span = |first, rows, read, write| (first, StateSpan::new(rows, read, write));
-    for (shape, tiled) in [
-        (DeltaShape::new(2, 4, 12, 40, 4), false),
-        (DeltaShape::new(2, 6, 32, 6, 3), true),
-        (DeltaShape::new(1, 1, 4, 32, 1), false),
-        (DeltaShape::new(1, 2, 64, 72, 4), false),
+    for (shape, tiled, kind) in [
+        (DeltaShape::new(2, 4, 12, 40, 4), false, Kind::Delta),
+        (DeltaShape::new(2, 6, 32, 6, 3), true, Kind::Delta),
+        (DeltaShape::new(1, 1, 4, 32, 1), false, Kind::Delta),
+        (DeltaShape::new(1, 2, 64, 72, 4), false, Kind::Delta),
+        (DeltaShape::new(3, 3, 12, 12, 3), false, Kind::Channels(None)),
+        (DeltaShape::new(2, 2, 72, 72, 4), false, Kind::Channels(Some(-5.0))),
+        (DeltaShape::new(3, 6, 12, 6, 3), false, Kind::Mamba),
+        (DeltaShape::new(1, 2, 128, 64, 4), false, Kind::Mamba),
     ] {
-        let layer = Delta::new(shape, tiled);
+        let layer = Delta::new(shape, tiled, kind);
         let whole = layer.run(&mut oracle(), &[&[span(0, Delta::ROWS, None, 0)]]).remove(0);
         check_near(&whole, &layer.reference());
         // Used slots are overwritten, a step is repeated, two spans continue from one snapshot, and one stays in place.
@@ -134,7 +155,7 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
 #[should_panic = "slot 0 is written while it is in use"]
 fn a_span_cannot_overwrite_the_state_that_another_reads() {
     let spans = [(0, StateSpan::new(1, Some(0), 1)), (0, StateSpan::new(1, None, 0))];
-    Delta::new(DeltaShape::new(1, 1, 4, 4, 2), false).run(&mut oracle(), &[&spans]);
+    Delta::new(DeltaShape::new(1, 1, 4, 4, 2), false, Kind::Delta).run(&mut oracle(), &[&spans]);
 }
 
 const TOKENS: usize = 11;
@@ -270,12 +291,18 @@ fn head_linear_uses_each_heads_matrix() {
 }
 
 #[test]
-fn columns_sigmoid_gate_and_softcap_match_their_definitions() {
+fn small_operations_match_their_definitions() {
     let (values, mut kernels) = (rows(3, 10, &mut rng(5)), CpuKernels::default());
     let x = kernels.upload(values.clone(), 10);
     let kept = kernels.columns(&x, 5, 1, 2);
     assert_eq!(kept.dims(), [3, 4]);
     assert_eq!(kernels.download(kept)[..4], [1, 2, 6, 7].map(|at| values[at]));
+    let parts = [(0, 1), (1, 6), (7, 3)].map(|(first, count)| kernels.columns(&x, 10, first, count));
+    let joined = kernels.join_columns(parts);
+    assert_eq!((joined.dims(), kernels.download(joined)), ([3, 10], values.clone()));
+    let [weight, bias] = [[3.0, 6.0], [0.5, 1.0]].map(|values| kernels.vector(values.into()));
+    let normed = kernels.layer_norm(&kernels.upload(vec![1.0, 5.0, 7.0, 7.0], 2), &weight, &bias, 5.0);
+    check_near(&kernels.download(normed), &[-1.5, 5.0, 0.5, 1.0]);
     let expected = |f: fn(f64) -> f64| Vec::from_iter(wide(&values).into_iter().map(f));
     let gated = kernels.sigmoid_gate(x.clone(), &x);
     check_near(&kernels.download(gated), &expected(|x| x * sigmoid(x)));

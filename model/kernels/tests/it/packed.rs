@@ -127,6 +127,23 @@ fn experts_apply_their_biases_and_activation() {
 }
 
 #[test]
+fn ungated_experts_square_their_positive_values_in_any_batch() {
+    let (d, width) = (96, 160);
+    let x = rows(ROWS, d, &mut rng(4));
+    let matrix = |encoding, rows, cols| Weight::from(Matrix::random(encoding, rows, cols, 1).unwrap());
+    let (up, down) = (matrix(Encoding::Q5_0, width, d), matrix(Encoding::Q8_0, d, width));
+    let hidden = Vec::from_iter(linear(&mut oracle(), &x, &up).iter().map(|u| u.max(0.0) * u.max(0.0)));
+    let expected = linear(&mut oracle(), &hidden, &down);
+    let expert = [Gated { gate: matrix(Encoding::Q5_0, 0, d).with_activation(Activation::Relu2), up, down }];
+    for mut kernels in every_kernel() {
+        for chosen in [vec![7], vec![3, 9, 20], Vec::from_iter(0..ROWS as u32)] {
+            let expected = Vec::from_iter(chosen.iter().flat_map(|row| bits(&expected[*row as usize * d..][..d])));
+            assert_eq!(bits(&experts(&mut kernels, &x, &expert, &[(0, chosen)]).concat()), expected);
+        }
+    }
+}
+
+#[test]
 fn packed_experts_with_adapters_have_the_same_bits_in_any_batch() {
     use Encoding::{FP8, MXFP4, Q4_K, Q5_1, Q6_K};
     let (rng, d) = (&mut rng(3), 256);

@@ -12,6 +12,8 @@ use coel_weights::config::{CacheKind, ModelSpec};
 use super::{ADAPTS, Blocks, ExpertResults, Sequences, Stream};
 use crate::nn::router::{Route, Selector};
 
+const RUNS: &str = "a decoder can run the layers that it loads";
+
 /// A decoder applies a layer's first norm itself, so between layers the block input is the residual stream.
 pub(crate) struct Interpreted {
     decoder: Box<dyn Decoder>,
@@ -64,11 +66,12 @@ impl Blocks for Interpreted {
         let states = if self.is_recurrent[layer] { of.state_spans() } else { Vec::new() };
         let mut mixing = Mixing::new(of.cache, of.slot, of.spans);
         (mixing.states, mixing.adapted, mixing.sides, mixing.ngrams) = (&states, of.adapted, of.sides, of.ngrams);
-        mixing.images = of.images;
-        self.decoder
-            .mix_layer(layer, &stream.residual, mixing)
-            .expect("a decoder can run the layers that it loads")
-            .into()
+        (mixing.images, mixing.selection) = (of.images, Some(of.selection));
+        self.decoder.mix_layer(layer, &stream.residual, mixing).expect(RUNS).into()
+    }
+
+    fn skip_mixer(&self, _: &mut dyn DynKernels, layer: usize, stream: &Stream, adapted: &[AdaptedRows<'_>]) -> Stream {
+        self.decoder.skip_mixer(layer, &stream.residual, adapted).expect(RUNS).into()
     }
 
     fn scores(&self, _: &mut dyn DynKernels, layer: usize, Stream { residual, input, .. }: &Stream) -> DeviceRows {
@@ -91,7 +94,7 @@ impl Blocks for Interpreted {
         experts: Option<ExpertResults<'_>>,
         adapted: &[AdaptedRows<'_>],
     ) -> Stream {
-        let routed = experts.map(|experts| kernels.upload(experts.routed, self.width));
+        let routed = experts.map(|experts| kernels.upload(experts.routed, input.dims()[1]));
         between_layers(match adapted {
             [] => self.decoder.feed_forward(layer, residual, input, routed),
             _ => self.decoder.adapted_feed_forward(layer, residual, input, routed, adapted).expect(ADAPTS),

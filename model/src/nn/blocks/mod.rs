@@ -71,6 +71,8 @@ pub(crate) struct Sequences<'a> {
     pub(crate) ngrams: Option<&'a DeviceRows>,
     /// The images of each span's sequence. May be empty if none has any.
     pub(crate) images: &'a [ImageLayout],
+    /// The choice of the latest indexer over latent attention, in the executor's own form.
+    pub(crate) selection: &'a mut Option<DeviceRows>,
 }
 
 impl Sequences<'_> {
@@ -84,7 +86,7 @@ impl Sequences<'_> {
 
 /// The outputs of a layer's experts.
 pub(crate) struct ExpertResults<'a> {
-    /// The weighted sum of the routed experts, `[n, d]`.
+    /// The weighted sum of the routed experts, `[n, expert_row_width]`.
     pub(crate) routed: Vec<f32>,
     /// The shared expert's output, if it ran with the routed experts.
     pub(crate) shared: Option<&'a [f32]>,
@@ -109,6 +111,15 @@ pub(crate) trait Blocks: Send {
 
     /// The first half of a layer: attention or its recurrent replacement.
     fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream, of: Sequences<'_>) -> Stream;
+
+    /// Replaces [`mix`](Self::mix) in a layer without a mixer.
+    fn skip_mixer(
+        &self,
+        kernels: &mut dyn DynKernels,
+        layer: usize,
+        stream: &Stream,
+        adapted: &[AdaptedRows<'_>],
+    ) -> Stream;
 
     /// The router's logits, `[n, experts]`, from the result of [`mix`](Self::mix).
     fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream) -> DeviceRows;

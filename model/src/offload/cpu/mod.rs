@@ -149,7 +149,8 @@ impl CpuOffload {
         kernels: &dyn DynKernels,
         on_device: &mut DeviceExperts,
     ) {
-        let origin = if weights.each().into_iter().all(Weight::is_mapped) { Origin::File } else { Origin::Memory };
+        let is_mapped = weights.each().iter().all(|weight| weight.rows() == 0 || weight.is_mapped());
+        let origin = if is_mapped { Origin::File } else { Origin::Memory };
         self.detach(id);
         self.cache.add(id, kernels.expert_bytes(&weights));
         self.experts.insert(id, HostExpert { origin, precision, weights: Some(weights) });

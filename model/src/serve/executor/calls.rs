@@ -89,7 +89,7 @@ impl Executor {
             }
         }
         // Unpin experts only after the loop, because the call may name an expert more than once.
-        let whole = (rows.len() / self.state.config.hidden_size).max(1);
+        let whole = (rows.len() / self.state.spec.expert_row_width()).max(1);
         for id in ready {
             let used: usize = experts.iter().filter(|call| call.0 == id.index).map(|call| call.1.len()).sum();
             self.computed(claim, &[(id, used as f64 / whole as f64)]);
@@ -116,7 +116,7 @@ impl Executor {
             // An expert that is named more than once counts with all its rows.
             *needs.entry(ExpertId { layer: *layer, index: *index }).or_default() += rows.len();
         }
-        let rows = rows.len() / self.state.config.hidden_size;
+        let rows = rows.len() / self.state.spec.expert_row_width();
         let on_cpu = self.promote(&needs.into_iter().collect::<Vec<_>>(), rows);
         pending.on_cpu.extend(on_cpu.into_iter().filter_map(|id| self.precision(id)));
     }
@@ -149,7 +149,7 @@ impl Executor {
                 None => return Err(EngineError::NotHeld(id)),
             }
         }
-        let hidden = self.state.config.hidden_size;
+        let hidden = self.state.spec.expert_row_width();
         let pending = work.iter().any(|work| !work.rows.is_empty()).then(|| {
             let input = self.kernels.upload(rows.to_vec(), hidden);
             gated(&mut *self.kernels, &input, &work, &device_terms)

@@ -117,7 +117,9 @@ fn needs_float_rows(precision: Precision, weights: &Gated<Weight>) -> bool {
     let reads_floats = |weight: &Weight| {
         matches!(weight, Weight::Exact(_)) && !weight.encoding().is_some_and(Encoding::has_integer_kernel)
     };
-    precision == Precision::Exact || reads_floats(&weights.gate) || reads_floats(&weights.up)
+    precision == Precision::Exact
+        || (weights.gate.rows() > 0 && reads_floats(&weights.gate))
+        || reads_floats(&weights.up)
 }
 
 impl Executor {
@@ -329,7 +331,7 @@ impl Executor {
         let was_on_disk = self.is_on_disk(id);
         let Some((disk, mut sink)) = self.disk() else { return Ok(()) };
         disk.add(id, tensors, &mut sink)?;
-        if !weights.gate.is_mapped() {
+        if !weights.up.is_mapped() {
             disk.note_copied(id);
         }
         if !was_on_disk || self.cpu.is_some() {
@@ -630,7 +632,7 @@ impl Executor {
         };
         let pending = context.run_experts(batch, held, shared);
         self.flush();
-        let hidden = self.state.config.hidden_size;
+        let hidden = self.state.spec.expert_row_width();
         let on_cpu: Vec<_> = on_cpu.iter().map(|(id, rows, terms)| (*id, &rows[..], terms.as_deref())).collect();
         let on_cpu = rows.zip(self.cpu.as_mut()).map(|(rows, cpu)| cpu.compute(rows, hidden, &on_cpu));
         let mut outputs = pending.outputs(&*self.kernels);

@@ -22,8 +22,10 @@ pub const REFERENCE_ERROR: f32 = 0.006;
 pub(super) fn outputs(kernels: &mut dyn DynKernels, expert: &Gated<Weight>, rows: &[f32]) -> Option<Vec<f32>> {
     let (mut outputs, rng) = (Vec::with_capacity(rows.len()), &mut ChaCha8Rng::seed_from_u64(0));
     for x in rows.chunks(CHUNK_ROWS / 2 * expert.gate.cols()) {
-        let [gates, ups] = [&expert.gate, &expert.up].map(|weight| product(kernels, weight, x, rng));
-        let hidden = gates.into_iter().zip(ups).map(|(gate, up)| activate(expert.gate.activation(), gate, up));
+        let activation = expert.gate.activation();
+        let gates = activation.is_gated().then(|| product(kernels, &expert.gate, x, rng));
+        let ups = product(kernels, &expert.up, x, rng);
+        let hidden = gates.as_ref().unwrap_or(&ups).iter().zip(&ups).map(|(gate, up)| activate(activation, *gate, *up));
         outputs.extend(product(kernels, &expert.down, &hidden.collect::<Option<Vec<_>>>()?, rng));
     }
     Some(outputs)
@@ -56,6 +58,7 @@ fn activate(activation: Activation, gate: f32, up: f32) -> Option<f32> {
             Some(swish(gate.min(limit), alpha) * (up.min(limit).max(-limit) + 1.0))
         }
         Activation::ClampedSilu { limit } => Some(swish(gate.min(limit), 1.0) * up.min(limit).max(-limit)),
+        Activation::Relu2 => Some(up.max(0.0).powi(2)),
         _ => None,
     }
 }

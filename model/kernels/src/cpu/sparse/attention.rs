@@ -17,7 +17,8 @@ use crate::{
     math,
 };
 
-/// Replaces the queries `q [n, heads * head_dim]` by their results. `rows` has each row's session and position.
+/// Replaces the queries `q [n, heads * head_dim]` by their results, which take the start of each head. `rows` has each
+/// row's session and position.
 pub(in crate::cpu) fn attend_groups(
     pool: &mut Pool,
     isa: Isa,
@@ -28,7 +29,7 @@ pub(in crate::cpu) fn attend_groups(
     groups: &Groups<'_, &[f32], CpuCache>,
 ) {
     let (shape @ CacheShape { heads, kv_heads, head_dim: dim, .. }, n) = (rows[0].0.cache.shape(), rows.len());
-    assert!(q.len() == n * heads * dim && how.latent.is_none_or(|width| width == dim));
+    assert!(q.len() == n * heads * dim && how.latent.is_none_or(|width| width <= dim));
     let pooled = groups.pooled.map(|(cache, layer, spans)| cache.positions(layer, spans));
     let list = |row: usize, half, kv_head| -> Vec<&[u8]> {
         let (session, end, ratio) = (rows[row].0, rows[row].1 + 1, groups.ratio);
@@ -65,7 +66,7 @@ pub(in crate::cpu) fn attend_groups(
             softmax(isa, &mut scores[..keys.len()], how.scale, sinks);
         }
         let values = if how.latent.is_some() { keys } else { list(row, Half::Values, kv_head) };
-        scratch.mix(isa, shape, &values);
+        scratch.mix(isa, shape, &values, how.latent.unwrap_or(dim));
         for (query, out) in q.chunks_exact_mut(dim).enumerate() {
             out.iter_mut().zip(scratch.heads.row(query)).for_each(|(out, value)| *out = value);
         }

@@ -76,9 +76,9 @@ impl Scratch {
         }
     }
 
-    /// Sets `heads` to the sums of `values`, weighted by `scores`.
-    pub(super) fn mix(&mut self, isa: Isa, shape: CacheShape, values: &[&[u8]]) {
-        self.heads.lines.fill(Line::default());
+    /// Sets `heads` to the sums of the first `width` columns of `values`, weighted by `scores`.
+    pub(super) fn mix(&mut self, isa: Isa, shape: CacheShape, values: &[&[u8]], width: usize) {
+        self.heads.zero(self.scores.each().len(), width);
         for (block, values) in values.chunks(BLOCK).enumerate() {
             let stride = self.widen(isa, shape, values);
             for (mixed, weights) in self.heads.each().zip(self.scores.each()) {

@@ -67,8 +67,7 @@ impl Compressed {
         let mut how = Attend::new(1.0 / (dim as f32).sqrt());
         (how.window, how.sinks, how.latent) = (Some(self.spec.window), self.sinks.as_ref(), Some(dim));
         let mixed = if let Some(pool) = &self.pool {
-            let sides = [Side::CompressorInputs, Side::Compressed].map(|side| of.sides.take(side));
-            let pooled = pool.append(kernels, &mut projected, sides, of.images);
+            let pooled = pool.append(kernels, &mut projected, [Side::CompressorInputs, Side::Compressed], &mut of);
             let choose =
                 |indexer: &Indexer| indexer.choose(kernels, &mut projected, [x, &query_input], angles, &mut of);
             let chosen = self.indexer.as_ref().and_then(choose);

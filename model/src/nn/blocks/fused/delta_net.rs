@@ -1,10 +1,14 @@
-//! Gated DeltaNet, composed from the tuned kernels.
+//! Recurrent mixers (gated DeltaNet, Kimi delta attention and Mamba-2), composed from the tuned kernels.
 
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceVector, DynKernels,
-    recurrent::{self, StateSpan},
+    low_rank::AdaptedRows,
+    recurrent::{self, Rule, StateSpan},
 };
-use coel_weights::{config, layout::Role};
+use coel_weights::{
+    config::{self, Recurrence},
+    layout::Role,
+};
 
 use super::{
     Sequences,
@@ -12,9 +16,81 @@ use super::{
 };
 use crate::nn::journal::{self, Extended, Inputs};
 
+/// The weights that differ by recurrence. Projections are in the kernel's argument order.
+#[expect(clippy::large_enum_variant, reason = "the mixer is boxed")]
+enum Kind {
+    Delta([Projection; 4]),
+    ChannelDelta {
+        /// Queries, keys and values are separate, and the gate and the decay have a low rank.
+        inputs: [Projection; 6],
+        gate_up: Projection,
+        decay_up: Projection,
+        lower_bound: Option<f32>,
+    },
+    Mamba {
+        inputs: [Projection; 3],
+        convolution_bias: DeviceVector,
+        skip: DeviceVector,
+    },
+}
+
+impl Kind {
+    fn load(loader: &Loader<'_>, recurrence: Recurrence) -> Option<Self> {
+        let projection = |role| loader.projection(role, None);
+        Some(match recurrence {
+            Recurrence::Delta => {
+                Self::Delta([Role::DeltaInput, Role::DeltaGate, Role::DeltaBeta, Role::DeltaAlpha].map(projection))
+            }
+            Recurrence::ChannelDelta { lower_bound, .. } => Self::ChannelDelta {
+                inputs: [
+                    Role::Query,
+                    Role::Key,
+                    Role::Value,
+                    Role::DeltaGateDown,
+                    Role::DeltaBeta,
+                    Role::DeltaAlphaDown,
+                ]
+                .map(projection),
+                gate_up: projection(Role::DeltaGate),
+                decay_up: projection(Role::DeltaAlpha),
+                lower_bound,
+            },
+            Recurrence::Mamba2 => Self::Mamba {
+                inputs: [Role::DeltaInput, Role::DeltaGate, Role::DeltaAlpha].map(projection),
+                convolution_bias: loader.vector(Role::ConvolutionBias)?,
+                skip: loader.vector(Role::Skip)?,
+            },
+            _ => return None,
+        })
+    }
+
+    fn project(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, adapted: &[AdaptedRows<'_>]) -> Inputs {
+        match self {
+            Self::Delta(inputs) => project(kernels, x, inputs, adapted).all(),
+            Self::ChannelDelta { inputs, gate_up, decay_up, .. } => {
+                let [q, k, v, z, b, a] = project(kernels, x, inputs, adapted).all();
+                let (z, a) = (gate_up.apply(kernels, &z, adapted), decay_up.apply(kernels, &a, adapted));
+                [kernels.join_columns([q, k, v]), z, b, a]
+            }
+            Self::Mamba { inputs, .. } => {
+                let [qkv, z, a] = project(kernels, x, inputs, adapted).all();
+                [qkv, z, a.clone(), a]
+            }
+        }
+    }
+
+    fn rule(&self) -> Rule<'_, DeviceVector> {
+        match self {
+            Self::Delta(_) => Rule::Delta,
+            Self::ChannelDelta { lower_bound, .. } => Rule::ChannelDelta { lower_bound: *lower_bound },
+            Self::Mamba { convolution_bias, skip, .. } => Rule::StateSpace { convolution_bias, skip },
+        }
+    }
+}
+
 pub(crate) struct DeltaNet {
-    /// These projections and the vectors below are in the kernel's argument order.
-    inputs: [Projection; 4],
+    kind: Kind,
+    /// In the kernel's argument order.
     vectors: [DeviceVector; 4],
     output: Projection,
     eps: f32,
@@ -23,18 +99,18 @@ pub(crate) struct DeltaNet {
 }
 
 impl DeltaNet {
-    pub(super) fn load(loader: &Loader<'_>, spec: &config::DeltaNet) -> Self {
+    /// `None` for an unknown recurrence.
+    pub(super) fn load(loader: &Loader<'_>, spec: &config::DeltaNet) -> Option<Self> {
         let by_tap = loader.convolution(Role::Convolution, spec.conv_kernel);
         let [decay, bias, norm] = [Role::DecayRate, Role::DecayBias, Role::DeltaNorm].map(|role| loader.values(role));
-        let inputs = [Role::DeltaInput, Role::DeltaGate, Role::DeltaBeta, Role::DeltaAlpha];
-        Self {
-            inputs: inputs.map(|role| loader.projection(role, None)),
+        Some(Self {
+            kind: Kind::load(loader, spec.recurrence)?,
             vectors: [by_tap, decay, bias, norm].map(|values| loader.kernels.vector(values)),
             output: loader.projection(Role::Output, None),
             eps: loader.spec.norm.eps,
             tiled: spec.tiled_values,
             sigmoid_gate: spec.sigmoid_gate,
-        }
+        })
     }
 
     pub(super) fn apply(
@@ -44,8 +120,7 @@ impl DeltaNet {
         x: &DeviceRows,
         of: Sequences<'_>,
     ) -> DeviceRows {
-        let mut projected = project(kernels, x, &self.inputs, of.adapted);
-        let rows = std::array::from_fn(|_| projected.take());
+        let rows = self.kind.project(kernels, x, of.adapted);
         let Extended { inputs, spans, own_rows } = journal::extend(kernels, layer, rows, of.spans, of.journals);
         let mut mixed = self.recur(kernels, of.cache, of.slot, &spans, inputs);
         if let Some(own_rows) = own_rows {
@@ -64,7 +139,7 @@ impl DeltaNet {
         inputs: Inputs,
     ) -> DeviceRows {
         let mut weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
-        weights.sigmoid_gate = self.sigmoid_gate;
+        (weights.sigmoid_gate, weights.rule) = (self.sigmoid_gate, self.kind.rule());
         kernels.delta_net(cache, slot, spans, inputs, weights)
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use coel_kernels::{
-    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated, elementwise::Elementwise,
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, elementwise::Elementwise,
     low_rank::AdaptedRows, math,
 };
 use coel_weights::{
@@ -44,6 +44,8 @@ struct Sparse {
     selection_bias: Option<DeviceVector>,
     expert_scales: Option<DeviceVector>,
     shared: Option<SharedExpert>,
+    /// The projections into and out of the routed experts' latent space, if they have one.
+    latent: Option<[Projection; 2]>,
 }
 
 /// The expert that every row passes through.
@@ -51,6 +53,8 @@ pub(crate) struct SharedExpert {
     pub(crate) expert: DeviceExpert,
     /// The size of its weights.
     pub(crate) bytes: u64,
+    /// Set if it does not read the routed experts' input.
+    input_norm: Option<Norm>,
     join: Join,
 }
 
@@ -60,33 +64,31 @@ enum Join {
     Gated(DeviceMatrix),
     Added,
     Normed {
-        input: Norm,
         output: Norm,
         routed: Norm,
     },
 }
 
 impl SharedExpert {
-    fn load(loader: &Loader<'_>, shared: Shared) -> Self {
+    fn load(loader: &Loader<'_>, experts: &Experts) -> Self {
         let norm = |role| loader.norm(role, loader.spec.norm.eps);
-        let join = match shared {
+        let join = match experts.shared {
             Shared::Gated => Join::Gated(loader.matrix(Role::SharedGate)),
-            Shared::Normed => Join::Normed {
-                input: loader.stream_norm(Role::FeedForwardNorm),
-                output: norm(Role::SharedOutputNorm),
-                routed: norm(Role::RoutedOutputNorm),
-            },
+            Shared::Normed => {
+                Join::Normed { output: norm(Role::SharedOutputNorm), routed: norm(Role::RoutedOutputNorm) }
+            }
             _ => Join::Added,
         };
-        let block = [Role::Gate, Role::Up, Role::Down].map(|role| loader.weight(role));
-        let bytes = block.iter().map(|weight| weight.bytes() as u64).sum();
-        let [gate, up, down] = block;
-        Self { expert: loader.kernels.expert(Gated { gate, up, down }), bytes, join }
+        let has_own_input = experts.shared == Shared::Normed || experts.latent_width.is_some();
+        let input_norm = has_own_input.then(|| loader.stream_norm(Role::FeedForwardNorm));
+        let block = loader.feed_forward();
+        let bytes = block.each().iter().map(|weight| weight.bytes() as u64).sum();
+        Self { expert: loader.kernels.expert(block), bytes, input_norm, join }
     }
 
     /// Whether the shared expert has the same input as the routed experts, so that one kernel call can compute both.
     pub(crate) fn shares_input(&self) -> bool {
-        !matches!(self.join, Join::Normed { .. })
+        self.input_norm.is_none()
     }
 
     /// Computes the shared expert's output for every row.
@@ -96,20 +98,27 @@ impl SharedExpert {
         Stream { residual, input: x, .. }: &Stream,
         adapted: &[AdaptedRows<'_>],
     ) -> DeviceRows {
-        let own = if let Join::Normed { input, .. } = &self.join { Some(input.apply(kernels, residual)) } else { None };
+        let own = self.input_norm.as_ref().map(|norm| norm.apply(kernels, residual));
         every_row(kernels, own.as_ref().unwrap_or(x), &self.expert, adapted)
     }
 }
 
 impl Sparse {
     fn load(loader: &Loader<'_>, experts: &Experts) -> Self {
+        let router_norm = match experts.shared {
+            Shared::Normed => Some(Role::RouterNorm),
+            _ => experts.latent_width.map(|_| Role::FeedForwardNorm),
+        };
         Self {
             spec: experts.router.clone(),
-            router_norm: (experts.shared == Shared::Normed).then(|| loader.stream_norm(Role::RouterNorm)),
+            router_norm: router_norm.map(|role| loader.stream_norm(role)),
             router: loader.projection(Role::Router, Role::RouterBias),
             selection_bias: loader.vector(Role::SelectionBias),
             expert_scales: loader.vector(Role::ExpertScales),
-            shared: experts.shared_width.map(|_| SharedExpert::load(loader, experts.shared)),
+            shared: experts.shared_width.map(|_| SharedExpert::load(loader, experts)),
+            latent: experts
+                .latent_width
+                .map(|_| [Role::RoutedDown, Role::RoutedUp].map(|role| loader.projection(role, None))),
         }
     }
 
@@ -121,7 +130,12 @@ impl Sparse {
         experts: ExpertResults<'_>,
         adapted: &[AdaptedRows<'_>],
     ) -> DeviceRows {
-        let (mut sum, d) = (experts.routed, x.dims()[1]);
+        let (mut sum, mut d) = (experts.routed, x.dims()[1]);
+        if let Some([_, up]) = &self.latent {
+            let narrow = kernels.upload(sum, d);
+            let wide = up.apply(kernels, &narrow, adapted);
+            (d, sum) = (wide.dims()[1], kernels.download(wide));
+        }
         let Some(shared) = &self.shared else { return kernels.upload(sum, d) };
         let output = experts.shared.map(Cow::Borrowed).unwrap_or_else(|| {
             let rows = shared.apply(kernels, stream, adapted);
@@ -137,7 +151,7 @@ impl Sparse {
                 }
             }
             Join::Added => sum.iter_mut().zip(output.iter()).for_each(|(sum, value)| *sum += value),
-            Join::Normed { output: norm, routed, .. } => {
+            Join::Normed { output: norm, routed } => {
                 let (output, sum) = (kernels.upload(output.into_owned(), d), kernels.upload(sum, d));
                 let (output, sum) = (norm.apply(kernels, &output), routed.apply(kernels, &sum));
                 // Devices have no plain addition, so use the fused add and norm, and discard the normalized rows.
@@ -152,10 +166,7 @@ impl Sparse {
 impl FeedForward {
     pub(super) fn load(loader: &Loader<'_>) -> Option<Self> {
         let (block, input) = match loader.spec.experts() {
-            None => {
-                let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| loader.weight(role));
-                (Block::Dense(loader.kernels.expert(Gated { gate, up, down })), Role::FeedForwardNorm)
-            }
+            None => (Block::Dense(loader.kernels.expert(loader.feed_forward())), Role::FeedForwardNorm),
             Some(experts) => {
                 let input = if experts.shared == Shared::Normed { Role::RoutedNorm } else { Role::FeedForwardNorm };
                 (Block::Sparse(Box::new(Sparse::load(loader, experts))), input)
@@ -173,6 +184,14 @@ impl FeedForward {
         match &self.block {
             Block::Sparse(sparse) => Some(sparse),
             Block::Dense(_) => None,
+        }
+    }
+
+    /// Projects the stream's input into the routed experts' latent space, if they have one.
+    pub(super) fn narrow(&self, kernels: &mut dyn DynKernels, stream: Stream, adapted: &[AdaptedRows<'_>]) -> Stream {
+        match self.sparse().and_then(|sparse| sparse.latent.as_ref()) {
+            Some([down, _]) => Stream { input: down.apply(kernels, &stream.input, adapted), ..stream },
+            None => stream,
         }
     }
 

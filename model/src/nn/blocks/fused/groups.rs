@@ -3,7 +3,7 @@
 use coel_kernels::{
     DeviceRows, DeviceVector, DynKernels,
     angles::Angles,
-    internal::{ImageLayout, Paged, Pooling, Rotation, Side, completed, coordinates},
+    internal::{Paged, Pooling, Rotation, Side, SideShape, completed, coordinates},
 };
 use coel_weights::{config, internal::PoolRoles, layout::Role};
 
@@ -43,6 +43,8 @@ pub(super) struct Pool {
     gate: Option<Projection>,
     bias: Option<DeviceVector>,
     norm: Norm,
+    /// Set if `norm` is a layer norm of each token, instead of an RMS norm of the pooled row.
+    norm_bias: Option<DeviceVector>,
     rope: Rope,
     pairs: Pairs,
 }
@@ -54,7 +56,9 @@ impl Pool {
             value: loader.projection(roles.value, None),
             gate: loader.optional_projection(roles.gate),
             bias: loader.vector(roles.bias),
-            norm: loader.norm(roles.norm, loader.spec.norm.eps),
+            norm: loader
+                .norm(roles.norm, if spec.token_norm { config::Pool::TOKEN_NORM_EPS } else { loader.spec.norm.eps }),
+            norm_bias: spec.token_norm.then(|| loader.kernels.vector(loader.values(Role::IndexPoolNormBias))),
             rope: rope.clone(),
             pairs,
         }
@@ -71,22 +75,39 @@ impl Pool {
         &self,
         kernels: &mut dyn DynKernels,
         projected: &mut Projected,
-        [inputs, pooled]: [Paged<'a>; 2],
-        images: &[ImageLayout],
+        [inputs, pooled]: [Side; 2],
+        of: &mut Sequences<'a>,
     ) -> Paged<'a> {
-        let (values, logits) = (projected.take(), self.gate.as_ref().map(|_| projected.take()));
-        kernels.store_rows(inputs.cache, inputs.slot, &inputs.spans, &values, logits.as_ref());
+        let (mut rows, logits) = (projected.take(), self.gate.as_ref().map(|_| projected.take()));
+        if let Some(bias) = &self.norm_bias {
+            rows = kernels.layer_norm(&rows, &self.norm.weight, bias, self.norm.eps);
+        }
+        let mut inputs = SideShape::keeps_inputs(self.spec).then(|| of.sides.take(inputs));
+        if let Some(inputs) = &mut inputs {
+            kernels.store_rows(inputs.cache, inputs.slot, &inputs.spans, &rows, logits.as_ref());
+        }
+        let pooled = of.sides.take(pooled);
         let (ratio, overlap) = (self.spec.block, self.spec.pooling == config::Pooling::Overlapping);
         let spans: Vec<_> =
             pooled.spans.iter().map(|span| completed(span, ratio)).filter(|span| span.rows > 0).collect();
         if !spans.is_empty() {
-            let how = Pooling { ratio, overlap, bias: self.bias.as_ref() };
-            let rows = kernels.pool_groups(inputs.cache, inputs.slot, &inputs.spans, how);
-            let angles = self.rope.angles_at(&coordinates(&pooled.spans, images, ratio));
-            let rows = kernels.rotate(rows, self.pairs.rotation(self.spec.width, Some(&self.norm), &angles));
+            if let Some(inputs) = inputs {
+                let how = Pooling { ratio, overlap, bias: self.bias.as_ref() };
+                rows = kernels.pool_groups(inputs.cache, inputs.slot, &inputs.spans, how);
+            }
+            let angles = self.rope.angles_at(&coordinates(&pooled.spans, of.images, ratio));
+            let rows = self.rotate(kernels, rows, self.norm_bias.is_none().then_some(&self.norm), &angles);
             kernels.store_rows(pooled.cache, pooled.slot, &spans, &rows, None);
         }
         pooled
+    }
+
+    /// Norms and rotates pooled rows, or the query heads that score them.
+    fn rotate(&self, kernels: &mut dyn DynKernels, x: DeviceRows, norm: Option<&Norm>, angles: &Angles) -> DeviceRows {
+        match (norm, angles.half()) {
+            (None, 0) => x,
+            _ => kernels.rotate(x, self.pairs.rotation(self.spec.width, norm, angles)),
+        }
     }
 }
 
@@ -121,14 +142,13 @@ impl Indexer {
         angles: &Angles,
         of: &mut Sequences<'_>,
     ) -> Option<DeviceRows> {
-        let sides = [Side::IndexInputs, Side::IndexKeys].map(|side| of.sides.take(side));
-        let (keys, config::Pool { block, width, .. }) =
-            (self.keys.append(kernels, projected, sides, of.images), self.keys.spec);
+        let keys = self.keys.append(kernels, projected, [Side::IndexInputs, Side::IndexKeys], of);
+        let block = self.keys.spec.block;
         if of.spans.iter().all(|span| (span.past + span.rows) / block <= self.top_k) {
             return None;
         }
         let q = self.query.apply(kernels, query_input, &[]);
-        let q = kernels.rotate(q, self.keys.pairs.rotation(width, self.query_norm.as_ref(), angles));
+        let q = self.keys.rotate(kernels, q, self.query_norm.as_ref(), angles);
         let weights = self.weights.as_ref().map(|weights| weights.apply(kernels, x, &[]));
         Some(kernels.top_groups(&q, weights.as_ref(), keys.cache, keys.slot, &keys.spans, block, self.top_k))
     }

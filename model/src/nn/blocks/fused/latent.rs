@@ -3,11 +3,12 @@
 //! Prefill uses the absorbed form too. Expanding keys and values would take fewer operations there, but rounds
 //! differently.
 
-use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend};
+use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend, internal::Groups};
 use coel_weights::{config::LatentAttention, layout::Role};
 
 use super::{
     Sequences,
+    groups::{Indexer, Pairs},
     loader::{Loader, Norm, Projection, project},
 };
 use crate::nn::rope::{Rope, Ropes};
@@ -23,6 +24,9 @@ pub(super) struct Latent {
     key_up: DeviceMatrix,
     value_up: DeviceMatrix,
     output: Projection,
+    indexer: Option<Indexer>,
+    /// Positions per selected group, if this layer's indexer or an earlier one restricts attention.
+    ratio: Option<usize>,
     /// An index into the batch's angles.
     rope: usize,
 }
@@ -31,6 +35,8 @@ impl Latent {
     pub(super) fn load(loader: &Loader<'_>, spec: &LatentAttention, ropes: &mut Ropes) -> Self {
         let first = if spec.query_rank.is_some() { Role::QueryDown } else { Role::Query };
         let query_up = |_| (loader.norm(Role::QueryNorm, spec.norm_eps), loader.projection(Role::Query, None));
+        let rope = Rope::of(&spec.rotary, spec.rope_dim);
+        let selecting = spec.selection_from.map_or(loader.spec, |layer| &loader.model.layers()[layer]);
         Self {
             spec: spec.clone(),
             inputs: [first, Role::KeyValueDown].map(|role| loader.projection(role, None)),
@@ -39,18 +45,29 @@ impl Latent {
             key_up: loader.matrix(Role::KeyUp),
             value_up: loader.matrix(Role::ValueUp),
             output: loader.projection(Role::Output, Role::OutputBias),
-            rope: ropes.index(Rope::of(&spec.rotary, spec.rope_dim)),
+            indexer: spec.indexer.map(|indexer| Indexer::load(loader, indexer, &rope, Pairs::Leading)),
+            ratio: selecting.indexer().map(|indexer| indexer.keys.block),
+            rope: ropes.index(rope),
         }
     }
 
-    /// Stores the compressed rows, and returns the queries.
+    /// Stores the compressed rows and the indexer's selection, and returns the queries.
     pub(super) fn append(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: &mut Sequences<'_>) -> DeviceRows {
         let (spec, Norm { weight, eps }) = (&self.spec, &self.latent_norm);
-        let mut projected = project(kernels, x, &self.inputs, of.adapted);
+        let index_keys = self.indexer.iter().flat_map(|indexer| indexer.keys.projections());
+        let mut projected = project(kernels, x, self.inputs.iter().chain(index_keys), of.adapted);
         let (mut q, compressed) = (projected.take(), projected.take());
         if let Some((norm, up)) = &self.query_up {
             let normed = norm.apply(kernels, &q);
             q = up.apply(kernels, &normed, of.adapted);
+            if let Some(indexer) = &self.indexer {
+                *of.selection = indexer.choose(kernels, &mut projected, [x, &normed], &of.angles[self.rope], of);
+            }
+        }
+        if spec.rope_dim == 0 {
+            let rows = self.latent_norm.apply(kernels, &compressed);
+            kernels.store_rows(of.cache, of.slot, of.spans, &rows, None);
+            return kernels.head_linear(&q, &self.key_up, spec.heads);
         }
         let plain = kernels.columns(&q, spec.head_dim(), 0, spec.nope_dim);
         let rotary = kernels.columns(&q, spec.head_dim(), spec.nope_dim, spec.rope_dim);
@@ -62,7 +79,13 @@ impl Latent {
         let (spec, q) = (&self.spec, self.append(kernels, x, &mut of));
         let mut how = Attend::new(spec.score_scale);
         how.latent = Some(spec.kv_rank);
-        let mixed = kernels.attend(q, of.cache, of.slot, of.spans, how);
+        let mixed = match self.ratio {
+            None => kernels.attend(q, of.cache, of.slot, of.spans, how),
+            Some(ratio) => {
+                let groups = Groups { ratio, chosen: of.selection.as_ref(), pooled: None };
+                kernels.attend_groups(q, of.cache, of.slot, of.spans, how, groups)
+            }
+        };
         let values = kernels.head_linear(&mixed, &self.value_up, spec.heads);
         self.output.apply(kernels, &values, of.adapted)
     }

@@ -1,10 +1,15 @@
 //! Copies a layer's weights to a device, by role.
 
 use coel_kernels::{
-    DeviceMatrix, DeviceRows, DeviceVector, DynKernels,
+    DeviceMatrix, DeviceRows, DeviceVector, DynKernels, Gated,
     low_rank::{AdaptedRows, Term},
 };
-use coel_weights::{config::LayerSpec, layer_weights::LayerWeights, layout::Role, slices::Weight};
+use coel_weights::{
+    config::{LayerSpec, ModelSpec},
+    layer_weights::LayerWeights,
+    layout::Role,
+    slices::Weight,
+};
 
 use crate::nn::scaling::Scaling;
 
@@ -57,6 +62,10 @@ impl Projected {
     pub(super) fn take(&mut self) -> DeviceRows {
         self.0.next().expect("one output for each matrix")
     }
+
+    pub(super) fn all<const N: usize>(mut self) -> [DeviceRows; N] {
+        std::array::from_fn(|_| self.take())
+    }
 }
 
 /// Several projections of the same rows, in one call.
@@ -78,6 +87,7 @@ pub(super) fn project<'a>(
 pub(super) struct Loader<'a> {
     pub(super) kernels: &'a dyn DynKernels,
     pub(super) scaling: Scaling,
+    pub(super) model: &'a ModelSpec,
     pub(super) spec: &'a LayerSpec,
     pub(super) weights: &'a LayerWeights,
 }
@@ -85,6 +95,12 @@ pub(super) struct Loader<'a> {
 impl Loader<'_> {
     pub(super) fn weight(&self, role: Role) -> Weight {
         self.weights.matrix(role).expect(IN_LAYOUT)
+    }
+
+    /// The dense block or the shared expert.
+    pub(super) fn feed_forward(&self) -> Gated<Weight> {
+        let [gate, up, down] = self.weights.feed_forward().expect(IN_LAYOUT);
+        Gated { gate, up, down }
     }
 
     pub(super) fn values(&self, role: Role) -> Vec<f32> {

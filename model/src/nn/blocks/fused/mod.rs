@@ -51,13 +51,14 @@ enum Mixer {
 }
 
 struct Layer {
-    input: Connection,
+    /// Computes the mixer's input. `None` if there is no mixer.
+    input: Option<Connection>,
     /// The n-gram block, and the connection that computes the mixer's input after it. If this is set, `input` does
     /// nothing, because the block must change the streams before they are read.
     ngrams: Option<(Ngrams, Connection)>,
-    mixer: Mixer,
+    mixer: Option<Mixer>,
     mixer_output_norm: Option<Norm>,
-    feed_forward: FeedForward,
+    feed_forward: Option<FeedForward>,
 }
 
 impl Layer {
@@ -70,9 +71,18 @@ impl Layer {
         let needs_streams = spec.streams.is_some()
             || spec.compressed().is_some()
             || spec.indexer().is_some()
-            || spec.delta_net().is_some_and(|net| net.sigmoid_gate);
+            || spec.delta_net().is_some_and(|net| net.sigmoid_gate || net.recurrence != config::Recurrence::Delta)
+            || spec.rotary().is_some_and(|(_, dims)| dims == 0)
+            || !spec.activation.is_gated();
         if needs_streams && !loader.kernels.has_stream_operations() {
             return None;
+        }
+        let feed_forward = match spec.feed_forward {
+            config::FeedForward::None => None,
+            _ => Some(FeedForward::load(loader)?),
+        };
+        if spec.mixer == config::Mixer::None {
+            return Some(Self { input: None, ngrams: None, mixer: None, mixer_output_norm: None, feed_forward });
         }
         let connection = Connection::load(loader, StreamRoles::MIXER)?;
         let (input, ngrams) = match &spec.ngrams {
@@ -84,17 +94,30 @@ impl Layer {
         let mixer = match &spec.mixer {
             config::Mixer::Attention(spec) => Mixer::Attention(Box::new(Attention::load(loader, spec, ropes))),
             config::Mixer::Latent(spec) => Mixer::Latent(Box::new(Latent::load(loader, spec, ropes))),
-            config::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(DeltaNet::load(loader, spec))),
+            config::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(DeltaNet::load(loader, spec)?)),
             config::Mixer::Compressed(spec) => Mixer::Compressed(Box::new(Compressed::load(loader, spec, ropes))),
             _ => return None,
         };
         Some(Self {
-            input,
+            input: Some(input),
             ngrams,
-            mixer,
+            mixer: Some(mixer),
             mixer_output_norm: loader.output_norm(Role::MixerOutputNorm),
-            feed_forward: FeedForward::load(loader)?,
+            feed_forward,
         })
+    }
+
+    /// The connection of the layer's first block.
+    fn input(&self) -> &Connection {
+        self.input.as_ref().unwrap_or_else(|| &self.feed_forward().input)
+    }
+
+    fn mixer(&self) -> &Mixer {
+        self.mixer.as_ref().expect("a layer with a mixer")
+    }
+
+    fn feed_forward(&self) -> &FeedForward {
+        self.feed_forward.as_ref().expect("a layer with a feed-forward block")
     }
 }
 
@@ -137,7 +160,7 @@ impl Fused {
         let (width, mut ropes) = (config.hidden_size, Ropes::default());
         let layers = range.clone().map(|layer| {
             let weights = LayerWeights::read(spec, layer, tensors)?;
-            let loader = Loader { kernels, scaling, spec: &spec.layers()[layer], weights: &weights };
+            let loader = Loader { kernels, scaling, model: spec, spec: &spec.layers()[layer], weights: &weights };
             Layer::load(&loader, &mut ropes).ok_or_else(|| {
                 let why = format!("the {} kernels lack operations that layer {layer} needs", kernels.class());
                 LoadError::Io { file: "config.json".into(), source: io::Error::new(io::ErrorKind::Unsupported, why) }
@@ -145,7 +168,7 @@ impl Fused {
         });
         let layers: Vec<_> = layers.collect::<Result<_, LoadError>>()?;
         let ends_model = range.end == spec.layers().len();
-        let last = match layers.first().and_then(|layer| layer.input.streams()) {
+        let last = match layers.first().and_then(|layer| layer.input().streams()) {
             None => {
                 let mut weight = if ends_model { final_norm(spec, tensors)? } else { vec![1.0; width] };
                 weight.iter_mut().for_each(|weight| *weight *= scaling.logits);
@@ -154,7 +177,8 @@ impl Fused {
             }
             Some(_) if ends_model => {
                 let weights = LayerWeights::head(spec, tensors)?;
-                let loader = Loader { kernels, scaling, spec: &spec.layers()[range.start], weights: &weights };
+                let loader =
+                    Loader { kernels, scaling, model: spec, spec: &spec.layers()[range.start], weights: &weights };
                 Connection::load(&loader, StreamRoles::MIXER).expect("the head mixes streams as the layers do")
             }
             Some(streams) => Connection::Unread(streams),
@@ -170,13 +194,13 @@ impl Fused {
 
     /// Starts the range's first layer from a residual stream on the device.
     pub(crate) fn start(&self, kernels: &mut dyn DynKernels, residual: DeviceRows) -> Stream {
-        self.layer(self.first).input.read(kernels, residual)
+        self.layer(self.first).input().read(kernels, residual)
     }
 
     /// Writes the cache of `layer` for its input `x`, and discards any output. Plain and latent attention stop after
     /// the cache write; the other mixers run in full.
     pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
-        match &self.layer(layer).mixer {
+        match self.layer(layer).mixer() {
             Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),
             Mixer::Latent(latent) => drop(latent.append(kernels, x, &mut of)),
             Mixer::DeltaNet(delta_net) => drop(delta_net.apply(kernels, layer, x, of)),
@@ -186,21 +210,21 @@ impl Fused {
 
     /// The shared expert of `layer`. `None` if the layer has none or is outside the range.
     pub(crate) fn shared(&self, layer: usize) -> Option<&SharedExpert> {
-        self.layers.get(layer.checked_sub(self.first)?)?.feed_forward.shared()
+        self.layers.get(layer.checked_sub(self.first)?)?.feed_forward.as_ref()?.shared()
     }
 
     pub(crate) fn delta_net(&self, layer: usize) -> Option<&DeltaNet> {
-        if let Mixer::DeltaNet(net) = &self.layer(layer).mixer { Some(net) } else { None }
+        if let Some(Mixer::DeltaNet(net)) = &self.layer(layer).mixer { Some(net) } else { None }
     }
 
     /// Applies the router of `layer` to an earlier layer's residual stream, to predict that router's logits.
     pub(crate) fn scores_ahead(&self, kernels: &mut dyn DynKernels, layer: usize, residual: &DeviceRows) -> DeviceRows {
-        self.layer(layer).feed_forward.scores(kernels, residual, None)
+        self.block(layer).scores(kernels, residual, None)
     }
 
     /// The feed-forward half of `layer`.
     pub(crate) fn block(&self, layer: usize) -> &FeedForward {
-        &self.layer(layer).feed_forward
+        self.layer(layer).feed_forward()
     }
 
     /// Finishes `layer` on the device that routed it. `others` are the sums of the experts that were computed
@@ -212,13 +236,14 @@ impl Fused {
         stream: &Stream,
         outputs: &DeviceOutputs,
         others: Option<&[f64]>,
+        adapted: &[AdaptedRows<'_>],
     ) -> Stream {
-        self.block(layer).add_up(kernels, stream, outputs, others, self.after(layer))
+        self.block(layer).add_up(kernels, stream, outputs, others, adapted, self.after(layer))
     }
 
     /// The connection that reads the output of `layer`.
     fn after(&self, layer: usize) -> &Connection {
-        self.layers.get(layer + 1 - self.first).map_or(&self.last, |next| &next.input)
+        self.layers.get(layer + 1 - self.first).map_or(&self.last, Layer::input)
     }
 }
 
@@ -238,7 +263,7 @@ impl Blocks for Fused {
 
     fn enter(&self, kernels: &mut dyn DynKernels, layer: usize, residual: Vec<f32>) -> Stream {
         let residual = kernels.upload(residual, self.streams * self.width);
-        self.layer(layer).input.read(kernels, residual)
+        self.layer(layer).input().read(kernels, residual)
     }
 
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32> {
@@ -246,13 +271,14 @@ impl Blocks for Fused {
     }
 
     fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream, mut of: Sequences<'_>) -> Stream {
-        let Layer { ngrams, mixer, mixer_output_norm, feed_forward, .. } = self.layer(layer);
+        let Layer { ngrams, mixer_output_norm, feed_forward, .. } = self.layer(layer);
         let with_ngrams = ngrams.as_ref().map(|(ngrams, connection)| {
             let residual = ngrams.apply(kernels, &stream.residual, &mut of);
             connection.read(kernels, residual)
         });
         let stream @ Stream { input: x, .. } = with_ngrams.as_ref().unwrap_or(stream);
-        let mut output = match mixer {
+        let adapted = of.adapted;
+        let mut output = match self.layer(layer).mixer() {
             Mixer::Attention(attention) => attention.apply(kernels, x, of),
             Mixer::Latent(latent) => latent.apply(kernels, x, of),
             Mixer::Compressed(compressed) => compressed.apply(kernels, x, of),
@@ -261,11 +287,23 @@ impl Blocks for Fused {
         if let Some(norm) = mixer_output_norm {
             output = norm.apply(kernels, &output);
         }
-        feed_forward.input.add_and_read(kernels, stream, output)
+        let Some(block) = feed_forward else { return self.after(layer).add_and_read(kernels, stream, output) };
+        let stream = block.input.add_and_read(kernels, stream, output);
+        block.narrow(kernels, stream, adapted)
+    }
+
+    fn skip_mixer(
+        &self,
+        kernels: &mut dyn DynKernels,
+        layer: usize,
+        stream: &Stream,
+        adapted: &[AdaptedRows<'_>],
+    ) -> Stream {
+        self.block(layer).narrow(kernels, stream.clone(), adapted)
     }
 
     fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream) -> DeviceRows {
-        self.layer(layer).feed_forward.scores(kernels, &stream.residual, Some(&stream.input))
+        self.block(layer).scores(kernels, &stream.residual, Some(&stream.input))
     }
 
     fn feed_forward(
@@ -276,7 +314,11 @@ impl Blocks for Fused {
         experts: Option<ExpertResults<'_>>,
         adapted: &[AdaptedRows<'_>],
     ) -> Stream {
-        self.layer(layer).feed_forward.apply(kernels, stream, experts, adapted, self.after(layer))
+        match &self.layer(layer).feed_forward {
+            Some(block) => block.apply(kernels, stream, experts, adapted, self.after(layer)),
+            // `mix` has already computed the next layer's input.
+            None => stream.clone(),
+        }
     }
 
     fn logits(&self, kernels: &mut dyn DynKernels, input: &DeviceRows) -> DeviceRows {

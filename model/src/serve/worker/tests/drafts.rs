@@ -18,7 +18,7 @@ fn finish<T>(bench: &mut Bench, step: impl Future<Output = Result<T, EngineError
 
 #[test]
 fn a_window_can_be_cancelled_after_any_layer() {
-    for family in ["qwen3_5-moe", "mixtral-window", "qwen4-exp", "deepseek-v4"] {
+    for family in ["qwen3_5-moe", "mixtral-window", "qwen4-exp", "deepseek-v4", "nemotron-h", "glm5-next"] {
         let ((mut bench, _dir), text) = (bench_of(family, 128), prompt(60, 1));
         let expected = bench.alone(&text[..36]).0;
         for rounds in 0..=bench.engine.layers().len() + 1 {

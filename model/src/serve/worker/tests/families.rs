@@ -104,7 +104,17 @@ fn check_arithmetic(isa: Isa) {
         }
         format!("{} {name} {}\n", kernels_name("cpu"), hasher.finalize())
     };
-    let families = ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "granite-moe", "qwen3_5-moe"];
+    let families = [
+        "deepseek-v3",
+        "deepseek-v4",
+        "gemma4",
+        "gpt-oss",
+        "granite-moe",
+        "qwen3_5-moe",
+        "nemotron-h",
+        "deepseek-v32",
+        "glm5-next",
+    ];
     let mut found = families.map(|family| line(family, &mut open(&tests.join("families").join(family)))).concat();
     for precision in Precision::ALL {
         let mut bench = open(Path::new(FIXTURE));

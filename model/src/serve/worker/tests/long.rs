@@ -21,7 +21,17 @@ fn begun(bench: &mut Bench) -> Request {
 
 #[test]
 fn long_chunks_keep_the_logits_and_routes_of_every_kind_of_layer() {
-    for family in ["qwen3_5-moe-text", "qwen4-exp-text", "gemma4", "gpt-oss", "deepseek-v3", "deepseek-v4"] {
+    for family in [
+        "qwen3_5-moe-text",
+        "qwen4-exp-text",
+        "gemma4",
+        "gpt-oss",
+        "deepseek-v3",
+        "deepseek-v4",
+        "nemotron-h-latent",
+        "glm-moe-dsa",
+        "glm5-next",
+    ] {
         let mut both = [bench_of(family, 4096), long_bench(family)];
         let [usual, long] = both.each_mut().map(|(bench, _)| (bench.alone(&prompt(601, 1)), bench.engine.activity()));
         assert!(usual.0 == long.0 && long.1.batches < usual.1.batches, "{family}: {:?}", [usual.1, long.1]);

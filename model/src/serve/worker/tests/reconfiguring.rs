@@ -76,7 +76,7 @@ fn requests_wait_for_a_new_trunk_and_reuse_no_page_of_the_old_one() {
 #[test]
 fn every_kind_of_cache_is_carried_into_a_smaller_and_a_larger_pool() {
     use super::families::{bench_of, prompt};
-    for family in ["deepseek-v3", "deepseek-v4", "gemma4", "qwen3_5-moe"] {
+    for family in ["deepseek-v3", "deepseek-v4", "nemotron-h", "deepseek-v32", "glm5-next", "gemma4", "qwen3_5-moe"] {
         let (mut bench, _dir) = bench_of(family, 1024);
         let last = |bench: &mut Bench, tokens: &[u32]| {
             let (mut session, before) = (bench.open(tokens.len()), bench.engine.activity().rows);

@@ -13,6 +13,8 @@ use crate::nn::{
     sums::{FINER_BITS, NORMED_MARGIN_BITS, SumStep},
 };
 
+const SUMS: &str = "a device that supports streams can sum expert outputs separately";
+
 /// The outputs of a layer's experts, on the device.
 pub(crate) struct DeviceOutputs {
     routed: RoutedOutputs,
@@ -38,7 +40,7 @@ impl FeedForward {
         chosen: Option<&[u16]>,
     ) -> Option<Routes> {
         kernels.routing()?;
-        let Sparse { spec, router_norm, router, selection_bias, expert_scales, shared } = self.sparse()?;
+        let Sparse { spec, router_norm, router, selection_bias, expert_scales, shared, latent } = self.sparse()?;
         let Projection { matrix, bias, .. } = router;
         let mut router = Router {
             matrix,
@@ -56,7 +58,7 @@ impl FeedForward {
             Some(Join::Normed { .. }) => return None,
             _ if self.output_norm.is_some() || self.scale.is_some() => return None,
             Some(Join::Gated(gate)) => router.shared_gate = Some(gate),
-            Some(Join::Added) => scoring.ungated_shared = true,
+            Some(Join::Added) => scoring.ungated_shared = latent.is_none(),
             None => {}
         }
         let vectors = [bias, selection_bias, expert_scales].map(Option::as_ref);
@@ -103,17 +105,24 @@ impl FeedForward {
         stream: &Stream,
         outputs: &DeviceOutputs,
         others: Option<&[f64]>,
+        adapted: &[AdaptedRows<'_>],
         next: &Connection,
     ) -> Stream {
-        let (Some(Join::Normed { output, routed, .. }), Some(shared), Some(last)) =
+        if let Some(Sparse { latent: Some([_, up]), router_norm: Some(norm), .. }) = self.sparse() {
+            let narrow = routing(kernels).sum(&outputs.routed, others).expect(SUMS);
+            let mut sum = up.apply(kernels, &narrow, adapted);
+            if let Some(shared) = &outputs.shared {
+                [sum, _] = norm.of_sum(kernels, shared, sum);
+            }
+            return self.end(kernels, stream, sum, next);
+        }
+        let (Some(Join::Normed { output, routed }), Some(shared), Some(last)) =
             (self.shared().map(|shared| &shared.join), &outputs.shared, &self.output_norm)
         else {
             if let Connection::Single(norm) = next {
                 return routing(kernels).mix(&stream.residual, &outputs.routed, others, &norm.weight, norm.eps).into();
             }
-            let sum = routing(kernels)
-                .sum(&outputs.routed, others)
-                .expect("a device that supports streams can sum expert outputs separately");
+            let sum = routing(kernels).sum(&outputs.routed, others).expect(SUMS);
             return self.end(kernels, stream, sum, next);
         };
         let sum = routing(kernels).normed_sum(&outputs.routed, others, &routed.weight, routed.eps);

@@ -14,7 +14,18 @@ use crate::{
 };
 
 /// One family for each kind of cache.
-const KINDS: [&str; 7] = ["qwen3-moe", "deepseek-v3", "gpt-oss", "gemma4", "qwen3_5-moe", "deepseek-v4", "qwen4-exp"];
+const KINDS: [&str; 10] = [
+    "qwen3-moe",
+    "deepseek-v3",
+    "gpt-oss",
+    "gemma4",
+    "qwen3_5-moe",
+    "deepseek-v4",
+    "nemotron-h",
+    "glm-moe-dsa",
+    "glm5-next",
+    "qwen4-exp",
+];
 const CONTEXT: usize = 128;
 
 fn fixtures(name: &str) -> PathBuf {
