@@ -12,6 +12,7 @@ import argparse
 import importlib
 import json
 import logging
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -61,6 +62,11 @@ CASES = [
     Case("minimax-m2", kept=True),
     Case("qwen4-exp", kept=True, flags=("--no-mtp",)),
     Case("deepseek-v4-fp4", kept=True),
+    Case("nemotron-h", kept=True),
+    Case("nemotron-h-latent", kept=True),
+    Case("deepseek-v32", kept=True, flags=("--no-mtp",)),
+    Case("glm-moe-dsa", kept=True),
+    Case("glm5-next", kept=True),
 ]
 
 
@@ -74,6 +80,24 @@ def set_vocab(model: Any) -> None:
 def keep_f32(model: Any, name: str, *_: Any) -> Any:
     """Leaves the other matrices to `--outtype bf16`, which holds FP8 times a power of two exactly."""
     return name in model._dsv4_f32_tensors and importlib.import_module("gguf").GGMLQuantizationType.F32
+
+
+def with_published_keys(folder: Path, scratch: Path) -> Path:
+    """The checkpoint, or a copy with the keys that the converter requires and transformers does not write."""
+    config = json.loads((folder / "config.json").read_text())
+    if config["model_type"] == "glm5_next":
+        text = config["text_config"]
+        names = {"num_heads": "num_heads", "head_dim": "head_dim", "short_conv_kernel_size": "conv_kernel_dim",
+                 "gate_lower_bound": "lower_bound"}
+        text.setdefault("linear_attn_config", {key: text.get(f"linear_{name}") for key, name in names.items()})
+        text.update(mla_use_nope=True, first_k_dense_replace=text["mlp_layer_types"].count("dense"))
+    elif config["model_type"] == "nemotron_h":
+        config["mamba_d_head"] = config["mamba_head_dim"]
+    else:
+        return folder
+    copy = Path(shutil.copytree(folder, scratch / f"{folder.name}-published", dirs_exist_ok=True))
+    (copy / "config.json").write_text(json.dumps(config))
+    return copy
 
 
 def convert(folder: Path, file: Path, flags: tuple[str, ...]) -> None:
@@ -135,7 +159,7 @@ def main() -> None:
             out.mkdir(parents=True, exist_ok=True)
             try:
                 folder = checkpoint(case, scratch)
-                convert(folder, out / f"{case.checkpoint}.gguf", case.flags)
+                convert(with_published_keys(folder, scratch), out / f"{case.checkpoint}.gguf", case.flags)
             except Exception:
                 logging.getLogger(__name__).exception("%s was not converted", case.checkpoint)
                 passed = False

@@ -10,6 +10,8 @@ is Q4_0. gpt-oss and DeepSeek-V4 have MXFP4 experts and Q8_0 elsewhere. Four lay
 three do in DeepSeek-V4, at 3.6 GB each. `tiny-N` is no published model: it has N experts of 13 kB in each layer.
 `qwen3.6-small` has Qwen3.6's kinds of layers at a fraction of their size, for counting cached tokens.
 `qwen3.6-quarter` has a quarter of its weights, and as many rows for each expert in a prefill.
+Nemotron 3 Nano has the types of a Q4_K_M file too, which are mostly Q5_0 and Q8_0 at its widths. Its first seven
+layers, 3 GB in all, have about the proportions of the whole model.
 Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
 """
 
@@ -23,7 +25,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 from gguf import GGML_QUANT_SIZES, ExpertGatingFuncType, GGMLQuantizationType, GGUFWriter, RopeScalingType
 
-Kind = Literal["F32", "I32", "Q4_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4", "IQ3_XXS", "BF16"]
+Kind = Literal["F32", "I32", "Q4_0", "Q5_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4", "IQ3_XXS", "BF16"]
 RNG = np.random.default_rng(1)
 
 
@@ -48,9 +50,10 @@ def blocks(kind: Kind, shape: tuple[int, ...], spread: float) -> np.ndarray:
         data[:, 4:12], data[:, 12:16] = 1, 0x11
     elif kind == "Q6_K":
         data[:, 192:208], data[:, 208:] = (np.array([1, 255] * 8, np.uint8), half(spread / 18.5))
-    elif kind == "Q4_0":
+    elif kind in ("Q4_0", "Q5_0"):
         # The codes have a mean of -0.5, so the scales alternate in sign.
-        data[::2, :2], data[1::2, :2] = half(spread / 4.6), half(-spread / 4.6)
+        scale = spread / (4.6 if kind == "Q4_0" else 9.2)
+        data[::2, :2], data[1::2, :2] = half(scale), half(-scale)
     elif kind == "Q8_0":
         data[:, :2] = half(spread / 74)
     elif kind == "IQ3_XXS":
@@ -127,7 +130,7 @@ class Model:
         self.writer.close()
 
 
-def add_attention_keys(writer: Any, heads: int, kv_heads: int, head_dim: int) -> None:
+def add_attention_keys(writer: Any, heads: int, kv_heads: int | list[int], head_dim: int) -> None:
     writer.add_head_count(heads)
     writer.add_head_count_kv(kv_heads)
     writer.add_key_length(head_dim)
@@ -369,6 +372,60 @@ def deepseek_v4(path: str, layers: int, vocab: int) -> Model:
     return model
 
 
+def nemotron_3_nano(path: str, layers: int, vocab: int) -> Model:
+    hidden, experts, width, heads, inner, groups, state = 2688, 128, 1856, 64, 4096, 8, 128
+    channels = inner + 2 * groups * state
+    published = "MEMEM*E" * 5 + "MEMEMEM*EMEMEMEME"
+    pattern = [published[layer % len(published)] for layer in range(layers)] if layers > 6 else list("EM*EME"[:layers])
+    model = Model(path, "nemotron_h_moe", layers, hidden, vocab)
+    writer = model.writer
+    writer.add_file_type(15)  # Q4_K_M
+    writer.add_layer_norm_eps(1e-5)
+    add_attention_keys(writer, 32, [2 * (block == "*") for block in pattern], 128)
+    writer.add_feed_forward_length([width * (block == "E") for block in pattern])
+    writer.add_expert_count(experts)
+    writer.add_expert_used_count(6)
+    writer.add_expert_shared_count(1)
+    writer.add_expert_feed_forward_length(width)
+    writer.add_expert_shared_feed_forward_length(2 * width)
+    writer.add_expert_weights_scale(2.5)
+    writer.add_expert_weights_norm(True)
+    writer.add_ssm_conv_kernel(4)
+    writer.add_ssm_state_size(state)
+    writer.add_ssm_group_count(groups)
+    writer.add_ssm_time_step_rank(heads)
+    writer.add_ssm_inner_size(inner)
+    model.add("token_embd.weight", "Q5_0", vocab, hidden, spread=2.0)
+    model.add_norm("output_norm", hidden)
+    model.add("output.weight", "Q8_0", vocab, hidden)
+    for layer, block in enumerate(pattern):
+        at = f"blk.{layer}."
+        more: Kind = "Q8_0" if pattern[:layer].count(block) % 2 else "Q5_0"
+        model.add_norm(at + "attn_norm", hidden)
+        if block == "M":
+            model.add(at + "ssm_in.weight", "Q5_0", inner + channels + heads, hidden)
+            model.add(at + "ssm_conv1d.weight", "F32", channels, 4, spread=0.3)
+            model.add(at + "ssm_conv1d.bias", "F32", channels)
+            model.add(at + "ssm_dt.bias", "F32", heads, mean=-2.0)
+            model.add(at + "ssm_a", "F32", heads, 1, mean=-0.5)
+            model.add(at + "ssm_d", "F32", heads, 1, mean=1.0)
+            model.add(at + "ssm_norm.weight", "F32", groups, inner // groups, mean=1.0)
+            model.add(at + "ssm_out.weight", "Q4_K", hidden, inner)
+        elif block == "*":
+            model.add(at + "attn_q.weight", "Q5_0", 4096, hidden)
+            model.add(at + "attn_k.weight", "Q5_0", 256, hidden)
+            model.add(at + "attn_v.weight", more, 256, hidden)
+            model.add(at + "attn_output.weight", "Q4_K", hidden, 4096)
+        else:
+            model.add(at + "ffn_gate_inp.weight", "F32", experts, hidden)
+            model.add(at + "exp_probs_b.bias", "F32", experts)
+            model.add(at + "ffn_up_exps.weight", "Q5_0", experts, width, hidden)
+            model.add(at + "ffn_down_exps.weight", more, experts, hidden, width)
+            model.add(at + "ffn_up_shexp.weight", "Q5_0", 2 * width, hidden)
+            model.add(at + "ffn_down_shexp.weight", more, hidden, 2 * width)
+    return model
+
+
 # Each shape's builder, and the layers and vocabulary of the published model.
 SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
     "qwen3.6-35b-a3b": (partial(qwen, "qwen35moe"), 40, 248320),
@@ -377,6 +434,7 @@ SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
     "qwen3-coder-next": (partial(qwen, "qwen3next"), 48, 151936),
     "deepseek-v4-flash": (deepseek_v4, 43, 129280),
     "qwen1.5-moe-a2.7b": (qwen15, 24, 151936),
+    "nemotron-3-nano": (nemotron_3_nano, 52, 131072),
     "gpt-oss-20b": (gpt_oss, 24, 201088),
     **{f"tiny-{experts}": (partial(tiny, experts), 40, 1024) for experts in (64, 256, 768)},
 }

@@ -11,7 +11,7 @@ use coel_kernels::{
     speed::TokenExperts,
 };
 use coel_weights::{
-    config::{FeedForward, LayerSpec, Mixer, ModelConfig, ModelSpec},
+    config::{FeedForward, LayerSpec, Mixer, ModelConfig, ModelSpec, Recurrence},
     layout,
     matrix::DType,
 };
@@ -38,8 +38,9 @@ struct Rows {
 
 impl Rows {
     /// The kinds of rows that `layer` caches, with the count of each.
-    fn of_layer(layer: &LayerSpec) -> impl Iterator<Item = (Self, u64)> {
-        let chosen = layer.indexer().map_or(usize::MAX, |indexer| indexer.top_k.saturating_mul(indexer.keys.block));
+    fn of_layer(spec: &ModelSpec, layer: &LayerSpec) -> impl Iterator<Item = (Self, u64)> {
+        let chosen =
+            spec.indexer_for(layer).map_or(usize::MAX, |indexer| indexer.top_k.saturating_mul(indexer.keys.block));
         let (width, count) = match &layer.mixer {
             Mixer::Attention(attention) => (attention.head_dim, 2 * attention.kv_heads as u64),
             _ => (layer.cached_per_token(), 1),
@@ -110,7 +111,7 @@ impl Footprint {
         let tensors = if range.is_empty() { Vec::new() } else { layout::range_tensors(spec, range) };
         let trunk: u64 = tensors.iter().map(|tensor| elements(&tensor.shape)).sum();
         let mut cached = BTreeMap::new();
-        for (rows, count) in layers.iter().flat_map(Rows::of_layer) {
+        for (rows, count) in layers.iter().flat_map(|layer| Rows::of_layer(spec, layer)) {
             *cached.entry(rows).or_default() += count;
         }
         // All layers use the same buffers, so each is sized for the layer that needs the most.
@@ -118,6 +119,9 @@ impl Footprint {
         let (d, residual) = (config.hidden_size as u64, spec.residual_width() as u64);
         let streams = most(&|layer| Some(stream_buffers(layer))) * residual;
         let ngrams: usize = layers.iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
+        // A selection that later layers reuse is held between layers.
+        let selection = most(&|layer| Some(spec.indexer_for(layer).filter(|_| layer.indexer().is_none())?.top_k));
+        let carried = ngrams as u64 + selection;
         let queries = most(&|layer| Some(mixer_width(layer)));
         let attention = 2 * d + most(&|layer| Some(mixer_values(layer) + pooling_values(layer)));
         // An engine serves expert calls of any layer, not only of its own.
@@ -129,19 +133,20 @@ impl Footprint {
         let outputs = (4 + top_k + top_k.max(4)) * d;
         let feed_forward = outputs + 3 * widest + most(&|layer| Some(layer.experts()?.count));
         let recurrent = layers.iter().filter_map(LayerSpec::delta_net);
-        let journal_row: usize = recurrent.map(|net| net.conv_width() + net.value_width() + 2 * net.value_heads).sum();
+        let journal_row: usize =
+            recurrent.map(|net| net.conv_width() + net.value_width() + net.value_heads + net.decay_width()).sum();
         let mut own = layers.iter().filter_map(LayerSpec::experts);
         let is_sparse = own.any(|experts| CHUNK_ROWS * experts.router.top_k <= EXPERT_ROWS_FEW * experts.count);
         let element_bytes = config.dtype.size() as u64;
         Self {
             trunk_bytes: trunk * element_bytes,
-            expert_bytes: 3 * d * expert_width * element_bytes,
+            expert_bytes: spec.expert_weights() * element_bytes,
             cached,
             slot_bytes: layers.iter().map(|layer| 4 * layer.state_per_sequence() as u64).sum(),
             saved_row_bytes: if saves_rows { 4 * residual } else { 0 },
-            row_values: 2 * d + streams + ngrams as u64 + attention.max(feed_forward),
+            row_values: 2 * d + streams + carried + attention.max(feed_forward),
             // The residual stream, the experts' input and f64 sums, and an allowance for routes and rotary angles.
-            waiting_values: is_sparse.then_some(residual + 3 * d + ngrams as u64 + d / 4),
+            waiting_values: is_sparse.then_some(residual + 3 * d + carried + d / 4),
             fixed_values: 8 * residual.max(widest).max(queries)
                 + (JOURNAL_ROWS * journal_row) as u64
                 + 2 * config.vocab_size as u64
@@ -230,11 +235,16 @@ pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
     let experts = || layers.iter().filter_map(LayerSpec::experts);
     let (layers, per_layer, intermediate_size) = match experts().max_by_key(|experts| experts.width) {
         Some(widest) => (experts().count(), widest.router.top_k, widest.width),
-        None => (layers.len(), 1, layers.iter().filter_map(dense_width).max().unwrap_or(0)),
+        None => {
+            (layers.iter().filter_map(dense_width).count(), 1, layers.iter().filter_map(dense_width).max().unwrap_or(0))
+        }
     };
+    // The benchmark's blocks are gated, so they match the weights of ungated ones at two thirds of the width.
+    let intermediate_size =
+        if spec.has_gates() { intermediate_size } else { (2 * intermediate_size / 3).next_multiple_of(32) };
     // A GGUF file's config says F32, but F32 weights would take eight times the memory of the quantized ones.
     let dtype = if spec.quantization().is_some() { DType::BF16 } else { config.dtype };
-    TokenExperts { layers, per_layer, hidden_size: config.hidden_size, intermediate_size, dtype }
+    TokenExperts { layers, per_layer, hidden_size: spec.expert_row_width(), intermediate_size, dtype }
 }
 
 /// The widest matmul input in a layer's mixer, other than the hidden row.
@@ -262,7 +272,14 @@ fn mixer_values(layer: &LayerSpec) -> usize {
         Mixer::Compressed(attention) => {
             3 * attention.q_width() + 2 * (attention.query_rank + attention.head_dim + attention.output_width())
         }
-        Mixer::DeltaNet(net) => 2 * net.conv_width() + 3 * net.value_width() + 4 * net.value_heads,
+        Mixer::DeltaNet(net) => {
+            // Queries, keys and values that are projected separately are copied into one row.
+            let separate = match net.recurrence {
+                Recurrence::ChannelDelta { rank, .. } => net.conv_width() + 2 * rank,
+                _ => 0,
+            };
+            separate + 2 * net.conv_width() + 3 * net.value_width() + 2 * (net.value_heads + net.decay_width())
+        }
         _ => 0,
     }
 }

@@ -285,9 +285,12 @@ mod tests {
     /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[
         "deepseek-v3",
+        "deepseek-v32",
         "deepseek-v4",
         "gemma4",
         "glm4-moe",
+        "glm5-next",
+        "glm5-next-shared",
         "kimi-k25",
         "qwen3-vl-moe",
         "qwen3_5",
@@ -351,7 +354,7 @@ mod tests {
                 assert!(written == files, "{}", dir.display());
                 continue;
             }
-            if ["deepseek-v4", "deepseek-v4-fp4", "kimi-k2-int4", "kimi-k25", "qwen3-vl-moe"]
+            if ["deepseek-v4", "deepseek-v4-fp4", "glm5-next", "kimi-k2-int4", "kimi-k25", "qwen3-vl-moe"]
                 .iter()
                 .any(|name| dir.ends_with(name))
             {

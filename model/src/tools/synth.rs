@@ -310,10 +310,19 @@ fn read_shape(like: &str) -> Result<(Value, Files), SynthError> {
 /// Sets the number of layers, and resizes the configuration's per-layer lists.
 fn set_layers(json: &mut Value, layers: usize) {
     json["num_hidden_layers"] = json!(layers);
-    for key in ["layer_types", "mlp_layer_types", "compress_ratios"] {
+    // Parsing refuses a larger count.
+    let layers = layers.min(u16::MAX.into());
+    for key in ["layer_types", "mlp_layer_types", "compress_ratios", "indexer_types"] {
         if let Some(Value::Array(types)) = json.get_mut(key) {
             let last = types.last().cloned().unwrap_or(Value::Null);
             types.resize(layers, last);
+        }
+    }
+    for key in ["layers_block_type", "hybrid_override_pattern", "index_topk_pattern"] {
+        match json.get_mut(key) {
+            Some(Value::Array(types)) => *types = types.iter().cycle().take(layers).cloned().collect(),
+            Some(Value::String(letters)) => *letters = letters.chars().cycle().take(layers).collect(),
+            _ => {}
         }
     }
     if let Some(Value::Object(sizes)) = json.get_mut("per_layer_config") {

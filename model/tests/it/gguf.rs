@@ -16,6 +16,8 @@ use coel_model::{
     weights::{
         checkpoint::Checkpoint,
         gguf::{self, Header, TensorType, Writer},
+        layer_weights::LayerWeights,
+        layout::Role,
         matrix::DType,
         packed::Encoding,
     },
@@ -26,7 +28,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::families::{compare, family};
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
-const CONVERTED: [&str; 14] = [
+const CONVERTED: [&str; 19] = [
     "deepseek-v3",
     "gemma4",
     "glm4-moe",
@@ -41,6 +43,11 @@ const CONVERTED: [&str; 14] = [
     "minimax-m2",
     "qwen4-exp",
     "deepseek-v4-fp4",
+    "nemotron-h",
+    "nemotron-h-latent",
+    "deepseek-v32",
+    "glm-moe-dsa",
+    "glm5-next",
 ];
 
 fn converted(name: &str) -> PathBuf {
@@ -80,6 +87,21 @@ fn files_of_llama_cpp_match_transformers() {
     }
 }
 
+/// Without rotation, the logits do not show the order of a head's rows, but adapters depend on it.
+#[test]
+fn the_permutation_of_unrotated_queries_and_keys_is_undone() {
+    let [file, folder] = [converted("nemotron-h"), family("nemotron-h")].map(|path| {
+        let opened = Checkpoint::open(&path).unwrap();
+        let weights = LayerWeights::read(opened.spec(), 3, opened.tensors()).unwrap();
+        [Role::Query, Role::Key].map(|role| {
+            let mut row = vec![0.0; opened.config().hidden_size];
+            weights.matrix(role).unwrap().widen_row(1, &mut row);
+            row
+        })
+    });
+    assert_eq!(file, folder);
+}
+
 /// Early versions of llama.cpp's converter kept the fused `in_proj_qkvz` matrix in the checkpoint's layout.
 #[test]
 fn an_early_qwen3_next_file_matches_transformers() {
@@ -102,7 +124,7 @@ fn q8_0(block: &[f32]) -> impl Iterator<Item = u8> {
 /// make them all random.
 #[test]
 fn tables_and_stream_mixers_may_be_quantized_too() {
-    for name in ["qwen3-next", "qwen4-exp", "deepseek-v4-fp4"] {
+    for name in ["qwen3-next", "qwen4-exp", "deepseek-v4-fp4", "nemotron-h-latent", "glm5-next"] {
         let (dir, mut writer) = (tempfile::tempdir().unwrap(), editable(name));
         for tensor in &mut writer.tensors {
             let is_quantizable =

@@ -17,9 +17,10 @@ use self::{
     rearrange::{select_rows, transpose_runs},
 };
 use crate::{
-    config::{ExpertForm, LayerSpec, ModelSpec, Storage},
+    config::{Activation, DeltaNet, ExpertForm, LayerSpec, Mixing, ModelSpec, Recurrence, Storage, Streams},
     error::LoadError,
     layout::{self, ExpertId, Role, TensorSpec, expert_tensors, layer_tensors},
+    matrix::{DType, Matrix},
     slices::Weight,
     tensors::Tensors,
 };
@@ -29,6 +30,7 @@ use crate::{
 pub struct LayerWeights {
     matrices: BTreeMap<Role, Weight>,
     vectors: BTreeMap<Role, Vec<f32>>,
+    activation: Activation,
 }
 
 impl LayerWeights {
@@ -45,7 +47,11 @@ impl LayerWeights {
         if let Some(gate) = weights.matrices.remove(&Role::Gate) {
             weights.matrices.insert(Role::Gate, gate.with_activation(of.activation));
         }
+        weights.activation = of.activation;
         weights.arrange(of, storage);
+        if let Some(net) = of.delta_net() {
+            weights.arrange_convolution(net);
+        }
         Ok(weights)
     }
 
@@ -54,7 +60,18 @@ impl LayerWeights {
     /// # Errors
     /// As [`read`](Self::read).
     pub fn head(spec: &ModelSpec, tensors: &Tensors) -> Result<Self, LoadError> {
-        Self::of_table(layout::head_roles(spec), spec.storage(), tensors)
+        let mut weights = Self::of_table(layout::head_roles(spec), spec.storage(), tensors)?;
+        if let Some(Streams { count, mixing: Mixing::Sinkhorn { eps, .. } }) = spec.streams()
+            && spec.storage().mean_head
+        {
+            // Each stream's weight is `sigmoid(Bias) + eps`, which must be `1 / count`.
+            let (share, width) = (1.0 / count as f64 - f64::from(eps), spec.residual_width());
+            let zeros = Matrix::new(vec![0; 4 * count * width].into(), DType::F32, count, width);
+            weights.matrices.insert(Role::MixerStreamMix, zeros.expect("four bytes per value").into());
+            weights.vectors.insert(Role::MixerStreamBias, vec![(share / (1.0 - share)).ln() as f32; count]);
+            weights.vectors.insert(Role::MixerStreamScale, vec![1.0]);
+        }
+        Ok(weights)
     }
 
     fn of_table(table: Vec<(Role, TensorSpec)>, storage: Storage, tensors: &Tensors) -> Result<Self, LoadError> {
@@ -73,7 +90,7 @@ impl LayerWeights {
                 }
             }
         }
-        Ok(Self { matrices, vectors })
+        Ok(Self { matrices, vectors, activation: Activation::default() })
     }
 
     /// Every role for which the layer has a matrix or a vector.
@@ -91,17 +108,43 @@ impl LayerWeights {
         self.vectors.get(&role).cloned()
     }
 
+    /// Gate, up and down of the dense block or the shared expert, in the form of [`expert`]; `None` without either.
+    pub fn feed_forward(&self) -> Option<[Weight; 3]> {
+        let up = self.matrix(Role::Up)?;
+        let gate = self.matrix(Role::Gate).unwrap_or_else(|| select_rows(&up, &[]).with_activation(self.activation));
+        Some([gate, up, self.matrix(Role::Down)?])
+    }
+
+    /// Leaves one convolution, whose channels are queries, keys and values in that order.
+    fn arrange_convolution(&mut self, net: &DeltaNet) {
+        for role in [Role::KeyConvolution, Role::ValueConvolution] {
+            let taps = self.vectors.remove(&role).unwrap_or_default();
+            self.vectors.entry(Role::Convolution).or_default().extend(taps);
+        }
+        if net.recurrence == Recurrence::Mamba2 {
+            for (role, each) in [(Role::Convolution, net.conv_kernel), (Role::ConvolutionBias, 1)] {
+                let values = self.vectors.entry(role).or_insert_with(|| vec![0.0; net.conv_width()]);
+                let (v, rest) = values.split_at(net.value_width() * each);
+                let (k, q) = rest.split_at(net.key_width() * each);
+                *values = [q, k, v].concat();
+            }
+        }
+    }
+
     fn arrange(&mut self, layer: &LayerSpec, storage: Storage) {
         let stored = self.matrices.clone();
         for (from, to, rows) in arrangement(layer, storage) {
             self.matrices.insert(to, select_rows(&stored[&from], &rows));
             stored[&from].release();
-            let bias = match to {
-                Role::Query => Role::QueryBias,
-                Role::Key => Role::KeyBias,
-                _ => continue,
+            let per_row: &[Role] = match to {
+                Role::Query => &[Role::QueryBias],
+                Role::Key => &[Role::KeyBias],
+                Role::IndexPoolValue if from == to => &[Role::IndexPoolNorm, Role::IndexPoolNormBias],
+                _ => &[],
             };
-            self.vectors.entry(bias).and_modify(|bias| *bias = rows.iter().map(|row| bias[*row]).collect());
+            for role in per_row {
+                self.vectors.entry(*role).and_modify(|values| *values = rows.iter().map(|row| values[*row]).collect());
+            }
         }
         if let (Some(latent), Some(Weight::Exact(both))) = (layer.latent(), self.matrices.remove(&Role::KeyValueUp)) {
             let rows = runs(latent.heads, [latent.nope_dim, latent.value_dim]);
@@ -128,15 +171,15 @@ pub(crate) fn norm(spec: &ModelSpec, name: &str, tensors: &Tensors) -> Result<Ve
     Ok(normalized(Role::InputNorm, values(tensors, &tensor)?, spec.storage()))
 }
 
-/// Gate, up and down of a routed expert, each `[outputs, inputs]` and with its bias. The gate carries the activation.
-/// `tensors` may hold others too.
+/// Gate, up and down of a routed expert, each `[outputs, inputs]` and with its bias. The gate carries the activation,
+/// and has no rows if that is not [gated](Activation::is_gated). `tensors` may hold others too.
 ///
 /// # Errors
 /// [`LoadError`] names the first of the [`expert_tensors`] that is missing or has the wrong shape or type.
 pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weight; 3], LoadError> {
     let list = expert_tensors(spec, id);
     let form = spec.storage().experts;
-    let (matrices, biases) = list.split_at(if form == ExpertForm::Separate { 3 } else { 2 });
+    let (matrices, biases) = list.split_at(if form == ExpertForm::Separate && spec.has_gates() { 3 } else { 2 });
     let mut biases = biases.iter().map(|bias| values(tensors, bias)).collect::<Result<Vec<_>, _>>()?;
     let transposed = |TensorSpec { name, shape }: &TensorSpec| {
         let stored = tensors.matrix(name, shape)?;
@@ -149,6 +192,10 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
         ExpertForm::Transposed | ExpertForm::TransposedHalves => transposed(tensor).map(Weight::from),
     };
     let weights = match form {
+        ExpertForm::Separate if !spec.has_gates() => {
+            let up = read(&matrices[0])?;
+            [select_rows(&up, &[]), up, read(&matrices[1])?]
+        }
         ExpertForm::Separate => [read(&matrices[0])?, read(&matrices[1])?, read(&matrices[2])?],
         ExpertForm::TransposedHalves => {
             let (both, width) = (transposed(&matrices[0])?, spec.config().moe_intermediate_size);

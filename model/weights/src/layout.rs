@@ -91,8 +91,11 @@ impl LayerNames {
 
     /// gate, up and down of one routed expert, in that order.
     pub fn expert(&self, config: &ModelConfig, index: u16) -> [TensorSpec; 3] {
-        let block = format!("{}.experts.{index}", self.spelling.sparse_block);
-        self.gated(&block, self.spelling.expert, config.hidden_size, config.moe_intermediate_size)
+        self.routed(index, config.hidden_size, config.moe_intermediate_size)
+    }
+
+    fn routed(&self, index: u16, row_width: usize, width: usize) -> [TensorSpec; 3] {
+        self.gated(&format!("{}.experts.{index}", self.spelling.sparse_block), self.spelling.expert, row_width, width)
     }
 
     /// gate, up and down of the shared expert, which computes every row, in that order.
@@ -102,7 +105,7 @@ impl LayerNames {
 
     /// gate, up and down of a layer without experts, in that order.
     pub fn dense(&self, hidden: usize, width: usize) -> [TensorSpec; 3] {
-        self.gated("mlp", PROJECTIONS, hidden, width)
+        self.gated(self.spelling.dense_block, PROJECTIONS, hidden, width)
     }
 
     fn gated(&self, block: &str, words: [&str; 3], hidden: usize, width: usize) -> [TensorSpec; 3] {
@@ -152,17 +155,27 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     // These two are text models in their own right, so a tower belongs to them only under a multimodal configuration.
     let is_plain = matches!(spec.family(), Family::Llama | Family::Qwen3) && !spec.is_wrapped;
     if spec.family().is_multimodal() && !is_plain {
-        return match module {
-            "language_model" | "text_model" => Some(format!("model.{rest}")),
-            _ => (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),
-        };
+        match module {
+            "language_model" | "text_model" => return Some(format!("model.{rest}")),
+            "layers" if spec.family() == Family::Glm5Next => {}
+            _ => return (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),
+        }
     }
     if module == "mtp" && spec.storage().prediction_layers > 0 {
         return None;
     }
     let layer = rest.split('.').next().and_then(|layer| layer.parse::<usize>().ok()).filter(|_| module == "layers");
+    if layer.is_some_and(|layer| is_unused_indexer(spec, layer, rest)) {
+        return None;
+    }
     let past_last = layer.and_then(|layer| layer.checked_sub(spec.layers().len()));
     past_last.is_none_or(|past| past >= spec.storage().prediction_layers).then(|| stored.to_owned())
+}
+
+/// Whether `name` belongs to the indexer of a layer that reuses another's selection. Some checkpoints keep those.
+pub(crate) fn is_unused_indexer(spec: &ModelSpec, layer: usize, name: &str) -> bool {
+    let latent = spec.layers().get(layer).and_then(LayerSpec::latent);
+    latent.is_some_and(|latent| latent.selection_from.is_some()) && name.contains("indexer")
 }
 
 /// The embedding table, `[vocab_size, hidden_size]`.
@@ -208,7 +221,10 @@ fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(Tensor
         (TensorSpec::new(name, &[&[n], each].concat()), Box::new(pieces) as Pieces<'_>)
     };
     let mut wholes = match spec.storage().experts {
-        ExpertForm::Separate => vec![whole(gates_and_ups, &[2 * width, d], 0..2), whole(downs, &[d, width], 2..3)],
+        ExpertForm::Separate => {
+            let (ups, row) = (1 + usize::from(spec.has_gates()), spec.expert_row_width());
+            vec![whole(gates_and_ups, &[ups * width, row], 0..ups), whole(downs, &[row, width], ups..ups + 1)]
+        }
         ExpertForm::Interleaved | ExpertForm::Transposed | ExpertForm::TransposedHalves => {
             let biases = [format!("{gates_and_ups}_bias"), format!("{downs}_bias")];
             let named = [gates_and_ups, downs].into_iter().chain(biases).zip(expert_tensors(spec, id(0)));
@@ -248,7 +264,7 @@ pub fn trunk_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
 }
 
 /// The tensors of one routed expert: its matrices, then their biases if it has any. The matrices are gate, up and down,
-/// except in the safetensors of gpt-oss and Qwen3-VL, where gate and up are fused.
+/// except in the safetensors of gpt-oss and Qwen3-VL, where gate and up are fused, and in ungated experts.
 pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
     let (config, layer) = (spec.config(), usize::from(id.layer));
     let (names, d, width) =
@@ -256,11 +272,11 @@ pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
     let has_biases = spec.layers().get(layer).and_then(LayerSpec::experts).is_some_and(|experts| experts.biases);
     let shapes = match spec.storage().experts {
         ExpertForm::Separate => {
-            let matrices = names.expert(config, id.index);
+            let matrices = names.routed(id.index, spec.expert_row_width(), width);
             let bias =
                 |matrix: &TensorSpec| TensorSpec::new(matrix.name.replace(".weight", ".bias"), &matrix.shape[..1]);
             let biases: Vec<_> = matrices.iter().filter(|_| has_biases).map(bias).collect();
-            return matrices.into_iter().chain(biases).collect();
+            return matrices.into_iter().skip(usize::from(!spec.has_gates())).chain(biases).collect();
         }
         ExpertForm::Interleaved => [[2 * width, d], [d, width]],
         ExpertForm::Transposed | ExpertForm::TransposedHalves => [[d, 2 * width], [width, d]],
@@ -302,7 +318,7 @@ pub fn norm_width(config: &ModelConfig, projection: usize) -> Option<usize> {
 pub fn dense_width(config: &ModelConfig, layer: usize) -> Option<usize> {
     match config.layer_spec(layer).feed_forward {
         FeedForward::Dense { width } => Some(width),
-        FeedForward::Sparse(_) => None,
+        FeedForward::Sparse(_) | FeedForward::None => None,
     }
 }
 

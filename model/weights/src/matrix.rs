@@ -84,6 +84,16 @@ pub enum Activation {
     ClampedSwiglu { alpha: f32, limit: f32 },
     /// With the same clamps, `g * sigmoid(g) * u`.
     ClampedSilu { limit: f32 },
+    /// `max(u, 0)^2`, without a gate.
+    Relu2,
+}
+
+impl Activation {
+    /// Whether the block has a gate projection. Where gate, up and down are passed together, an ungated block has a
+    /// gate of zero rows, which only carries the activation.
+    pub fn is_gated(self) -> bool {
+        self != Self::Relu2
+    }
 }
 
 /// The bias and activation applied to a matmul's output.

@@ -109,7 +109,9 @@ pub(crate) fn usable(found: Result<Option<Tensors>, LoadError>) -> Option<Tensor
 pub(crate) fn stray_tensor<'a>(names: impl Iterator<Item = &'a String>, layers: usize) -> Option<&'a String> {
     const MODULES: [&str; 5] = ["nextn", "eh_proj", "enorm", "hnorm", "shared_head"];
     let parse = |name: &'a String| {
-        let inner = ["blk.", "model.layers.", "layers."].into_iter().find_map(|prefix| name.strip_prefix(prefix))?;
+        let inner = ["blk.", "model.layers.", "model.language_model.layers.", "layers."]
+            .into_iter()
+            .find_map(|prefix| name.strip_prefix(prefix))?;
         let mut words = inner.split('.');
         Some((words.next()?.parse::<usize>().ok()?, !MODULES.contains(&words.next()?), name))
     };

@@ -240,7 +240,8 @@ impl ModelTraining<'_> {
     async fn plan(&self, job: Job) -> Result<TrainingPlan, Fault> {
         let view = &self.node.view;
         self.check_loaded().await?;
-        self.meta()?;
+        let meta = self.meta()?;
+        let can_start = |layer: u16| meta.sizes.spec().can_cut_before(layer.into());
         let deployed = stages::topology(view, &self.node.loaded, job.model);
         let mut nodes: Vec<_> = deployed.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node).collect();
         // Prefer this node, since the data for its own layers does not leave the machine.
@@ -257,7 +258,7 @@ impl ModelTraining<'_> {
         let labels = view.mesh().labels();
         let ranges = match self.route(&deployed, |node, is_usable| is_usable && !refusals.contains_key(&node)) {
             Ok(ranges) if view.mesh().deployment(job.model).is_staged() => ranges,
-            Ok(_) => plan::divide(&willing, deployed.layers),
+            Ok(_) => plan::divide(&willing, deployed.layers, &can_start),
             Err(gaps) if refusals.is_empty() => return Err(Fault::Lost(gaps)),
             Err(_) => {
                 let each = refusals.iter().map(|(node, why)| format!("node {}: {why}", labels.of(*node)));

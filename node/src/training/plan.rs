@@ -12,8 +12,8 @@ use super::wire::Capacity;
 pub(super) type Ranges = Vec<(NodeId, Range<u16>)>;
 
 /// The layer range of each node. `nodes` must be non-empty, in order of preference, and each [`Capacity`] must cover
-/// all `layers`.
-pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
+/// all `layers`. Ranges start only at layers that `can_start` accepts.
+pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16, can_start: &dyn Fn(u16) -> bool) -> Ranges {
     if let Some((node, _)) = nodes.iter().find(|(_, disk)| disk.missing_bytes.iter().all(|bytes| *bytes == 0)) {
         return vec![(*node, 0..layers)];
     }
@@ -24,7 +24,8 @@ pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
     let mut by_holdings = preferred.clone();
     by_holdings.sort_by(|(_, a), (_, b)| centre_of_missing(b).total_cmp(&centre_of_missing(a)));
     let cheapest = |(in_proportion, within_free)| {
-        let plans = [&preferred, &by_holdings].map(|order| assign(order, layers, in_proportion, within_free));
+        let plans =
+            [&preferred, &by_holdings].map(|order| assign(order, layers, can_start, in_proportion, within_free));
         plans.into_iter().flatten().min_by_key(|(_, fetched_bytes)| *fetched_bytes)
     };
     [(true, true), (false, true), (true, false)].into_iter().find_map(cheapest).unwrap_or_default().0
@@ -41,6 +42,7 @@ fn centre_of_missing(disk: &Capacity) -> f64 {
 fn assign(
     nodes: &[&(NodeId, Capacity)],
     layers: u16,
+    can_start: &dyn Fn(u16) -> bool,
     in_proportion: bool,
     within_free: bool,
 ) -> Option<(Ranges, u128)> {
@@ -58,6 +60,7 @@ fn assign(
             let fitting = wanted.scan(disk.free_bytes, |free, bytes| free.checked_sub(*bytes).map(|rest| *free = rest));
             count = fitting.count() as u16;
         }
+        count = (1..=count).rfind(|count| start + count == layers || can_start(start + count)).unwrap_or(0);
         ranges.extend((count > 0).then_some((*node, start..start + count)));
         fetched_bytes += missing.take(count.into()).map(|bytes| u128::from(*bytes)).sum::<u128>();
         start += count;
@@ -90,7 +93,7 @@ mod tests {
             free_bytes,
         };
         let nodes: Vec<_> = (1..).map(NodeId).zip(disks.iter().map(disk)).collect();
-        divide(&nodes, 6).into_iter().map(|(node, layers)| (node.0, layers)).collect()
+        divide(&nodes, 6, &|_| true).into_iter().map(|(node, layers)| (node.0, layers)).collect()
     }
 
     #[test]
@@ -111,7 +114,8 @@ mod tests {
     fn nodes_get_the_layers_that_they_already_store() {
         let disk = |missing: [u64; 4]| Capacity { missing_bytes: missing.into(), held_bytes: 20, free_bytes: 99 };
         let nodes = [(NodeId(1), disk([9, 9, 1, 1])), (NodeId(2), disk([1, 1, 9, 9]))];
-        assert_eq!(divide(&nodes, 4), [(NodeId(2), 0..2), (NodeId(1), 2..4)]);
+        assert_eq!(divide(&nodes, 4, &|_| true), [(NodeId(2), 0..2), (NodeId(1), 2..4)]);
+        assert_eq!(divide(&nodes, 4, &|layer| layer < 2), [(NodeId(2), 0..1), (NodeId(1), 1..4)]);
     }
 
     #[test]

@@ -80,6 +80,11 @@ impl<'a> Common<'a> {
         if let (RotaryKeys::WholeOr(fields), None, None) = (dialect.rotary, &raw.rope_parameters, &raw.rope_scaling) {
             raw.rope_parameters = Some(json::parse_text(fields)?);
         }
+        raw.head_dim = raw.head_dim.filter(|_| !dialect.ignores_head_dim);
+        let (eps_key, eps) = match dialect.layer_norm_epsilon {
+            true => ("layer_norm_epsilon", raw.layer_norm_epsilon),
+            false => ("rms_norm_eps", raw.rms_norm_eps),
+        };
         let vocab_size = size("vocab_size", raw.vocab_size.unwrap_or(default.vocab_size))?;
         let hidden_size = size("hidden_size", raw.hidden_size.unwrap_or(default.hidden_size))?;
         let layers = count("num_hidden_layers", raw.num_hidden_layers.unwrap_or(default.num_hidden_layers))?;
@@ -92,7 +97,7 @@ impl<'a> Common<'a> {
             hidden_size,
             num_hidden_layers: layers,
             context: size("max_position_embeddings", rotary.scaling.context(positions))?,
-            rms_norm_eps: positive("rms_norm_eps", raw.rms_norm_eps.unwrap_or(default.rms_norm_eps))?,
+            rms_norm_eps: positive(eps_key, eps.unwrap_or(default.rms_norm_eps))?,
             attention: raw.attention(family, hidden_size, rotary)?,
             tie_word_embeddings: raw.tie_word_embeddings.unwrap_or(dialect.tied),
             eos_token_id: raw.eos_token_ids(default.eos_token_id.filter(|id| (*id as usize) < vocab_size))?,
@@ -225,6 +230,7 @@ struct Raw {
     head_dim: Option<usize>,
     max_position_embeddings: Option<usize>,
     rms_norm_eps: Option<f32>,
+    layer_norm_epsilon: Option<f32>,
     rope_theta: Option<f32>,
     rope_parameters: Option<rope::Fields>,
     rope_scaling: Option<rope::Fields>,

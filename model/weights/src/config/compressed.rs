@@ -13,6 +13,10 @@ pub struct Pool {
     pub block: usize,
     pub width: usize,
     pub pooling: Pooling,
+    /// Whether each token is normed before pooling, and the entry is not. `Value x[t]` is then replaced by its layer
+    /// norm, `rms(v - mean(v)) * Norm + IndexPoolNormBias`, with [`TOKEN_NORM_EPS`](Self::TOKEN_NORM_EPS). Only the
+    /// indexer of latent attention does this, with `Softmax` or with the `Mean` of blocks of one token.
+    pub token_norm: bool,
 }
 
 /// The per-channel reduction over the tokens of a block.
@@ -29,6 +33,8 @@ pub enum Pooling {
 }
 
 impl Pool {
+    pub const TOKEN_NORM_EPS: f32 = 1e-6;
+
     /// Outputs of `Value`, and of `Gate` if there is one.
     pub fn projected_width(&self) -> usize {
         if self.pooling == Pooling::Overlapping { 2 * self.width } else { self.width }
@@ -55,8 +61,10 @@ impl Pool {
 /// |---|---|---|
 /// | [`Attention`](super::Attention) | `IndexQueryNorm((IndexQuery x)[h])` | 1 |
 /// | [`CompressedAttention`] | `(IndexQuery r)[h]` | `IndexWeights x / sqrt(heads)` |
+/// | [`LatentAttention`](super::LatentAttention) | `(IndexQuery QueryNorm(QueryDown x))[h]` | The same |
 ///
-/// `rotate` is the mixer's own RoPE, applied to the same number of values as in the mixer's heads.
+/// `rotate` is the mixer's own RoPE, applied to the same number of values as in the mixer's heads. In latent
+/// attention, these are the first `rope_dim` values of `q[h]` and `key[e]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Indexer {

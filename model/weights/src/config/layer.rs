@@ -5,7 +5,8 @@
 
 use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Rotary, Streams};
 
-/// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`.
+/// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`. One of the two
+/// blocks may be absent, together with its norm.
 ///
 /// The formulas in this file name tensors by their [`Role`](crate::layout::Role), in the form that
 /// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a
@@ -62,7 +63,7 @@ impl LayerSpec {
         }
     }
 
-    /// The mixer, if it is a gated delta net.
+    /// The mixer, if it is recurrent.
     pub fn delta_net(&self) -> Option<&DeltaNet> {
         match &self.mixer {
             Mixer::DeltaNet(delta_net) => Some(delta_net),
@@ -83,7 +84,8 @@ impl LayerSpec {
         match &self.mixer {
             Mixer::Attention(attention) => attention.indexer.as_ref(),
             Mixer::Compressed(compressed) => compressed.indexer.as_ref(),
-            Mixer::Latent(_) | Mixer::DeltaNet(_) => None,
+            Mixer::Latent(latent) => latent.indexer.as_ref(),
+            Mixer::DeltaNet(_) | Mixer::None => None,
         }
     }
 
@@ -99,13 +101,13 @@ impl LayerSpec {
     }
 
     /// The layer's rotary embedding and the number of rotated values per head, the argument of [`Rotary::frequencies`].
-    /// `None` for a recurrent layer.
+    /// `None` for a layer without attention.
     pub fn rotary(&self) -> Option<(&Rotary, usize)> {
         match &self.mixer {
             Mixer::Attention(attention) => Some((&attention.rotary, attention.rotary_dim)),
             Mixer::Latent(latent) => Some((&latent.rotary, latent.rope_dim)),
             Mixer::Compressed(compressed) => Some((&compressed.rotary, compressed.rope_dim)),
-            Mixer::DeltaNet(_) => None,
+            Mixer::DeltaNet(_) | Mixer::None => None,
         }
     }
 
@@ -115,7 +117,7 @@ impl LayerSpec {
             Mixer::Attention(attention) => 2 * attention.kv_width(),
             Mixer::Latent(latent) => latent.row_width(),
             Mixer::Compressed(compressed) => compressed.head_dim,
-            Mixer::DeltaNet(_) => 0,
+            Mixer::DeltaNet(_) | Mixer::None => 0,
         }
     }
 
@@ -144,7 +146,7 @@ impl LayerSpec {
     pub fn experts(&self) -> Option<&Experts> {
         match &self.feed_forward {
             FeedForward::Sparse(experts) => Some(experts),
-            FeedForward::Dense { .. } => None,
+            FeedForward::Dense { .. } | FeedForward::None => None,
         }
     }
 }
@@ -168,6 +170,8 @@ pub enum Mixer {
     Latent(LatentAttention),
     DeltaNet(DeltaNet),
     Compressed(CompressedAttention),
+    /// The layer has only a feed-forward block.
+    None,
 }
 
 /// Causal grouped-query attention. Queries and keys are projected, normed, clipped and rotated, in that order.
@@ -191,7 +195,7 @@ pub struct Attention {
     pub clip_qkv: Option<f32>,
     pub rotary: Rotary,
     /// The first `rotary_dim` values of each query and key head are rotated, value `i` with value `i + rotary_dim / 2`.
-    /// The rest pass unchanged, without [`Rotary::magnitude`]. Even, and at most `head_dim`.
+    /// The rest pass unchanged, without [`Rotary::magnitude`]. Even, at most `head_dim`, and possibly 0.
     pub rotary_dim: usize,
     /// Whether the heads' output is multiplied, value by value, by `sigmoid(AttentionGate x)` before the output
     /// projection. `x` is the normed input from which queries are projected.
@@ -263,7 +267,7 @@ pub struct LatentAttention {
     pub kv_rank: usize,
     /// Values of a query head that are not rotated.
     pub nope_dim: usize,
-    /// Values of a query head that are rotated; even.
+    /// Values of a query head that are rotated; even, and possibly 0.
     pub rope_dim: usize,
     /// Values of a head's output.
     pub value_dim: usize,
@@ -272,6 +276,11 @@ pub struct LatentAttention {
     /// Multiplies scores. It includes YaRN's `mscale_all_dim`.
     pub score_scale: f32,
     pub rotary: Rotary,
+    /// Restricts the attended tokens as in [`Attention`]. Requires a `query_rank`.
+    pub indexer: Option<Indexer>,
+    /// The nearest earlier layer with an indexer, if this layer has none and attends to the tokens chosen there. The
+    /// layers from that one to this one all have latent attention, and must run in the same stage.
+    pub selection_from: Option<usize>,
 }
 
 impl LatentAttention {
@@ -313,7 +322,7 @@ impl LatentAttention {
 /// out         = Output concat(o[h])
 /// ```
 ///
-/// `softplus(a)` is `a` above 20 and `ln(1 + exp(a))` otherwise.
+/// `softplus(a)` is `a` above 20 and `ln(1 + exp(a))` otherwise. Other [`Recurrence`]s change some of these steps.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct DeltaNet {
@@ -330,6 +339,41 @@ pub struct DeltaNet {
     pub tiled_values: bool,
     /// Whether `DeltaGate x` passes through a sigmoid in place of `silu`.
     pub sigmoid_gate: bool,
+    pub recurrence: Recurrence,
+}
+
+/// The state update of a [`DeltaNet`]. All kinds have the same convolution window and state matrices.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Recurrence {
+    /// The gated delta rule, with one decay per head.
+    Delta,
+    /// The delta rule with one decay per key channel (Kimi delta attention). There are as many key heads as value
+    /// heads, and no `DeltaInput`. These steps differ:
+    ///
+    /// ```text
+    /// u[t]        = [Query x | Key x | Value x]
+    /// a           = DeltaAlpha (DeltaAlphaDown x) + DecayBias              // [value_heads, key_dim]
+    /// decay[h][i] = exp(DecayRate[h] * softplus(a[h][i]))                  // without a lower_bound
+    /// decay[h][i] = exp(lower_bound * sigmoid(-DecayRate[h] * a[h][i]))    // with one, which is negative
+    /// S[i]        = decay[h][i] * S[i]
+    /// o[h]        = DeltaNorm(transpose(S) q[h]) * sigmoid((DeltaGate (DeltaGateDown x))[h])
+    /// ```
+    ChannelDelta {
+        /// Outputs of `DeltaAlphaDown` and of `DeltaGateDown`.
+        rank: usize,
+        lower_bound: Option<f32>,
+    },
+    /// Mamba-2, whose C, B and x are `q`, `k` and `v`, and whose groups are the key heads. `ConvolutionBias` is added
+    /// before the convolution's `silu`. `q` and `k` are neither normalized nor scaled, and there is no `DeltaBeta`.
+    ///
+    /// ```text
+    /// step = softplus(DeltaAlpha x + DecayBias)
+    /// S    = exp(DecayRate[h] * step[h]) * S + outer(k[g], step[h] * v[h])
+    /// y[h] = (transpose(S) q[g] + Skip[h] * v[h]) * silu((DeltaGate x)[h])
+    /// out  = Output (DeltaNorm * concat over g of rms(concat(y[h] of key head g)))
+    /// ```
+    Mamba2,
 }
 
 impl DeltaNet {
@@ -351,6 +395,11 @@ impl DeltaNet {
         2 * self.key_width() + self.value_width()
     }
 
+    /// Outputs of `DeltaAlpha`: the number of decays per token.
+    pub fn decay_width(&self) -> usize {
+        if matches!(self.recurrence, Recurrence::ChannelDelta { .. }) { self.key_width() } else { self.value_heads }
+    }
+
     /// The query and key head that value head `head` uses.
     pub fn key_head(&self, head: usize) -> usize {
         if self.tiled_values { head % self.key_heads } else { head / (self.value_heads / self.key_heads) }
@@ -368,7 +417,7 @@ impl DeltaNet {
 }
 
 /// The block that transforms each token independently. Dense blocks and experts compute `down(activation(gate(x),
-/// up(x)))`.
+/// up(x)))`, or `down(activation(up(x)))` if the activation is not [gated](Activation::is_gated).
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum FeedForward {
@@ -377,6 +426,8 @@ pub enum FeedForward {
         width: usize,
     },
     Sparse(Experts),
+    /// The layer has only a mixer.
+    None,
 }
 
 /// A mixture of experts.
@@ -394,12 +445,16 @@ pub struct Experts {
     /// Whether the three projections of a routed expert have biases. The router's weight multiplies the down bias too.
     pub biases: bool,
     pub router: Router,
+    /// The width of the routed experts' input and output, if they work in a latent space: `routed(n)` is then
+    /// `RoutedUp (weighted sum of expert(RoutedDown n))`. The router and the shared expert still read `n`. At most
+    /// `hidden_size`.
+    pub latent_width: Option<usize>,
 }
 
 impl Experts {
     /// Routed experts without biases and without a shared one.
     pub(super) fn new(count: usize, width: usize, router: Router) -> Self {
-        Self { count, width, shared_width: None, shared: Shared::Gated, biases: false, router }
+        Self { count, width, shared_width: None, shared: Shared::Gated, biases: false, router, latent_width: None }
     }
 }
 
@@ -500,13 +555,15 @@ pub enum CacheKind {
     /// [`LayerSpec::state_per_sequence`] values, regardless of the sequence length. Unlike pages, this state cannot be
     /// truncated to an earlier position.
     Recurrent,
+    /// No cache, in a layer without a mixer.
+    None,
 }
 
 impl CacheKind {
     /// The attention window in tokens, including the current one; `None` if unlimited.
     pub fn window(self) -> Option<usize> {
         match self {
-            Self::Full | Self::Latent | Self::Recurrent => None,
+            Self::Full | Self::Latent | Self::Recurrent | Self::None => None,
             Self::Window(tokens) => Some(tokens),
         }
     }

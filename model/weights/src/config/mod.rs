@@ -4,8 +4,8 @@
 //! from its family's keys. [`ModelConfig`] is a flat view of it with the checkpoint's field names.
 //!
 //! Unsupported features are rejected with an error that names them, because a wrongly computed model would just look
-//! like a bad model. Invariant: the decoder can run every parsed `ModelSpec`, all sizes in its layer specs are
-//! positive, and the product of two sizes does not overflow.
+//! like a bad model. Invariant: the decoder can run every parsed `ModelSpec`, all sizes in its layer specs but
+//! the rotary widths are positive, and the product of two sizes does not overflow.
 
 mod common;
 mod compressed;
@@ -30,8 +30,8 @@ pub use compressed::{CompressedAttention, Indexer, Pool, Pooling};
 pub use families::Family;
 pub(crate) use families::{FusedNames, Spelling};
 pub use layer::{
-    Attention, CacheKind, DeltaNet, Experts, FeedForward, Groups, LatentAttention, LayerSpec, Mixer, Norm, Router,
-    Scoring, Shared,
+    Attention, CacheKind, DeltaNet, Experts, FeedForward, Groups, LatentAttention, LayerSpec, Mixer, Norm, Recurrence,
+    Router, Scoring, Shared,
 };
 pub use ngrams::Ngrams;
 pub use rope::{RopeScaling, Yarn};

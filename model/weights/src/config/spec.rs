@@ -9,8 +9,8 @@ use std::sync::Arc;
 use serde::de::Error as _;
 
 use super::{
-    ConfigError, ExpertForm, Family, LayerSpec, ModelConfig, RotaryScaling, Storage, Streams, common::Common, invalid,
-    storage::Source, view,
+    ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, ModelConfig, RotaryScaling, Storage, Streams,
+    common::Common, invalid, storage::Source, view,
 };
 use crate::input::text;
 
@@ -106,6 +106,32 @@ impl ModelSpec {
         self.config.hidden_size * self.streams().map_or(1, |streams| streams.count)
     }
 
+    /// Values in a routed expert's input row and in its output row.
+    pub fn expert_row_width(&self) -> usize {
+        let experts = self.layers.iter().find_map(LayerSpec::experts);
+        experts.and_then(|experts| experts.latent_width).unwrap_or(self.config.hidden_size)
+    }
+
+    /// The number of weights in the matrices of one routed expert; 0 in a dense model.
+    pub fn expert_weights(&self) -> u64 {
+        (2 + u64::from(self.has_gates())) * self.config.moe_intermediate_size as u64 * self.expert_row_width() as u64
+    }
+
+    /// Whether the feed-forward blocks have gate projections. All layers agree on this.
+    pub fn has_gates(&self) -> bool {
+        self.layers.first().is_none_or(|layer| layer.activation.is_gated())
+    }
+
+    /// Whether a pipeline stage can start at `layer`, which it cannot if that layer reuses an earlier one's selection.
+    pub fn can_cut_before(&self, layer: usize) -> bool {
+        self.layers.get(layer).and_then(|layer| layer.latent()?.selection_from).is_none()
+    }
+
+    /// The indexer that chooses the tokens to which `layer` attends: its own, or the one whose selection it reuses.
+    pub fn indexer_for<'a>(&'a self, layer: &'a LayerSpec) -> Option<&'a Indexer> {
+        layer.indexer().or_else(|| self.layers.get(layer.latent()?.selection_from?)?.indexer())
+    }
+
     /// The epsilon of the final norm.
     pub fn rms_norm_eps(&self) -> f32 {
         self.rms_norm_eps
@@ -146,7 +172,11 @@ impl ModelSpec {
     pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
         let last = |is: fn(&LayerSpec) -> bool| self.layers.iter().rev().find(|layer| is(layer));
         let attending = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none());
-        let mut layer = attending.filter(|_| self.storage.prediction_layers > 0)?.clone();
+        let mut layer = attending.filter(|_| self.storage.prediction_layers > 0 && self.streams().is_none())?.clone();
+        // Drafts are verified, so the layer may attend to all tokens and needs no cache of index keys.
+        if let Mixer::Latent(latent) = &mut layer.mixer {
+            (latent.indexer, latent.selection_from) = (None, None);
+        }
         if let Some(sparse) = last(|layer| layer.experts().is_some()) {
             layer.feed_forward = sparse.feed_forward.clone();
         }

@@ -25,6 +25,12 @@ pub(crate) struct Storage {
     pub fused_delta_rates: bool,
     /// `IndexQuery` is followed by the rows of `IndexPoolValue`.
     pub fused_indexer: bool,
+    /// Like `interleaved_rotary`, for the indexer of latent attention.
+    pub interleaved_indexer: bool,
+    /// Mamba's `ConvolutionBias` is zero, and not stored.
+    pub unbiased_convolution: bool,
+    /// The output head reads the mean of the streams, so its `MixerStream*` tensors are constants, and not stored.
+    pub mean_head: bool,
     pub experts: ExpertForm,
     /// The number of multi-token prediction layers that may follow the model's own layers. Only the first is used.
     pub prediction_layers: usize,

@@ -47,7 +47,7 @@ pub(super) fn config(common: &Common, Description { layers, pattern, storage, ..
         norm_topk_prob: experts.is_some_and(|experts| experts.router.normalize),
         intermediate_size: layers.iter().find_map(|layer| match layer.feed_forward {
             FeedForward::Dense { width } => Some(width),
-            FeedForward::Sparse(_) => None,
+            FeedForward::Sparse(_) | FeedForward::None => None,
         }),
         mlp_only_layers,
         decoder_sparse_step,

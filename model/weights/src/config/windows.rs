@@ -18,7 +18,8 @@ impl Common<'_> {
     pub fn windows(&self, width: Option<usize>, usual: impl Fn(usize) -> bool) -> Result<Vec<CacheKind>, ConfigError> {
         let types = self.keys::<Keys>()?.layer_types;
         if let Some(types) = &types {
-            if let Some(other) = types.iter().find(|kind| !["full_attention", SLIDING].contains(&kind.as_str())) {
+            let full = self.family.definition().dialect.full_attention;
+            if let Some(other) = types.iter().find(|kind| *kind != SLIDING && !full.contains(&kind.as_str())) {
                 return Err(unsupported_types(other, "it computes full_attention and sliding_attention"));
             }
             let is_sliding = types.iter().any(|kind| kind == SLIDING);

@@ -6,6 +6,7 @@
 
 mod deepseek;
 mod hybrid;
+mod nemotron;
 mod plain;
 mod rope;
 mod sliding;
@@ -19,7 +20,7 @@ use super::{Metadata, keys::Keys, table::Table};
 type Describe = fn(&Source, &mut Config) -> Result<(), String>;
 
 /// The values of `general.architecture` that coel runs.
-const ARCHITECTURES: [(&str, Describe); 19] = [
+const ARCHITECTURES: [(&str, Describe); 24] = [
     ("llama", plain::llama),
     ("qwen2", plain::qwen2),
     ("qwen3", plain::qwen3),
@@ -39,6 +40,11 @@ const ARCHITECTURES: [(&str, Describe); 19] = [
     ("deepseek2", deepseek::deepseek2),
     ("deepseek4", deepseek::deepseek4),
     ("glm4moe", deepseek::glm4_moe),
+    ("deepseek32", deepseek::deepseek32),
+    ("glm-dsa", deepseek::glm_dsa),
+    ("glm5-next", deepseek::glm5_next),
+    ("nemotron_h", nemotron::nemotron_h),
+    ("nemotron_h_moe", nemotron::nemotron_h),
 ];
 
 /// The quantization type in this `config.json`, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if unquantized.

@@ -89,6 +89,11 @@ impl Keys<'_> {
         self.common(key, self.per_layer(key, layers)?.unwrap_or_default())
     }
 
+    /// Like [`uniform`](Self::uniform), but ignores the zeros of layers that lack the block.
+    pub fn where_present(&self, key: &str, layers: usize) -> Result<Option<usize>, String> {
+        self.common(key, self.per_layer(key, layers)?.into_iter().flatten().filter(|count| *count > 0))
+    }
+
     /// Like [`uniform`](Self::uniform), for a float.
     pub fn uniform_float(&self, key: &str) -> Result<Option<f64>, String> {
         if !self.is_array(key) {

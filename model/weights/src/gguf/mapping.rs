@@ -13,7 +13,7 @@ use super::{
     table::{Table, layer_of},
 };
 use crate::{
-    config::ModelSpec,
+    config::{ModelSpec, Recurrence},
     error::LoadError,
     layout::{self, ExpertId, TensorSpec},
     matrix::DType,
@@ -45,7 +45,11 @@ pub(super) fn tensors(
     }
     let is_skipped = |name: &str| {
         // `exp_probs_b_vl.bias` is used only to route image tokens.
-        let is_unused = |(layer, rest)| (spec.layers().len()..blocks).contains(&layer) || rest == "exp_probs_b_vl.bias";
+        let is_unused = |(layer, rest)| {
+            (spec.layers().len()..blocks).contains(&layer)
+                || rest == "exp_probs_b_vl.bias"
+                || layout::is_unused_indexer(spec, layer, rest)
+        };
         name == ROPE_FREQS || scales_activations(name) || layer_of(name).is_some_and(is_unused)
     };
     match table.tensors.iter().find(|(name, _)| !mapper.used.contains(name.as_str()) && !is_skipped(name)) {
@@ -112,7 +116,12 @@ impl<'a> Mapper<'a> {
             }
         }
         for (name, tensor) in tensors {
-            self.whole(&format!("blk.{index}.{name}"), tensor)?;
+            // Mamba's norm is stored with a row for each group.
+            let shape = match spec.layers()[index].delta_net().filter(|net| net.recurrence == Recurrence::Mamba2) {
+                Some(net) if name == "ssm_norm.weight" => vec![net.key_heads, net.value_width() / net.key_heads],
+                _ => tensor.shape.clone(),
+            };
+            self.cut(&format!("blk.{index}.{name}"), &shape, [tensor])?;
         }
         Ok(())
     }
@@ -124,15 +133,16 @@ impl<'a> Mapper<'a> {
             let tensors = layout::expert_tensors(spec, ExpertId { layer: layer as u16, index: index as u16 });
             tensors.into_iter().filter(move |tensor| tensor.shape.len() == rank)
         };
+        let words = &PROJECTIONS[usize::from(!spec.has_gates())..];
         for (kind, rank) in [("weight", 2), ("bias", 1)] {
             let shapes: Vec<_> = of_expert(0, rank).map(|tensor| tensor.shape).collect();
             let fused = format!("blk.{layer}.ffn_gate_up_exps.{kind}");
-            let is_fused = !shapes.is_empty() && self.table.has(&fused);
+            let is_fused = shapes.len() == PROJECTIONS.len() && self.table.has(&fused);
             if is_fused {
                 let shape = [&[count, 2 * shapes[0][0]], &shapes[0][1..]].concat();
                 self.cut(&fused, &shape, (0..count).flat_map(|index| of_expert(index, rank).take(2)))?;
             }
-            for (at, (word, shape)) in PROJECTIONS.iter().zip(&shapes).enumerate().skip(if is_fused { 2 } else { 0 }) {
+            for (at, (word, shape)) in words.iter().zip(&shapes).enumerate().skip(if is_fused { 2 } else { 0 }) {
                 let pieces = (0..count).filter_map(|index| of_expert(index, rank).nth(at));
                 // Early Mixtral files have a separate tensor for each expert.
                 if self.table.has(&format!("blk.{layer}.{word}.0.{kind}")) {

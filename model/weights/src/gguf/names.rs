@@ -1,7 +1,7 @@
 //! The names that llama.cpp gives to tensors.
 
 use crate::{
-    config::{LayerSpec, Shared},
+    config::{LayerSpec, Mixer, Recurrence, Shared},
     layout::{self, Role},
 };
 
@@ -52,6 +52,8 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
     let (is_compressed, is_gated) = (layer.compressed().is_some(), architecture == "qwen4exp");
     let has_query_rank = is_compressed || layer.latent().is_some_and(|latent| latent.query_rank.is_some());
     let is_shared = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
+    let recurrence = layer.delta_net().map(|net| net.recurrence);
+    let is_per_channel = matches!(recurrence, Some(Recurrence::ChannelDelta { .. }));
     match role {
         Role::InputNorm if is_gated => "hc_attn_norm.weight",
         Role::InputNorm => "attn_norm.weight",
@@ -65,7 +67,7 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::KeyNorm => "attn_k_norm.weight",
         Role::Value => "attn_v.weight",
         Role::ValueBias => "attn_v.bias",
-        Role::Output if layer.delta_net().is_some() => "ssm_out.weight",
+        Role::Output if recurrence.is_some() && !is_per_channel => "ssm_out.weight",
         Role::Output if is_compressed => "attn_output_b.weight",
         Role::Output => "attn_output.weight",
         Role::OutputBias => "attn_output.bias",
@@ -77,16 +79,27 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::KeyValueUp => "attn_kv_b.weight",
         Role::KeyUp => "attn_k_b.weight",
         Role::ValueUp => "attn_v_b.weight",
+        Role::DeltaInput if recurrence == Some(Recurrence::Mamba2) => "ssm_in.weight",
+        Role::DeltaGate if is_per_channel => "ssm_g_b.weight",
+        Role::DeltaAlpha if is_per_channel => "ssm_f_b.weight",
+        Role::Convolution if is_per_channel => "ssm_conv1d_q.weight",
+        Role::KeyConvolution => "ssm_conv1d_k.weight",
+        Role::ValueConvolution => "ssm_conv1d_v.weight",
+        Role::DeltaGateDown => "ssm_g_a.weight",
+        Role::DeltaAlphaDown => "ssm_f_a.weight",
         Role::DeltaInput => "attn_qkv.weight",
         Role::DeltaGate => "attn_gate.weight",
         Role::DeltaBeta if architecture == "qwen3next" => "ssm_ba.weight",
         Role::DeltaBeta => "ssm_beta.weight",
         Role::DeltaAlpha => "ssm_alpha.weight",
         Role::Convolution => "ssm_conv1d.weight",
+        Role::ConvolutionBias => "ssm_conv1d.bias",
+        Role::Skip => "ssm_d",
         Role::DecayRate => "ssm_a",
         Role::DecayBias => "ssm_dt.bias",
         Role::DeltaNorm => "ssm_norm.weight",
         Role::MixerOutputNorm => "post_attention_norm.weight",
+        Role::FeedForwardNorm if layer.mixer == Mixer::None => "attn_norm.weight",
         Role::FeedForwardNorm if is_gated => "hc_ffn_norm.weight",
         Role::FeedForwardNorm if ["qwen3next", "qwen35", "qwen35moe", "gpt-oss", "glm4moe"].contains(&architecture) => {
             "post_attention_norm.weight"
@@ -108,6 +121,8 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::SharedOutputNorm => "post_ffw_norm_1.weight",
         Role::RoutedNorm => "pre_ffw_norm_2.weight",
         Role::RoutedOutputNorm => "post_ffw_norm_2.weight",
+        Role::RoutedDown => "ffn_latent_down.weight",
+        Role::RoutedUp => "ffn_latent_up.weight",
         Role::LayerScale => "layer_output_scale.weight",
         Role::MixerStreamMix if is_gated => "hc_attn_inject.weight",
         Role::MixerStreamMix => "hc_attn_fn.weight",
@@ -122,9 +137,11 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::FeedForwardStreamDown => "hc_ffn_down.weight",
         Role::FeedForwardStreamUp => "hc_ffn_up.weight",
         Role::OutputDown => "attn_output_a.weight",
-        Role::IndexQuery if !is_compressed => "indexer.q_proj.weight",
+        Role::IndexQuery if !has_query_rank => "indexer.q_proj.weight",
+        Role::IndexPoolValue if layer.latent().is_some() => "indexer.attn_k.weight",
         Role::IndexPoolValue if !is_compressed => "indexer.k_proj.weight",
         Role::IndexPoolNorm if !is_compressed => "indexer.k_norm.weight",
+        Role::IndexPoolNormBias => "indexer.k_norm.bias",
         Role::PoolValue => "attn_compressor_kv.weight",
         Role::PoolGate => "attn_compressor_gate.weight",
         Role::PoolBias => "attn_compressor_ape.weight",

@@ -1,5 +1,7 @@
 //! Parses user-edited JSON files. Errors name the key, the value and the cause, without Rust type names.
 
+use std::borrow::Cow;
+
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Error, Value};
 use serde_path_to_error::Segment;
@@ -16,13 +18,22 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
 
 /// Like [`parse`], for text that is decoded already.
 pub fn parse_text<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
-    let json = json.trim_start_matches('\u{feff}');
+    let json = &*with_finite_limit(json.trim_start_matches('\u{feff}'));
     serde_json::from_str(json).map_err(|error| {
         Error::custom(match serde_json::from_str(json) {
             Ok(value) => wrong_value::<T>(json, &value).unwrap_or_else(|| error.to_string()),
             Err(error) => wrong_syntax(json, &error),
         })
     })
+}
+
+/// Replaces the `Infinity` that transformers 4 writes as Mamba's `time_step_limit` with a number of the same length.
+fn with_finite_limit(json: &str) -> Cow<'_, str> {
+    let list = json.find("\"time_step_limit\"").and_then(|start| json[start..].split_inclusive(']').next());
+    match list.filter(|list| list.contains("Infinity") && list.matches('"').count() == 2) {
+        Some(list) => json.replacen(list, &list.replace("Infinity", "3.400e38"), 1).into(),
+        None => json.into(),
+    }
 }
 
 fn shortened(text: &str) -> String {

@@ -1,7 +1,7 @@
 //! Maps the rows of stored projections to the matrices that executors use.
 
 use crate::{
-    config::{Attention, DeltaNet, LatentAttention, LayerSpec, Mixer, Storage},
+    config::{Attention, DeltaNet, LatentAttention, LayerSpec, Mixer, Recurrence, Storage},
     layout::Role,
 };
 
@@ -28,6 +28,12 @@ pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Rol
             list.push((Role::Query, Role::Query, half_split(heads, nope_dim, rope_dim)));
             list.push((Role::KeyValueDown, Role::KeyValueDown, half_split(1, kv_rank, rope_dim)));
         }
+        Mixer::DeltaNet(ref net) if net.recurrence == Recurrence::Mamba2 => {
+            let (keys, values) = (net.key_width(), net.value_width());
+            let [gates, v, k, q, steps] = runs(1, [values, values, keys, keys, net.value_heads]);
+            list.push((Role::DeltaInput, Role::DeltaInput, [q, k, v].concat()));
+            list.extend([(Role::DeltaInput, Role::DeltaGate, gates), (Role::DeltaInput, Role::DeltaAlpha, steps)]);
+        }
         Mixer::DeltaNet(DeltaNet { key_heads, value_heads, key_dim, value_dim, .. }) => {
             let group = value_heads / key_heads;
             if storage.fused_delta_input {
@@ -40,7 +46,13 @@ pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Rol
                 list.extend([(Role::DeltaBeta, Role::DeltaBeta, beta), (Role::DeltaBeta, Role::DeltaAlpha, alpha)]);
             }
         }
-        Mixer::Latent(_) | Mixer::Compressed(_) => {}
+        Mixer::Latent(_) | Mixer::Compressed(_) | Mixer::None => {}
+    }
+    if let (Some(latent), Some(indexer), true) = (layer.latent(), layer.indexer(), storage.interleaved_indexer) {
+        let width = indexer.keys.width;
+        let key: Vec<_> = half_split(1, 0, latent.rope_dim).into_iter().chain(latent.rope_dim..width).collect();
+        list.push((Role::IndexQuery, Role::IndexQuery, of_each_head(indexer.heads, width, key.iter().copied())));
+        list.push((Role::IndexPoolValue, Role::IndexPoolValue, key));
     }
     list
 }

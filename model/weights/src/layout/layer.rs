@@ -3,7 +3,7 @@
 use super::{LayerNames, NORM, PoolRoles, Role, SHARED_GATE, StreamRoles, TensorSpec};
 use crate::config::{
     Attention, CompressedAttention, DeltaNet, Experts, FeedForward, Indexer, LatentAttention, LayerSpec, Mixer, Mixing,
-    ModelConfig, Ngrams, Pool, QkNorm, Shared, Storage, Streams,
+    ModelConfig, Ngrams, Pool, Pooling, QkNorm, Recurrence, Shared, Storage, Streams,
 };
 
 /// The tensors of a layer, except those of its routed experts.
@@ -19,6 +19,10 @@ pub(super) fn table(
     let mut table = Table { names, hidden, tensors: Vec::new() };
     if let Some(streams) = layer.streams {
         table.streams(streams);
+    } else if layer.mixer == Mixer::None {
+        table.norm(Role::FeedForwardNorm, "norm");
+    } else if layer.feed_forward == FeedForward::None {
+        table.norm(Role::InputNorm, "norm");
     } else {
         table.block_norms(layer.norm.outputs);
     }
@@ -28,13 +32,20 @@ pub(super) fn table(
     match &layer.mixer {
         Mixer::Attention(spec) => table.attention(spec, storage),
         Mixer::Latent(spec) => table.latent(spec, storage),
-        Mixer::DeltaNet(spec) => table.delta_net(spec, storage),
+        Mixer::DeltaNet(spec) => match spec.recurrence {
+            Recurrence::Delta => table.delta_net(spec, storage),
+            Recurrence::ChannelDelta { rank, .. } => table.channel_delta(spec, rank),
+            Recurrence::Mamba2 => table.mamba(spec, storage),
+        },
         Mixer::Compressed(spec) => table.compressed(spec),
+        Mixer::None => {}
     }
     match &layer.feed_forward {
         FeedForward::Dense { width } => table.gated(names.dense(hidden, *width)),
         FeedForward::Sparse(experts) => table.sparse(experts, config.vocab_size),
+        FeedForward::None => {}
     }
+    table.tensors.retain(|(role, _)| *role != Role::Gate || layer.activation.is_gated());
     if layer.scaled {
         table.add(Role::LayerScale, "layer_scalar", &[1]);
     }
@@ -140,9 +151,9 @@ impl Table<'_> {
             if role == Role::Value && spec.value_from_key {
                 continue;
             }
-            self.add(role, &format!("self_attn.{module}.weight"), &shape);
+            self.add(role, &format!("{}.{module}.weight", self.names.spelling.attention), &shape);
             if let Some(role) = bias {
-                self.add(role, &format!("self_attn.{module}.bias"), &shape[..1]);
+                self.add(role, &format!("{}.{module}.bias", self.names.spelling.attention), &shape[..1]);
             }
         }
         if let Some(norm) = spec.qk_norm {
@@ -211,6 +222,16 @@ impl Table<'_> {
         } else {
             self.add(Role::KeyValueUp, "self_attn.kv_b_proj.weight", &[heads * (nope_dim + value_dim), *kv_rank]);
         }
+        let (Some(Indexer { heads, keys, .. }), Some(rank)) = (spec.indexer, spec.query_rank) else { return };
+        self.add(Role::IndexQuery, "self_attn.indexer.wq_b.weight", &[heads * keys.width, rank]);
+        self.add(Role::IndexPoolValue, "self_attn.indexer.wk.weight", &[keys.width, hidden]);
+        self.add(Role::IndexPoolNorm, "self_attn.indexer.k_norm.weight", &[keys.width]);
+        self.add(Role::IndexPoolNormBias, "self_attn.indexer.k_norm.bias", &[keys.width]);
+        self.add(Role::IndexWeights, "self_attn.indexer.weights_proj.weight", &[heads, hidden]);
+        if keys.pooling == Pooling::Softmax {
+            self.add(Role::IndexPoolGate, "self_attn.indexer.index_kpool_compress_gate", &[keys.width, hidden]);
+            self.add(Role::IndexPoolBias, "self_attn.indexer.index_kpool_compress_ape", &[keys.block, keys.width]);
+        }
     }
 
     fn delta_net(&mut self, spec: &DeltaNet, storage: Storage) {
@@ -234,6 +255,41 @@ impl Table<'_> {
         self.add(Role::DeltaNorm, "linear_attn.norm.weight", &[spec.value_dim]);
     }
 
+    fn channel_delta(&mut self, spec: &DeltaNet, rank: usize) {
+        let (width, heads, hidden) = (spec.value_width(), spec.value_heads, self.hidden);
+        self.add(Role::Output, "self_attn.o_proj.weight", &[hidden, width]);
+        for (letter, matrix, taps) in [
+            ("q", Role::Query, Role::Convolution),
+            ("k", Role::Key, Role::KeyConvolution),
+            ("v", Role::Value, Role::ValueConvolution),
+        ] {
+            self.add(matrix, &format!("self_attn.{letter}_proj.weight"), &[width, hidden]);
+            self.add(taps, &format!("self_attn.{letter}_conv1d.weight"), &[width, 1, spec.conv_kernel]);
+        }
+        self.add(Role::DeltaGateDown, "self_attn.g_a_proj.weight", &[rank, hidden]);
+        self.add(Role::DeltaGate, "self_attn.g_b_proj.weight", &[width, rank]);
+        self.add(Role::DeltaBeta, "self_attn.b_proj.weight", &[heads, hidden]);
+        self.add(Role::DeltaAlphaDown, "self_attn.forget_gate.f_a_proj.weight", &[rank, hidden]);
+        self.add(Role::DeltaAlpha, "self_attn.forget_gate.f_b_proj.weight", &[width, rank]);
+        self.add(Role::DecayRate, "self_attn.forget_gate.A_log", &[heads]);
+        self.add(Role::DecayBias, "self_attn.forget_gate.dt_bias", &[width]);
+        self.add(Role::DeltaNorm, "self_attn.o_norm.weight", &[spec.value_dim]);
+    }
+
+    fn mamba(&mut self, spec: &DeltaNet, storage: Storage) {
+        let (channels, values, heads, hidden) = (spec.conv_width(), spec.value_width(), spec.value_heads, self.hidden);
+        self.add(Role::Output, "mixer.out_proj.weight", &[hidden, values]);
+        self.add(Role::DeltaInput, "mixer.in_proj.weight", &[values + channels + heads, hidden]);
+        self.add(Role::Convolution, "mixer.conv1d.weight", &[channels, 1, spec.conv_kernel]);
+        if !storage.unbiased_convolution {
+            self.add(Role::ConvolutionBias, "mixer.conv1d.bias", &[channels]);
+        }
+        self.add(Role::DecayRate, "mixer.A_log", &[heads]);
+        self.add(Role::DecayBias, "mixer.dt_bias", &[heads]);
+        self.add(Role::Skip, "mixer.D", &[heads]);
+        self.add(Role::DeltaNorm, "mixer.norm.weight", &[values]);
+    }
+
     fn sparse(&mut self, experts: &Experts, vocab_size: usize) {
         let (router, count, hidden) = (self.names.router_module(), experts.count, self.hidden);
         self.add(Role::Router, &format!("{router}.weight"), &[count, hidden]);
@@ -249,6 +305,10 @@ impl Table<'_> {
         }
         if experts.router.expert_scales {
             self.add(Role::ExpertScales, "router.per_expert_scale", &[count]);
+        }
+        if let Some(width) = experts.latent_width {
+            self.add(Role::RoutedDown, "mixer.fc1_latent_proj.weight", &[width, hidden]);
+            self.add(Role::RoutedUp, "mixer.fc2_latent_proj.weight", &[hidden, width]);
         }
         let Some(width) = experts.shared_width else { return };
         self.gated(self.names.shared_expert(hidden, width));

@@ -52,15 +52,15 @@ pub enum Role {
     DeltaGate,
     /// Matrix `[value_heads, hidden_size]`.
     DeltaBeta,
-    /// Matrix `[value_heads, hidden_size]`.
+    /// Matrix `[decay_width, hidden_size]`.
     DeltaAlpha,
     /// Vector `[conv_width * conv_kernel]`: the taps of each channel together, the oldest token's first.
     Convolution,
     /// Vector `[value_heads]`: `-exp(A_log)`.
     DecayRate,
-    /// Vector `[value_heads]`.
+    /// Vector `[decay_width]`.
     DecayBias,
-    /// Vector `[value_dim]`, the same for all heads.
+    /// Vector `[value_dim]`, the same for all heads; `[value_width]` in Mamba-2.
     DeltaNorm,
     /// Vector `[hidden_size]`, as are the next five.
     MixerOutputNorm,
@@ -107,7 +107,7 @@ pub enum Role {
     IndexPoolGate,
     IndexPoolBias,
     IndexPoolNorm,
-    /// Matrix `[heads * keys.width, hidden_size]`, or with `query_rank` columns in compressed attention.
+    /// Matrix `[heads * keys.width, hidden_size]`, or with `query_rank` columns in compressed and latent attention.
     IndexQuery,
     /// Vector `[keys.width]`.
     IndexQueryNorm,
@@ -125,6 +125,23 @@ pub enum Role {
     NgramConvolution,
     /// Integers `[vocab_size, top_k]`. Only [`layer_tensors`](super::layer_tensors) has this role.
     TokenExperts,
+    /// Vector `[conv_width]`.
+    ConvolutionBias,
+    /// Vector `[value_heads]`: Mamba's D.
+    Skip,
+    /// Matrix `[rank, hidden_size]`, as is the next. `DeltaAlpha` and `DeltaGate` then have `rank` columns.
+    DeltaAlphaDown,
+    DeltaGateDown,
+    /// Vector `[keys.width]`.
+    IndexPoolNormBias,
+    /// Matrix `[latent_width, hidden_size]`.
+    RoutedDown,
+    /// Matrix `[hidden_size, latent_width]`.
+    RoutedUp,
+    /// This and the next continue `Convolution`, where a checkpoint stores it in three tensors. Only
+    /// [`layer_tensors`](super::layer_tensors) has these roles.
+    KeyConvolution,
+    ValueConvolution,
 }
 
 /// The roles with which one block reads and writes the residual streams.

@@ -107,7 +107,7 @@ fn parameters(spec: &ModelSpec) -> u64 {
     let tables = (0..spec.layers().len()).flat_map(|layer| table_shards(spec, layer));
     let trunk: usize = tables.chain(trunk_tensors(spec)).map(|tensor| tensor.shape.iter().product::<usize>()).sum();
     let sparse_layers = spec.layers().iter().filter(|layer| layer.experts().is_some()).count();
-    (trunk + sparse_layers * config.num_experts * 3 * config.hidden_size * config.moe_intermediate_size) as u64
+    trunk as u64 + (sparse_layers * config.num_experts) as u64 * spec.expert_weights()
 }
 
 #[cfg(test)]

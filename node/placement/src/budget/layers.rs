@@ -42,6 +42,8 @@ pub(crate) struct LayerSizes {
     head: [u64; 3],
     is_head_tied: bool,
     footprints: Arc<[Footprint]>,
+    /// The layers at which no stage can start, ascending.
+    joined: Vec<usize>,
     /// Working buffers of one device.
     pub buffer_bytes: u64,
 }
@@ -94,6 +96,7 @@ impl LayerSizes {
             embeddings,
             head,
             is_head_tied: sizes.is_head_tied,
+            joined: (0..count).filter(|layer| !sizes.spec.can_cut_before(*layer)).collect(),
             footprints: sizes.layer_footprints.clone(),
             buffer_bytes: sizes.footprint.buffer_bytes(CHUNK_ROWS),
         }
@@ -102,6 +105,16 @@ impl LayerSizes {
     /// The number of layers.
     pub fn count(&self) -> usize {
         self.footprints.len()
+    }
+
+    /// Whether one stage can end and the next start at `layer`.
+    pub fn is_boundary(&self, layer: usize) -> bool {
+        self.joined.binary_search(&layer).is_err()
+    }
+
+    /// Like [`longest_fit`], for a range that ends at a [boundary](Self::is_boundary).
+    pub fn longest_stage(&self, start: usize, limit: usize, fits: impl Fn(Range<usize>) -> bool) -> usize {
+        (start..=longest_fit(start, limit, fits)).rfind(|end| self.is_boundary(*end)).unwrap_or(start)
     }
 
     /// Bytes of the layers themselves, without embeddings and head.

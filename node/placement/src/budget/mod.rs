@@ -182,9 +182,8 @@ pub struct ModelSizes {
     context_tokens: usize,
     experts_per_token: usize,
     pairs_per_token: usize,
-    hidden_size: usize,
-    /// The width of the block whose speed nodes measure: a routed expert, or a dense model's feed-forward block.
-    block_width: usize,
+    expert_row_width: usize,
+    block_weights: u64,
     /// The width of the shared expert of each layer that has routed experts; 0 where it has none.
     shared_widths: Vec<usize>,
     /// Bytes of the layers without their routed experts, at exact precision or the nearest available.
@@ -316,8 +315,11 @@ impl ModelSizes {
             context_tokens: config.max_position_embeddings,
             experts_per_token: top_k.clone().max().unwrap_or(0),
             pairs_per_token: top_k.sum(),
-            hidden_size: config.hidden_size,
-            block_width: measured_blocks(spec).intermediate_size,
+            expert_row_width: spec.expert_row_width(),
+            block_weights: match spec.expert_weights() {
+                0 => 3 * config.hidden_size as u64 * measured_blocks(spec).intermediate_size as u64,
+                weights => weights,
+            },
             shared_widths: sparse.map(|experts| experts.shared_width.unwrap_or(0)).collect(),
             layers_bytes: 0,
             weight_bytes: config.dtype.size() as f64,
@@ -355,13 +357,15 @@ impl ModelSizes {
     pub fn row_bytes(&self, precision: Precision) -> u64 {
         let format =
             if precision == Precision::Exact || self.is_ladder() { RowFormat::F32 } else { RowFormat::Quantized };
-        (format.bytes(self.hidden_size) + self.hidden_size * SUM_BYTES) as u64
+        (format.bytes(self.expert_row_width) + self.expert_row_width * SUM_BYTES) as u64
     }
 
     /// The mean size of a layer's shared expert, in units of one routed expert.
     pub fn shared_experts(&self) -> f64 {
         let mean_width = self.shared_widths.iter().sum::<usize>() as f64 / self.shared_widths.len().max(1) as f64;
-        mean_width / self.block_width.max(1) as f64
+        let config = self.spec.config();
+        mean_width / config.moe_intermediate_size.max(1) as f64
+            * (config.hidden_size as f64 / self.expert_row_width as f64)
     }
 
     /// See [`Footprint::long_chunk_rows`].
@@ -372,7 +376,7 @@ impl ModelSizes {
 
     /// Weights of the block whose speed nodes measure: a routed expert, or a dense model's feed-forward block.
     pub fn block_weights(&self) -> u64 {
-        3 * self.hidden_size as u64 * self.block_width as u64
+        self.block_weights
     }
 
     /// The size of all layers without routed and shared experts, in units of one routed expert, or for a dense model of

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use coel_store::Precision;
-use coel_weights::config::LayerSpec;
+use coel_weights::config::{LayerSpec, ModelSpec};
 
 use super::speed::BYTES_S;
 use crate::budget::speed_report::SpeedReport;
@@ -94,9 +94,10 @@ pub(crate) fn prefilled_share(layers: &Range<usize>, count: usize) -> f64 {
 /// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values. A
 /// recurrent layer passes over its state three times, regardless of the context. A sparse-attention indexer scores
 /// every block, and attention then covers only the top-k blocks.
-pub(crate) fn attention_macs(layer: &LayerSpec, context: usize) -> u64 {
-    let chosen =
-        layer.indexer().map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));
+pub(crate) fn attention_macs(spec: &ModelSpec, layer: &LayerSpec, context: usize) -> u64 {
+    let chosen = spec
+        .indexer_for(layer)
+        .map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));
     let pooled = layer.compressed().and_then(|attention| attention.pool).map_or(0, |pool| chosen / pool.block);
     let seen = layer.cache.window().map_or(chosen, |window| window.min(context)) + pooled;
     let indexed = layer

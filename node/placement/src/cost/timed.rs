@@ -35,7 +35,7 @@ const UNPACK_ROWS: f64 = 5.0;
 
 /// The trunk's layers, in feed-forward blocks.
 fn trunk_blocks(sizes: &ModelSizes) -> f64 {
-    sizes.trunk_experts() + sizes.shared_experts() * sizes.spec().layers().len() as f64
+    sizes.trunk_experts() + sizes.shared_experts() * sizes.spec().config().sparse_layers().count() as f64
 }
 
 /// The fixed cost of a chunk of `rows`, as the number of rows that take equally long.
@@ -138,7 +138,9 @@ impl Model<'_> {
     fn predict(&self, times: &StageTimes, phase: usize, speed: &DeviceSpeed) -> [f64; 2] {
         let (sizes, StageTimes { trunk, engine: EngineTimes { layers, experts, phases } }) = (self.sizes, times);
         let context = (phases[phase].positions / phases[phase].rows.max(1)).min(sizes.context_limit() as u64);
-        let macs = sizes.spec().layers()[layers.clone()].iter().map(|layer| attention_macs(layer, context as usize));
+        let macs = sizes.spec().layers()[layers.clone()]
+            .iter()
+            .map(|layer| attention_macs(sizes.spec(), layer, context as usize));
         let active = sizes.pairs_per_token() as f64 / sizes.experts().len().max(1) as f64;
         let weights_s = if phase == DECODE {
             let experts_s: f64 = experts.iter().zip(speed.byte_s).map(|((_, bytes), s)| *bytes as f64 * s).sum();

@@ -11,7 +11,7 @@ use std::ops::Range;
 use coel_store::{Bounds, NodeId, Precision, Split};
 
 use super::node_budget::NodeBudget;
-use crate::budget::layers::{DeviceLimits, LayerSizes, LayerSums, PoolSizes, longest_fit};
+use crate::budget::layers::{DeviceLimits, LayerSizes, LayerSums, PoolSizes};
 use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::exchange_bytes;
@@ -371,7 +371,7 @@ impl<'a> Needs<'a> {
 
     /// The end of the longest range from `start` up to `limit` that fits; `start` if none does.
     fn reach(&self, device: &DeviceShare<'_>, start: usize, limit: usize, level: Level) -> usize {
-        longest_fit(start, limit, |layers| self.fits(device, &layers, level))
+        self.layers.longest_stage(start, limit, |layers| self.fits(device, &layers, level))
     }
 
     /// Whether the largest devices can form a chain of stages in the stage planner's fallback order: by size, with the

@@ -35,7 +35,8 @@ impl Prefill<'_> {
         });
         evidence.speeds.rows_s = rows_s.collect();
         let trunk_macs = std::mem::take(&mut evidence.speeds.trunk_experts) * block_weights;
-        let attention = self.sizes.spec().layers().iter().map(|layer| attention_macs(layer, PREFILL_CONTEXT)).sum();
+        let spec = self.sizes.spec();
+        let attention = spec.layers().iter().map(|layer| attention_macs(spec, layer, PREFILL_CONTEXT)).sum();
         let predicted = PlannerInput { evidence: &evidence, ..*input }.predict(replicas);
         let tokens_s = predicted.into_iter().filter_map(|(node, prediction)| {
             let (speed, trunk) = self.nodes.get(&node)?;

@@ -11,7 +11,7 @@ use coel_store::{Bounds, ExpertId, NodeId, Precision};
 use super::levels::{FILL_MAX, Levels};
 use super::timing::entry_shares;
 use super::{Device, StageInput};
-use crate::budget::layers::{DeviceLimits, ExpertRoom, LayerSizes, LayerSums, PoolSizes, longest_fit};
+use crate::budget::layers::{DeviceLimits, ExpertRoom, LayerSizes, LayerSums, PoolSizes};
 use crate::budget::{ExpertSizes, SizeByPrecision};
 use crate::cost::device::{DECODE_CONTEXT, PREFILL_CONTEXT, attention_macs};
 use crate::experts::loss::TRUNK_SENSITIVITY;
@@ -164,8 +164,9 @@ impl<'a> Planner<'a> {
         };
         let experts_of = accepts.iter().map(index_of).collect();
         let trunks = |device: &Device| sizes.trunks_within(device.trunk).collect();
-        let attention =
-            |context| LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(layer, context)));
+        let attention = |context| {
+            LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(sizes.spec(), layer, context)))
+        };
         let first: BTreeMap<NodeId, usize> =
             devices.iter().enumerate().rev().map(|(index, device)| (device.slot.node, index)).collect();
         let shares = entry_shares(input, &first.keys().copied().collect::<Vec<_>>());
@@ -322,7 +323,7 @@ impl<'a> Planner<'a> {
 
     /// The end of the longest range from `start` that fits a device; `start` if none does.
     pub fn reach(&self, device: usize, start: usize, level: Level) -> usize {
-        longest_fit(start, self.layers.count(), |layers| self.fit(device, layers, level).is_some())
+        self.layers.longest_stage(start, self.layers.count(), |layers| self.fit(device, layers, level).is_some())
     }
 
     /// The fraction of all experts that a token uses.

@@ -173,7 +173,8 @@ impl<'a> Search<'a> {
         bounds.push(planner.layers.count());
         let stages = order.iter().zip(bounds.windows(2)).map(|(&device, bounds)| {
             let (start, end) = (bounds[0], bounds[1]);
-            (start < end && end <= self.reach[device][start]).then(|| planner.fit(device, start..end, self.level))?
+            let is_possible = start < end && end <= self.reach[device][start] && planner.layers.is_boundary(end);
+            is_possible.then(|| planner.fit(device, start..end, self.level))?
         });
         Some(stages.collect::<Option<_>>().into_iter().chain(self.cut(&order)).collect())
     }
@@ -203,6 +204,7 @@ impl<'a> Search<'a> {
                 let before =
                     position.checked_sub(1).map_or(before, |from| planner.forwarded(before, order[from], device));
                 let ends = (start + 1).max(layers.saturating_sub(later))..=self.reach[device][start];
+                let ends = ends.filter(|end| planner.layers.is_boundary(*end));
                 for stage in ends.filter_map(|end| planner.fit(device, start..end, self.level)) {
                     let (timing, best) = (before.with(planner.work(&stage, &[])), &mut row[stage.layers.end]);
                     if best.is_none_or(|(best, _)| (self.objective)(&timing) < (self.objective)(&best)) {

@@ -92,7 +92,8 @@ impl Planner<'_> {
         let (mut all, mut start) = (taken.to_vec(), stage.layers.start);
         while start < stage.layers.end {
             let longest = |device| {
-                (start + 1..=stage.layers.end).map_while(|end| self.copy(device, start..end, chain, &all)).last()
+                let ends = (start + 1..=stage.layers.end).filter(|end| self.layers.is_boundary(*end));
+                ends.map_while(|end| self.copy(device, start..end, chain, &all)).last()
             };
             let piece = self.devices().rev().filter_map(longest).max_by_key(|piece| piece.layers.end)?;
             start = piece.layers.end;

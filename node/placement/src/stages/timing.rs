@@ -166,8 +166,9 @@ impl Planner<'_> {
             work.row_s += paged_s / CHUNK_ROWS as f64;
             let row_bytes = sizes.row_bytes(mix.precisions().last().unwrap_or(Precision::Exact));
             // Peers hold whole layers, so their fraction of the experts is the fraction of layers that pay for a call.
+            let sparse = sizes.spec().layers()[layers.clone()].iter().filter(|layer| layer.experts().is_some()).count();
             for &(peer, share) in peers {
-                let (there, calls) = (self.expert_work(peer, layers, *fill), share * layers.len() as f64);
+                let (there, calls) = (self.expert_work(peer, layers, *fill), share * sparse as f64);
                 let (round_trip_s, row_s) =
                     (2.0 * self.hop_s(*device, peer), self.transfer_s(*device, peer, row_bytes));
                 work.token_s += share * there.token_s + calls * (round_trip_s + row_s);

@@ -87,7 +87,7 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
     };
     let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
     let (byte_s, block_s) = rates_of(None, model.trunk);
-    let blocks = sizes.trunk_experts() + sizes.shared_experts() * config.num_hidden_layers as f64;
+    let blocks = sizes.trunk_experts() + sizes.shared_experts() * config.sparse_layers().count() as f64;
     let mut step_s = share * sizes.trunk_bytes_read(model.trunk) as f64 * byte_s;
     let mut row_s = share * blocks * block_s;
     // The chance that a token uses a given expert.

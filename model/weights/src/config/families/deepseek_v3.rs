@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::{
     Architecture, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect, Experts, FeedForward,
     Groups, LatentAttention, LayerSpec, Mixer, Scoring, Shared, Source, Spelling, Storage, given, invalid, positive,
-    product, refuse_if, routed, size,
+    product, refuse_if, routed, size, within,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -32,8 +32,9 @@ pub(super) const FAMILY: Definition = Definition {
     describe,
 };
 
-const LATENT: LatentDefaults = LatentDefaults { query_rank: 1536, nope_dim: 128, value_dim: 128 };
-const SPARSE: SparseDefaults =
+pub(super) const LATENT: LatentDefaults =
+    LatentDefaults { query_rank: 1536, nope_dim: 128, rope_dim: 64, value_dim: 128 };
+pub(super) const SPARSE: SparseDefaults =
     SparseDefaults { dense_layers: 3, count: 256, top_k: 8, width: 2048, groups: 8, kept_groups: 4, scale: 2.5 };
 
 fn describe(common: &Common) -> Result<Description, ConfigError> {
@@ -44,6 +45,8 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
 pub(super) struct LatentDefaults {
     pub query_rank: usize,
     pub nope_dim: usize,
+    /// 0 in a family without rotary embeddings.
+    pub rope_dim: usize,
     pub value_dim: usize,
 }
 
@@ -65,12 +68,25 @@ pub(super) fn with_latent_attention(
     default: LatentDefaults,
     feed_forwards: Vec<FeedForward>,
 ) -> Result<Description, ConfigError> {
+    common.full_attention(None)?;
+    latent_layers(common, default, feed_forwards)
+}
+
+/// Like [`with_latent_attention`], but leaves `layer_types` to the caller.
+pub(super) fn latent_layers(
+    common: &Common,
+    default: LatentDefaults,
+    feed_forwards: Vec<FeedForward>,
+) -> Result<Description, ConfigError> {
     let keys: LatentKeys = common.keys()?;
     let supported = "it computes latent attention without biases";
     refuse_if("attention_bias", keys.attention_bias.filter(|bias| *bias), supported)?;
     let heads = common.attention.heads;
     let nope_dim = size("qk_nope_head_dim", keys.qk_nope_head_dim.unwrap_or(default.nope_dim))?;
-    let rope_dim = size("qk_rope_head_dim", keys.qk_rope_head_dim.unwrap_or(64))?;
+    let rope_dim = match keys.qk_rope_head_dim.unwrap_or(default.rope_dim) {
+        width if default.rope_dim == 0 => within("qk_rope_head_dim", width, 0..=0, "it must be 0 in this family")?,
+        width => size("qk_rope_head_dim", width)?,
+    };
     if !rope_dim.is_multiple_of(2) {
         return Err(invalid("qk_rope_head_dim", rope_dim, "rotary embeddings need an even one"));
     }
@@ -86,16 +102,17 @@ pub(super) fn with_latent_attention(
         norm_eps: 1e-6,
         score_scale: (((nope_dim + rope_dim) as f64).powf(-0.5) * common.score_magnitude()?.powi(2)) as f32,
         rotary: common.attention.rotary.clone(),
+        indexer: None,
+        selection_from: None,
     };
     for width in [latent.head_dim(), latent.row_width(), nope_dim + latent.value_dim] {
         product("num_attention_heads", heads, width)?;
     }
-    common.full_attention(None)?;
     let layer = |feed_forward| {
         LayerSpec::new(common.rms_norm_eps, Mixer::Latent(latent.clone()), feed_forward, CacheKind::Latent)
     };
     let storage = Storage {
-        interleaved_rotary: keys.rope_interleave.unwrap_or(true),
+        interleaved_rotary: keys.rope_interleave.unwrap_or(true) && rope_dim > 0,
         split_key_value_up: matches!(common.source, Source::Gguf { split_kv_b: true, .. }),
         ..storage(common)?
     };
@@ -137,6 +154,36 @@ pub(super) fn feed_forwards(
     default: SparseDefaults,
     dense: Option<Vec<bool>>,
 ) -> Result<Vec<FeedForward>, ConfigError> {
+    let experts = experts(common, &default)?;
+    let first = common.keys::<SparseKeys>()?.first_k_dense_replace.unwrap_or(default.dense_layers);
+    let dense = dense.unwrap_or_else(|| (0..common.num_hidden_layers).map(|layer| layer < first).collect());
+    let block = |is_dense| match is_dense {
+        true => Ok(FeedForward::Dense { width: common.intermediate_size()? }),
+        false => Ok(FeedForward::Sparse(experts.clone())),
+    };
+    dense.into_iter().map(block).collect()
+}
+
+/// Like [`feed_forwards`], in a family that has `mlp_layer_types`.
+pub(super) fn listed_feed_forwards(common: &Common, default: SparseDefaults) -> Result<Vec<FeedForward>, ConfigError> {
+    #[derive(Deserialize)]
+    struct Keys {
+        mlp_layer_types: Option<Vec<String>>,
+    }
+    let types = common.keys::<Keys>()?.mlp_layer_types;
+    if let Some(types) = &types {
+        let other = types.iter().find(|kind| !["dense", "sparse"].contains(&kind.as_str()));
+        refuse_if("mlp_layer_types", other, "it computes dense and sparse")?;
+        if types.len() != common.num_hidden_layers {
+            return Err(invalid("mlp_layer_types", format!("{} entries", types.len()), "it must name every layer"));
+        }
+    }
+    let dense = types.map(|types| types.iter().map(|kind| kind == "dense").collect());
+    feed_forwards(common, default, dense)
+}
+
+/// Routed experts with a grouped sigmoid router, and the shared expert.
+pub(super) fn experts(common: &Common, default: &SparseDefaults) -> Result<Experts, ConfigError> {
     let keys: SparseKeys = common.keys()?;
     let scoring = keys.scoring_func.as_ref().filter(|name| *name != "sigmoid");
     refuse_if("scoring_func", scoring, "it computes sigmoid in this family")?;
@@ -156,14 +203,7 @@ pub(super) fn feed_forwards(
     experts.router.groups = groups(&experts, keys.n_group.unwrap_or(default.groups), kept)?;
     experts.router.scale = positive("routed_scaling_factor", keys.routed_scaling_factor.unwrap_or(default.scale))?;
     (experts.router.scoring, experts.router.selection_bias) = (Scoring::Sigmoid, true);
-
-    let first = keys.first_k_dense_replace.unwrap_or(default.dense_layers);
-    let dense = dense.unwrap_or_else(|| (0..common.num_hidden_layers).map(|layer| layer < first).collect());
-    let block = |is_dense| match is_dense {
-        true => Ok(FeedForward::Dense { width: common.intermediate_size()? }),
-        false => Ok(FeedForward::Sparse(experts.clone())),
-    };
-    dense.into_iter().map(block).collect()
+    Ok(experts)
 }
 
 /// Validates the router's expert groups. Returns `None` if all groups are kept.

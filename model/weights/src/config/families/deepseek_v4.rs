@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     Activation, CacheKind, Common, CompressedAttention, ConfigError, Defaults, Definition, Description, Dialect,
     Experts, FeedForward, Fields, Indexer, LayerSpec, Mixer, Mixing, Pool, Pooling, Rotary, RotaryKeys, Scoring,
-    Shared, Spelling, deepseek_v3, invalid, positive, product, refuse_if, rotated, routed, size, within,
+    Shared, Spelling, Streams, deepseek_v3, invalid, positive, product, refuse_if, rotated, routed, size, within,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -45,9 +45,6 @@ struct Keys {
     compress_rates: Option<BTreeMap<String, usize>>,
     compress_ratios: Option<Vec<usize>>,
     compress_rope_theta: Option<f64>,
-    hc_eps: Option<f32>,
-    hc_mult: Option<usize>,
-    hc_sinkhorn_iters: Option<usize>,
     index_head_dim: Option<usize>,
     index_n_heads: Option<usize>,
     index_topk: Option<usize>,
@@ -69,25 +66,38 @@ struct Keys {
     routed_scaling_factor: Option<f32>,
     scoring_func: Option<String>,
     sliding_window: Option<usize>,
-    swiglu_limit: Option<f32>,
 }
 
 fn describe(common: &Common) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
-    let iterations = keys.hc_sinkhorn_iters.unwrap_or(20);
-    let iterations = within("hc_sinkhorn_iters", iterations, 1..=1000, "it must be between 1 and 1000")?;
-    let mixing = Mixing::Sinkhorn { iterations, eps: positive("hc_eps", keys.hc_eps.unwrap_or(1e-6))? };
-    let streams = Some(common.streams("hc_mult", keys.hc_mult.unwrap_or(4), mixing)?);
-    let activation = Activation::ClampedSilu { limit: positive("swiglu_limit", keys.swiglu_limit.unwrap_or(10.0))? };
+    let (streams, activation) = streams_and_activation(common)?;
     let rotaries = [keys.rotary(common, false)?, keys.rotary(common, true)?];
     let layer = |index| {
         let pool = keys.pool(index, common.attention.head_dim)?;
         let attention = keys.attention(common, pool, rotaries[usize::from(pool.is_some())].clone())?;
         let (cache, experts) = (CacheKind::Window(attention.window), FeedForward::Sparse(keys.experts(index)?));
         let plain = LayerSpec::new(common.rms_norm_eps, Mixer::Compressed(attention), experts, cache);
-        Ok(LayerSpec { activation, streams, ..plain })
+        Ok(LayerSpec { activation, streams: Some(streams), ..plain })
     };
     (0..common.num_hidden_layers).map(layer).collect::<Result<Vec<_>, _>>().map(Description::from)
+}
+
+/// Sinkhorn-mixed streams, and the clamped activation.
+pub(super) fn streams_and_activation(common: &Common) -> Result<(Streams, Activation), ConfigError> {
+    #[derive(Deserialize)]
+    struct Keys {
+        hc_eps: Option<f32>,
+        hc_mult: Option<usize>,
+        hc_sinkhorn_iters: Option<usize>,
+        swiglu_limit: Option<f32>,
+    }
+    let keys: Keys = common.keys()?;
+    let iterations = keys.hc_sinkhorn_iters.unwrap_or(20);
+    let iterations = within("hc_sinkhorn_iters", iterations, 1..=1000, "it must be between 1 and 1000")?;
+    let mixing = Mixing::Sinkhorn { iterations, eps: positive("hc_eps", keys.hc_eps.unwrap_or(1e-6))? };
+    let streams = common.streams("hc_mult", keys.hc_mult.unwrap_or(4), mixing)?;
+    let activation = Activation::ClampedSilu { limit: positive("swiglu_limit", keys.swiglu_limit.unwrap_or(10.0))? };
+    Ok((streams, activation))
 }
 
 impl Keys {
@@ -136,7 +146,7 @@ impl Keys {
         };
         let block = block.or_else(|| self.compress_rates.as_ref()?.get(kind).copied()).unwrap_or(usual);
         product("compress_rates", size("compress_rates", block)?, 4 * width)?;
-        Ok(Some(Pool { block, width, pooling }))
+        Ok(Some(Pool { block, width, pooling, token_norm: false }))
     }
 
     fn indexer(&self, pool: Pool, rope_dim: usize) -> Result<Indexer, ConfigError> {
@@ -243,6 +253,6 @@ fn export(name: &str) -> String {
     replaced(name, NAMES.iter().rev().map(|&[published, own]| [own, published])).split_off(1)
 }
 
-fn replaced(name: String, pairs: impl Iterator<Item = [&'static str; 2]>) -> String {
+pub(super) fn replaced(name: String, pairs: impl Iterator<Item = [&'static str; 2]>) -> String {
     pairs.fold(name, |name, [from, to]| if name.contains(from) { name.replace(from, to) } else { name })
 }

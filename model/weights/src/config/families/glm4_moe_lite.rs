@@ -1,11 +1,8 @@
 //! GLM-4.7-Flash: DeepSeek-V3's layers with other defaults, and a list that says which layers have experts.
 
-use serde::Deserialize;
-
 use super::{
     Architecture, Common, ConfigError, Defaults, Definition, Description, Dialect,
     deepseek_v3::{self, LatentDefaults, SparseDefaults},
-    invalid, refuse_if,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -27,24 +24,10 @@ pub(super) const FAMILY: Definition = Definition {
     describe,
 };
 
-const LATENT: LatentDefaults = LatentDefaults { query_rank: 768, nope_dim: 192, value_dim: 256 };
+const LATENT: LatentDefaults = LatentDefaults { query_rank: 768, nope_dim: 192, rope_dim: 64, value_dim: 256 };
 const SPARSE: SparseDefaults =
     SparseDefaults { dense_layers: 1, count: 64, top_k: 4, width: 1536, groups: 1, kept_groups: 1, scale: 1.8 };
 
-#[derive(Deserialize)]
-struct Keys {
-    mlp_layer_types: Option<Vec<String>>,
-}
-
 fn describe(common: &Common) -> Result<Description, ConfigError> {
-    let types = common.keys::<Keys>()?.mlp_layer_types;
-    if let Some(types) = &types {
-        let other = types.iter().find(|kind| !["dense", "sparse"].contains(&kind.as_str()));
-        refuse_if("mlp_layer_types", other, "it computes dense and sparse")?;
-        if types.len() != common.num_hidden_layers {
-            return Err(invalid("mlp_layer_types", format!("{} entries", types.len()), "it must name every layer"));
-        }
-    }
-    let dense = types.map(|types| types.iter().map(|kind| kind == "dense").collect());
-    deepseek_v3::with_latent_attention(common, LATENT, deepseek_v3::feed_forwards(common, SPARSE, dense)?)
+    deepseek_v3::with_latent_attention(common, LATENT, deepseek_v3::listed_feed_forwards(common, SPARSE)?)
 }

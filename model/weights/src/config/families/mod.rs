@@ -4,16 +4,20 @@
 //! to layer specs. To add a family, write that file and list it here; see `docs/design/families.md`.
 
 mod deepseek_v3;
+mod deepseek_v32;
 mod deepseek_v4;
 mod gemma4;
 mod glm4_moe;
 mod glm4_moe_lite;
+mod glm5_next;
+mod glm_moe_dsa;
 mod gpt_oss;
 mod granite_moe;
 mod kimi_k2;
 mod llama;
 mod minimax_m2;
 mod mixtral;
+mod nemotron_h;
 mod olmoe;
 mod qwen2;
 mod qwen2_moe;
@@ -32,8 +36,8 @@ mod tests;
 use super::{
     Activation, Architecture, Attention, CacheKind, CompressedAttention, ConfigError, DeltaNet, ExpertForm, Experts,
     FeedForward, Groups, Indexer, LatentAttention, LayerSpec, Mixer, Mixing, Multipliers, Pool, Pooling, QkNorm,
-    Rotary, Scoring, Shared, Storage,
-    common::{Common, Defaults, given, positive, product, rotated, size, within},
+    Recurrence, Rotary, Scoring, Shared, Storage, Streams,
+    common::{Common, Defaults, count, given, positive, product, rotated, size, within},
     invalid, refuse_if,
     rope::Fields,
     sparse::{ExpertDefaults, SparsePattern, routed},
@@ -86,6 +90,10 @@ families! {
     DeepseekV4 => deepseek_v4,
     Qwen4 => qwen4,
     Qwen4Moe => qwen4_moe,
+    NemotronH => nemotron_h,
+    DeepseekV32 => deepseek_v32,
+    GlmMoeDsa => glm_moe_dsa,
+    Glm5Next => glm5_next,
 }
 
 /// Everything specific to one family.
@@ -114,6 +122,10 @@ pub(super) struct Dialect {
     pub gguf_interleaves_rotary: bool,
     /// The values of `layer_types` that denote a layer which caches every token.
     pub full_attention: &'static [&'static str],
+    /// Whether `layer_norm_epsilon` takes the place of `rms_norm_eps`.
+    pub layer_norm_epsilon: bool,
+    /// Whether `head_dim` only repeats another key, and may be 0.
+    pub ignores_head_dim: bool,
 }
 
 impl Dialect {
@@ -124,6 +136,8 @@ impl Dialect {
         rotary: RotaryKeys::Whole,
         gguf_interleaves_rotary: false,
         full_attention: &["full_attention"],
+        layer_norm_epsilon: false,
+        ignores_head_dim: false,
     };
 }
 
@@ -162,6 +176,10 @@ pub(crate) type FusedNames = [&'static str; 3];
 /// The parts of tensor names in which families differ. [`layout`](crate::layout) builds the names from them.
 #[derive(Debug)]
 pub(crate) struct Spelling {
+    /// The module of grouped-query attention.
+    pub attention: &'static str,
+    /// The module of a dense feed-forward block.
+    pub dense_block: &'static str,
     /// The module that holds the router and the routed experts.
     pub sparse_block: &'static str,
     /// The router's module, if it is not `gate` in the sparse block.
@@ -188,6 +206,8 @@ impl Spelling {
 
     /// The names that most families use.
     const USUAL: Self = Self {
+        attention: "self_attn",
+        dense_block: "mlp",
         sparse_block: "mlp",
         router: None,
         selection_bias: None,

@@ -5,8 +5,8 @@ use serde::Deserialize;
 
 use super::{
     Architecture, Attention, CacheKind, Common, ConfigError, Defaults, Definition, DeltaNet, Description, Dialect,
-    ExpertDefaults, FeedForward, LayerSpec, Mixer, QkNorm, RotaryKeys, Spelling, Storage, invalid, product, refuse_if,
-    size,
+    ExpertDefaults, FeedForward, LayerSpec, Mixer, QkNorm, Recurrence, RotaryKeys, Spelling, Storage, invalid, product,
+    refuse_if, size,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -98,6 +98,7 @@ fn delta_net(keys: &Keys, tiled_values: bool) -> Result<DeltaNet, ConfigError> {
         conv_kernel: size("linear_conv_kernel_dim", keys.linear_conv_kernel_dim.unwrap_or(4))?,
         tiled_values,
         sigmoid_gate: false,
+        recurrence: Recurrence::Delta,
     };
     if !net.value_heads.is_multiple_of(net.key_heads) {
         let why = "it must be a multiple of linear_num_key_heads";

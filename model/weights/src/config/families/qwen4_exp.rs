@@ -87,5 +87,5 @@ fn indexer(keys: &Keys, rotary_dim: usize) -> Result<Indexer, ConfigError> {
         return Err(invalid("indexer_head_dim", width, "it must be even, and hold the rotated values of a head"));
     }
     product("indexer_head_dim", width, block.max(heads + 1))?;
-    Ok(Indexer { heads, keys: Pool { block, width, pooling: Pooling::Mean }, top_k: budget / block })
+    Ok(Indexer { heads, keys: Pool { block, width, pooling: Pooling::Mean, token_norm: false }, top_k: budget / block })
 }

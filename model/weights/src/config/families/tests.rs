@@ -105,6 +105,21 @@ fn deepseek_v4() -> Value {
         "rope_scaling": {"type": "yarn", "factor": 16, "original_max_position_embeddings": 65_536}})
 }
 
+fn nemotron_3_nano() -> Value {
+    json!({"architectures": ["NemotronHForCausalLM"], "model_type": "nemotron_h", "hidden_size": 2688,
+        "hybrid_override_pattern": "MEMEM*E".repeat(5) + "MEMEMEM*EMEMEMEME", "mamba_num_heads": 64,
+        "num_key_value_heads": 2, "n_routed_experts": 128, "moe_intermediate_size": 1856,
+        "moe_shared_expert_intermediate_size": 3712})
+}
+
+fn glm_5_2() -> Value {
+    json!({"model_type": "glm_moe_dsa", "index_topk_freq": 4, "index_skip_topk_offset": 3})
+}
+
+fn glm5_next() -> Value {
+    json!({"architectures": ["Glm5NextForConditionalGeneration"], "model_type": "glm5_next", "text_config": {}})
+}
+
 fn parse(config: &Value) -> ModelSpec {
     ModelSpec::parse(&config.to_string()).unwrap()
 }
@@ -135,6 +150,15 @@ fn every_parameter_is_in_the_layout() {
         (deepseek_v4(), Family::DeepseekV4, 284_334_567_511),
         (json!({"architectures": ["Qwen4ForCausalLM"], "model_type": "qwen4_text"}), Family::Qwen4, 5_838_298_752),
         (json!({"model_type": "qwen4_moe", "text_config": {}}), Family::Qwen4Moe, 67_347_848_832),
+        (nemotron_3_nano(), Family::NemotronH, 31_577_940_288),
+        (
+            json!({"model_type": "nemotron_h", "moe_latent_size": 1024, "use_conv_bias": false}),
+            Family::NemotronH,
+            1_598_853_512,
+        ),
+        (json!({"model_type": "deepseek_v32"}), Family::DeepseekV32, 671_877_944_064),
+        (glm_5_2(), Family::GlmMoeDsa, 743_377_019_904),
+        (glm5_next(), Family::Glm5Next, 313_326_828_862),
     ] {
         let spec = parse(&config);
         let experts = layout::experts(spec.config()).flat_map(|id| layout::expert_tensors(&spec, id));
@@ -280,9 +304,34 @@ fn unsupported_features_are_refused_by_name() {
         (deepseek_v4(), json!({"index_head_dim": 32}), "index_head_dim = 32"),
         (deepseek_v4(), json!({"scoring_func": "softmax"}), "scoring_func = softmax"),
         (glm4_moe_lite(), json!({"mlp_layer_types": ["dense"]}), "it must name every layer"),
+        (nemotron_3_nano(), json!({"hybrid_override_pattern": "MEé"}), "pattern = é"),
+        (nemotron_3_nano(), json!({"hybrid_override_pattern": "M*"}), "moe or mlp layer"),
+        (nemotron_3_nano(), json!({"layers_block_type": []}), "layers_block_type = 0"),
+        (nemotron_3_nano(), json!({"n_groups": 7}), "multiple of n_groups"),
+        (nemotron_3_nano(), json!({"use_bias": true}), "use_bias = true"),
+        (nemotron_3_nano(), json!({"mlp_hidden_act": "silu"}), "mlp_hidden_act = silu"),
+        (nemotron_3_nano(), json!({"moe_latent_size": 4096}), "moe_latent_size = 4096"),
+        (nemotron_3_nano(), json!({"time_step_limit": [0, 100]}), "clamp"),
+        (glm_5_2(), json!({"index_skip_topk_offset": 0}), "shared in layer 0"),
+        (glm_5_2(), json!({"index_topk_pattern": "FS"}), "it must name every layer"),
+        (glm_5_2(), json!({"q_lora_rank": null}), "q_lora_rank = null"),
+        (glm_5_2(), json!({"index_head_dim": 32}), "index_head_dim = 32"),
+        (glm5_next(), json!({"index_topk_freq": 4}), "shared in layer 3"),
+        (glm5_next(), json!({"index_kpool": 3}), "multiple of index_kpool"),
+        (glm5_next(), json!({"index_kpool_always_select_tail": false}), "tail = false"),
+        (glm5_next(), json!({"qk_rope_head_dim": 64}), "qk_rope_head_dim = 64"),
+        (glm5_next(), json!({"linear_attn_config": {"gate_lower_bound": 1}}), "must be negative"),
     ] {
         let message = ModelSpec::parse(&changed(config, &keys).to_string()).unwrap_err().to_string();
         assert!(message.contains(words), "{message:?} does not name {words:?}");
+    }
+}
+
+#[test]
+fn an_infinite_time_step_limit_is_read_as_transformers_writes_it() {
+    for infinity in ["Infinity", r#"{"__float__": "Infinity"}"#] {
+        let config = format!(r#"{{"model_type": "nemotron_h", "time_step_limit": [0.0, {infinity}]}}"#);
+        assert_eq!(ModelSpec::parse(&config).unwrap(), parse(&json!({"model_type": "nemotron_h"})));
     }
 }
 
@@ -305,6 +354,9 @@ fn only_the_text_model_is_loaded() {
         (kimi_k25(), "mm_projector.proj.0.weight", None),
         (json!({"model_type": "idefics3", "text_config": {}}), "model.connector.x", None),
         (json!({"model_type": "qwen3_vl", "text_config": {}}), "model.visual.x", None),
+        (nemotron_3_nano(), "mtp.layers.0.eh_proj.weight", None),
+        (glm_5_2(), "model.layers.3.self_attn.indexer.wk.weight", None),
+        (glm5_next(), "model.language_model.layers.45.eh_proj.weight", None),
         // These names are not skipped, so that the checkpoint is refused for having unused tensors.
         (deepseek_v3(), "model.layers.62.mlp.gate.weight", own("model.layers.62.mlp.gate.weight")),
         (json!({"model_type": "llama"}), "model.layers.32.x", own("model.layers.32.x")),

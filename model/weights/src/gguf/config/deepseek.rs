@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Config, Source};
+use super::{Config, Source, layer_types};
 
 /// DeepSeek-V3, Kimi K2 and GLM-4.7-Flash, which share one architecture.
 pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), String> {
@@ -12,7 +12,7 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Stri
     }
     // In files with a split `kv_b`, the plain keys hold the cached row's sizes, and the `_mla` keys the head sizes.
     let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
-    let rope_dim = keys.size("rope.dimension_count")?;
+    let rope_dim = keys.count("rope.dimension_count")?.ok_or_else(|| keys.missing("rope.dimension_count"))?;
     // Older files lack the keys for expert groups, so recognize DeepSeek-V3 by its sizes.
     let is_v3 = (source.layers, source.hidden, keys.count("expert_count")?) == (61, 7168, Some(256));
     match keys.metadata.string("tokenizer.ggml.pre")? {
@@ -33,6 +33,57 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Stri
     Ok(())
 }
 
+pub(super) fn deepseek32(source: &Source, config: &mut Config) -> Result<(), String> {
+    let keys = &source.keys;
+    deepseek2(source, config)?;
+    config.family("DeepseekV32ForCausalLM", "deepseek_v32");
+    config.set(json!({
+        "index_n_heads": keys.size("attention.indexer.head_count")?,
+        "index_head_dim": keys.size("attention.indexer.key_length")?,
+        "index_topk": keys.size("attention.indexer.top_k")?,
+    }));
+    Ok(())
+}
+
+pub(super) fn glm_dsa(source: &Source, config: &mut Config) -> Result<(), String> {
+    let Source { keys, table, layers, .. } = source;
+    deepseek32(source, config)?;
+    config.family("GlmMoeDsaForCausalLM", "glm_moe_dsa");
+    let stated = keys.per_layer("attention.indexer.types", *layers)?;
+    // Early GLM-5.2 files lack the key and may store an indexer in every layer. Like llama.cpp, recognize them by their
+    // context length.
+    let is_5_2 = keys.architecture == "glm-dsa" && keys.size("context_length")? >= 1 << 20;
+    let is_full = |layer: usize| match &stated {
+        Some(types) => types[layer] != 0,
+        None if is_5_2 => layer < 2 || layer % 4 == 2,
+        None => table.has(&format!("blk.{layer}.indexer.proj.weight")),
+    };
+    let types: Vec<_> = (0..*layers).map(|layer| if is_full(layer) { "full" } else { "shared" }).collect();
+    config.set(json!({"indexer_types": types}));
+    Ok(())
+}
+
+pub(super) fn glm5_next(source: &Source, config: &mut Config) -> Result<(), String> {
+    let Source { keys, table, layers, .. } = source;
+    glm_dsa(source, config)?;
+    let linear: Vec<_> = (0..*layers).map(|layer| table.has(&format!("blk.{layer}.ssm_a"))).collect();
+    config.family("Glm5NextForConditionalGeneration", "glm5_next_text");
+    config.set(json!({
+        "layer_types": layer_types(&linear, "linear_attention"),
+        "linear_num_heads": source.heads,
+        "linear_head_dim": keys.size("kda.head_dim")?,
+        "linear_conv_kernel_dim": keys.size("ssm.conv_kernel")?,
+        "linear_lower_bound": keys.float("kda.gate_lower_bound")?,
+        "index_kpool": keys.size("attention.indexer.kpool")?,
+        "index_kpool_always_select_tail": keys.boolean("attention.indexer.kpool_select_tail")?.unwrap_or(true),
+        "hc_mult": keys.size("hyper_connection.count")?,
+        "hc_sinkhorn_iters": keys.size("hyper_connection.sinkhorn_iterations")?,
+        "hc_eps": keys.required_float("hyper_connection.epsilon")?,
+        "swiglu_limit": swiglu_limit(source)?,
+    }));
+    Ok(())
+}
+
 pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), String> {
     config.family("Glm4MoeForCausalLM", "glm4_moe");
     config.set(source.attention_with_factor()?);
@@ -45,7 +96,7 @@ pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), Strin
 }
 
 /// The keys of DeepSeek-V3's experts and router, which GLM shares.
-fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, String> {
+pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, String> {
     let keys = &source.keys;
     if !source.has_sigmoid_router()? {
         return Err(format!(
@@ -67,6 +118,15 @@ fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, String>
     Ok(config.0.into())
 }
 
+fn swiglu_limit(Source { keys, .. }: &Source) -> Result<f64, String> {
+    let limit = keys.uniform_float("swiglu_clamp_exp")?.ok_or_else(|| keys.missing("swiglu_clamp_exp"))?;
+    if keys.uniform_float("swiglu_clamp_shexp")?.is_some_and(|shared| shared != limit) {
+        let key = keys.name("swiglu_clamp_shexp");
+        return Err(format!("metadata key {key} differs from the routed experts' limit, which coel does not compute"));
+    }
+    Ok(limit)
+}
+
 pub(super) fn deepseek4(source: &Source, config: &mut Config) -> Result<(), String> {
     const SQRT_SOFTPLUS: usize = 4;
     const RATIOS: &str = "attention.compress_ratios";
@@ -74,11 +134,7 @@ pub(super) fn deepseek4(source: &Source, config: &mut Config) -> Result<(), Stri
     if keys.size("expert_gating_func")? != SQRT_SOFTPLUS {
         return Err(format!("its router's scores are not sqrtsoftplus ({})", keys.name("expert_gating_func")));
     }
-    let limit = keys.uniform_float("swiglu_clamp_exp")?.ok_or_else(|| keys.missing("swiglu_clamp_exp"))?;
-    if keys.uniform_float("swiglu_clamp_shexp")?.is_some_and(|shared| shared != limit) {
-        let key = keys.name("swiglu_clamp_shexp");
-        return Err(format!("metadata key {key} differs from the routed experts' limit, which coel does not compute"));
-    }
+    let limit = swiglu_limit(source)?;
     let rope_dim = keys.size("rope.dimension_count")?;
     config.family("DeepseekV4ForCausalLM", "deepseek_v4");
     config.set(source.experts("n_routed_experts")?);

@@ -69,14 +69,21 @@ impl<'a> Source<'a> {
             "num_hidden_layers": self.layers,
             "num_attention_heads": self.heads,
             "max_position_embeddings": keys.size("context_length")?,
-            "rms_norm_eps": keys.required_float("attention.layer_norm_rms_epsilon")?,
+            "rms_norm_eps": self.eps()?,
             "tie_word_embeddings": !table.has("output.weight"),
             "eos_token_id": keys.metadata.integer("tokenizer.ggml.eos_token_id")?,
         }));
-        if let Some(width) = keys.uniform("feed_forward_length", self.layers)?.filter(|width| *width > 0) {
+        if let Some(width) = keys.where_present("feed_forward_length", self.layers)? {
             config.set(json!({"intermediate_size": width}));
         }
         Ok(config)
+    }
+
+    /// The epsilon of the RMS norms. Nemotron's files may have it only under the key for layer norms.
+    pub fn eps(&self) -> Result<f64, String> {
+        const KEY: &str = "attention.layer_norm_rms_epsilon";
+        let is_renamed = self.keys.architecture.starts_with("nemotron_h") && self.keys.float(KEY)?.is_none();
+        self.keys.required_float(if is_renamed { "attention.layer_norm_epsilon" } else { KEY })
     }
 
     /// The float type with the most bytes, and the name of the quantization if any tensor is quantized.

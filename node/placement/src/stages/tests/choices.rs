@@ -162,6 +162,22 @@ fn idle_nodes_are_assumed_to_slow_down_like_working_ones() {
 }
 
 #[test]
+fn stages_and_replicas_start_only_at_layers_with_their_own_selection() {
+    let config = r#"{"model_type": "glm_moe_dsa", "index_topk_pattern": "FSSFSFSS", "num_hidden_layers": 8,
+        "hidden_size": 1024, "num_attention_heads": 2, "first_k_dense_replace": 0, "n_routed_experts": 8,
+        "num_experts_per_tok": 2, "vocab_size": 4096, "max_position_embeddings": 4096}"#;
+    for (shares, replicas) in [(&[0.8, 0.8][..], 1), (&[0.6, 0.6, 0.6], 1), (&[0.8, 0.6, 0.6, 0.6, 0.6], 2)] {
+        let mut mesh = Mesh::new(SMALL, []);
+        let model = mesh.facts.model.as_mut().unwrap();
+        model.sizes = Arc::new(ModelSizes::of_spec(&model.manifest, 1000, &ModelSpec::parse(config).unwrap()));
+        (1..).zip(shares).for_each(|(id, share)| mesh.start(id, holding(SMALL, *share)));
+        let stages = mesh.with(Split::Layers, replicas).stages();
+        assert_eq!(stages.len(), shares.len(), "{stages:?}");
+        assert!(stages.iter().all(|(_, layers)| [0, 3, 5].contains(&layers.start)), "{stages:?}");
+    }
+}
+
+#[test]
 fn each_device_of_a_node_gets_a_stage() {
     let both = Node { devices: vec![holding(SMALL, 1.1).devices[0]; 2], ..node(0) };
     let mesh = Mesh::settled(SMALL, [both]);
