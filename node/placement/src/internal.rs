@@ -40,6 +40,11 @@ pub fn plan_model(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Decis
     leader.decide(facts, now)
 }
 
+/// Describes the stage planner's latest decision and its inputs, once.
+pub fn take_explanation(leader: &mut Leader) -> Option<String> {
+    leader.take_explanation()
+}
+
 pub fn stays_idle(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> bool {
     leader.stays_idle(facts, now)
 }

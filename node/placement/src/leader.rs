@@ -202,6 +202,10 @@ impl Leader {
         Decisions { effects, moves, update }
     }
 
+    pub(crate) fn take_explanation(&mut self) -> Option<String> {
+        self.staging.explanation.take()
+    }
+
     /// Updates the timers without planning, and returns whether [`Self::decide`] would return only membership effects.
     pub(crate) fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {

@@ -49,6 +49,9 @@ pub struct DeviceOffer {
 pub struct StageTimes {
     pub(crate) trunk: Precision,
     pub(crate) engine: EngineTimes,
+    /// The length of the longest stage on which the device has been timed.
+    #[serde(default)]
+    pub(crate) layers_max: usize,
 }
 
 impl DeviceOffer {

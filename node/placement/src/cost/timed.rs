@@ -24,8 +24,10 @@ const REQUESTS: Range<usize> = 3..12;
 /// A smaller change is not advertised.
 const CHANGE_MIN: f64 = 1.05;
 /// Timings of equal machines differ by less than this factor, and their benchmarks by less than the next.
-const TIMES_NOISE: f64 = 1.15;
+const TIMES_NOISE: f64 = 1.2;
 const BENCHMARK_NOISE: f64 = 1.25;
+/// A batch's fixed costs and cache effects amount to at most this many layers. They distort a short stage's timings.
+const OVERHEAD_LAYERS: f64 = 0.5;
 /// Bounds a correction, because a peer reports the timings.
 const CORRECTION_MAX: f64 = 20.0;
 /// If a token uses fewer weights, timings mostly show overhead and scheduling noise.
@@ -59,6 +61,10 @@ fn row_s(sizes: &ModelSizes, phase: usize, times: BatchTimes) -> Option<f64> {
     })
 }
 
+fn costs_in(phase: usize, speed: &DeviceSpeed) -> [f64; 3] {
+    if phase == DECODE { speed.byte_s } else { speed.mac_s }
+}
+
 fn is_within(factor: f64, a: f64, b: f64) -> bool {
     a.max(b) <= factor * a.min(b)
 }
@@ -79,7 +85,8 @@ impl RecentTimes {
             return;
         }
         let phases = std::mem::take(&mut engine.phases);
-        let mut best = StageTimes { trunk, engine };
+        let layers_max = engine.layers.len().max(self.advertised.as_ref().map_or(0, |old| old.layers_max));
+        let mut best = StageTimes { trunk, engine, layers_max };
         if !self.stage.as_ref().is_some_and(|stage| stage.has_weights_of(&best)) {
             (self.stage, self.requests) = (Some(best.clone()), Default::default());
         }
@@ -136,7 +143,7 @@ struct Model<'a> {
 impl Model<'_> {
     /// The seconds per row that a device of `speed` would spend on the timed batches: on weights, and on attention.
     fn predict(&self, times: &StageTimes, phase: usize, speed: &DeviceSpeed) -> [f64; 2] {
-        let (sizes, StageTimes { trunk, engine: EngineTimes { layers, experts, phases } }) = (self.sizes, times);
+        let (sizes, StageTimes { trunk, engine: EngineTimes { layers, experts, phases }, .. }) = (self.sizes, times);
         let context = (phases[phase].positions / phases[phase].rows.max(1)).min(sizes.context_limit() as u64);
         let macs = sizes.spec().layers()[layers.clone()].iter().map(|layer| attention_macs(layer, context as usize));
         let active = sizes.pairs_per_token() as f64 / sizes.experts().len().max(1) as f64;
@@ -163,16 +170,45 @@ impl Model<'_> {
         }
     }
 
-    /// Whether noise explains the difference between two devices. Once both are timed, their benchmarks do not count.
-    fn are_alike(&self, speeds: [DeviceSpeed; 2], times: [Option<&StageTimes>; 2]) -> bool {
-        let [Some(one), Some(other)] = times else {
-            let [a, b] = speeds.map(|speed| speed.byte_s.into_iter().chain(speed.mac_s));
-            return times == [None; 2] && a.zip(b).all(|(a, b)| is_within(BENCHMARK_NOISE, a, b));
+    /// The part of the difference between two devices in `phase` that counts: 0 if noise explains it, and at most 1.
+    /// It rises gradually, so that a timing just beyond the noise does not move the cut far.
+    fn significance(&self, phase: usize, speeds: [DeviceSpeed; 2], times: [Option<&StageTimes>; 2]) -> f64 {
+        let distance = |[a, b]: [f64; 2]| (a / b).ln().abs();
+        let beyond = |noise: f64, difference: f64| (difference / noise.ln() - 1.0).clamp(0.0, 1.0);
+        if times == [None; 2] {
+            let each = (0..Precision::ALL.len()).map(|at| distance(speeds.map(|speed| costs_in(phase, &speed)[at])));
+            return beyond(BENCHMARK_NOISE, each.fold(0.0, f64::max));
+        }
+        let [Some(one), Some(other)] = times else { return 1.0 };
+        // A phase without timings may come from a disturbed benchmark, so the other phase decides.
+        let is_timed = |phase: &usize| [one, other].iter().any(|it| it.row_s(self.sizes, *phase).is_some());
+        let Some(phase) = [phase, DECODE, PREFILL].into_iter().find(is_timed) else { return 1.0 };
+        let difference = distance(speeds.map(|speed| self.predict(one, phase, &speed).iter().sum()));
+        // A device that proved slow on a long stage gets no allowance on a short one, or the cut would oscillate.
+        let overhead = distance([one, other].map(|it| 1.0 + OVERHEAD_LAYERS / it.layers_max.max(1) as f64));
+        beyond(TIMES_NOISE, difference - overhead)
+    }
+
+    /// Each device's costs in `phase`, without the insignificant part of its difference from a faster device.
+    fn denoised(&self, phase: usize, speeds: &[DeviceSpeed], times: &[Option<&StageTimes>]) -> Vec<[f64; 3]> {
+        let mut costs = Vec::from_iter(speeds.iter().map(|speed| costs_in(phase, speed)));
+        let seconds = |device: usize| match times.iter().flatten().next() {
+            Some(stage) => self.predict(stage, phase, &speeds[device]).iter().sum::<f64>(),
+            None => costs[device].iter().sum(),
         };
-        [DECODE, PREFILL].into_iter().all(|phase| {
-            let [a, b] = speeds.map(|speed| self.predict(one, phase, &speed).iter().sum());
-            [one, other].iter().all(|it| it.row_s(self.sizes, phase).is_none()) || is_within(TIMES_NOISE, a, b)
-        })
+        let (mut order, mut distinct) = (Vec::from_iter(0..speeds.len()), Vec::<usize>::new());
+        order.sort_by(|a, b| seconds(*a).total_cmp(&seconds(*b)));
+        for own in order {
+            let compare =
+                |&it: &usize| (it, self.significance(phase, [speeds[it], speeds[own]], [times[it], times[own]]));
+            let nearest = distinct.iter().map(compare).filter(|it| it.1 < 1.0).min_by(|a, b| a.1.total_cmp(&b.1));
+            if let Some((faster, part)) = nearest {
+                costs[own] =
+                    std::array::from_fn(|at| costs[faster][at] * (costs[own][at] / costs[faster][at]).powf(part));
+            }
+            distinct.extend(nearest.is_none_or(|(_, part)| part > 0.0).then_some(own));
+        }
+        costs
     }
 }
 
@@ -191,15 +227,8 @@ pub(crate) fn correct(
         times.iter().for_each(|times| model.correct(speed, times));
     }
     DeviceSpeed::extrapolate(speeds, at_start);
-    for own in 1..speeds.len() {
-        let is_alike = |&other: &usize| model.are_alike([speeds[other], speeds[own]], [times[other], times[own]]);
-        let Some(other) = (0..own).find(is_alike).map(|other| speeds[other]) else { continue };
-        // A phase without timings may come from a disturbed benchmark, so the faster one counts.
-        let faster = |a: [f64; 3], b: [f64; 3]| if a.iter().sum::<f64>() <= b.iter().sum::<f64>() { a } else { b };
-        let (byte_s, mac_s) = (faster(other.byte_s, speeds[own].byte_s), faster(other.mac_s, speeds[own].mac_s));
-        speeds[own] = other;
-        for speed in speeds[..=own].iter_mut().filter(|speed| **speed == other) {
-            (speed.byte_s, speed.mac_s) = (byte_s, mac_s);
-        }
+    let [decode, prefill] = [DECODE, PREFILL].map(|phase| model.denoised(phase, speeds, &times));
+    for (speed, costs) in speeds.iter_mut().zip(decode.into_iter().zip(prefill)) {
+        (speed.byte_s, speed.mac_s) = costs;
     }
 }

@@ -26,7 +26,7 @@ use crate::facts::devices::Resources;
 use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
 use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
-use crate::stages::{GAIN_MIN, Mode, Pressure, SETTLED_GAIN, StagedPlan};
+use crate::stages::{Decision, GAIN_MIN, Mode, NoChain, Pressure, SETTLED_GAIN, StageInput, StagedPlan};
 
 /// After layers have moved, they stay this long unless another layout is [`LARGE_GAIN`] times as fast.
 const SETTLE_FOR: Duration = Duration::from_secs(600);
@@ -117,6 +117,8 @@ pub(super) struct Staging {
     was_forbidden: bool,
     /// Layers have moved because of outside load that is still present.
     is_displaced: bool,
+    /// The inputs and the result of the latest decision, until the driver logs them.
+    pub explanation: Option<String>,
 }
 
 impl Staging {
@@ -205,6 +207,7 @@ impl Staging {
                 return RolloutStep::Wait;
             }
             let decision = input.decide_under(&goal.pressure);
+            self.explanation = Some(self.explain(&input, &goal.pressure, &decision));
             let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
             if is_by_speed && moves_layers {
                 self.moved.push(now);
@@ -248,6 +251,30 @@ impl Staging {
         }
         let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
         self.rollout.step(facts, model, aim, reason, now)
+    }
+
+    fn explain(&self, input: &StageInput<'_>, pressure: &Pressure, decision: &Result<Decision, NoChain>) -> String {
+        let name = |slot: &Slot| format!("{}/{}", slot.node, slot.device);
+        let ranges =
+            |stages: &Stages| BTreeMap::from_iter(stages.iter().map(|(slot, it)| (name(slot), it.layers.clone())));
+        let verdict = match decision {
+            Ok(Decision { mode: Mode::Staged(plan), .. }) => format!("stages {:?}", ranges(&plan.stages)),
+            Ok(Decision { mode: Mode::Whole(copies), .. }) => format!("no stages, copies on {copies:?}"),
+            Err(why) => why.to_string(),
+        };
+        let devices = input.devices.iter().zip(&input.speeds).map(|(device, speed)| {
+            let [byte_ps, mac_ps] = [speed.byte_s, speed.mac_s].map(|costs| costs.map(|seconds| seconds * 1e12));
+            let times = self.times.0.get(&device.slot).map(|it| (&it.engine.layers, it.engine.phases));
+            format!("; {}: byte_ps={byte_ps:.2?} mac_ps={mac_ps:.2?} times={times:?}", name(&device.slot))
+        });
+        format!(
+            "{verdict}; incumbents={:?} gain_min={} may_recut={} recuts={} {pressure:?}{}",
+            Vec::from_iter(input.incumbents.iter().map(ranges)),
+            input.gain_min,
+            !input.timed.is_empty(),
+            self.recuts,
+            String::from_iter(devices),
+        )
     }
 
     pub fn hysteresis(

@@ -1,7 +1,7 @@
 //! Chooses among layouts: context and precision first, then independence from other nodes, then predicted time.
 //!
 //! The deployed layout is always a contender while it fits. Its replacement must have at least the same context and
-//! precision, and may decode more slowly only if it has more of one of them.
+//! precision, and may decode more slowly only if it has more of one of them, or if it moves a cut that the user forced.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use coel_store::{NodeId, Precision, Preference, Split, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, Level, Overflow, Planner};
+use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner};
 use super::contenders::{Contender, Design, Merit};
 use super::layout::StagedPlan;
 use super::timing::OWN_TRAFFIC;
@@ -213,13 +213,8 @@ impl Planner<'_> {
 
     /// Whether `new` only moves the boundaries between the [timed](StageInput::timed) stages of `old`.
     fn is_recut(&self, old: &Contender, new: &Contender) -> bool {
-        let Some((before, after)) = old.chain().zip(new.chain()) else { return false };
-        let pairs = || before.stages[..before.len].iter().zip(&after.stages);
-        before.len == after.len
-            && !old.merit.is_more_precise_than(&new.merit)
-            && pairs()
-                .all(|(a, b)| a.device == b.device && self.input.timed.contains(&self.input.devices[a.device].slot))
-            && pairs().any(|(a, b)| a.layers != b.layers)
+        let is_timed = |stage: &Fitted| self.input.timed.contains(&self.input.devices[stage.device].slot);
+        moves_only_boundaries(old, new) && old.chain().is_some_and(|it| it.stages[..it.len].iter().all(is_timed))
     }
 
     /// The contender that others must beat: the best one that continues the deployed layout. Those that keep its
@@ -278,6 +273,11 @@ impl Planner<'_> {
 
     /// Whether no entry node decodes noticeably more slowly. If any node has its own traffic, only such nodes count.
     fn keeps_speed(&self, old: &Contender, new: &Contender) -> bool {
+        // A forced split is cut for the whole request. Decode alone is fastest with a single layer on the slower device,
+        // so this check would make such a cut permanent.
+        if self.input.split == Split::Layers && moves_only_boundaries(old, new) {
+            return true;
+        }
         let (is_new, old) = (!new.is_incumbent && !self.is_recut(old, new), &old.merit);
         let mut entries: Vec<NodeId> = old.tokens_s.keys().copied().collect();
         prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
@@ -358,6 +358,16 @@ impl Planner<'_> {
             is_dense: self.input.experts.is_empty(),
         }
     }
+}
+
+/// Whether `new` is another cut of the devices of `old`, in the same order and at least as precise.
+fn moves_only_boundaries(old: &Contender, new: &Contender) -> bool {
+    let Some((before, after)) = old.chain().zip(new.chain()) else { return false };
+    let pairs = || before.stages[..before.len].iter().zip(&after.stages);
+    before.len == after.len
+        && !old.merit.is_more_precise_than(&new.merit)
+        && pairs().all(|(a, b)| a.device == b.device)
+        && pairs().any(|(a, b)| a.layers != b.layers)
 }
 
 /// Keeps only the items for which `wanted` is true, unless there are none.

@@ -154,7 +154,9 @@ impl Drop for Work {
             routing::record_request(&node.view, &node.traffic, &model.engine);
             // Plans account for outside load separately.
             let is_slowed = node.view.gossip().status().is_some_and(|status| status.compute < SLOWED_BELOW);
-            if let Some(times) = model.engine.take_times().filter(|_| !is_slowed) {
+            let times = model.engine.take_times();
+            tracing::debug!(device = self.device, ?times, is_slowed, "timed a request");
+            if let Some(times) = times.filter(|_| !is_slowed) {
                 node.offer.note_times(self.device.into(), &model.meta.sizes, model.trunk, times);
             }
         }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::at_compute_priority;
-use coel_placement::internal::{plan_members, plan_model, stays_idle};
+use coel_placement::internal::{plan_members, plan_model, stays_idle, take_explanation};
 use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
 use tokio::time::sleep_until;
@@ -74,6 +74,9 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
                 (leader, decisions)
             })
             .await;
+            if let Some(explanation) = take_explanation(&mut leader) {
+                tracing::debug!("planned {explanation}");
+            }
             decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
             if decisions != Decisions::default() {
                 backoff = Backoff::default();
