@@ -4,12 +4,14 @@
 //! multiplies several matrices by the same rows in one parallel region, or in a few if the batch is large. Each block is
 //! computed by a single worker, so results do not depend on threading.
 
+use std::mem::MaybeUninit;
+
 use super::{
     activations::{Quantized, View},
     exact,
     isa::Isa,
     low_rank::{self, Input, Job},
-    packed,
+    packed::{self, Pair},
     sliced::{self, Sums},
     stripe::{DEPTH, STREAMS, Stripe},
     threads::{Pool, Shares},
@@ -29,10 +31,10 @@ pub(super) const CHUNK_ROWS_SMALL: usize = 4;
 /// [`CHUNK_ROWS`] for large batches, since a packed block is unpacked again for each chunk of rows.
 pub(super) const CHUNK_ROWS_LARGE: usize = 3 * CHUNK_ROWS;
 
-/// Accumulators for `N` rows, each in one cache line.
+/// Accumulators for `N` rows, aligned to cache lines.
 #[derive(Clone, Copy)]
 #[repr(align(64))]
-pub(super) struct Held<const N: usize>(pub(super) [Sums; N]);
+pub(super) struct Held<const N: usize, T = Sums>(pub(super) [T; N]);
 
 /// The input rows in both forms: int8 for matrices with an integer kernel, f32 for the others.
 #[derive(Clone, Copy, Debug)]
@@ -185,10 +187,11 @@ pub(super) unsafe fn columns(
     }
 }
 
-/// Computes the columns of one block in all rows of `output [rows.len(), weight.rows()]`.
+/// Computes the columns of one block in all rows of `output [rows.len(), weight.rows()]`. The call for the first block
+/// of a [`Pair`] computes both.
 ///
 /// # Safety
-/// No other thread may access these columns during the call.
+/// As [`columns`].
 unsafe fn block_columns<const HELD: usize>(
     isa: Isa,
     (weight, bias): Linear<'_>,
@@ -198,26 +201,63 @@ unsafe fn block_columns<const HELD: usize>(
     output: Shares<'_, f32>,
 ) {
     let first = index * BLOCK_ROWS;
-    let width = BLOCK_ROWS.min(weight.rows() - first);
-    let mut sums = Held([[0.0; BLOCK_ROWS]; HELD]);
+    let bias = bias.map(|bias| &bias[first..]);
     for (part, rows) in rows.chunks(HELD).enumerate() {
-        let sums = &mut sums.0[..rows.len()];
         let at = |row: usize| (part * HELD + row) * weight.rows() + first;
-        (0..rows.len()).for_each(|row| output.prefetch(at(row) + width - 1));
-        block(isa, weight, index, batch, rows, sums);
-        for (row, sums) in sums.iter_mut().enumerate() {
-            if let Some(bias) = bias {
-                for (sum, bias) in sums.iter_mut().zip(&bias[first..]) {
-                    *sum += bias;
+        let pair = match weight {
+            Weight::Exact(matrix) if HELD > CHUNK_ROWS_SMALL => Pair::new(isa, matrix, index, rows),
+            _ => None,
+        };
+        // SAFETY: the caller has exclusive access to these columns, and the call for a pair's second block writes
+        // nothing.
+        unsafe {
+            match pair {
+                Some(_) if index % 2 == 1 => {}
+                Some(pair) => write_sums::<HELD, 2>(output, at, [rows.len(), 2 * BLOCK_ROWS], bias, |sums| {
+                    pair.multiply(batch.quantized, sums)
+                }),
+                None => {
+                    let width = BLOCK_ROWS.min(weight.rows() - first);
+                    write_sums::<HELD, 1>(output, at, [rows.len(), width], bias, |sums| {
+                        block(isa, weight, index, batch, rows, sums.as_flattened_mut())
+                    })
                 }
             }
-            // SAFETY: the caller has exclusive access to these columns.
-            unsafe {
-                // A constant-size copy is inlined.
-                match width {
-                    BLOCK_ROWS => output.write(at(row), sums),
-                    _ => output.write(at(row), &sums[..width]),
-                }
+        }
+    }
+}
+
+/// Lets `compute` fill the sums of `rows` rows, adds `bias`, and writes `width` columns of each row from `at(row)` on.
+///
+/// # Safety
+/// No other thread may access these columns during the call.
+#[inline(always)]
+unsafe fn write_sums<const HELD: usize, const BLOCKS: usize>(
+    output: Shares<'_, f32>,
+    at: impl Fn(usize) -> usize,
+    [rows, width]: [usize; 2],
+    bias: Option<&[f32]>,
+    compute: impl FnOnce(&mut [[Sums; BLOCKS]]),
+) {
+    let mut sums = Held([MaybeUninit::<[Sums; BLOCKS]>::uninit(); HELD]);
+    for (row, sums) in sums.0[..rows].iter_mut().enumerate() {
+        sums.write([[0.0; BLOCK_ROWS]; BLOCKS]);
+        (0..BLOCKS).for_each(|block| output.prefetch(at(row) + width - 1 - block * BLOCK_ROWS));
+    }
+    // SAFETY: these rows were just initialized.
+    let sums: &mut [[Sums; BLOCKS]] = unsafe { std::slice::from_raw_parts_mut(sums.0.as_mut_ptr().cast(), rows) };
+    compute(sums);
+    for (row, sums) in sums.iter_mut().enumerate() {
+        let sums = sums.as_flattened_mut();
+        for (sum, bias) in sums.iter_mut().zip(bias.unwrap_or_default()) {
+            *sum += bias;
+        }
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            // A constant-size copy is inlined.
+            match width == BLOCKS * BLOCK_ROWS {
+                true => output.write(at(row), sums),
+                false => output.write(at(row), &sums[..width]),
             }
         }
     }

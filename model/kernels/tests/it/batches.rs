@@ -27,7 +27,10 @@ fn packed(rows: usize, cols: usize) -> Weight {
 #[test]
 fn matmuls_in_several_passes_and_panels_match_single_rows() {
     let rng = &mut rng(1);
-    for weight in [weight(Precision::Exact, 19, 1101, rng), weight(Precision::Q8, 19, 64, rng), packed(19, 544)] {
+    // Two pairs of blocks, and one whose second block is partial.
+    let paired = Matrix::random(Encoding::Q4_0, 83, 288, 1).unwrap().into();
+    for weight in [weight(Precision::Exact, 19, 1101, rng), weight(Precision::Q8, 19, 64, rng), packed(19, 544), paired]
+    {
         let (x, mut alone) = (rows(ROWS, weight.cols(), rng), CpuKernels::default());
         let expected = Vec::from_iter(x.chunks(weight.cols()).flat_map(|x| bits(&linear(&mut alone, x, &weight))));
         for mut kernels in all_kernels() {

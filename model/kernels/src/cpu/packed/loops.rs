@@ -33,48 +33,21 @@ pub(super) type Chunk<V, const P: usize> = [[MaybeUninit<Cell<V>>; P]; CHUNK];
 macro_rules! kernel {
     ($module:ident, $features:literal, $dot:ty, tile: $tile:literal, unpack: $unpack:path) => {
         pub(in crate::cpu::packed) mod $module {
-            use coel_weights::{packed::Encoding, slices::BLOCK_ROWS};
+            use coel_weights::slices::BLOCK_ROWS;
 
             use super::*;
             use crate::cpu::packed::{
-                Block, Sums, View, codebook_formats,
-                formats::{self, Format},
+                Block, Sums, View,
+                dispatch::{by_format, by_width},
+                formats::Format,
                 loops::{self, CHUNK, Chunk, Prefetch},
-                low_bit_formats,
             };
 
             type V = <$dot as Dot>::Vector;
             const P: usize = BLOCK_ROWS / V::LANES;
 
             pub(in crate::cpu::packed) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-                let typed = match block.encoding {
-                    Encoding::Q4_0 => typed::<formats::Q40>,
-                    Encoding::Q4_1 => typed::<formats::Q41>,
-                    Encoding::Q5_0 => typed::<formats::Q50>,
-                    Encoding::Q5_1 => typed::<formats::Q51>,
-                    Encoding::Q8_0 => typed::<formats::Q80>,
-                    Encoding::Q2_K => typed::<formats::Q2K>,
-                    Encoding::Q3_K => typed::<formats::Q3K>,
-                    Encoding::Q4_K => typed::<formats::Q4K>,
-                    Encoding::Q5_K => typed::<formats::Q5K>,
-                    Encoding::Q6_K => typed::<formats::Q6K>,
-                    Encoding::IQ1_S => typed::<codebook_formats::Iq1S>,
-                    Encoding::IQ1_M => typed::<codebook_formats::Iq1M>,
-                    Encoding::IQ2_XXS => typed::<codebook_formats::Iq2Xxs>,
-                    Encoding::IQ2_XS => typed::<codebook_formats::Iq2Xs>,
-                    Encoding::IQ2_S => typed::<codebook_formats::Iq2S>,
-                    Encoding::IQ3_XXS => typed::<codebook_formats::Iq3Xxs>,
-                    Encoding::IQ3_S => typed::<codebook_formats::Iq3S>,
-                    Encoding::IQ4_NL => typed::<formats::Iq4Nl>,
-                    Encoding::IQ4_XS => typed::<formats::Iq4Xs>,
-                    Encoding::MXFP4 => typed::<formats::Mxfp4>,
-                    Encoding::Q1_0 => typed::<low_bit_formats::Q10>,
-                    Encoding::Q2_0 => typed::<low_bit_formats::Q20>,
-                    Encoding::TQ1_0 => typed::<low_bit_formats::Tq10>,
-                    Encoding::TQ2_0 => typed::<low_bit_formats::Tq20>,
-                    Encoding::NVFP4 => typed::<low_bit_formats::Nvfp4>,
-                    other => unreachable!("{other} has no integer kernel"),
-                };
+                let typed = by_format!(block.encoding, typed);
                 // SAFETY: the caller upholds this function's contract; the format is the block's.
                 unsafe { typed(block, x, rows, sums) }
             }
@@ -84,32 +57,17 @@ macro_rules! kernel {
                 use $unpack as unpack;
                 // SAFETY: guaranteed by the caller. `unpack` initializes the groups that `multiply` reads.
                 unsafe {
-                    // Without VNNI, 512-bit vectors are used only for batches.
-                    if const { !(<$dot>::NARROW && P == 1) }
-                        && let ([row], [sums]) = (rows, &mut *sums)
-                    {
+                    if let ([row], [sums]) = (rows, &mut *sums) {
                         return loops::single::<$dot, F>(block, x, *row, sums);
                     }
-                    let multiply = match F::BITS {
-                        formats::TWO_BITS => multiply::<{ formats::TWO_BITS }>,
-                        formats::FOUR_BITS => multiply::<{ formats::FOUR_BITS }>,
-                        formats::FIVE_BITS => multiply::<{ formats::FIVE_BITS }>,
-                        formats::SIX_BITS => multiply::<{ formats::SIX_BITS }>,
-                        formats::SEVEN_BITS => multiply::<{ formats::SEVEN_BITS }>,
-                        formats::SIX_BITS_WHOLE => multiply::<{ formats::SIX_BITS_WHOLE }>,
-                        formats::SEVEN_BITS_WHOLE => multiply::<{ formats::SEVEN_BITS_WHOLE }>,
-                        _ => multiply::<{ formats::EIGHT_BITS }>,
-                    };
+                    let multiply = by_width!(F::BITS, multiply);
                     let run = loops::run_rows(rows);
                     sums.fill([0.0; BLOCK_ROWS]);
                     let mut chunk: Chunk<V, P> = [[const { std::mem::MaybeUninit::uninit() }; P]; CHUNK];
                     for first in (0..x.groups()).step_by(CHUNK) {
                         let groups = first..x.groups().min(first + CHUNK);
                         unpack::<F>(block, groups.clone(), &mut chunk);
-                        // Each chunk prefetches its share of a later block. `unpack` covers the first half of that
-                        // share, and `multiply` the second.
-                        let done = (groups.start + groups.end) * BLOCK_ROWS / 2;
-                        let (mut prefetch, mut at) = (Prefetch::new::<F>(block, done, BLOCK_ROWS / 2), 0);
+                        let (mut prefetch, mut at) = (Prefetch::after_unpack::<F>(block, &groups), 0);
                         for run in rows.chunks(run) {
                             multiply(
                                 &chunk,
@@ -177,6 +135,13 @@ impl Prefetch {
         Self { next: block.ahead.at(bytes::<F>(done)).row(0), step: bytes::<F>(step) }
     }
 
+    /// Each chunk prefetches its share of a later block. [`unpack`] covers the first half of that share, and this the
+    /// second.
+    #[inline(always)]
+    pub(super) fn after_unpack<F: Format>(block: Block, groups: &Range<usize>) -> Self {
+        Self::new::<F>(block, (groups.start + groups.end) * BLOCK_ROWS / 2, BLOCK_ROWS / 2)
+    }
+
     #[inline(always)]
     pub(super) fn finished(self) -> Self {
         Self { step: 0, ..self }
@@ -184,14 +149,14 @@ impl Prefetch {
 
     /// Covers half the stored size of one group of sixteen rows: 32 bytes per level bit, plus a line for the scales.
     #[inline(always)]
-    fn advance_group<const BITS: u8>(&mut self) {
+    pub(super) fn advance_group<const BITS: u8>(&mut self) {
         if self.step > 0 {
             self.advance_in(usize::from(BITS & !WHOLE) / 2 + 1);
         }
     }
 
     #[inline(always)]
-    fn advance(&mut self) {
+    pub(super) fn advance(&mut self) {
         self.advance_in(self.step.div_ceil(64));
     }
 
@@ -220,7 +185,12 @@ fn bytes<F: Format>(groups: usize) -> usize {
 
 /// Passes `groups` to `sink`, for the `V::LANES` rows of `block` that start at row `part * V::LANES`.
 #[inline(always)]
-unsafe fn read<V: Vector, F: Format>(block: Block, part: usize, groups: Range<usize>, sink: &mut impl Sink<V>) {
+pub(super) unsafe fn read<V: Vector, F: Format>(
+    block: Block,
+    part: usize,
+    groups: Range<usize>,
+    sink: &mut impl Sink<V>,
+) {
     let (rows, each) = (block.rows.skip(part * V::LANES), F::ENCODING.block_cols() / GROUP);
     for index in groups.start / each..groups.end / each {
         // SAFETY: the caller enables the instruction set, and the rows have these groups.
@@ -343,18 +313,18 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
             let all = (group * x.rows() + first, &mut *sums);
             // Each nibble has its own sums, which leaves registers for half the rows.
             let rest = if const { BITS == EIGHT_BITS && D::NARROW } {
-                operand.tiles::<2>(x, all)
+                operand.tiles::<2, _>(x, all)
             } else {
-                operand.tiles::<R>(x, all)
+                operand.tiles::<R, _>(x, all)
             };
-            operand.tiles::<1>(x, rest);
+            operand.tiles::<1, _>(x, rest);
         }
     }
 }
 
 /// [`multiply`] for exactly `R` rows, and cells that need no conversion.
 #[inline(always)]
-unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
+pub(super) unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
     chunk: &Chunk<D::Vector, P>,
     groups: Range<usize>,
     mut prefetch: Prefetch,
@@ -370,7 +340,7 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
         for (cells, group) in chunk.iter().zip(groups) {
             prefetch.advance_group::<BITS>();
             let cells = &*cells.as_ptr().cast();
-            Operand::<D, BITS, P> { cells, high: cells }.add_to(inputs(x, group * x.rows() + first), &mut tile);
+            Operand::<D, BITS, P>::plain(cells).add_to(inputs(x, group * x.rows() + first), &mut tile);
         }
         sums.write_unaligned(tile);
     }
@@ -378,7 +348,7 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
 
 /// One group of `R` consecutive rows, starting at index `at` of `x`.
 #[inline(always)]
-unsafe fn inputs<const R: usize>(x: View<'_>, at: usize) -> [Group<'_>; R] {
+pub(super) unsafe fn inputs<const R: usize>(x: View<'_>, at: usize) -> [Group<'_>; R] {
     // SAFETY: `x` has this group of these rows, as the caller promises.
     unsafe {
         let mut groups = [x.at(at); R];
@@ -410,7 +380,7 @@ unsafe fn convert<D: Dot, const BITS: u8, const P: usize>(cells: &[Cell<D::Vecto
 }
 
 /// One group of columns for `P` vectors of matrix rows, in the form that `D` multiplies.
-struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
+pub(super) struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
     cells: &'a [Cell<D::Vector>; P],
     /// The high nibbles of 8-bit levels. Used only with narrow sums, which whole bytes would overflow.
     high: &'a [Cell<D::Vector>; P],
@@ -419,15 +389,22 @@ struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
 /// A value for each row of a tile and each vector of outputs.
 type Tile<D, const P: usize, const R: usize> = [[<D as Dot>::Vector; P]; R];
 
-impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
-    /// Processes all whole tiles from index `at` of `x` on, and returns the index and sums of the remaining rows.
+impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
+    /// Cells that [`convert`] would not change.
     #[inline(always)]
-    unsafe fn tiles<'a, const R: usize>(
+    pub(super) fn plain(cells: &'c [Cell<D::Vector>; P]) -> Self {
+        Self { cells, high: cells }
+    }
+
+    /// Processes all whole tiles from index `at` of `x` on, and returns the index and sums of the remaining rows. `S`
+    /// is the f32 sums of one row.
+    #[inline(always)]
+    pub(super) unsafe fn tiles<'a, const R: usize, S>(
         &self,
         x: View<'_>,
-        (mut at, sums): (usize, &'a mut [Sums]),
-    ) -> (usize, &'a mut [Sums]) {
-        const { assert!(size_of::<Tile<D, P, R>>() == size_of::<[Sums; R]>()) };
+        (mut at, sums): (usize, &'a mut [S]),
+    ) -> (usize, &'a mut [S]) {
+        const { assert!(size_of::<Tile<D, P, R>>() == size_of::<[S; R]>()) };
         let (tiles, rest) = sums.as_chunks_mut::<R>();
         for sums in tiles {
             // SAFETY: the caller enables the instruction set, and `x` has this group of these rows.
@@ -444,7 +421,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
 
     /// Adds this group's products with `x` to `sums`.
     #[inline(always)]
-    unsafe fn add_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
+    pub(super) unsafe fn add_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
             let mut dots = [[D::Vector::splat(0); P]; R];

@@ -32,6 +32,7 @@
 //! The dot products are below 2^24, so they convert exactly. No result depends on the batch or the instruction set.
 //! [`portable`] is the reference. The other sets transpose rows into vector lanes ([`formats`]) and share their loops
 //! ([`loops`]). On AVX2, `row_major` replaces those loops for a single input row and the most common types.
+//! `avx512bw` arranges them for batches on AVX-512 without VNNI.
 
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::BLOCK_ROWS};
 
@@ -42,8 +43,12 @@ use super::{
     stripe::{Rows, Stripe},
 };
 
+#[cfg(target_arch = "x86_64")]
+mod avx512bw;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod codebook_formats;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod dispatch;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod formats;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
@@ -88,6 +93,46 @@ pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32],
     unsafe { block_with(kernel(isa, matrix.encoding(), rows.len()), matrix, block, x, rows, sums) }
 }
 
+/// Like a [`Kernel`], for two blocks of one matrix and the consecutive rows of `x` from `row` on.
+type PairKernel = unsafe fn(blocks: [Block; 2], x: View<'_>, row: usize, sums: &mut [[Sums; 2]]);
+
+/// The product of two adjacent blocks with the same rows.
+pub(super) struct Pair<'a> {
+    kernel: PairKernel,
+    matrix: &'a Matrix,
+    /// The first output row.
+    first: usize,
+    rows: &'a [u32],
+}
+
+impl<'a> Pair<'a> {
+    /// The pair that includes `block`, if both of its blocks are whole and are faster to multiply together.
+    #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
+    pub(super) fn new(isa: Isa, matrix: &'a Matrix, block: usize, rows: &'a [u32]) -> Option<Self> {
+        let kernel = match matrix.encoding() {
+            #[cfg(target_arch = "x86_64")]
+            Some(encoding) if isa.has_avx512_without_vnni() && encoding.has_integer_kernel() => {
+                avx512bw::pair_kernel(encoding, rows)
+            }
+            _ => None,
+        };
+        let first = (block - block % 2) * BLOCK_ROWS;
+        kernel.filter(|_| first + 2 * BLOCK_ROWS <= matrix.rows()).map(|kernel| Self { kernel, matrix, first, rows })
+    }
+
+    pub(super) fn multiply(&self, x: View<'_>, sums: &mut [[Sums; 2]]) {
+        let Self { kernel, matrix, first, rows } = *self;
+        let encoding = checked_encoding(matrix, x, rows);
+        assert!(sums.len() == rows.len());
+        let bytes = matrix.rows_bytes(first..first + 2 * BLOCK_ROWS);
+        let own = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
+        let blocks = [own, own.skip(BLOCK_ROWS)].map(|rows| Block { encoding, rows, ahead: rows.at(bytes.len()) });
+        // SAFETY: `new` chose the kernel for this CPU and these rows, and shapes are checked.
+        unsafe { kernel(blocks, x, rows[0] as usize, sums) };
+        apply_global_scale(matrix, sums.as_flattened_mut());
+    }
+}
+
 /// The outputs of `stripe` for one row of `x`. `next` is the matrix that is read after the stripe's.
 pub(super) fn stripe(isa: Isa, stripe: Stripe<'_>, next: Option<&Matrix>, x: View<'_>, row: u32) -> Sums {
     let (matrix, mut sums) = (stripe.matrix(), [[0.0; BLOCK_ROWS]]);
@@ -122,7 +167,7 @@ fn kernel(isa: Isa, encoding: Option<Encoding>, rows: usize) -> Kernel {
         Level::Portable => portable::block,
         // These processors lower their clock for 512-bit vectors, which pays off only for compute-bound work.
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => x86::avx512::block,
+        Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => avx512bw::block,
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 => match (encoding, rows) {
             (Some(Encoding::Q3_K), 1) => row_major::q3_k,

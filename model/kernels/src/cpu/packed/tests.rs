@@ -5,7 +5,7 @@ use crate::cpu::{activations::Quantized, threads::Pool};
 
 /// Two whole blocks of rows and a partial one.
 const ROWS: usize = 37;
-const BATCH: usize = 11;
+const BATCH: usize = 35;
 
 /// The kernels that this machine can run for `rows` rows of `matrix`.
 fn kernels(matrix: &Matrix, rows: usize) -> Vec<(&'static str, Kernel)> {
@@ -17,7 +17,7 @@ fn kernels(matrix: &Matrix, rows: usize) -> Vec<(&'static str, Kernel)> {
         kernels.push(("256 bits", x86::avx2::block));
         kernels.push(("emulated VNNI", x86::emulated::vnni::block));
         if is_x86_feature_detected!("avx512bw") {
-            kernels.push(("512 bits", x86::avx512::block));
+            kernels.push(("512 bits", avx512bw::block));
         }
     }
     kernels
@@ -62,13 +62,29 @@ fn check_same_bits(matrix: &Matrix) {
     let bits = |row: &[f32]| Vec::from_iter(row.iter().map(|sum| if sum.is_nan() { 1 } else { sum.to_bits() }));
     let (x, all) = (batch(matrix.cols()), Vec::from_iter(0..BATCH as u32));
     let expected = product(portable::block, matrix, &x, &all);
+    let check = |name: &str, rows: &[u32], found: Vec<Vec<f32>>| {
+        for (row, found) in rows.iter().zip(found) {
+            let (encoding, expected) = (matrix.encoding().unwrap(), &expected[*row as usize][..found.len()]);
+            assert_eq!(bits(&found), bits(expected), "{encoding}, {name}, row {row} of {rows:?}");
+        }
+    };
 
-    for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &[9, 4, 6, 8, 1], &all] {
+    for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &[9, 4, 6, 8, 1], &all[3..8], &all[1..20], &all] {
         for (name, kernel) in kernels(matrix, rows.len()) {
-            for (row, found) in rows.iter().zip(product(kernel, matrix, &x, rows)) {
-                let encoding = matrix.encoding().unwrap();
-                assert_eq!(bits(&found), bits(&expected[*row as usize]), "{encoding}, {name}, row {row} of {rows:?}");
-            }
+            check(name, rows, product(kernel, matrix, &x, rows));
+        }
+        if let Some(pair) = Pair::new(Isa::best(), matrix, 0, rows) {
+            let mut sums = vec![[[f32::NAN; BLOCK_ROWS]; 2]; rows.len()];
+            pair.multiply(x.view(), &mut sums);
+            check("pair", rows, sums.iter().map(|sums| sums.concat()).collect());
+        }
+    }
+    // An expert's rows are a whole batch of their own.
+    let mut gathered = Quantized::default();
+    for rows in (2..10).map(|count| &all[..count]) {
+        gathered.gather(x.view(), rows);
+        for (name, kernel) in kernels(matrix, rows.len()).into_iter().skip(1) {
+            check(name, rows, product(kernel, matrix, &gathered, rows));
         }
     }
 }

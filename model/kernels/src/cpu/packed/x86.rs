@@ -16,7 +16,6 @@ unpacker!(unpack_512, "avx512f,avx512bw,avx2,fma,f16c", __m512i, 1);
 
 kernel!(avx2, "avx2,fma,f16c", Avx2, tile: 4, unpack: unpack_256);
 kernel!(avx_vnni, "avx2,fma,f16c,avxvnni", AvxVnni, tile: 4, unpack: unpack_256);
-kernel!(avx512, "avx512f,avx512bw,avx2,fma,f16c", Avx512, tile: 4, unpack: unpack_512);
 kernel!(avx512_vnni, "avx512f,avx512bw,avx512vnni,avx2,fma,f16c", Avx512Vnni, tile: 4, unpack: unpack_512);
 
 #[inline(always)]
