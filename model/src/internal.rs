@@ -18,6 +18,7 @@ use crate::serve::images::SharedSource;
 pub use crate::serve::images::{BIDIRECTIONAL_TOKENS_MAX, ImageReply, ImageSource, cache_tokens};
 pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
+pub use crate::serve::retention::PROMPT_MARGIN;
 use crate::serve::session::SessionOptions;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};

@@ -41,7 +41,7 @@ pub mod recent;
 mod remote_calls;
 mod requests;
 mod results;
-mod retention;
+pub(crate) mod retention;
 mod route_log;
 mod saved_rows;
 pub mod scheduler;

@@ -14,7 +14,7 @@ use super::requests::Turns;
 pub(super) const STRIDE: usize = 256;
 /// The next turn may render this many of a prompt's last tokens differently, such as the assistant's header or an
 /// opening `<think>`.
-const PROMPT_MARGIN: usize = 16;
+pub const PROMPT_MARGIN: usize = 16;
 /// The most chats tracked, which bounds the cost of an eviction. It is four times a node's limit on concurrent
 /// requests.
 const CHATS_MAX: usize = 128;

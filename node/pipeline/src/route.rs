@@ -153,6 +153,9 @@ pub struct Topology {
     /// The most rows that a CPU computes in one pass over its experts, if that is more than an ordinary chunk.
     #[doc(hidden)]
     pub long_chunk_rows: usize,
+    /// Set if stages end a batch for a state snapshot, at the last page boundary this far before a prompt's end.
+    #[doc(hidden)]
+    pub snapshot_margin: Option<usize>,
 }
 
 /// Layers that no usable stage runs.

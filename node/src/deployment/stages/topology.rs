@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerView, Status};
+use coel_model::internal::PROMPT_MARGIN;
 use coel_pipeline::{Candidate, Entry, Hop, NoRoute, Route, Settings, Topology};
 use coel_placement::internal::pass_rows;
 use coel_store::internal::MeshState;
@@ -95,6 +96,8 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     let (spec, width) = (meta.sizes.spec(), meta.sizes.spec().residual_width());
     topology.row_bytes = size_of::<f32>() * if spec.streams().is_some() { width } else { width.min(WIDTH_COUNTED_MAX) };
     (topology.pass_rows, topology.long_chunk_rows) = (pass_rows(&meta.sizes), meta.sizes.long_chunk_rows());
+    topology.snapshot_margin =
+        spec.layers().iter().any(|layer| layer.state_per_sequence() > 0).then_some(PROMPT_MARGIN);
     topology
 }
 
