@@ -13,11 +13,15 @@ use serde_json::Value;
 
 pub use crate::generation::rounds::generate_speculating;
 pub use crate::nn::images::ImageRows;
-pub use crate::serve::device::{probe::select_for, workload::Workload};
+pub use crate::serve::device::{
+    probe::{select_except, select_for},
+    workload::Workload,
+};
 use crate::serve::images::SharedSource;
 pub use crate::serve::images::{BIDIRECTIONAL_TOKENS_MAX, ImageReply, ImageSource, cache_tokens};
 pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
+pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
 use crate::serve::session::SessionOptions;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
@@ -40,6 +44,11 @@ pub use crate::tools::survey::noise::REFERENCE_ERROR;
 /// The prefix cache's store on disk.
 pub mod disk {
     pub use crate::serve::disk::{EntryInfo, ModelCache, PromptCache, Refusal, Stored, StoredModel, fuzz};
+}
+
+/// The instructions that an engine's GPU goes without, and why: "without tensor cores, because ...".
+pub fn simpler_kernels(engine: &crate::serve::engine::Engine) -> Option<String> {
+    engine.simpler_kernels()
 }
 
 /// A copy of `text` that uses the chat templates and EOS token of `format`. The error says why they cannot be used.

@@ -183,8 +183,17 @@ class Faults(Case):
         flags = ["--model", str(HERE.parents[1] / "model/tests/families/deepseek-v4"), "--device", "cuda:0"]
         run = coel("generate", *flags, "--max-tokens", "1", "b", MOCK_CUDA_CORRUPT="pool_groups")
         self.assertNotEqual(run.status, 0)
-        self.assertIn("self-check failed: mixed streams", run.stderr)
+        self.assertRegex(run.stderr, r"self-check failed: layer \d+ attention")
         self.assert_answers(generate("cuda:0", MOCK_CUDA_CORRUPT="pool_groups"), on_gpu=True)
+
+    def test_a_failing_kernel_or_a_lost_card(self) -> None:
+        self.assert_refused("self-check failed", "the GPU failed", MOCK_CUDA_FAIL="combine")
+        self.assert_refused("self-check failed", "the GPU failed", MOCK_CUDA_LOSE="combine")
+
+    def test_failing_tensor_cores_are_left_out(self) -> None:
+        run = generate("cuda:0", "--precision", "q8", MOCK_CUDA_FAIL="mma")
+        self.assertEqual(run.json()["text"], generate("cuda:0", "--precision", "q8").json()["text"])
+        self.assertIn("without tensor cores, because", run.stderr)
 
     def test_wrong_results_on_burn(self) -> None:
         self.assert_refused("self-check failed", "differs from the CPU", executor="burn", MOCK_CUDA_CORRUPT="unary")

@@ -61,7 +61,7 @@ bool is_hung() {
 Result wait() {
     trace("sync");
     if (is_hung()) hang();
-    return SUCCESS;
+    return has_context() && is_lost[current_device()] ? LAUNCH_FAILED : SUCCESS;
 }
 
 // Answers a question about a device.
@@ -149,7 +149,12 @@ EXPORT Result cuDeviceGet(int* device, int ordinal) { return answer(ordinal, dev
 EXPORT Result cuDeviceTotalMem_v2(size_t* bytes, int device) { return answer(device, bytes, card(device).total_bytes); }
 
 EXPORT Result cuDeviceGetName(char* name, int length, int device) {
-    snprintf(name, length, "Mock GPU");
+    // A faulty card is another card, to which the cached verdicts on a healthy one do not apply.
+    std::string text = "Mock GPU";
+    for (const char* variable : {"MOCK_CUDA_CORRUPT", "MOCK_CUDA_FAIL", "MOCK_CUDA_LOSE"}) {
+        if (!setting(variable).empty()) text += std::string(" ") + variable + "=" + setting(variable);
+    }
+    snprintf(name, length, "%s", text.c_str());
     return answer(device, &device, device);
 }
 

@@ -1,6 +1,8 @@
 // What the parts of the mock driver share.
 #pragma once
 
+#include <atomic>
+
 #include "common.h"
 
 namespace mock {
@@ -25,6 +27,9 @@ namespace mock {
 enum Result { SUCCESS = 0, MOCK_ERRORS(MOCK_ENUMERATOR) };
 
 constexpr int MAX_DEVICES = 16;
+
+// Set once MOCK_CUDA_LOSE has struck a device. Its launches and waits then fail.
+inline std::atomic<bool> is_lost[MAX_DEVICES];
 
 // A card that the environment describes.
 struct Card {

@@ -33,10 +33,12 @@ struct Function {
     unsigned shared_bytes = 48 << 10;
 };
 
-bool is_corrupt(const std::string& name) {
-    std::string prefix = setting("MOCK_CUDA_CORRUPT");
+bool is_named(const char* variable, const std::string& name) {
+    std::string prefix = setting(variable);
     return prefix == "*" || (!prefix.empty() && name.rfind(prefix, 0) == 0);
 }
+
+bool is_corrupt(const std::string& name) { return is_named("MOCK_CUDA_CORRUPT", name); }
 
 // The compiled kernel, or null.
 const Kernel* compile(const Translation& translation, const std::string& name) {
@@ -140,6 +142,8 @@ EXPORT Result cuLaunchKernel(Function* function, unsigned grid_x, unsigned grid_
     std::lock_guard lock(mutex);
     std::call_once(watching, watch_for_crashes);
     count_launch(function->name);
+    if (is_named("MOCK_CUDA_LOSE", function->name)) is_lost[function->device] = true;
+    if (is_lost[function->device] || is_named("MOCK_CUDA_FAIL", function->name)) return LAUNCH_FAILED;
     running = function;
     const char* stuck = run({function->kernel, function->cooperative, grid, block, shared_bytes,
                              function->shared_offsets.data(), arguments});

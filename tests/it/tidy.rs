@@ -448,7 +448,10 @@ const SERVE: [(&str, &str); 6] = [
     ("pools", "retention disk pages state_pool pools saved_rows"),
     ("admission", "admission"),
     ("scheduler", "scheduler load"),
-    ("worker", "busy recent pace watchdog state jobs drivers batch executor tier remote_calls batches yielding worker"),
+    (
+        "worker",
+        "busy recent pace watchdog state jobs drivers self_check batch executor tier remote_calls batches yielding worker",
+    ),
     ("engine", "route_log session stage device scratch engine"),
 ];
 

@@ -4,6 +4,8 @@ use std::{fs, path::Path};
 
 pub(crate) const CPU_ONLY: &str = "this is a CPU-only build (for GPUs, build coel without --no-default-features)";
 
+pub(crate) const TEST_SPEEDUP: &str = "COEL_TEST_GPU_SPEEDUP";
+
 pub(crate) const USES_METAL: bool = cfg!(target_os = "macos");
 
 /// The type of a GPU device.

@@ -13,14 +13,26 @@ use crate::device::{
     norm::{Norm, NormLaunch},
     product::{Product, ProductLaunch},
 };
+use crate::planted::Corruption;
 
 /// A run-time kernel argument.
 pub(crate) trait Argument<R: Runtime>: Sized {
     /// The parameter type in the kernel's signature. All arrays of 32-bit values are passed the same way.
     type Declared: LaunchArg<RuntimeArg<R> = Self>;
 
-    fn pass(self, launcher: &mut KernelLauncher<R>) -> <Self::Declared as LaunchArg>::CompilationArg {
+    fn pass(self, launcher: &mut KernelLauncher<R>, _: &mut Option<Corruption>) -> Compiled<Self::Declared> {
         Self::Declared::register(self, launcher)
+    }
+}
+
+type Compiled<T> = <T as LaunchArg>::CompilationArg;
+
+impl<R: Runtime> Argument<R> for ArrayArg<R> {
+    type Declared = Array<u32>;
+
+    fn pass(self, launcher: &mut KernelLauncher<R>, planted: &mut Option<Corruption>) -> Compiled<Array<u32>> {
+        planted.iter_mut().for_each(|corruption| corruption.aim_at(&self));
+        <Array<u32> as LaunchArg>::register(self, launcher)
     }
 }
 
@@ -36,7 +48,6 @@ arguments! {
     u32 => u32,
     i32 => i32,
     f32 => f32,
-    ArrayArg<R> => Array<u32>,
     NormLaunch<R> => Norm,
     PagesLaunch<R> => Pages,
     PartsLaunch<R> => Parts,
@@ -57,15 +68,19 @@ macro_rules! launch {
             // Never runs. It makes the compiler type-check the arguments against the kernel.
             $module::$function::launch_unchecked::<R>(client, $cubes, dim, $($argument,)* $($($constant),*)?);
         } else {
+            let mut planted = $queue.planted_fault(stringify!($module), stringify!($function));
             let settings = cubecl::KernelSettings::default().cube_dim(dim);
             let mut launcher = cubecl::prelude::KernelLauncher::<R>::new(settings.clone());
             let kernel = $module::$function::$kernel::<R>::new(
                 settings,
                 client.clone(),
-                $($crate::launch::Argument::<R>::pass($argument, &mut launcher),)*
+                $($crate::launch::Argument::<R>::pass($argument, &mut launcher, &mut planted),)*
                 $($($constant),*)?
             );
             launcher.launch_unchecked($cubes, kernel, client);
+            if let Some(corruption) = planted {
+                corruption.apply(client);
+            }
         }
     }};
 }

@@ -12,6 +12,7 @@
 //! | `tables` | Matrix descriptors and work plans for the matmul kernels |
 //! | `queue`, `launch`, [`watch`] | Uploads, launches, downloads and failure detection |
 //! | [`pools`], [`reclaim`] | Memory use of temporary buffers; freeing the memory of ended threads |
+//! | `planted` | Faults for tests |
 //! | `absent` | Stub backends for builds without the `gpu` feature |
 //!
 //! The kernels are batch-invariant: a row's bits are the same alone and in any batch. This crate knows nothing of
@@ -40,6 +41,8 @@ mod launch;
 mod matmul;
 #[cfg(feature = "gpu")]
 pub mod matrix;
+#[cfg(feature = "gpu")]
+mod planted;
 pub mod pools;
 #[cfg(feature = "gpu")]
 mod queue;

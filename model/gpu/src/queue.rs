@@ -21,6 +21,7 @@ use coel_kernels::{
 use cubecl::{CubeCount, Runtime, bytes::Bytes, client::ComputeClient, prelude::ArrayArg, server::Handle};
 
 use crate::{
+    planted::{Corruption, Site},
     pools::{KEPT_TOTAL_MAX, KEPT_WORDS_MAX},
     watch::{self, FAULTS, Lost, attempt, block_on, checked},
 };
@@ -62,6 +63,7 @@ impl Words {
 pub(crate) struct Queue<R: Runtime> {
     client: ComputeClient<R>,
     lost: Lost,
+    pub(crate) site: Site,
     scratch: RefCell<Scratch>,
     counts: Cell<QueueCounts>,
     /// The number of launches plus uploads at the last flush.
@@ -69,9 +71,10 @@ pub(crate) struct Queue<R: Runtime> {
 }
 
 impl<R: Runtime> Queue<R> {
-    pub(crate) fn new(client: ComputeClient<R>, lost: Lost) -> Self {
+    pub(crate) fn new(client: ComputeClient<R>, lost: Lost, device: String) -> Self {
         watch::start(&client);
-        Self { client, lost, scratch: RefCell::default(), counts: Cell::default(), flushed: Cell::default() }
+        let site = Site { device, uses_subgroups: false };
+        Self { client, lost, site, scratch: RefCell::default(), counts: Cell::default(), flushed: Cell::default() }
     }
 
     /// The client, for device properties and tensor creation. Use is not counted.
@@ -83,6 +86,18 @@ impl<R: Runtime> Queue<R> {
     pub(crate) fn launch(&self) -> &ComputeClient<R> {
         self.counts.update(|counts| QueueCounts { launches: counts.launches + 1, ..counts });
         &self.client
+    }
+
+    /// See [`Site::strike`].
+    pub(crate) fn planted_fault(&self, module: &str, kernel: &str) -> Option<Corruption> {
+        self.site.strike(module, kernel, &self.lost)
+    }
+
+    /// Returns the memory of dropped buffers to the driver.
+    pub(crate) fn release_memory(&self) {
+        self.scratch.take();
+        self.wait();
+        self.client.memory_cleanup();
     }
 
     pub(crate) fn counts(&self) -> QueueCounts {

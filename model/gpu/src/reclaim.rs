@@ -102,7 +102,7 @@ mod tests {
         let client = WgpuRuntime::client(&opened.device);
         let reserved = || client.memory_usage().unwrap().bytes_reserved;
         let sizes = [40 * MIB, 20 * MIB, 20 * MIB, 3 * MIB, 5000];
-        let queue = Queue::new(client.clone(), opened.lost.clone());
+        let queue = Queue::new(client.clone(), opened.lost.clone(), "vulkan:0".into());
         let slab = queue.reserve(1 << 18);
         for divisor in [64, 8, 1] {
             let buffers = sizes.map(|bytes| queue.empty((bytes / divisor / 4) as usize));

@@ -15,7 +15,7 @@ use cubecl::{
 use wgpu::{Adapter, AdapterInfo, Backend, DeviceType, Features, Instance, InstanceDescriptor, MemoryHints};
 
 use crate::{
-    hardware::{DeviceMemory, GpuInfo, GpuKind, USES_METAL, Unavailable},
+    hardware::{DeviceMemory, GpuInfo, GpuKind, TEST_SPEEDUP, USES_METAL, Unavailable},
     pools::Pools,
     watch::Lost,
 };
@@ -111,6 +111,10 @@ fn may_have_gpu() -> bool {
 
 /// All devices in order of their numbers. Fails unless at least one is a real GPU.
 pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
+    if std::env::var_os(TEST_SPEEDUP).is_some() && !listed().is_empty() {
+        let kind = |kind| if kind == GpuKind::Software { GpuKind::Discrete } else { kind };
+        return Ok(listed().iter().map(|gpu| GpuInfo { kind: kind(gpu.kind), ..gpu.clone() }).collect());
+    }
     if !may_have_gpu() {
         return Err(Unavailable::new("there is no GPU device file in /dev", false));
     }

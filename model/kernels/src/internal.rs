@@ -12,4 +12,5 @@ pub use crate::{
     rotation::Rotation,
     side::{Paged, Side, SideShape, Sides},
     streams::{NGRAM_SCORE_MIN, StreamGates, Streams},
+    variant::Variant,
 };

@@ -54,6 +54,7 @@ pub mod routing;
 mod side;
 pub mod speed;
 mod streams;
+mod variant;
 
 /// Rows of f32, `[n, width]`, on a class's backend.
 pub type Rows<K> = Tensor<<K as Kernels>::Backend, 2>;

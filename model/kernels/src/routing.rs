@@ -11,7 +11,7 @@ use std::{
     ops::{Deref, Sub},
 };
 
-use crate::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, low_rank::AdaptedRows};
+use crate::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, low_rank::AdaptedRows, variant::Variant};
 
 /// A layer's router.
 #[derive(Clone, Copy)]
@@ -227,4 +227,24 @@ pub trait Routing {
     fn flush(&self);
 
     fn counts(&self) -> QueueCounts;
+
+    /// The optional instructions that the device has.
+    #[doc(hidden)]
+    fn offered_variant(&self) -> Variant {
+        Variant::default()
+    }
+
+    /// The optional instructions in use.
+    #[doc(hidden)]
+    fn variant(&self) -> Variant {
+        Variant::default()
+    }
+
+    /// Uses those instructions of `variant` that the device has.
+    #[doc(hidden)]
+    fn set_variant(&mut self, _variant: Variant) {}
+
+    /// Returns the memory of dropped caches and buffers to the driver.
+    #[doc(hidden)]
+    fn release_memory(&self) {}
 }

@@ -35,6 +35,8 @@ use super::{
     trunk::Trunk,
 };
 
+pub(crate) mod trial;
+
 /// The kernels, trunk and KV cache of a forward pass.
 pub struct ForwardContext<'a> {
     pub kernels: &'a mut dyn DynKernels,

@@ -22,6 +22,7 @@ use super::{
 };
 
 mod export;
+mod trial;
 
 /// A chunk's page table for each of [`CachePlan::windows`]. Entries before the window are placeholders, which attention
 /// never reads.

@@ -1,4 +1,4 @@
-//! Device selection, self-checks and memory queries.
+//! Device selection and memory queries.
 //!
 //! [`select`] resolves the requested [`Device`] to a working one, and [`open_with`] starts its kernels. A machine
 //! without a GPU uses its CPU without a warning.
@@ -8,16 +8,19 @@ use coel_gpu::pools::Pools;
 use coel_kernels::DynKernels;
 
 pub use self::{choice::Selection, probe::select};
-pub(crate) use self::{probe::select_for, workload::Workload};
-use super::setup::ExecutorKind;
+pub(crate) use self::{
+    probe::{select_except, select_for},
+    workload::Workload,
+};
 pub use super::{
     device_name::{Device, DeviceError},
     drivers::{memory, open_with},
 };
+use super::{error::EngineError, setup::ExecutorKind};
 
 mod choice;
 pub(crate) mod probe;
-pub(crate) mod self_check;
+pub(crate) mod synthetic;
 mod timing;
 pub(crate) mod workload;
 
@@ -34,6 +37,18 @@ impl Device {
 /// A message, if the device cannot be opened.
 pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, String> {
     open_with(device, ExecutorKind::Tuned, threads)
+}
+
+/// The reason to skip the GPU on which a load failed, or the `error` itself if it would occur on any device.
+pub(crate) fn blame(error: EngineError) -> Result<String, EngineError> {
+    match error {
+        EngineError::Device(DeviceError::Missing { missing: why, .. })
+        | EngineError::Start(why)
+        | EngineError::Failed(why)
+        | EngineError::Panicked(why) => Ok(why),
+        EngineError::Fault(fault) => Ok(fault.to_string()),
+        other => Err(other),
+    }
 }
 
 /// The pools from which a resolved GPU allocates temporary buffers. `None` if the device is not a GPU, or is a CUDA
@@ -87,22 +102,5 @@ mod tests {
             "{error}"
         );
         assert!(open_with(Device::Vulkan(0), ExecutorKind::Burn, 1).is_err());
-    }
-
-    #[test]
-    fn a_vulkan_device_passes_the_self_check() {
-        if let Err(why) = crate::serve::drivers::probe(Device::Vulkan(0)) {
-            assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why:?}");
-            _ = std::io::Write::write_all(
-                &mut std::io::stderr(),
-                b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n",
-            );
-            return;
-        }
-        let check = probe::examine(Device::Vulkan(0), ExecutorKind::Tuned).unwrap();
-        let cases: Vec<_> = check.0.iter().map(|comparison| comparison.case.as_str()).collect();
-        let phases = |name| [format!("{name} prefill"), format!("{name} decode")];
-        assert_eq!(cases, ["exact", "quantized", "recurrent", "latent", "codebook"].map(phases).concat());
-        assert_eq!(check.verdict(), Ok(()), "{check:?}");
     }
 }

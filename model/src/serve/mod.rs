@@ -9,7 +9,7 @@
 //! | admission | [`admission`] | which sessions have pages |
 //! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
 //! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
-//! | | `drivers`, `batch`, `executor` | the device and its tensors; one layer of a batch |
+//! | | `drivers`, `self_check`, `batch`, `executor` | the device, its check against the CPU, and its tensors; one layer of a batch |
 //! | | `tier` | writing the prefix cache to disk, and restoring it |
 //! | | `remote_calls`, `batches`, `yielding`, `worker` | the compute thread, and the requests that it has open |
 //! | engine | `route_log`, [`session`], [`stage`], [`device`], [`scratch`], [`engine`] | the handles that callers hold; selecting a device |
@@ -46,6 +46,7 @@ mod route_log;
 mod saved_rows;
 pub mod scheduler;
 pub mod scratch;
+pub(crate) mod self_check;
 pub mod session;
 pub mod setup;
 pub mod stage;

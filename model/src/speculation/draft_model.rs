@@ -73,10 +73,22 @@ impl DraftModel {
     /// Fails if the model cannot be read or run, or needs the whole budget.
     pub fn open(dir: &Path, setup: DraftSetup) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let folder = ModelFolder::open(dir)?;
-        let (spec, config, inventory) = (folder.spec(), folder.config(), Inventory::of(&folder));
-        let (kv, kv_tokens) = (KvPrecision::F16, CONTEXT_TOKENS.min(config.max_position_embeddings));
         let workload = device::Workload::of_folder(&folder, [Precision::Exact; 2], setup.threads);
-        let device = device::select_for(setup.device, ExecutorKind::Tuned, Some(&workload))?.device;
+        let mut failed = Vec::new();
+        loop {
+            let device = device::select_except(setup.device, ExecutorKind::Tuned, Some(&workload), &failed)?.device;
+            match Self::load(&folder, &setup, device) {
+                Err(error) if setup.device == Device::Auto && device != Device::Cpu => {
+                    failed.push((device, device::blame(*error.downcast()?)?));
+                }
+                loaded => return loaded,
+            }
+        }
+    }
+
+    fn load(folder: &ModelFolder, setup: &DraftSetup, device: Device) -> Result<Self, Box<dyn Error + Send + Sync>> {
+        let (spec, config, inventory) = (folder.spec(), folder.config(), Inventory::of(folder));
+        let (kv, kv_tokens) = (KvPrecision::F16, CONTEXT_TOKENS.min(config.max_position_embeddings));
         let bytes = inventory.trunk.exact
             + inventory.experts.exact
             + inventory.buffer_bytes

@@ -215,19 +215,20 @@ impl LocalModel {
             .vram
             .is_none()
             .then(|| device::Workload::of_folder(&folder, [options.trunk, options.experts], options.threads));
-        let device = device::select_for(options.device, executor, workload.as_ref()).map_err(EngineError::from)?.device;
-        let engine = match scratch::gpu_memory(device, executor, Some(folder.spec())) {
-            None if options.vram.is_some() => return Err(LocalError::NoDevice),
-            None => loader.load(device, MemoryPlan::single(options, loader.context()))?,
-            Some(gpu) => match loader.load_on_gpu(device, gpu) {
-                Err(LocalError::Engine(
-                    error @ (EngineError::Device(_) | EngineError::Start(_) | EngineError::Fault(_)),
-                )) if options.device == Device::Auto && options.vram.is_none() => {
-                    tracing::warn!(%error, "computing on the CPU instead of {device}");
-                    loader.load(Device::Cpu, MemoryPlan::single(options, loader.context()))?
-                }
-                loaded => loaded?,
-            },
+        let mut failed = Vec::new();
+        let engine = loop {
+            let selection = device::select_except(options.device, executor, workload.as_ref(), &failed);
+            let device = selection.map_err(EngineError::from)?.device;
+            match scratch::gpu_memory(device, executor, Some(folder.spec())) {
+                None if options.vram.is_some() => return Err(LocalError::NoDevice),
+                None => break loader.load(device, MemoryPlan::single(options, loader.context()))?,
+                Some(gpu) => match loader.load_on_gpu(device, gpu) {
+                    Err(LocalError::Engine(error)) if options.device == Device::Auto && options.vram.is_none() => {
+                        failed.push((device, device::blame(error)?));
+                    }
+                    loaded => break loaded?,
+                },
+            }
         };
         Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter)), text })
     }

@@ -7,21 +7,22 @@ use std::fmt;
 use coel_os::machine;
 use serde::Serialize;
 
-use self::speed::Speed;
+use self::{checks::Checks, speed::Speed};
 pub use self::{
     speed::copy_gb_s,
     synthetic::{NAME as SYNTHETIC_NAME, NEEDED_BYTES as SYNTHETIC_BYTES, start as start_synthetic},
 };
 use crate::{
     serve::{
-        device::{self, Device, probe, self_check::Comparison},
+        device::{self, Device},
         drivers,
-        engine::Engine,
+        engine::{Engine, block_on},
         setup::ExecutorKind,
     },
     system::machine_bytes,
 };
 
+mod checks;
 mod speed;
 mod synthetic;
 
@@ -38,7 +39,8 @@ pub struct DeviceReport {
     /// `None` if the device that was asked for cannot be used.
     device: Option<String>,
     skipped: Vec<Skipped>,
-    self_check: Vec<Checked>,
+    #[serde(flatten)]
+    checks: Checks,
     model: String,
     speed: Option<Speed>,
     error: Option<String>,
@@ -61,13 +63,6 @@ struct Skipped {
     reason: String,
 }
 
-#[derive(Debug, Serialize)]
-struct Checked {
-    device: String,
-    #[serde(flatten)]
-    comparison: Comparison,
-}
-
 impl DeviceReport {
     /// Selects and checks a device, then benchmarks the engine that `start` returns. `start` takes the device and the
     /// KV cache size in tokens. `release` is the program's version, and `model` describes what `start` loads.
@@ -79,16 +74,13 @@ impl DeviceReport {
         model: &str,
         start: impl FnOnce(Device, usize) -> Result<Engine, String>,
     ) -> Self {
+        checks::forget(asked);
         let selection = device::select(asked, executor);
         let selected = selection.as_ref().ok().map(|selection| selection.device);
         let skipped = selection.as_ref().map_or(&[][..], |selection| &selection.skipped);
         let is_faulty = |device: &Device| selection.as_ref().is_ok_and(|selection| selection.is_faulty(*device));
         let tried = skipped.iter().map(|(device, _)| *device).filter(is_faulty).chain([selected.unwrap_or(asked)]);
-        let self_check = tried.filter(|device| device.gpu().is_some()).flat_map(|device| {
-            let comparisons = probe::examine(device, executor).map(|check| check.0).unwrap_or_default();
-            comparisons.into_iter().map(move |comparison| Checked { device: device.to_string(), comparison })
-        });
-        let (self_check, gpus) = (self_check.collect(), gpus(selected.unwrap_or(asked), selected.is_some()));
+        let gpus = gpus(selected.unwrap_or(asked), selected.is_some());
         let speed = selection.as_ref().map_err(ToString::to_string).and_then(|selection| {
             // Measure the bandwidth first, while the memory is still free.
             let reference = speed::reference_gb_s(selection.device, threads)?;
@@ -96,7 +88,10 @@ impl DeviceReport {
             if engine.device() != selection.device {
                 return Err(format!("the model does not run on {}; the log says why", selection.device));
             }
-            Speed::measure(&engine, reference).map_err(|error| error.to_string())
+            let speed = Speed::measure(&engine, reference).map_err(|error| error.to_string());
+            // The remaining checks need the memory.
+            block_on(engine.shut_down());
+            speed
         });
         Self {
             coel: release.to_owned(),
@@ -107,7 +102,7 @@ impl DeviceReport {
             executor,
             device: selected.map(|device| device.to_string()),
             skipped: skipped.iter().map(|(of, why)| Skipped { device: of.to_string(), reason: why.clone() }).collect(),
-            self_check,
+            checks: Checks::run(tried.collect(), executor),
             model: model.to_owned(),
             error: speed.as_ref().err().cloned(),
             speed: speed.ok(),
@@ -170,17 +165,7 @@ impl fmt::Display for DeviceReport {
             line("skipped", &format!("{device}: {reason}"))?;
         }
         line("device", &format!("{}, executor {}", self.device.as_deref().unwrap_or("none"), self.executor))?;
-        for Checked { device, comparison } in &self.self_check {
-            let (Comparison { case, error, tolerance }, verdict) =
-                (comparison, if comparison.passed() { "passed" } else { "FAILED" });
-            line(
-                "self-check",
-                &format!("{verdict} on {device}: {case}, error {error:.1e}, tolerance {tolerance:.0e}"),
-            )?;
-        }
-        if self.self_check.is_empty() {
-            line("self-check", &"no GPU completed it")?;
-        }
+        self.checks.lines().iter().try_for_each(|text| line("self-check", text))?;
         line("model", &self.model)?;
         if let Some(speed) = &self.speed {
             let reference = if self.device.as_deref() == Some("cpu") { "plain reads get" } else { "a copy gets" };

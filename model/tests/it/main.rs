@@ -23,6 +23,7 @@ mod part_blobs;
 mod published;
 mod routers;
 mod routing;
+mod self_check;
 mod several_gpus;
 mod slices;
 mod speculation;

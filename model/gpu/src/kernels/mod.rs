@@ -16,7 +16,7 @@ use coel_kernels::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
-    internal::{Groups, Pooling, Rotation, StreamGates, Streams},
+    internal::{Groups, Pooling, Rotation, StreamGates, Streams, Variant},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     recurrent::{DeltaNet, StateShape, StateSpan},
@@ -81,6 +81,7 @@ pub struct GpuKernels<R: CubeRuntime> {
     class: String,
     instructions: Instructions,
     tensor_cores: TensorCores,
+    offered: Variant,
     arena: RefCell<Arena>,
     /// See [`matrix::codebooks()`].
     codebooks: Words,
@@ -156,7 +157,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         instructions: Instructions,
         tensor_cores: TensorCores,
     ) -> Self {
-        let queue = Queue::new(R::client(&device), lost);
+        let queue = Queue::new(R::client(&device), lost, tag.to_string());
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let codebooks = queue.upload(&matrix::codebooks());
         queue.flush();
@@ -168,6 +169,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             class,
             instructions,
             tensor_cores,
+            offered: Variant::default(),
             arena,
             codebooks,
             projections,
@@ -176,9 +178,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             factors,
             angles,
         };
-        if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
-            kernels.tensor_cores = TensorCores::Off;
-        }
+        kernels.choose_variant();
         kernels
     }
 

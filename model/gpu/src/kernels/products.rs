@@ -42,7 +42,7 @@ const OTHER_BINDINGS: usize = 6;
 #[derive(Clone, Copy)]
 pub(super) struct Instructions {
     language: Language,
-    shuffles: bool,
+    pub(super) shuffles: bool,
 }
 
 impl Instructions {

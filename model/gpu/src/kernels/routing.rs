@@ -3,6 +3,7 @@
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceVector,
+    internal::Variant,
     low_rank::AdaptedRows,
     routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists},
 };
@@ -327,5 +328,21 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
 
     fn counts(&self) -> QueueCounts {
         self.queue.counts()
+    }
+
+    fn offered_variant(&self) -> Variant {
+        self.offered
+    }
+
+    fn variant(&self) -> Variant {
+        self.used_variant()
+    }
+
+    fn set_variant(&mut self, variant: Variant) {
+        self.use_variant(variant);
+    }
+
+    fn release_memory(&self) {
+        self.queue.release_memory();
     }
 }

@@ -1,9 +1,9 @@
-//! Enables integer tensor cores for batches, but only where their results are bit-identical.
+//! Switches the optional instructions. Tensor cores are used only where their results are bit-identical.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use burn_cubecl::CubeRuntime;
-use coel_kernels::Kernels;
+use coel_kernels::{Kernels, internal::Variant};
 use coel_weights::{
     matrix::Matrix,
     packed::Encoding,
@@ -25,17 +25,39 @@ pub enum TensorCores {
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    pub(super) fn has_tensor_cores(&mut self) -> bool {
+    /// Starts with all instructions that the device has, but without tensor cores that fail their self-test.
+    pub(super) fn choose_variant(&mut self) {
+        let tensor_cores = self.tensor_cores == TensorCores::Auto && self.has_tensor_cores();
+        self.offered = Variant { tensor_cores, subgroups: self.instructions.shuffles };
+        // Faulty shuffles must not be blamed on the tensor cores.
+        let is_exact = tensor_cores
+            && [true, false].into_iter().any(|subgroups| {
+                self.use_variant(Variant { tensor_cores, subgroups });
+                catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false)
+            });
+        if !is_exact {
+            self.use_variant(Variant { tensor_cores: false, ..self.offered });
+        }
+    }
+
+    pub(super) fn used_variant(&self) -> Variant {
+        Variant { tensor_cores: self.tensor_cores != TensorCores::Off, subgroups: self.instructions.shuffles }
+    }
+
+    pub(super) fn use_variant(&mut self, Variant { tensor_cores, subgroups }: Variant) {
+        self.tensor_cores = match self.tensor_cores {
+            TensorCores::Emulated => TensorCores::Emulated,
+            _ if tensor_cores && self.offered.tensor_cores => TensorCores::Auto,
+            _ => TensorCores::Off,
+        };
+        self.instructions.shuffles = subgroups && self.offered.subgroups;
+        self.queue.site.uses_subgroups = self.instructions.shuffles;
+    }
+
+    fn has_tensor_cores(&self) -> bool {
         let (b_type, cd_type) = (i8::cube_type(), i32::cube_type());
         let needed = [u8::cube_type(), b_type].map(|a_type| MmaConfig { a_type, b_type, cd_type, m: 16, n: 8, k: 32 });
-        if !needed.iter().all(|instruction| self.queue.client().features().matmul.mma.contains(instruction)) {
-            return false;
-        }
-        let passed = catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false);
-        if !passed {
-            tracing::warn!("the GPU's tensor cores failed their self-test and are disabled; prefill will be slower");
-        }
-        passed
+        needed.iter().all(|instruction| self.queue.client().features().matmul.mma.contains(instruction))
     }
 
     /// Whether a batch on tensor cores is bit-identical to its rows computed one by one, on the regular ALUs.

@@ -5,32 +5,53 @@ use std::{
     time::Duration,
 };
 
-use coel_gpu::hardware::{GpuKind, Unavailable};
+use coel_gpu::{
+    hardware::{GpuKind, Unavailable},
+    internal::TEST_SPEEDUP,
+};
 use coel_kernels::{DynKernels, fault::DeviceFault};
 
 use super::{
     Device, DeviceError,
     choice::{Cause, Machine, Selection, TokenTimes, choose},
-    self_check::{self, SelfCheck},
-    timing,
+    synthetic, timing,
     workload::Workload,
 };
 use crate::serve::{
     drivers::{Memo, cuda_gpus, open_with, probe, retire_this_thread, supports, vulkan_gpus, work_limit},
+    error::EngineError,
     setup::ExecutorKind,
     watchdog::{PROBE_LIMIT, limit, within},
 };
 
-/// For tests: multiplies the measured speed of every GPU, so that `auto` can choose the mock driver.
-const TEST_SPEEDUP: &str = "COEL_TEST_GPU_SPEEDUP";
-
-/// Probes a GPU and runs the self-check on it. The error says why the self-check could not run to its end.
-pub(crate) fn examine(device: Device, executor: ExecutorKind) -> Result<SelfCheck, String> {
-    static KNOWN: Memo<(Device, ExecutorKind), Result<SelfCheck, String>> = Memo::new();
+/// Probes a GPU, and runs the self-check on a small model.
+fn examine(device: Device, executor: ExecutorKind) -> Result<(), String> {
+    static KNOWN: Memo<(Device, ExecutorKind), Result<(), String>> = Memo::new();
     KNOWN.get((device, executor), || {
         supports(executor, device)?;
         probe(device)?;
-        self_check::run(device, executor).map_err(|why| format!("the self-check failed: {why}"))
+        let checked = with_kernels(device, executor, 1, move |kernels| {
+            synthetic::BASIC.check(kernels, device, executor).map_err(|error| match error {
+                EngineError::Device(DeviceError::Missing { missing, .. }) => missing,
+                other => format!("the self-check failed: {other}"),
+            })?;
+            kernels.works().then_some(()).ok_or("the self-check failed: a test matmul differs from the CPU".to_owned())
+        });
+        // Device selection adds its own advice.
+        checked.map_err(|why| {
+            format!("the self-check failed: {}", why.trim_end_matches("; --device cpu works without it"))
+        })?
+    })
+}
+
+/// Runs the self-check on every synthetic model and weight format, to record their verdicts. The error says why it
+/// ended early.
+pub(crate) fn examine_fully(device: Device, executor: ExecutorKind) -> Result<(), String> {
+    synthetic::cases(executor).into_iter().try_for_each(|case| {
+        match with_kernels(device, executor, 1, move |kernels| case.check(kernels, device, executor))? {
+            Ok(()) | Err(EngineError::Device(_)) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
     })
 }
 
@@ -55,7 +76,17 @@ pub(crate) fn with_kernels<T: Send + 'static>(
     })?
 }
 
-struct ThisMachine<'a>(ExecutorKind, Option<&'a Workload>);
+/// A GPU that has failed, and why.
+type Failed = (Device, String);
+
+/// Whether `other` is Vulkan's name for a card like the CUDA device `cuda`.
+fn is_same_card(cuda: Device, other: Device) -> bool {
+    let (Device::Cuda(index), Device::Vulkan(number)) = (cuda, other) else { return false };
+    let [cuda, vulkan] = [cuda_gpus(), vulkan_gpus()].map(Result::unwrap_or_default);
+    cuda.get(index).zip(vulkan.get(number)).is_some_and(|(cuda, it)| cuda.name.starts_with(&format!("{} (", it.name)))
+}
+
+struct ThisMachine<'a>(ExecutorKind, Option<&'a Workload>, &'a [Failed]);
 
 impl Machine for ThisMachine<'_> {
     fn cuda(&self) -> Result<Vec<GpuKind>, Unavailable> {
@@ -67,7 +98,8 @@ impl Machine for ThisMachine<'_> {
     }
 
     fn check(&self, device: Device) -> Result<(), String> {
-        examine(device, self.0)?.verdict().map_err(|why| format!("the self-check failed: {why}"))
+        let failed = self.2.iter().find(|(failed, _)| *failed == device || is_same_card(*failed, device));
+        failed.map_or_else(|| examine(device, self.0), |(_, why)| Err(why.clone()))
     }
 
     fn knows_model(&self) -> bool {
@@ -100,16 +132,28 @@ pub fn select_for(
     executor: ExecutorKind,
     workload: Option<&Workload>,
 ) -> Result<Selection, DeviceError> {
-    static AUTO: Memo<(ExecutorKind, Option<Workload>), Selection> = Memo::new();
-    let machine = ThisMachine(executor, workload);
+    select_except(device, executor, workload, &[])
+}
+
+/// Like [`select_for`]. [`Device::Auto`] skips the `failed` GPUs without touching them.
+pub fn select_except(
+    device: Device,
+    executor: ExecutorKind,
+    workload: Option<&Workload>,
+    failed: &[Failed],
+) -> Result<Selection, DeviceError> {
+    static AUTO: Memo<(ExecutorKind, Option<Workload>, Vec<Failed>), Selection> = Memo::new();
+    let machine = ThisMachine(executor, workload, failed);
     let missing = |missing| DeviceError::Missing { device, missing };
     match device {
         Device::Cpu | Device::Emulated { .. } => Ok(Selection::of(device)),
-        Device::Cuda(_) | Device::Vulkan(_) => machine.check(device).map(|()| Selection::of(device)).map_err(missing),
+        Device::Cuda(_) | Device::Vulkan(_) => {
+            examine(device, executor).map(|()| Selection::of(device)).map_err(missing)
+        }
         Device::Auto => {
             // An invalid timeout setting is an error, instead of a reason to skip the GPU.
             limit(PROBE_LIMIT).map_err(missing)?;
-            Ok(AUTO.get((executor, workload.cloned()), || logged(choose(&machine, executor))))
+            Ok(AUTO.get((executor, workload.cloned(), failed.to_vec()), || logged(choose(&machine, executor))))
         }
     }
 }

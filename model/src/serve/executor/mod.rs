@@ -30,7 +30,7 @@ use coel_weights::{
 };
 
 pub(super) use self::calls::PendingCall;
-use super::{error::EngineError, pace::Work, state::EngineState};
+use super::{error::EngineError, pace::Work, self_check::SelfCheck, state::EngineState};
 use crate::{
     budget::footprint::measured_blocks,
     nn::{
@@ -51,6 +51,7 @@ use crate::{
 };
 
 mod calls;
+mod checks;
 mod export;
 mod layer;
 mod mtp;
@@ -64,6 +65,8 @@ const MEASURED_WIDTH_MAX: usize = 1024;
 pub(crate) struct Executor {
     kernels: Box<dyn DynKernels>,
     state: Arc<EngineState>,
+    /// Set on a GPU.
+    self_check: Option<SelfCheck>,
     trunk: Option<(Trunk, KvCache)>,
     mtp: Option<Mtp>,
     /// Experts in device memory, either resident or cached from disk.
@@ -124,8 +127,10 @@ impl Executor {
     pub(crate) fn new(kernels: Box<dyn DynKernels>, state: Arc<EngineState>) -> Self {
         let options = &state.options;
         let cpu = options.device_expert_bytes.map(|budget| CpuOffload::new(budget, options.threads));
+        let check = |_| SelfCheck::new(state.device, state.setup.executor, options.threads, &state.spec);
         Self {
             kernels,
+            self_check: state.device.gpu().map(check),
             state,
             trunk: None,
             mtp: None,
@@ -248,6 +253,7 @@ impl Executor {
         let mut trunk = self.compute(|Self { kernels, state, .. }| {
             Ok(Trunk::load_range(&**kernels, &state.spec, state.layers(), tensors)?)
         })?;
+        self.check_trunk(&trunk, tensors)?;
         if embedding_on_disk {
             let on_disk = trunk.embed_from_disk()?;
             self.state.meter.update(|stats| stats.embedding_on_disk = on_disk);
@@ -292,6 +298,7 @@ impl Executor {
         let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
         let needs_floats = needs_float_rows(precision, &weights);
         tensors.note_files(&mut self.files);
+        self.check_expert(id, &weights, tensors)?;
         if self.cpu.is_some() {
             self.remove_from_disk(id);
             self.experts.remove(&id);
@@ -321,6 +328,7 @@ impl Executor {
             Some([gate, up, down]) => Gated { gate, up, down },
             None => expert_weights_with_spec(&self.state.spec, id, tensors)?,
         };
+        self.check_expert(id, &weights, tensors)?;
         if self.disk.is_none() {
             let budget = self.state.accounts(|accounts| accounts.disk_cache_bytes);
             let disk = DiskOffload::new(budget, self.state.options.readers);

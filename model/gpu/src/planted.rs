@@ -1,0 +1,147 @@
+//! Faults that tests plant in the tuned kernels, on any runtime.
+//!
+//! `COEL_TEST_GPU_FAULT=[DEVICE=]KIND:KERNEL[:FILE]` describes one. `KIND` is `lost`, `fail`, `nan` or `wrong`. `KERNEL`
+//! is a kernel, a module of [`device`](crate::device), `subgroups` or `*`. With a `FILE`, the fault is active only while
+//! that file exists.
+
+use std::{
+    env,
+    path::PathBuf,
+    sync::{LazyLock, PoisonError, RwLock},
+};
+
+use cubecl::{prelude::*, server::Binding};
+
+use crate::{
+    queue::cubes,
+    watch::{Lost, checked},
+};
+
+const VARIABLE: &str = "COEL_TEST_GPU_FAULT";
+const THREADS: usize = 256;
+/// Clearing this bit lowers half of all floats by 6 to 11 %. An index that is stored as a float stays in range.
+const WRONG_BIT: u32 = 1 << 20;
+
+static FAULT: LazyLock<RwLock<Option<Fault>>> =
+    LazyLock::new(|| RwLock::new(env::var(VARIABLE).ok().filter(|text| !text.is_empty()).and_then(|text| read(&text))));
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Lost,
+    Fail,
+    Nan,
+    Wrong,
+}
+
+#[derive(Clone, Debug)]
+struct Fault {
+    device: Option<String>,
+    kind: Kind,
+    kernel: String,
+    file: Option<PathBuf>,
+}
+
+fn parse(text: &str) -> Option<Fault> {
+    let (device, text) = text.split_once('=').map_or((None, text), |(device, rest)| (Some(device.into()), rest));
+    let mut parts = text.splitn(3, ':');
+    let kind = match parts.next()? {
+        "lost" => Kind::Lost,
+        "fail" => Kind::Fail,
+        "nan" => Kind::Nan,
+        "wrong" => Kind::Wrong,
+        _ => return None,
+    };
+    Some(Fault { device, kind, kernel: parts.next()?.into(), file: parts.next().map(PathBuf::from) })
+}
+
+fn read(text: &str) -> Option<Fault> {
+    let fault = parse(text);
+    match fault {
+        Some(_) => tracing::warn!("{VARIABLE} plants the fault {text}"),
+        None => tracing::warn!("ignoring {VARIABLE}={text}; expected [DEVICE=]lost|fail|nan|wrong:KERNEL[:FILE]"),
+    }
+    fault
+}
+
+fn active() -> Option<Fault> {
+    let fault = FAULT.read().unwrap_or_else(PoisonError::into_inner).clone();
+    fault.filter(|fault| fault.file.as_ref().is_none_or(|file| file.exists()))
+}
+
+/// Replaces the fault of the whole process.
+pub fn plant(fault: Option<&str>) {
+    *FAULT.write().unwrap_or_else(PoisonError::into_inner) = fault.and_then(read);
+}
+
+/// Describes the active fault.
+pub fn planted() -> Option<String> {
+    active().map(|fault| format!("{fault:?}"))
+}
+
+/// The kernels of one engine, as a fault selects them.
+pub(crate) struct Site {
+    pub(crate) device: String,
+    pub(crate) uses_subgroups: bool,
+}
+
+impl Site {
+    /// Applies the active fault to a launch: fails it, loses the device, or returns the damage to its output.
+    pub(crate) fn strike(&self, module: &str, kernel: &str, lost: &Lost) -> Option<Corruption> {
+        let fault = active().filter(|fault| fault.device.as_ref().is_none_or(|device| *device == self.device))?;
+        let shuffles = self.uses_subgroups && kernel == "packed";
+        if !(["*", module, kernel].contains(&fault.kernel.as_str()) || (shuffles && fault.kernel == "subgroups")) {
+            return None;
+        }
+        let (keep, set, floats_only) = match fault.kind {
+            Kind::Lost => {
+                lost.get_or_init(|| "it was reset or removed: a planted fault".into());
+                return None;
+            }
+            Kind::Fail => checked(|| Err(format!("a planted fault in the kernel {kernel}"))),
+            // A plan has no floats, so it is emptied.
+            Kind::Wrong if kernel == "plan" => (0, 0, false),
+            Kind::Wrong => (!WRONG_BIT, 0, true),
+            Kind::Nan => (0, f32::NAN.to_bits(), true),
+        };
+        Some(Corruption { keep, set, floats_only, output: None })
+    }
+}
+
+/// Damage to the output of one launch: the bits of each word to keep and to set.
+pub(crate) struct Corruption {
+    keep: u32,
+    set: u32,
+    floats_only: bool,
+    output: Option<(Binding, usize)>,
+}
+
+impl Corruption {
+    /// Called for each array among a kernel's arguments. The last one is an output.
+    pub(crate) fn aim_at<R: Runtime>(&mut self, array: &ArrayArg<R>) {
+        if let ArrayArg::Handle { handle } = array {
+            self.output = Some((handle.handle.clone(), array.size()));
+        }
+    }
+
+    pub(crate) fn apply<R: Runtime>(self, client: &ComputeClient<R>) {
+        let Self { keep, set, floats_only, output: Some((binding, words)) } = self else { return };
+        let (count, dim) = (cubes(words.div_ceil(THREADS)), CubeDim::new_1d(THREADS as u32));
+        // SAFETY: the binding has `words` words.
+        unsafe {
+            let output = ArrayArg::from_raw_parts_binding(binding, words);
+            corrupt::launch_unchecked::<R>(client, count, dim, output, words as u32, keep, set, floats_only.into());
+        }
+    }
+}
+
+/// Small integers, which later kernels may use as indices, do not look like normal floats.
+#[cube(launch_unchecked)]
+fn corrupt(output: &mut Array<u32>, words: u32, keep: u32, set: u32, floats_only: u32) {
+    let index = ABSOLUTE_POS;
+    if index < words as usize {
+        let exponent = (output[index] >> 23) & 255;
+        if floats_only == 0 || (exponent != 0 && exponent != 255) {
+            output[index] = (output[index] & keep) | set;
+        }
+    }
+}

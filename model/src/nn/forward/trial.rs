@@ -1,0 +1,166 @@
+//! Runs single layers and experts on a device and on the CPU, and compares the results.
+//!
+//! Inputs are random. The CPU starts each block from the device's rows and follows the device's routes, so differences
+//! do not accumulate, and a near-tie in a router changes nothing after it.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use coel_kernels::{
+    DeviceWork, DynKernels, Gated,
+    kv::KvPrecision,
+    low_rank::{LowRank, Term},
+};
+use coel_weights::{
+    config::ModelSpec,
+    layout::layer_tensors,
+    matrix::{DType, Matrix},
+    slices::{GROUP, Precision, Weight},
+    tensors::Tensors,
+};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+pub(crate) use self::score::{Comparison, Findings};
+use self::{layer::LayerTrial, score::tolerance};
+use crate::nn::trunk::{Trunk, needed_tensors};
+
+mod layer;
+mod score;
+
+/// The kernels under test and the reference, in this order.
+pub(crate) type Both<'a> = [&'a mut dyn DynKernels; 2];
+
+fn has_tensor_cores(kernels: &mut dyn DynKernels) -> bool {
+    kernels.routing().is_some_and(|routing| routing.variant().tensor_cores)
+}
+
+/// The name and the rows of a batch for each matmul kernel. A prefill fills one tile and part of the next.
+fn phases(kernels: &mut dyn DynKernels) -> &'static [(&'static str, usize)] {
+    match has_tensor_cores(kernels) {
+        true => &[("prefill", 35), ("small batch", 8), ("decode", 1)],
+        false => &[("prefill", 11), ("decode", 1)],
+    }
+}
+
+fn noise(rng: &mut ChaCha8Rng, count: usize, most: f32) -> Vec<f32> {
+    (0..count).map(|_| most * (2.0 * rng.random::<f32>() - 1.0)).collect()
+}
+
+/// A random matrix that keeps the magnitude of its input.
+fn random_matrix(rng: &mut ChaCha8Rng, rows: usize, cols: usize) -> Matrix {
+    let values = noise(rng, rows * cols, (3.0 / cols as f32).sqrt());
+    let bytes = Vec::from_iter(values.into_iter().flat_map(f32::to_le_bytes));
+    Matrix::new(bytes.into(), DType::F32, rows, cols).expect("whole rows")
+}
+
+/// The stored type and shape of a tensor.
+pub(crate) fn stored_form(tensors: &Tensors, name: &str) -> String {
+    let view = tensors.get(name).map(|view| (view.element, view.refine.is_some(), &view.shape));
+    format!("{view:?} {:?}", tensors.encoding(name))
+}
+
+/// Layers that together have each kind of layer in `range`, with each type of each of its tensors. Layers are of one
+/// kind if their caches, rotary widths, activations and tensor shapes are equal. The last layer is always included.
+pub(crate) fn representatives(spec: &ModelSpec, range: Range<usize>, tensors: &Tensors) -> Vec<usize> {
+    let mut seen = BTreeSet::new();
+    let adds_something = |layer: &usize| {
+        let (listed, before) = (layer_tensors(spec, *layer), seen.len());
+        let shapes = Vec::from_iter(listed.iter().map(|(role, tensor)| (*role, tensor.shape.clone())));
+        let of = &spec.layers()[*layer];
+        let kind = (of.cache, of.rotary().map(|(_, width)| width), format!("{:?}", of.activation), shapes);
+        seen.extend(listed.iter().map(|(role, tensor)| (kind.clone(), *role, stored_form(tensors, &tensor.name))));
+        seen.len() > before
+    };
+    range.rev().filter(adds_something).collect()
+}
+
+/// Compares `layer` of the device's `trunk`, which was loaded from `tensors`, and the output head if that comes next.
+pub(crate) fn layer(both: Both<'_>, trunk: &Trunk, tensors: &Tensors, layer: usize, kv: KvPrecision) -> Findings {
+    let [device, cpu] = both;
+    // A layer ends with the next one's norm. One that depends on earlier layers cannot be the first of a trunk.
+    let end = trunk.range().end.min(layer + 2);
+    let reference = (trunk.range().start..=layer).rev().find_map(|first| {
+        let tensors = tensors.select(needed_tensors(&trunk.spec, first..end).iter().map(|it| it.name.as_str()));
+        let rounds = tensors.is_packed() || tensors.precision() != Precision::Exact || kv == KvPrecision::Q8;
+        Some((Trunk::load_range(cpu, &trunk.spec, first..end, &tensors).ok()?, tolerance(rounds)))
+    });
+    let Some((reference, tolerance)) = reference else { return Findings::default() };
+    Findings::of(&mut |rng, scores| {
+        LayerTrial::run([&mut *device, &mut *cpu], [trunk, &reference], layer, (kv, tolerance), rng, scores)
+    })
+}
+
+/// Compares a routed expert.
+pub(crate) fn expert(mut both: Both<'_>, weights: &Gated<Weight>) -> Findings {
+    let name = |weight: &Weight| weight.encoding().map_or_else(|| weight.precision().to_string(), |it| it.to_string());
+    let mut names = weights.each().map(name).to_vec();
+    names.dedup();
+    let rounds = weights.each().iter().any(|it| it.encoding().is_some() || it.precision() != Precision::Exact);
+    let (experts, width) = (both.each_ref().map(|kernels| kernels.expert(weights.clone())), weights.up.cols());
+    Findings::of(&mut |rng, scores| {
+        phases(both[0]).iter().try_for_each(|(phase, count)| {
+            let (x, rows) = (noise(rng, count * width, 1.0), Vec::from_iter((0..*count as u32).rev()));
+            let outputs = [0, 1].map(|side| {
+                let x = both[side].upload(x.clone(), width);
+                let output = both[side].experts(&x, &[DeviceWork { expert: &experts[side], rows: &rows }]);
+                both[side].download(output)
+            });
+            let case = format!("{} expert, {phase}", names.join("/"));
+            scores.case(case, tolerance(rounds)).compare(*count, &outputs, None)
+        })
+    })
+}
+
+/// Compares a LoRA term on rows of `width` values, since any request may bring an adapter.
+pub(crate) fn adapter(mut both: Both<'_>, width: usize) -> Findings {
+    const RANK: usize = 16;
+    Findings::of(&mut |rng, scores| {
+        let (weight, x) = (Weight::from(random_matrix(rng, GROUP, width)), noise(rng, width, 1.0));
+        let pair = LowRank::new(&noise(rng, RANK * width, 1.0), &noise(rng, RANK * GROUP, 1.0), RANK, 1.0)?;
+        let outputs = both.each_mut().map(|kernels| {
+            let (matrix, x) = (kernels.matrix(weight.clone()), kernels.upload(x.clone(), width));
+            let output = kernels.adapted_linears(&x, &[(&matrix, None)], &[Term::new(0, &pair, 0..1)]).remove(0);
+            kernels.download(output)
+        });
+        scores.case("adapter, decode".into(), tolerance(false)).compare(1, &outputs, None)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use coel_kernels::cpu::{CpuKernels, isa::Isa};
+    use coel_weights::{checkpoint::Checkpoint, layout::Role};
+
+    use super::*;
+
+    const FAMILIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/families");
+
+    #[test]
+    fn the_trials_of_every_family_run_to_their_end() {
+        let [mut device, mut cpu] = [(); 2].map(|()| CpuKernels::new(Isa::best(), 1));
+        for dir in fs::read_dir(FAMILIES).unwrap().map(|entry| entry.unwrap().path()).filter(|dir| dir.is_dir()) {
+            let model = Checkpoint::open(&dir).unwrap();
+            let (spec, tensors) = (model.spec(), model.trunk());
+            let trunk = Trunk::load_with_spec(&device, spec, &tensors).unwrap();
+            for index in representatives(spec, trunk.range(), &tensors) {
+                let found = layer([&mut device, &mut cpu], &trunk, &tensors, index, KvPrecision::F16);
+                assert!(found.is_complete && found.comparisons.iter().all(Comparison::passed), "{dir:?}: {found:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_layer_is_tried_for_another_kind_or_tensor_type() {
+        let open = |name| Checkpoint::open(&Path::new(FAMILIES).join(name)).unwrap();
+        let (mixed, uniform) = (open("qwen3-moe-dense-first"), open("../../fixture"));
+        assert_eq!(representatives(mixed.spec(), 0..2, &mixed.trunk()), [1, 0]);
+        let (spec, all) = (uniform.spec(), uniform.trunk());
+        assert_eq!(representatives(spec, 0..3, &all), [2]);
+        let (_, value) = layer_tensors(spec, 0).into_iter().find(|(role, _)| *role == Role::Value).unwrap();
+        let others = all.select(all.iter().map(|(name, _)| name).filter(|name| *name != value.name));
+        let changed = all.select([value.name.as_str()]).sliced(Precision::Q8).unwrap();
+        assert_eq!(representatives(spec, 0..3, &Tensors::merge([others, changed]).unwrap()), [2, 0]);
+    }
+}

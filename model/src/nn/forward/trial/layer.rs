@@ -1,0 +1,282 @@
+//! The trial of one layer, block by block, through the steps of the ordinary forward pass.
+//!
+//! The prefill has the start of one sequence, and rows far into another. The later phases continue the long one.
+
+use std::ops::Range;
+
+use coel_common::PAGE_TOKENS;
+use coel_kernels::{DeviceExpert, DeviceRows, Gated, kv::KvPrecision};
+use coel_weights::{
+    config::{CacheKind, Experts, ModelSpec},
+    layout::{Role, layer_tensors},
+    slices::{GROUP, Precision, Weight, encode::slice_matrix},
+};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use super::{
+    Both, has_tensor_cores, noise, phases, random_matrix,
+    score::{Case, Scores, tolerance},
+};
+use crate::nn::{
+    batch::{Batch, BatchInput, SequenceChunk},
+    blocks::Stream,
+    forward::{ForwardContext, KvCache},
+    ngrams::history_tokens,
+    outputs::download_all,
+    trunk::Trunk,
+};
+
+/// The rows of the short sequence, which has page 0 and state slot 0.
+const SHORT_ROWS: usize = 3;
+/// The pages that the long sequence writes.
+const WRITTEN_PAGES: Range<u32> = 1..4;
+/// The pages of its context. They repeat in the page table, so a longer context takes no more memory.
+const CONTEXT_PAGES: Range<u32> = 4..15;
+/// The long sequence alternates between the last two.
+const STATE_SLOTS: usize = 3;
+/// The long prefill starts this many rows before a multiple of `CONTEXT_STEP`, where pages and pooled groups end.
+const ROWS_BEFORE: usize = 5;
+const CONTEXT_STEP: usize = 128;
+/// A GPU attends in runs of 256 positions.
+const CONTEXT_MIN: usize = 384;
+const CONTEXT_MAX: usize = 8192;
+/// The residual stream is small, so that it does not hide the output of a block.
+const INPUT_MAX: f32 = 1.0 / 16.0;
+const SHORTLIST: usize = 4;
+
+/// A position at which the windows and indexers of `layers` leave out part of the context, if the model gets that far.
+fn context(spec: &ModelSpec, layers: Range<usize>) -> usize {
+    let reaches = spec.layers()[layers].iter().flat_map(|layer| {
+        [layer.cache.window(), layer.indexer().map(|indexer| indexer.top_k.saturating_mul(indexer.keys.block))]
+    });
+    let reach = reaches.flatten().max().unwrap_or(0).min(CONTEXT_MAX);
+    let wanted = (reach + reach / 4).clamp(CONTEXT_MIN, CONTEXT_MAX).next_multiple_of(CONTEXT_STEP);
+    wanted.min(spec.config().max_position_embeddings).next_multiple_of(PAGE_TOKENS)
+}
+
+/// One batch on one device.
+struct Side<'a> {
+    pass: ForwardContext<'a>,
+    batch: Batch,
+}
+
+/// A stream on the host: the residual, the next block's input, and the gates or else that input again.
+type Values = [Vec<f32>; 3];
+
+impl Side<'_> {
+    fn read(&mut self, Stream { residual, input, gates }: Stream) -> Values {
+        let all = vec![residual, input.clone(), gates.unwrap_or(input)];
+        download_all(self.pass.kernels, all).try_into().expect("three tensors")
+    }
+
+    fn upload(&self, values: &[f32], rows: &mut DeviceRows) {
+        *rows = self.pass.kernels.upload(values.to_vec(), rows.dims()[1]);
+    }
+
+    /// Finishes a routed layer with the `held` experts. A device that routes computes two thirds of them unasked, and
+    /// gets the others as a sum, like experts on a peer.
+    fn finish(&mut self, held: &[Option<&DeviceExpert>]) -> Stream {
+        let Self { pass, batch } = self;
+        let resident = Vec::from_iter(held.iter().zip(0..).map(|(expert, index)| expert.filter(|_| index % 3 != 2)));
+        let launched = pass.launch(batch, &resident);
+        let is_left = |expert| launched.as_ref().is_none_or(|launched| !launched.has(expert));
+        let others = |expert: u16| held.get(usize::from(expert))?.filter(|_| is_left(expert));
+        let mut outputs = pass.run_experts(batch, others, false).outputs(pass.kernels);
+        outputs.launched = launched;
+        pass.finish_layer(batch, &outputs)
+    }
+}
+
+/// One phase of a layer's trial. Its steps return `None` once a value is invalid.
+pub(super) struct LayerTrial<'a> {
+    sides: [Side<'a>; 2],
+    spec: &'a ModelSpec,
+    layer: usize,
+    phase: &'static str,
+    rows: usize,
+    tolerance: f32,
+    /// The residual stream of both sides before the current block.
+    before: [Vec<f32>; 2],
+    rng: &'a mut ChaCha8Rng,
+    scores: &'a mut Scores,
+}
+
+impl LayerTrial<'_> {
+    /// Runs all phases of `layer`, after the mixers of any earlier layers in the CPU's trunk.
+    pub(super) fn run(
+        [device, cpu]: Both<'_>,
+        trunks: [&Trunk; 2],
+        layer: usize,
+        (kv, tolerance): (KvPrecision, f32),
+        rng: &mut ChaCha8Rng,
+        scores: &mut Scores,
+    ) -> Option<()> {
+        let (spec, layers) = (&trunks[0].spec, trunks[1].range().start..layer + 1);
+        let sizes = [CONTEXT_PAGES.end as usize, STATE_SLOTS];
+        let [mut on_device, mut on_cpu] =
+            [&*device, &*cpu].map(|it| KvCache::with_context(it, spec, layers.clone(), sizes, kv, rng.clone()));
+        let mut past = context(spec, layers.clone()) - ROWS_BEFORE;
+        let pages = Vec::from_iter(CONTEXT_PAGES.cycle().take(past / PAGE_TOKENS).chain(WRITTEN_PAGES));
+        for (&(phase, rows), step) in phases(device).iter().zip(0..) {
+            let short = if step == 0 { SHORT_ROWS } else { 0 };
+            let long = (rows - short, past, pages.clone(), [1 + step % 2, 2 - step % 2]);
+            let sequences = [(short, 0, vec![0], [0, 0]), long].into_iter().filter(|(rows, ..)| *rows > 0);
+            let sequences = sequences.map(|(rows, past, pages, slots)| {
+                let tokens = (0..rows).map(|_| rng.random_range(0..spec.config().vocab_size as u32)).collect();
+                (SequenceChunk { tokens, past, pages, wanted: 0 }, vec![slots.to_vec()])
+            });
+            let (chunks, windows): (Vec<_>, Vec<_>) = sequences.unzip();
+            let hidden = noise(rng, rows * spec.residual_width(), INPUT_MAX);
+            let passes = [
+                ForwardContext { kernels: device, trunk: trunks[0], cache: &mut on_device, gate_bias: None },
+                ForwardContext { kernels: cpu, trunk: trunks[1], cache: &mut on_cpu, gate_bias: None },
+            ];
+            let [first, second] = passes.map(|mut pass| {
+                let (chunks, windows, hidden) = (chunks.clone(), windows.clone(), Some(hidden.clone()));
+                let history = chunks.iter().map(|chunk| vec![0; history_tokens(spec).min(chunk.past)]).collect();
+                let (adapters, images, gates) = Default::default();
+                let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
+                Some(Side { batch: pass.enter_checked(input).ok()?, pass })
+            });
+            let (sides, before) = ([first?, second?], Default::default());
+            let mut trial = LayerTrial { sides, spec, layer, phase, rows, tolerance, before, rng, scores };
+            trial.mixer(layers.clone(), &hidden)?;
+            trial.feed_forward()?;
+            if layers.end == spec.layers().len() {
+                trial.head()?;
+            }
+            past += rows - short;
+        }
+        Some(())
+    }
+
+    fn case(&mut self, block: &str, tolerance: f32) -> &mut Case {
+        self.scores.case(format!("layer {} {block}, {}", self.layer, self.phase), tolerance)
+    }
+
+    /// Compares the streams after a block, and returns the device's values.
+    fn compare(&mut self, block: &str, tolerance: f32, chooses: bool, streams: &[Stream; 2]) -> Option<Values> {
+        let [found, expected] = [0, 1].map(|side| self.sides[side].read(streams[side].clone()));
+        let [residuals, inputs, gates] = [0, 1, 2].map(|part| [found[part].clone(), expected[part].clone()]);
+        let (before, rows) = (std::mem::replace(&mut self.before, residuals.clone()), self.rows);
+        let case = self.case(block, tolerance).choosing(chooses);
+        case.compare(rows, &residuals, Some(&before))?;
+        case.compare(rows, &inputs, None)?;
+        case.compare(rows, &gates, None)?;
+        Some(found)
+    }
+
+    /// Like [`compare`](Self::compare). Both sides then continue from the device's stream.
+    fn advance(&mut self, block: &str, tolerance: f32, chooses: bool, streams: [Stream; 2]) -> Option<()> {
+        let [residual, input, gates] = self.compare(block, tolerance, chooses, &streams)?;
+        let ([device, cpu], [found, mut copy]) = (&mut self.sides, streams);
+        cpu.upload(&residual, &mut copy.residual);
+        cpu.upload(&input, &mut copy.input);
+        copy.gates.iter_mut().for_each(|rows| cpu.upload(&gates, rows));
+        (device.batch.stream, cpu.batch.stream, self.before[1]) = (found, copy, residual);
+        Some(())
+    }
+
+    fn mixer(&mut self, layers: Range<usize>, hidden: &[f32]) -> Option<()> {
+        let streams = [0, 1].map(|side| {
+            let Side { pass, batch } = &mut self.sides[side];
+            for layer in layers.clone() {
+                (batch.layer, batch.stream) = (layer, pass.trunk.blocks.enter(pass.kernels, layer, hidden.to_vec()));
+                self.before[side] = pass.kernels.download(batch.stream.residual.clone());
+                batch.stream = pass.mix_sequences(batch);
+            }
+            batch.stream.clone()
+        });
+        let block = match self.spec.layers()[self.layer].cache {
+            CacheKind::Full | CacheKind::Window(_) | CacheKind::Latent => "attention",
+            CacheKind::Recurrent => "recurrence",
+            _ => "input",
+        };
+        let chooses = self.spec.layers()[layers].iter().any(|layer| layer.indexer().is_some());
+        self.advance(block, self.tolerance, chooses, streams)
+    }
+
+    fn feed_forward(&mut self) -> Option<()> {
+        let Some(experts) = self.spec.layers()[self.layer].experts() else {
+            let streams = self.sides.each_mut().map(|Side { pass, batch }| pass.feed_forward(batch, None));
+            return self.advance("feed-forward", self.tolerance, false, streams);
+        };
+        self.router(experts)?;
+        if experts.shared_width.is_some() {
+            let streams = self.sides.each_mut().map(|side| side.finish(&[]));
+            self.compare("shared expert", self.tolerance, false, &streams)?;
+        }
+        let weights = [(); 2].map(|()| self.stand_in());
+        let streams = self.sides.each_mut().map(|side| {
+            let loaded = weights.clone().map(|weights| side.pass.kernels.expert(weights));
+            side.finish(&Vec::from_iter(loaded.iter().map(Some).cycle().take(experts.count)))
+        });
+        let rounds = weights[0].up.precision() != Precision::Exact;
+        self.advance("expert sum", self.tolerance.max(tolerance(rounds)), false, streams)
+    }
+
+    fn router(&mut self, experts: &Experts) -> Option<()> {
+        let (layer, rows) = (self.layer, self.rows);
+        let logits = self.sides.each_mut().map(|Side { pass, batch }| {
+            let logits = pass.trunk.blocks.scores(pass.kernels, layer, &batch.stream);
+            pass.kernels.download(logits)
+        });
+        self.case("router", self.tolerance).compare(rows, &logits, None)?;
+        for Side { pass, batch } in &mut self.sides {
+            pass.route(batch, experts);
+            pass.read_routes(batch, None);
+        }
+        let [device, cpu] = &mut self.sides;
+        let (selector, routes) = (cpu.pass.trunk.selector(layer), device.batch.routes.clone());
+        let (fixed, top_k) = (selector.experts_of(cpu.batch.tokens()), experts.router.top_k);
+        cpu.batch.routes.clone_from(&routes);
+        let case = self.case("routes", tolerance(false)).choosing(experts.router.groups.is_some());
+        logits[0].chunks_exact(experts.count).enumerate().try_for_each(|(row, logits)| {
+            case.routes(selector, logits, fixed.as_ref().map(|all| &all[row * top_k..][..top_k]), &routes[row])
+        })
+    }
+
+    /// A narrow random expert. The real ones are loaded after the trunk, if at all, and have a trial of their own.
+    fn stand_in(&mut self) -> Gated<Weight> {
+        let Side { pass, batch } = &mut self.sides[0];
+        // Tensor cores have their own work plan, and take only quantized weights.
+        let (width, is_sliced) = (batch.stream.input.dims()[1], has_tensor_cores(pass.kernels));
+        let mut weight = |rows, cols| {
+            let matrix = random_matrix(self.rng, rows, cols);
+            let sliced = (is_sliced && rows > 0).then(|| slice_matrix(&matrix, Precision::Q8)?.ok()).flatten();
+            sliced.map_or(matrix.into(), Weight::Sliced)
+        };
+        // A shared expert is launched with the routed ones, so they must have its form.
+        let has = |role| layer_tensors(self.spec, self.layer).iter().any(|(listed, _)| *listed == role);
+        let (spec, is_ungated) = (&self.spec.layers()[self.layer], has(Role::Up) && !has(Role::Gate));
+        let activation = if has(Role::Down) { spec.activation } else { Default::default() };
+        let gate = weight(if is_ungated { 0 } else { GROUP }, width).with_activation(activation);
+        Gated { gate, up: weight(GROUP, width), down: weight(width, GROUP) }
+    }
+
+    fn head(&mut self) -> Option<()> {
+        // The head is large. A quarter of the rows still selects the phase's matmul kernel.
+        let rows = self.rows.div_ceil(4);
+        let logits = self.sides.each_mut().map(|Side { pass, batch }| {
+            let input = pass.kernels.select(&batch.stream.input, &[(self.rows - rows, rows)]);
+            pass.trunk.blocks.logits(pass.kernels, &input)
+        });
+        let values = [0, 1].map(|side| self.sides[side].pass.kernels.download(logits[side].clone()));
+        self.scores.case(format!("output head, {}", self.phase), self.tolerance).compare(rows, &values, None)?;
+        let Some(routing) = self.sides[0].pass.kernels.routing() else { return Some(()) };
+        let shortlists = routing.shortlist(&logits[0], SHORTLIST)?;
+        let words = routing.read(&[&shortlists.words])().remove(0);
+        let case = self.scores.case(format!("shortlist, {}", self.phase), tolerance(false));
+        let best = |logits: &[f32]| {
+            let mut sorted = logits.to_vec();
+            sorted.sort_unstable_by(|a, b| b.total_cmp(a));
+            sorted.into_iter().take(SHORTLIST)
+        };
+        let all = values[0].chunks_exact(self.spec.config().vocab_size);
+        shortlists.rows(&words).zip(all).try_for_each(|((tokens, listed), all)| {
+            let of_tokens = tokens.iter().filter_map(|token| all.get(*token as usize).copied());
+            case.compare(1, &[best(&listed).chain(listed).collect(), best(all).chain(of_tokens).collect()], None)
+        })
+    }
+}

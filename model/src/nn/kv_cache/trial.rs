@@ -1,0 +1,54 @@
+//! A small cache that already holds a context, so that a trial need not compute one.
+
+use std::ops::Range;
+
+use coel_common::PAGE_TOKENS;
+use coel_kernels::{DynKernels, kv::KvPrecision};
+use coel_weights::config::ModelSpec;
+use half::f16;
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use super::{CachePlan, Group, KvCache};
+
+impl KvCache {
+    /// A cache of `pages` with random rows, and of zeroed state `slots`. All layers use the full page table.
+    ///
+    /// An executor lays out a page alike on the CPU and on a GPU, so equal seeds give both the same context.
+    pub(crate) fn with_context(
+        kernels: &dyn DynKernels,
+        spec: &ModelSpec,
+        layers: Range<usize>,
+        [pages, slots]: [usize; 2],
+        precision: KvPrecision,
+        mut rng: ChaCha8Rng,
+    ) -> Self {
+        let plan = CachePlan { first_layer: layers.start, ..CachePlan::empty(pages, PAGE_TOKENS, slots) };
+        let mut cache = Self::with_plan(kernels, plan.with_layers(&spec.layers()[layers], precision, false));
+        for &(index, slot) in cache.plan.slots.iter().flatten() {
+            let mut group = cache.plan.groups[index];
+            let mut bytes = vec![0; group.bytes() as usize / *group.layers()];
+            let count = match group {
+                Group::KeysAndValues(_, shape) | Group::Latent(_, shape) | Group::Side(_, shape, _) => {
+                    bytes.as_chunks_mut().0.fill_with(|| word(shape.precision, &mut rng).to_le_bytes());
+                    shape.pages
+                }
+                Group::Recurrent(shape) => shape.slots,
+            };
+            kernels.import_pages(&mut cache.memory[index], slot, &Vec::from_iter(0..count as u32), &bytes);
+        }
+        cache
+    }
+}
+
+/// Four bytes of a stored row whose values are within -1..1.
+fn word(precision: KvPrecision, rng: &mut ChaCha8Rng) -> u32 {
+    let mut value = || 2.0 * rng.random::<f32>() - 1.0;
+    let half = |value| u32::from(f16::from_f32(value).to_bits());
+    match precision {
+        KvPrecision::F32 => value().to_bits(),
+        KvPrecision::F16 => half(value()) << 16 | half(value()),
+        // Valid both as a row's scale and as four levels.
+        KvPrecision::Q8 => (value() / 127.0).to_bits(),
+    }
+}

@@ -1,0 +1,127 @@
+//! The verdicts of the self-check, cached in memory and in the user's cache folder.
+//!
+//! Each combination of device, driver and build has a folder, with a file for each verdict. A file that cannot be read
+//! or written only makes the check run again.
+
+use std::{
+    env, fs, io,
+    path::{Path, PathBuf},
+    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use blake3::Hash;
+use coel_kernels::internal::Variant;
+use coel_os::{folders, machine};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    nn::forward::trial::Comparison,
+    serve::{device_name::Device, drivers::probe},
+};
+
+/// The age at which other folders are deleted, since each update leaves one behind.
+const KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 3600);
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The outcome of the self-check on a model's trunk, or on one format of its experts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Verdict {
+    pub model: String,
+    pub is_usable: bool,
+    /// Why the device is unusable, or which instructions it goes without. Empty if there was no fault.
+    pub text: String,
+    pub(crate) variant: Variant,
+    /// Whether another run would give the same verdict.
+    pub(crate) is_final: bool,
+    /// Whether the CPU computed non-finite values.
+    pub(crate) has_invalid_weights: bool,
+    pub(crate) comparisons: Vec<Comparison>,
+}
+
+/// The verdicts that this process has reached, oldest first, by store and key.
+fn reached() -> MutexGuard<'static, Vec<([Hash; 2], Verdict)>> {
+    static REACHED: Mutex<Vec<([Hash; 2], Verdict)>> = Mutex::new(Vec::new());
+    REACHED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The size and time of the executable. Unlike the version, they change with every build.
+static BUILD: LazyLock<Option<(u64, SystemTime)>> = LazyLock::new(|| {
+    let file = env::current_exe().and_then(fs::metadata).ok()?;
+    Some((file.len(), file.modified().ok()?))
+});
+
+/// The verdicts on one device, with its present driver and this build.
+pub(crate) struct Store {
+    id: Hash,
+    folder: Option<PathBuf>,
+}
+
+impl Store {
+    pub(crate) fn of(device: Device) -> Self {
+        let gpu = probe(device).map(|gpu| (gpu.name, gpu.driver));
+        let compiler = matches!(device, Device::Cuda(_)).then(coel_gpu::cuda::compiler);
+        // Metal's version is that of the system.
+        let driver = (gpu, compiler, machine::system_name(), coel_gpu::internal::planted());
+        let id = blake3::hash(format!("{device} {driver:?} {} {:?}", env!("CARGO_PKG_VERSION"), *BUILD).as_bytes());
+        let folder = BUILD.and(folders::cache()).map(|root| root.join("coel/checks").join(&id.to_hex()[..32]));
+        Self { id, folder }
+    }
+
+    fn file(&self, key: Hash) -> Option<PathBuf> {
+        Some(self.folder.as_ref()?.join(format!("{}.json", &key.to_hex()[..32])))
+    }
+
+    pub(super) fn get(&self, key: Hash) -> Option<Verdict> {
+        // A failure counts only while its file exists, so that a running node notices when it is forgotten.
+        let known = reached().iter().find(|(of, it)| *of == [self.id, key] && it.is_usable).map(|(_, it)| it.clone());
+        known.or_else(|| read(&self.file(key)?))
+    }
+
+    pub(super) fn put(&self, key: Hash, verdict: &Verdict) {
+        if let Some(Err(error)) = self.folder.as_ref().zip(self.file(key)).map(|(at, file)| write(at, &file, verdict)) {
+            tracing::debug!(%error, "cannot cache the verdict of the self-check");
+        }
+        let mut reached = reached();
+        reached.retain(|(of, _)| *of != [self.id, key]);
+        reached.push(([self.id, key], verdict.clone()));
+    }
+
+    /// The verdicts of the checks that this process has run.
+    pub(crate) fn fresh(&self) -> Vec<Verdict> {
+        reached().iter().filter(|([of, _], _)| *of == self.id).map(|(_, verdict)| verdict.clone()).collect()
+    }
+
+    /// Deletes the verdicts on disk, so that later processes run the checks again.
+    pub(crate) fn forget(&self) {
+        self.folder.iter().for_each(|folder| _ = fs::remove_dir_all(folder));
+    }
+}
+
+/// The cached verdicts in which `device` failed, or needed simpler kernels.
+pub fn recorded_verdicts(device: Device) -> Vec<Verdict> {
+    let files = Store::of(device).folder.into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let mut faults = Vec::from_iter(files.filter_map(|file| read(&file.path())).filter(|it| !it.text.is_empty()));
+    faults.sort_by(|a, b| (&a.model, &a.text).cmp(&(&b.model, &b.text)));
+    faults.dedup_by(|a, b| (&a.model, &a.text) == (&b.model, &b.text));
+    faults
+}
+
+fn read(file: &Path) -> Option<Verdict> {
+    fs::metadata(file).ok().filter(|it| it.is_file() && it.len() <= FILE_BYTES_MAX)?;
+    serde_json::from_slice(&fs::read(file).ok()?).ok()
+}
+
+/// A partly written file is not valid JSON, so the write need not be atomic.
+fn write(folder: &Path, file: &Path, verdict: &Verdict) -> io::Result<()> {
+    if !folder.exists() {
+        for other in folder.parent().into_iter().flat_map(fs::read_dir).flatten().flatten() {
+            let age = other.metadata().ok().and_then(|it| it.modified().ok()?.elapsed().ok());
+            if age.is_some_and(|age| age > KEPT_FOR) {
+                _ = fs::remove_dir_all(other.path());
+            }
+        }
+        fs::create_dir_all(folder)?;
+    }
+    fs::write(file, serde_json::to_vec(verdict)?)
+}

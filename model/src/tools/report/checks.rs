@@ -1,0 +1,85 @@
+//! The self-checks of a report: those of the measured model, and those of all synthetic models and block types.
+
+use serde::Serialize;
+
+use crate::{
+    nn::forward::trial::Comparison,
+    serve::{
+        device::{Device, probe},
+        drivers,
+        self_check::verdicts::Store,
+        setup::ExecutorKind,
+    },
+};
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Checks {
+    self_check: Vec<Checked>,
+    faults: Vec<Fault>,
+}
+
+#[derive(Debug, Serialize)]
+struct Checked {
+    device: String,
+    model: String,
+    #[serde(flatten)]
+    comparison: Comparison,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+struct Fault {
+    device: String,
+    model: String,
+    /// Whether simpler kernels passed.
+    usable: bool,
+    reason: String,
+}
+
+/// Deletes the cached verdicts on the GPUs that `asked` may select.
+pub(super) fn forget(asked: Device) {
+    let all = if asked == Device::Auto { drivers::gpus() } else { Vec::new() };
+    let gpus = all.into_iter().map(|(device, _)| device).chain(asked.gpu().map(|_| asked));
+    gpus.for_each(|device| Store::of(device).forget());
+}
+
+impl Checks {
+    /// Completes the checks of the `tried` devices, and collects their results.
+    pub(super) fn run(tried: Vec<Device>, executor: ExecutorKind) -> Self {
+        let mut checks = Self::default();
+        // A GPU without any verdict cannot be opened, or hangs.
+        for gpu in tried.into_iter().filter(|device| device.gpu().is_some() && !Store::of(*device).fresh().is_empty()) {
+            let (ended, device) = (probe::examine_fully(gpu, executor), || gpu.to_string());
+            for verdict in Store::of(gpu).fresh() {
+                let checked = |comparison| Checked { device: device(), model: verdict.model.clone(), comparison };
+                checks.self_check.extend(verdict.comparisons.into_iter().map(checked));
+                let fault =
+                    Fault { device: device(), model: verdict.model, usable: verdict.is_usable, reason: verdict.text };
+                if !fault.reason.is_empty() && !checks.faults.contains(&fault) {
+                    checks.faults.push(fault);
+                }
+            }
+            let fault =
+                |reason| Fault { device: device(), model: "the remaining checks".into(), usable: false, reason };
+            checks.faults.extend(ended.err().map(fault));
+        }
+        checks
+    }
+
+    /// A line for each model, with the comparison that is closest to failing, and a line for each fault.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let models = self.self_check.chunk_by(|a, b| (&a.device, &a.model) == (&b.device, &b.model));
+        let models = models.filter_map(|all| {
+            let share = |it: &Checked| it.comparison.error / it.comparison.tolerance;
+            let passed = Vec::from_iter(all.iter().filter(|it| it.comparison.passed()));
+            let Checked { device, model, comparison } = passed.iter().max_by(|a, b| share(a).total_cmp(&share(b)))?;
+            let (Comparison { case, error, tolerance }, passed, all) = (comparison, passed.len(), all.len());
+            Some(format!("{passed} of {all} passed on {device}: {model}; closest: {case}, error {error:.1e}, tolerance {tolerance:.0e}"))
+        });
+        let faults = self.faults.iter().map(|Fault { device, model, usable, reason }| match usable {
+            true => format!("{device} runs {model} {reason}"),
+            false => format!("FAILED on {device}: {model}: {reason}"),
+        });
+        let lines = Vec::from_iter(models.chain(faults));
+        if lines.is_empty() { vec!["no GPU completed it".into()] } else { lines }
+    }
+}

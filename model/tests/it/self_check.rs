@@ -1,0 +1,213 @@
+//! Plants faults in a GPU's kernels, and expects the self-check to find them while a model loads.
+
+use std::{
+    collections::BTreeSet,
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use coel_gpu::internal::{TEST_SPEEDUP, plant};
+use coel_model::{
+    internal::{recorded_verdicts, simpler_kernels},
+    kernels::kv::KvPrecision,
+    nn::batch::Want,
+    serve::{
+        device::Device,
+        engine::{Engine, EngineOptions, block_on},
+        setup::{EngineSetup, ExecutorKind},
+    },
+    tools::{
+        generate::{LocalModel, LocalOptions},
+        report::DeviceReport,
+    },
+    weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision},
+};
+
+use crate::{
+    gpu::{device, gpu},
+    whole,
+};
+
+/// Set in a child process to its number.
+const CHILD: &str = "COEL_TEST_SELF_CHECK_CHILD";
+const MXFP4: &str = "quantized/gpt-oss-mxfp4";
+
+/// A fault affects the whole process, so `test` runs in `count` consecutive children, which share their verdicts.
+/// Returns the number of this child, or `None` in the parent.
+fn child(test: &str, count: usize) -> Option<usize> {
+    if let Ok(number) = env::var(CHILD) {
+        // Select the device while it is healthy, so that only the check of a model can find a fault.
+        device().resolve().unwrap();
+        return number.parse().ok();
+    }
+    gpu()?;
+    let cache = tempfile::tempdir().unwrap();
+    for number in 0..count {
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.args(["--exact", &format!("self_check::{test}"), "--include-ignored", "--nocapture"]);
+        // Mesa keeps its compiled shaders where they were.
+        let shaders = env::var_os("MESA_SHADER_CACHE_DIR").map(PathBuf::from).or_else(coel_os::folders::cache);
+        child.env("XDG_CACHE_HOME", cache.path()).envs(shaders.map(|folder| ("MESA_SHADER_CACHE_DIR", folder)));
+        let output = child.env(CHILD, number.to_string()).env(TEST_SPEEDUP, "1e9").output().unwrap();
+        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        println!("{stdout}{stderr}");
+        assert!(output.status.success() && stdout.contains("1 passed"));
+    }
+    None
+}
+
+fn path(model: impl AsRef<Path>) -> PathBuf {
+    whole::fixture().join("../tests").join(model)
+}
+
+fn options() -> LocalOptions {
+    LocalOptions { device: device(), kv: KvPrecision::F16, kv_tokens: Some(64), threads: 1, ..LocalOptions::default() }
+}
+
+fn open(model: impl AsRef<Path>, options: &LocalOptions) -> Result<Engine, String> {
+    LocalModel::open_with(&path(model), options).map(|model| model.engine).map_err(|error| error.to_string())
+}
+
+fn logits(engine: &Engine) -> Vec<f32> {
+    block_on(engine.open_session(12).unwrap().advance(&Vec::from_iter(5..17), Want::Last)).unwrap().logits
+}
+
+/// Loads an MXFP4 expert under `fault` into an engine without layers. Returns its note about simpler kernels.
+fn load_expert(fault: Option<&str>) -> Result<Option<String>, String> {
+    let (model, id) = (Checkpoint::open(&path(MXFP4)).unwrap(), ExpertId { layer: 1, index: 2 });
+    let (options, setup) = (EngineOptions::default(), EngineSetup::default().without_layers());
+    plant(None);
+    let engine = Engine::start_with(device(), model.spec().clone(), options, setup).unwrap();
+    plant(fault);
+    let loaded = block_on(engine.load_expert_tensors(id, model.expert(id)));
+    assert_eq!(engine.held().len(), usize::from(loaded.is_ok()));
+    loaded.map(|()| simpler_kernels(&engine)).map_err(|error| error.to_string())
+}
+
+#[test]
+fn each_kind_of_fault_is_found_and_only_wrong_results_are_cached() {
+    let Some(run) = child("each_kind_of_fault_is_found_and_only_wrong_results_are_cached", 2) else { return };
+    let offered = gpu().unwrap().routing().unwrap().offered_variant();
+    for (fault, lacks, has) in [
+        ("wrong:subgroups", "without subgroups, because MXFP4 expert", offered.subgroups),
+        ("wrong:mma", "without tensor cores, because MXFP4 expert, prefill", offered.tensor_cores),
+    ] {
+        let note = load_expert(Some(fault)).unwrap();
+        assert_eq!(note.as_ref().map(|note| note.starts_with(lacks)), has.then_some(true), "{note:?}");
+    }
+    assert_eq!((load_expert(None), recorded_verdicts(device())), (Ok(None), Vec::new()));
+    for (fault, words, is_cached) in [
+        ("wrong:packed", "differs from the CPU", true),
+        ("nan:packed", "invalid values", true),
+        ("fail:packed", "a planted fault in the kernel packed", false),
+        ("lost:packed", "reset or removed", false),
+    ] {
+        let error = load_expert(Some(fault)).unwrap_err();
+        assert!(error.starts_with(&format!("{} cannot be used: the self-check failed: ", device())), "{error}");
+        assert!(error.contains(words) && error.contains("is cached") == (is_cached && run == 1), "{error}");
+        let recorded = recorded_verdicts(device());
+        assert!(matches!(&recorded[..], [only] if !only.is_usable && only.text.contains(words)), "{recorded:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn a_model_runs_on_simpler_kernels_or_else_on_the_cpu() {
+    let Some(_) = child("a_model_runs_on_simpler_kernels_or_else_on_the_cpu", 1) else { return };
+    let launches = |engine: &Engine| engine.activity().device.launches;
+    let [checked, cached] = [(); 2].map(|()| open(MXFP4, &options()).unwrap());
+    let expected = logits(&checked);
+    assert!(logits(&cached) == expected && launches(&cached) < launches(&checked));
+    // A second load takes the variant from the cache.
+    for fault in ["wrong:subgroups", "wrong:subgroups", "fail:subgroups", "nan:mma"] {
+        plant(Some(fault));
+        assert!(logits(&open(MXFP4, &options()).unwrap()) == expected, "{fault}");
+    }
+    plant(Some("wrong:packed"));
+    let auto = LocalOptions { device: Device::Auto, ..options() };
+    assert_eq!(open(MXFP4, &auto).unwrap().device(), Device::Cpu);
+    assert_eq!(open("families/gpt-oss", &auto).unwrap().device(), device());
+    assert!(open(MXFP4, &options()).is_err());
+}
+
+/// Models, and the kernels that are broken under each in turn.
+const KERNELS: &[(&str, &str)] = &[
+    ("families/mixtral", "copy join select exact rms_norm add_norm append run combine activate"),
+    ("families/mixtral", "route plan mix shortlist add_term"),
+    (MXFP4, "packed quantize"),
+    ("../fixture", "sliced"),
+    ("families/deepseek-v3", "append_latent columns"),
+    ("families/qwen3_5", "convolve delta_rule gated_norm apply"),
+    ("families/qwen4-exp", "ngram_gate add_convolution read_streams write_streams"),
+    ("families/deepseek-v4", "rotate_heads store_rows pool_groups score_groups top_groups stream_gates"),
+];
+
+#[test]
+fn a_fault_is_planted_in_every_kernel() {
+    let files = fs::read_dir(path("../gpu/src/device")).unwrap();
+    let text: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let declared = text.split("#[cube(launch").skip(1).flat_map(|rest| rest.split_once("fn ")?.1.split('(').next());
+    // The kernels for tensor cores have a fallback, and are tested with it. burn's are tested in tests/cuda.
+    let planted = KERNELS.iter().flat_map(|(_, kernels)| kernels.split(' ')).chain(["mma", "packed_mma", "tiled"]);
+    assert_eq!(BTreeSet::from_iter(planted), BTreeSet::from_iter(declared));
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn finite_but_wrong_values_are_found_in_every_kernel() {
+    let Some(_) = child("finite_but_wrong_values_are_found_in_every_kernel", 1) else { return };
+    let mut missed = Vec::new();
+    for (name, kernels) in KERNELS {
+        let model = Checkpoint::open(&path(name)).unwrap();
+        for kernel in kernels.split(' ') {
+            plant(None);
+            let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
+            let engine = Engine::start_with_spec(device(), model.spec().clone(), options).unwrap();
+            plant(Some(&format!("wrong:{kernel}")));
+            let loaded = match kernel {
+                "sliced" => block_on(engine.load_trunk_tensors(model.trunk().sliced(Precision::Q4).unwrap())),
+                _ => block_on(engine.load_checkpoint(&model)),
+            };
+            let error = loaded.err().map(|error| error.to_string()).unwrap_or_default();
+            println!("{kernel}: {error}");
+            missed.extend(
+                (!error.contains("differs from the CPU") && !error.contains("invalid values")).then_some(kernel),
+            );
+            block_on(engine.shut_down());
+        }
+    }
+    assert_eq!(missed, [""; 0]);
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn every_family_passes_in_each_format() {
+    if gpu().is_none() {
+        return;
+    }
+    let files = ["gguf", "quantized"].into_iter().flat_map(|folder| fs::read_dir(path(folder)).unwrap());
+    let models = BTreeSet::from_iter(files.map(|file| file.unwrap().path()).filter(|it| !it.ends_with("README.md")));
+    for (model, kv) in models.iter().zip(KvPrecision::ALL.into_iter().cycle()) {
+        let note = open(model, &LocalOptions { kv, ..options() }).map(|engine| simpler_kernels(&engine));
+        assert_eq!(note, Ok(None), "{}, {kv}", model.display());
+    }
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn a_report_says_what_works_and_what_does_not() {
+    let Some(_) = child("a_report_says_what_works_and_what_does_not", 1) else { return };
+    plant(Some("wrong:append_latent"));
+    let start = |_, _| open("families/deepseek-v3", &options());
+    let report = DeviceReport::measure("1", device(), ExecutorKind::Tuned, 1, "a model", start);
+    println!("{report}");
+    assert!(report.error().unwrap().contains("the self-check failed"));
+    assert_eq!(report.to_string().matches("FAILED").count(), 2);
+    let json = serde_json::to_value(&report).unwrap();
+    assert_eq!(json["faults"][1]["model"], "a test model (latent attention)");
+    for case in ["MXFP4 expert, prefill", "IQ2_XXS expert, decode", "layer 0 recurrence, decode"] {
+        let found = json["self_check"].as_array().unwrap().iter().find(|checked| checked["case"] == case).expect(case);
+        assert!(found["error"].as_f64().unwrap() <= found["tolerance"].as_f64().unwrap());
+    }
+}
