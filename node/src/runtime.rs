@@ -39,7 +39,8 @@ pub use crate::compat::in_runtime::*;
 use crate::config::{Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
-use crate::deployment::hosting::budget::{self, Request};
+use crate::deployment::hosting::broker::Devices;
+use crate::deployment::hosting::budget::Request;
 use crate::deployment::hosting::{Broker, preload, repair};
 use crate::deployment::{purge, served};
 use crate::import::background::Background;
@@ -198,13 +199,14 @@ pub(crate) async fn run_until(
     drop_ballast(&data);
     let (request, devices) = (Request::of(&config), config.devices().to_vec());
     let devices = match config.store_only {
-        true => vec![config.limits],
+        true => Devices { limits: vec![config.limits], ..Devices::default() },
         false => tokio::select! {
-            limits = run_blocking(move || limits_on_devices(request, &devices)) => limits?,
+            devices = run_blocking(move || select_devices(request, &devices)) => devices?,
             () = signals.received() => return Ok(()),
         },
     };
-    let limits = devices.iter().copied().reduce(budget::sum).unwrap_or(config.limits);
+    let mut broker = Broker::with(devices);
+    let limits = broker.limits();
     match (&origin, has_mesh(&data)) {
         (Origin::New, true) => return Err(RunError::HasMesh(data)),
         (Origin::Existing, false) => return Err(RunError::NoMesh(data)),
@@ -233,7 +235,7 @@ pub(crate) async fn run_until(
     let (mut origin, mut kept) = (origin, None);
     while let Ended::Restart { api, blobs } = run_once(
         config.clone(),
-        Broker::new(devices.clone()),
+        broker.clone(),
         identity.clone(),
         origin,
         (kept, cache.clone()),
@@ -244,23 +246,23 @@ pub(crate) async fn run_until(
     {
         // Restart on the same port, so that clients can reconnect.
         config.api = api;
-        (origin, kept) = (Origin::Existing, Some(blobs));
+        (origin, kept, broker) = (Origin::Existing, Some(blobs), Broker::with(broker.devices()));
     }
     Ok(())
 }
 
-/// The limits of each of `devices`.
-fn limits_on_devices(request: Request, devices: &[Device]) -> Result<Vec<Limits>, RunError> {
-    devices.iter().map(|device| limits_on_device(request.on(*device))).collect()
-}
-
-/// Selects and checks the device, which takes seconds on a GPU, and derives the limits from its free memory.
-fn limits_on_device(request: Request) -> Result<Limits, RunError> {
-    let device = device::select(request.device, request.executor)?.device;
-    if let (Some(vram), Device::Cpu) = (request.limits.vram_bytes, device) {
-        return Err(RunError::VramOfCpu { vram: Size(vram), device: request.device.to_string() });
+/// Selects and checks each device, which takes seconds on a GPU, and derives its limits from its free memory.
+fn select_devices(request: Request, wanted: &[Device]) -> Result<Devices, RunError> {
+    let mut devices = Devices::default();
+    for request in wanted.iter().map(|device| request.on(*device)) {
+        let selection = device::select(request.device, request.executor)?;
+        if let (Some(vram), Device::Cpu) = (request.limits.vram_bytes, selection.device) {
+            return Err(RunError::VramOfCpu { vram: Size(vram), device: request.device.to_string() });
+        }
+        devices.limits.push(request.limits_on(gpu_memory(selection.device, request.executor, None)));
+        devices.unusable.extend(selection.skipped.iter().filter(|(gpu, _)| selection.is_faulty(*gpu)).cloned());
     }
-    Ok(request.limits_on(gpu_memory(device, request.executor, None)))
+    Ok(devices)
 }
 
 /// The outcome of a run that did not fail.
@@ -450,7 +452,6 @@ async fn serve(
     let training = Training::new(deployments.clone(), &config);
     let perception = PerceptionHandles {
         data: data.clone(),
-        limits,
         sheds: config.sheds() && !config.store_only,
         gossip: gossip.clone(),
         deployments: deployments.clone(),

@@ -39,6 +39,7 @@ mod gate;
 mod gguf;
 mod golden;
 mod gpu_budget;
+mod gpu_faults;
 mod history;
 mod hostile;
 mod http_client;

@@ -2,7 +2,7 @@
 //! software Vulkan devices.
 
 #[path = "../../model/tests/it/several_gpus/lavapipe.rs"]
-mod lavapipe;
+pub mod lavapipe;
 
 use coel_testnet::job::import;
 use coel_testnet::mesh::Mesh;

@@ -114,6 +114,8 @@ pub(super) struct InFlightBatch {
     pub(super) prediction: Prediction,
     /// The trained predictor's output for later layers.
     pub(super) guesses: Vec<Guess>,
+    /// Whether an earlier stage or a remote expert has supplied non-finite values.
+    pub(super) has_bad_input: bool,
 }
 
 /// A layer whose experts are dispatched but not all computed.
@@ -157,8 +159,8 @@ impl PendingLayer {
 
 impl InFlightBatch {
     pub(super) fn new(batch: Batch, entries: Vec<BatchEntry>, since: Instant, arrangement: Arrangement) -> Self {
-        let (tiles, layer, claim, prediction, guesses) = Default::default();
-        Self { batch, tiles, entries, since, arrangement, layer, claim, prediction, guesses }
+        let (tiles, layer, claim, prediction, guesses, has_bad_input) = Default::default();
+        Self { batch, tiles, entries, since, arrangement, layer, claim, prediction, guesses, has_bad_input }
     }
 
     /// Ready when the remote experts have replied.

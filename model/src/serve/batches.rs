@@ -34,7 +34,7 @@ use super::{
     results::{Advanced, Routes},
     saved_rows::SavedRows,
     scheduler::{Decision, Limits, RequestId, ScheduledChunk, Scheduler, SessionId},
-    state::{Activity, EngineState},
+    state::{Activity, EngineState, health::is_finite},
     tier::Tier,
     verify::Verified,
 };
@@ -239,7 +239,12 @@ impl Batches {
     }
 
     fn step(&mut self, executor: &mut Executor, mut batch: InFlightBatch, clock: &dyn Fn() -> Instant) {
-        match executor.step(&mut batch) {
+        let stepped = executor.step(&mut batch).and_then(|outputs| {
+            let mut own = outputs.iter().flatten().filter(|_| !batch.has_bad_input);
+            own.try_for_each(|values| self.state.check_outputs(values))?;
+            Ok(outputs)
+        });
+        match stepped {
             Ok(None) => self.in_flight.push_back(batch),
             Ok(Some(logits)) => {
                 if batch.tiles.is_none() {
@@ -495,6 +500,7 @@ impl Batches {
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
         let reach = history_tokens(&self.state.spec);
         let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
+        let has_bad_input = self.state.checks_outputs() && !hidden.as_deref().is_none_or(is_finite);
         let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
         let begun = match is_long {
             true => executor.begin_tiles(input).map(|(batch, tiles)| (batch, Some(tiles))),
@@ -503,8 +509,8 @@ impl Batches {
         match begun {
             Ok((mut batch, tiles)) => {
                 batch.top = top;
-                self.in_flight
-                    .push_back(InFlightBatch { tiles, ..InFlightBatch::new(batch, entries, since, arrangement) });
+                let batch = InFlightBatch::new(batch, entries, since, arrangement);
+                self.in_flight.push_back(InFlightBatch { tiles, has_bad_input, ..batch });
             }
             Err(error) => self.fail(entries, error),
         }

@@ -37,7 +37,7 @@ use super::{
     session::{Session, SessionOptions},
     setup::EngineSetup,
     stage::StageSession,
-    state::EngineState,
+    state::{EngineState, health::Health},
     worker,
 };
 use crate::{
@@ -102,11 +102,11 @@ impl Engine {
             return Err(EngineError::Start(format!("layers {layers:?} are not a non-empty range within 0..{count}")));
         }
         let start = |device| {
-            device::self_check::check_model(device, setup.executor, &spec)?;
             let device_expert_bytes = options.device_expert_bytes.filter(|_| device != Device::Cpu);
             let kv_tokens = if has_layers { options.kv_tokens } else { 0 };
             let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };
-            let (queue, jobs) = JobQueue::new(Arc::new(EngineState::new(spec.clone(), options, setup.clone())));
+            let (queue, jobs) =
+                JobQueue::new(Arc::new(EngineState::new(spec.clone(), options, setup.clone()).on(device)));
             let class = worker::start(device, queue.state.clone(), jobs)?;
             tracing::debug!(%device, class, "started the compute thread");
             Ok(Self::new(queue, device, &class))
@@ -196,6 +196,15 @@ impl Engine {
     /// Why the compute thread has ended, if a fault ended it.
     pub fn fault(&self) -> Option<String> {
         self.queue.state.fault()
+    }
+
+    #[doc(hidden)]
+    pub fn health(&self) -> &Health {
+        &self.queue.state.health
+    }
+
+    pub(crate) fn simpler_kernels(&self) -> Option<String> {
+        coel_os::sync::lock(&self.queue.state.simpler_kernels).clone()
     }
 
     /// The experts held, in memory or on disk, and at which precision.

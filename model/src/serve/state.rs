@@ -28,8 +28,10 @@ use coel_weights::{
 };
 use tokio::sync::watch;
 
+use self::health::Health;
 use super::{
     busy::Busy,
+    device_name::Device,
     error::EngineError,
     expert_source::{Arrangement, ExpertSource},
     ids::SessionId,
@@ -47,6 +49,8 @@ use crate::{
     offload::{meter::Meter, trained::PredictorHandle},
     system::guest::Foreground,
 };
+
+pub(super) mod health;
 
 /// An engine's cumulative counters and KV pool occupancy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -161,6 +165,10 @@ pub(crate) struct EngineState {
     pub(crate) config: Arc<ModelConfig>,
     pub(crate) options: EngineOptions,
     pub(crate) setup: EngineSetup,
+    pub(crate) device: Device,
+    pub(crate) health: Health,
+    /// The simpler kernels that the device uses, and why.
+    pub(crate) simpler_kernels: Mutex<Option<String>>,
     pub(crate) keys: Keys,
     pub(crate) meter: Meter,
     pub(crate) predictor: PredictorHandle,
@@ -205,6 +213,9 @@ impl EngineState {
             spec,
             options,
             setup,
+            device: Device::Cpu,
+            health: Health::default(),
+            simpler_kernels: Mutex::default(),
             keys: Keys::new(layers),
             meter: Meter::default(),
             predictor: PredictorHandle::default(),
@@ -220,6 +231,10 @@ impl EngineState {
             source: Mutex::default(),
             foreground: Mutex::default(),
         }
+    }
+
+    pub(crate) fn on(self, device: Device) -> Self {
+        Self { device, ..self }
     }
 
     pub(crate) fn set_foreground(&self, foreground: Foreground) {
@@ -468,9 +483,9 @@ impl EngineState {
         lock(&self.locked).panicked = Some(why.to_owned());
     }
 
-    /// Records the fault that ends the compute thread.
+    /// Records the fault that ends the compute thread. Later faults follow from the first, and are dropped.
     pub(crate) fn set_fault(&self, why: String) {
-        lock(&self.locked).fault = Some(why);
+        lock(&self.locked).fault.get_or_insert(why);
     }
 
     pub(crate) fn fault(&self) -> Option<String> {

@@ -7,7 +7,7 @@
 //! Every job gets a reply or a specific error, even after a panic. [`Worker::guarded`] catches panics, and fails all
 //! pending work with [`EngineError::Panicked`] or the [`DeviceFault`]. After a panic in a kernel, the thread continues
 //! if the device passes a test computation. Otherwise it ends, and [`Engine::fault`](super::engine::Engine::fault)
-//! reports why.
+//! reports why. An engine with a [fallback](super::state::health) ends sooner.
 //!
 //! On a GPU, a [`watchdog`](super::watchdog) thread fails all pending work if a step hangs.
 
@@ -38,7 +38,7 @@ use super::{
     jobs::{JOBS_MAX, Job, JobReply, Reconfiguration},
     pages::pages_for,
     remote_calls::RemoteCalls,
-    state::EngineState,
+    state::{EngineState, health::FAILURES_MAX},
     watchdog::{give_up, in_ticks, panic_message},
     yielding::Yielding,
 };
@@ -115,6 +115,7 @@ fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
             if state.watchdog.tick(tick, limit) {
                 let fault = give_up(limit);
                 tracing::error!("the compute thread is stuck: {fault}");
+                state.health.set_lost();
                 state.set_fault(fault);
                 return state.watchdog.declare_hung();
             }
@@ -124,7 +125,7 @@ fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
     thread.map(drop).map_err(|error| EngineError::Start(error.to_string()))
 }
 
-/// Returns whether the thread exited cleanly, with the device still working.
+/// Returns whether the device still works.
 fn run(
     open: impl FnOnce() -> Result<Box<dyn DynKernels>, String>,
     state: Arc<EngineState>,
@@ -182,9 +183,11 @@ fn run(
     queue.close();
     // Drain the queue. Unlike dropping it, this also waits for jobs that are still being sent.
     while block_on(queue.recv()).is_some() {}
-    let state = worker.executor.state();
+    let state = worker.executor.state().clone();
+    state.watchdog.begin(Duration::ZERO);
+    drop(worker);
     state.watchdog.rest();
-    state.fault().is_none()
+    !state.health.is_lost()
 }
 
 /// Records a fault if a panic outside [`Worker::guarded`] ends the thread.
@@ -299,7 +302,8 @@ impl Worker {
         }
         self.executor.state().count(|activity| self.batches.count(activity));
         // This round may have consumed the wake-up job of a shutdown.
-        (!self.executor.state().is_shut_down()).then_some(turn)
+        let state = self.executor.state();
+        (!state.is_shut_down() && state.fault().is_none()).then_some(turn)
     }
 
     fn reconfigure(&mut self, change: Reconfiguration) {
@@ -367,30 +371,35 @@ impl Worker {
     fn recover(&mut self, cause: &(dyn Any + Send)) -> bool {
         let (state, why) = (self.executor.state().clone(), panic_message(cause));
         state.set_panicked(&why);
-        let panicked = || {
-            cause
-                .downcast_ref::<DeviceFault>()
-                .cloned()
-                .map_or_else(|| EngineError::Panicked(why.clone()), EngineError::Fault)
+        let panicked = || match cause.downcast_ref::<DeviceFault>() {
+            _ if state.health.has_fallback() => EngineError::Failed(why.clone()),
+            Some(fault) => EngineError::Fault(fault.clone()),
+            None => EngineError::Panicked(why.clone()),
         };
         let was_computing = self.executor.was_computing();
-        let recovered = catch_unwind(AssertUnwindSafe(|| {
+        let works = catch_unwind(AssertUnwindSafe(|| {
             self.batches.fail_all(panicked);
             self.remote_calls.fail_all(panicked);
-            was_computing && {
+            if was_computing {
                 self.executor.release_all();
-                self.executor.kernels().works()
             }
+            self.executor.kernels().works()
         }));
-        if let Ok(true) = recovered {
+        let works = works.unwrap_or(false);
+        if works && was_computing && state.health.tolerates_failure() {
             tracing::error!(
                 panic = why,
                 "the compute thread panicked; requests in progress failed, and the thread continues"
             );
             return true;
         }
+        if !works {
+            state.health.set_lost();
+        }
+        let why = if let Some(DeviceFault::Failed(why)) = cause.downcast_ref() { why } else { &why };
         let fault = match was_computing {
-            true => format!("the device is unusable after a panic: {why}"),
+            true if works => format!("its kernels have failed {FAILURES_MAX} times: {why}"),
+            true => format!("the device is lost: {why}"),
             false => format!("a panic while weights were being loaded or moved: {why}"),
         };
         tracing::error!("the compute thread is exiting: {fault}");

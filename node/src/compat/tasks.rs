@@ -71,10 +71,11 @@ pub async fn host_model(node: HostingHandles) {
         source_for,
         loads_mtp: false,
         broker: Broker::new(vec![limits]),
+        caches: None,
     };
     tokio::select! {
         biased;
-        () = keep(node.clone(), request, vec![device]) => {}
+        () = keep(node.clone(), request, vec![device], settings.broker.clone()) => {}
         () = run_until(node, settings, CancellationToken::new()) => {}
     }
 }

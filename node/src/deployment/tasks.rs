@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::hosting::budget::Request;
 use super::hosting::{self, Settings};
 use super::{Deployment, served};
+use crate::mesh::prompt_cache::Caches;
 use crate::mesh::rpc::server::BoxTask;
 
 impl Deployment {
@@ -18,7 +19,8 @@ impl Deployment {
         let (config, caller) = (&self.wiring.config, &self.wiring.caller);
         spawn("serving", Box::pin(served::run(self.clone(), uploads)));
         spawn("files", Box::pin(self.hosting().keep()));
-        spawn("adapters", Box::pin(hosting::keep(self.hosting(), Request::of(config), config.devices().to_vec())));
+        let (devices, broker) = (config.devices().to_vec(), self.wiring.broker.clone());
+        spawn("adapters", Box::pin(hosting::keep(self.hosting(), Request::of(config), devices, broker)));
         if config.is_gate_biased() {
             spawn("gate bias", Box::pin(hosting::gate_bias::follow(loaded.clone(), config.gate_bias.clone())));
         }
@@ -43,6 +45,7 @@ impl Deployment {
             loads_mtp: config.speculates,
             source_for: Box::new(move |layers| Arc::new(caller.for_layers(layers))),
             broker: self.wiring.broker.clone(),
+            caches: Some(Caches { view: self.view.unscoped(), data: config.data.clone() }),
         };
         Box::pin(hosting::run_until(self.hosting(), settings, stop))
     }

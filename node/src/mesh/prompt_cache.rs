@@ -147,9 +147,18 @@ impl Caches {
 
     /// Like [`Self::list`], after deleting all entries.
     pub(crate) async fn clear(&self) -> BTreeMap<NodeId, Report> {
+        self.ask(self.next_clear()).await
+    }
+
+    /// Deletes this node's entries. The other members follow once gossip reaches them.
+    pub(crate) async fn begin_clear(&self) -> Report {
+        self.catch_up(self.next_clear()).await
+    }
+
+    fn next_clear(&self) -> u64 {
         // This node may have missed earlier clears, for example during a partition. Using the current time as a lower
         // bound gives this clear a higher number than those.
-        self.ask(self.latest_clear().saturating_add(1).max(now_ms())).await
+        self.latest_clear().saturating_add(1).max(now_ms())
     }
 
     async fn ask(&self, number: u64) -> BTreeMap<NodeId, Report> {

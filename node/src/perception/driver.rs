@@ -31,8 +31,6 @@ const IDLE_GPU_PERIOD: Duration = Duration::from_secs(3);
 /// The node's handles that perception uses.
 pub(crate) struct PerceptionHandles {
     pub data: PathBuf,
-    /// The node's whole budget. If a single model has the whole budget, that model's effective limits apply instead.
-    pub limits: Limits,
     /// Whether load from other programs reduces the allowance. The status is gossiped either way.
     pub sheds: bool,
     pub gossip: Handle,
@@ -87,7 +85,7 @@ fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
 
 /// Runs until the task is dropped.
 pub(crate) async fn run(handles: PerceptionHandles) {
-    let PerceptionHandles { data, limits, sheds, gossip, deployments, training } = handles;
+    let PerceptionHandles { data, sheds, gossip, deployments, training } = handles;
     let measured = || Source::Measured(Box::default(), Estimator::default(), Vec::new());
     let mut source = ImposedLoad::from_env(&data).map_or_else(measured, Source::Imposed);
     let mut governor = Governor::default();
@@ -95,7 +93,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let (mut is_idle, mut asked, mut asked_at) = (false, Vec::new(), Instant::now());
     loop {
         let models = deployments.all();
-        let NodeUsage { mut usage, gpus, budgets } = node_usage(limits, &models, cpu_threads);
+        let NodeUsage { mut usage, gpus, budgets } = node_usage(deployments.broker().limits(), &models, cpu_threads);
         usage.host_bytes += deployments.encoders().held_bytes() + deployments.preloaded_bytes();
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();

@@ -30,21 +30,14 @@ pub(super) struct NodeService {
     requests: Arc<Requests>,
     deployments: Deployments,
     dashboard: Dashboard,
-    /// The configured memory budget, reported until `hosting` has determined the effective one.
-    memory_bytes: u64,
     /// Present with `--api-pull`.
     puller: Option<Arc<ApiPuller>>,
 }
 
 impl NodeService {
-    pub(super) fn new(
-        deployments: Deployments,
-        dashboard: Dashboard,
-        memory_bytes: u64,
-        puller: Option<ApiPuller>,
-    ) -> Self {
+    pub(super) fn new(deployments: Deployments, dashboard: Dashboard, puller: Option<ApiPuller>) -> Self {
         let requests = deployments.placeholder().requests.clone();
-        Self { requests, deployments, dashboard, memory_bytes, puller: puller.map(Arc::new) }
+        Self { requests, deployments, dashboard, puller: puller.map(Arc::new) }
     }
 
     /// The deployment of a model or an adapter.
@@ -323,7 +316,7 @@ impl Service for NodeService {
 
     fn metrics(&self) -> String {
         let metrics = &self.requests.node().metrics;
-        update_node_metrics(&self.deployments, metrics, self.memory_bytes);
+        update_node_metrics(&self.deployments, metrics);
         metrics.text()
     }
 

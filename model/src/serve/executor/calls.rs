@@ -16,7 +16,7 @@ use super::Executor;
 use crate::{
     nn::{blocks::gated, codec::RowFormat},
     offload::{cpu::CpuOffload, disk::ClaimId},
-    serve::{error::EngineError, requests::RemoteCall, results::Computed},
+    serve::{error::EngineError, requests::RemoteCall, results::Computed, state::health::is_finite},
 };
 
 /// A call in progress.
@@ -124,7 +124,11 @@ impl Executor {
     /// Computes the experts at indices `places` of a validated call, and returns their outputs in order. All must be in
     /// memory.
     fn run_experts(&mut self, call: &RemoteCall, places: Range<usize>) -> Result<Vec<f32>, EngineError> {
-        self.compute(|executor| executor.run_experts_now(call, places))
+        let outputs = self.compute(|executor| executor.run_experts_now(call, places))?;
+        if self.state.checks_outputs() && is_finite(&call.rows) {
+            self.state.check_outputs(&outputs)?;
+        }
+        Ok(outputs)
     }
 
     fn run_experts_now(

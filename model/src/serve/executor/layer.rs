@@ -170,10 +170,13 @@ impl Executor {
         absent: &BTreeSet<u16>,
     ) -> Result<Option<RemoteOutputs>, EngineError> {
         let Some(first) = absent.first() else { return Ok(None) };
-        let (spans, batch) = (batch.spans(), &batch.batch);
+        let (spans, has_bad_input, batch) = (batch.spans(), batch.has_bad_input, &batch.batch);
         let missing = ExpertId { layer: batch.layer(), index: *first };
         let source = self.state.source().ok_or(EngineError::NotHeld(missing))?;
         let mut call = self.context()?.call(batch);
+        if !has_bad_input {
+            self.state.check_outputs(&call.rows)?;
+        }
         let mut slots = call.retain(|expert| absent.contains(&expert));
         let reduced = ReducedCall::new(&mut call, &mut slots, &spans, &self.state.spec);
         let requests = spans.iter().map(|span| span.rows).collect();
@@ -222,6 +225,7 @@ impl Executor {
             );
             return Err(SourceError::Failed(why).into());
         }
+        batch.has_bad_input |= self.state.checks_outputs() && more.multiples().iter().any(|sum| !sum.is_finite());
         sums.join(0.., more);
         batch.note_remote(remote, slots);
         Ok(())

@@ -760,6 +760,7 @@ fn a_lost_device_ends_the_thread_with_a_fault() {
 mod coalescing;
 mod drafts;
 mod families;
+mod health;
 mod long;
 mod prefix;
 mod reconfiguring;

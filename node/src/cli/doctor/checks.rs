@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::reach::{Endpoint, Reply, Transport};
 use crate::base::system::Allowance;
 use crate::config::Size;
-use crate::monitor::status::{DeploymentStatus, ModelSummary, NodeStatus, StageStatus, Status};
+use crate::monitor::status::{DeploymentStatus, GpuFallback, ModelSummary, NodeStatus, StageStatus, Status};
 
 /// Free disk space below which a node soon stops accepting weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;
@@ -132,6 +132,17 @@ pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
         }
         false => passed(check, found),
     }
+}
+
+/// Reports a GPU that the running node avoids, or uses with simpler kernels.
+pub fn fallback(fallback: &GpuFallback) -> Finding {
+    gpu_fault(&fallback.device, fallback.to_string(), fallback.keeps_gpu())
+}
+
+/// Reports a GPU's fault. It is only a warning if simpler kernels keep the GPU usable.
+pub fn gpu_fault(device: &str, found: String, is_usable: bool) -> Finding {
+    let remedy = "Check the driver, test the GPU again with `coel bench --report`, and restart the node";
+    if is_usable { warning(&found) } else { failed(device, found, remedy) }
 }
 
 /// Reports a GPU that `coel doctor` would select, although the running node uses the CPU. The check passes, because

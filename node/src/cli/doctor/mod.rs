@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::Args;
+use coel_model::internal::recorded_verdicts;
 use coel_model::serve::device::{Device, select};
 use coel_model::weights::input::target;
 use coel_store::NodeId;
@@ -19,7 +20,7 @@ use super::{ClientArgs, Failure, print};
 use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
 use crate::config::{NodeConfig, StartArgs};
 use crate::control::{ControlError, Request, ask};
-use crate::monitor::status::{FullStatus, ModelState, Status};
+use crate::monitor::status::{FullStatus, ModelState};
 use crate::placement::Proposal;
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, probe};
@@ -40,14 +41,17 @@ impl Doctor {
     /// Prints a line for each check, and fails if any check finds a problem.
     pub async fn run(self) -> Result<(), Failure> {
         let config = self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?.config;
-        let status = match ask::<FullStatus>(&config.data, &Request::Status, |_, _, _| ()).await {
+        let mut status = match ask::<FullStatus>(&config.data, &Request::Status, |_, _, _| ()).await {
             Ok(status) => Some(status.labelled()),
             Err(ControlError::NotRunning(_)) => None,
             Err(error) => return Err(error.into()),
         };
-        let mut findings = machine(&config, status.as_deref());
-        match &status {
-            Some(status) => findings.extend(mesh(&config, status).await),
+        let mut findings = machine(&config, status.as_ref());
+        match &mut status {
+            Some(status) => {
+                status.base.warnings.retain(|warning| findings.iter().all(|finding| finding.found != *warning));
+                findings.extend(mesh(&config, status).await);
+            }
             None => findings.push(checks::no_node(&config.data)),
         }
         if self.client.output.json {
@@ -65,7 +69,7 @@ impl Doctor {
 }
 
 /// Checks the machine as the running node sees it, or as a newly started one would.
-fn machine(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
+fn machine(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     raise_open_files();
     // A node of an older release does not report its allowance.
     let allowance = status.map(|status| status.own.allowance).filter(|allowance| *allowance != Allowance::default());
@@ -100,14 +104,20 @@ fn machine(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
 }
 
 /// Reports the devices in use, and why others are skipped.
-fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
+fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     // A kernel class, such as `cuda`, `vulkan-NAME` or `burn-cpu`.
     let running = status.and_then(|status| status.device.clone());
     let runs_on = |api| running.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
+    // The node's own findings come first: a GPU that it has given up may pass a new probe, or hang in it.
+    if let Some(fallbacks) = status.map(|status| &status.extra.own.gpu_fallbacks).filter(|all| !all.is_empty()) {
+        let device = running.map(|class| checks::device(Ok(class)));
+        return device.into_iter().chain(fallbacks.iter().map(checks::fallback)).collect();
+    }
     if let listed @ [_, _, ..] = config.devices() {
         // A running node has already checked every listed GPU.
         let check = |device| if running.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
-        return listed.iter().map(|&device| checks::listed_gpu(device, check(device))).collect();
+        let recorded = listed.iter().filter(|_| running.is_none()).flat_map(|device| verdicts(*device));
+        return listed.iter().map(|&device| checks::listed_gpu(device, check(device))).chain(recorded).collect();
     }
     // The node has checked its own device, and may have left no memory on it for a second check.
     if let Some(class) = running.as_ref().filter(|_| config.device != Device::Auto || runs_on("cuda")) {
@@ -125,7 +135,19 @@ fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
         .filter(|(device, _)| matches!(device, Device::Cuda(_)) || !(runs_on("vulkan") || runs_on("metal")));
     let skipped = skipped.map(|(device, reason)| checks::skipped(*device, reason, selection.is_faulty(*device)));
     let idle = is_idle.then(|| checks::idle_gpu(selection.device));
-    [checks::device(Ok(chosen))].into_iter().chain(skipped).chain(idle).collect()
+    let recorded = running.is_none().then(|| verdicts(selection.device)).into_iter().flatten();
+    [checks::device(Ok(chosen))].into_iter().chain(skipped).chain(idle).chain(recorded).collect()
+}
+
+/// The faults that earlier checks of `device` on models have found.
+fn verdicts(device: Device) -> impl Iterator<Item = Finding> {
+    recorded_verdicts(device).into_iter().map(move |verdict| {
+        let found = match verdict.is_usable {
+            true => format!("{} runs on {device} {}", verdict.model, verdict.text),
+            false => format!("cannot run {}: {}", verdict.model, verdict.text),
+        };
+        checks::gpu_fault(&device.to_string(), found, verdict.is_usable)
+    })
 }
 
 /// Checks the mesh through the local node, and probes its peers.

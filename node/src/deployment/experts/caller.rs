@@ -146,7 +146,7 @@ impl ExpertSource for Caller {
         let view = &self.handles.view;
         let state = view.mesh();
         let meta = view.model_meta(state.default?)?;
-        self.arrangement.tolerance(&state, &meta.sizes, view.offer().limits())
+        self.arrangement.tolerance(&state, &meta.sizes, &view.offer().limits())
     }
 
     fn reduction(&self) -> Reduction {

@@ -113,8 +113,10 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
         }
         Err(EngineError::RowsWanted(_)) => encode_reply(&ReplyHeader::RowsWanted),
         Err(EngineError::NotHeld(expert)) => encode_reply(&ReplyHeader::NotHeld(vec![ids::to_store(expert)])),
-        // The node is changing its layers.
-        Err(EngineError::Stopped) => encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect())),
+        // The node is changing its layers or its device.
+        Err(EngineError::Stopped | EngineError::Failed(_)) => {
+            encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()))
+        }
         Err(error) => encode_reply(&ReplyHeader::Refused(error.to_string())),
     }
 }

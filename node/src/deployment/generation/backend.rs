@@ -147,7 +147,7 @@ impl Completion {
 
     /// Whether hosting has shut down the engine of `model`, or is about to.
     fn is_retired(&self, model: &LoadedModel) -> bool {
-        model.engine.fault().is_none() && (model.engine.is_stopped() || self.node.loaded.whole().is_none())
+        !model.has_failed_for_good() && (model.engine.is_stopped() || self.node.loaded.whole().is_none())
     }
 
     /// Appends `tokens` and answers `query` about them. `None` if the backend is gone and must be opened again.
@@ -242,6 +242,11 @@ impl Completion {
                     self.count_reduced(session.reduced());
                     self.treatment.get_or_insert(session.prompt_treatment());
                     return Ok(Some((advanced, sampled)));
+                }
+                Err(EngineError::Failed(why)) if model.engine.health().has_fallback() => {
+                    info!(why, "the GPU has failed; resuming the request");
+                    self.failovers += 1;
+                    return Ok(None);
                 }
                 Err(_) if self.is_retired(model) => {
                     info!("the layout is changing; continuing on the new one");

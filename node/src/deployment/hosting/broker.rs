@@ -8,14 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coel_model::serve::device::Device;
 use coel_store::ModelId;
 use tokio::sync::watch;
 
 use super::budget;
+use super::gpu_faults::{GpuFaults, Rejection};
 use super::loans::Loans;
 use crate::config::Limits;
 
-/// The bytes of each lease. They never add up to more than the budget.
+/// The bytes of each lease. They add up to more than the budget only after the loss of a GPU has lowered it, until
+/// the models have stopped.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     budget_bytes: u64,
@@ -33,9 +36,13 @@ impl Leases {
         self.held.get(&id).copied().unwrap_or(0)
     }
 
+    fn free_bytes(&self) -> u64 {
+        self.budget_bytes.saturating_sub(self.held.values().sum())
+    }
+
     /// Raises the lease to `bytes` if enough memory is free. Returns whether the lease is now at least `bytes`.
     fn grow(&mut self, id: u64, bytes: u64) -> bool {
-        let free = self.budget_bytes - self.held.values().sum::<u64>();
+        let free = self.free_bytes();
         let missing = bytes.saturating_sub(self.bytes(id));
         if (1..=free).contains(&missing) {
             self.held.insert(id, bytes);
@@ -55,10 +62,20 @@ impl Leases {
     }
 }
 
+/// A node's devices. They change only when a GPU fails under `--device auto`.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Devices {
+    /// The whole budget of each device.
+    pub limits: Vec<Limits>,
+    pub faults: GpuFaults,
+    /// The GPUs that `auto` has skipped from the start although they should work, each with the reason.
+    pub unusable: Vec<(Device, String)>,
+}
+
 /// The memory of a node. Cloning is cheap, and all clones share the state.
 #[derive(Debug, Clone)]
 pub struct Broker {
-    devices: Arc<[Limits]>,
+    devices: Arc<watch::Sender<Devices>>,
     /// Whether the node has made any offer since it started, and the models that it cannot run with its whole budget.
     outcomes: Arc<watch::Sender<(bool, BTreeSet<ModelId>)>>,
     /// Subscribers are notified only when memory is freed.
@@ -72,24 +89,51 @@ impl Broker {
     /// # Panics
     /// If there is no device.
     pub fn new(devices: Vec<Limits>) -> Self {
+        Self::with(Devices { limits: devices, ..Devices::default() })
+    }
+
+    pub(crate) fn with(devices: Devices) -> Self {
         let (outcomes, leases, loans) = Default::default();
-        let broker = Self { devices: devices.into(), outcomes, leases, loans };
+        let broker = Self { devices: Arc::new(watch::Sender::new(devices)), outcomes, leases, loans };
         broker.leases.send_replace(Leases { budget_bytes: broker.limits().memory_bytes, ..Leases::default() });
         broker
     }
 
     /// The node's whole budget.
     pub fn limits(&self) -> Limits {
-        self.devices.iter().copied().reduce(budget::sum).expect("a node has a device")
+        self.devices.borrow().limits.iter().copied().reduce(budget::sum).expect("a node has a device")
     }
 
     pub(crate) fn loans(&self) -> &Loans {
         &self.loans
     }
 
-    /// The whole budget of each device.
-    pub(super) fn devices(&self) -> impl Iterator<Item = Limits> {
-        self.devices.iter().copied()
+    pub(crate) fn devices(&self) -> Devices {
+        self.devices.borrow().clone()
+    }
+
+    /// Resolves once the GPUs that `model` must avoid differ from those in `known`.
+    pub(super) async fn until_other_gpus(&self, model: Option<ModelId>, known: &GpuFaults) {
+        let avoided = |faults: &GpuFaults| [model, None].map(|scope| faults.avoided(scope));
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.devices.subscribe().wait_for(|now| avoided(&now.faults) != avoided(known)).await;
+    }
+
+    /// Records a failed GPU. If it is lost, the `next` device's limits become the node's budget.
+    pub(super) fn reject(&self, rejection: Rejection, next: Option<Limits>) {
+        self.devices.send_if_modified(|devices| {
+            let is_new = devices.faults.reject(rejection);
+            if let Some(next) = next.filter(|_| is_new) {
+                devices.limits = vec![next];
+                self.leases.send_modify(|leases| leases.budget_bytes = next.memory_bytes);
+            }
+            is_new
+        });
+    }
+
+    /// See [`GpuFaults::blame_weights`].
+    pub(super) fn blame_weights(&self, model: ModelId) -> bool {
+        self.devices.send_if_modified(|devices| devices.faults.blame_weights(model))
     }
 
     /// Records that the node has offered `bytes` to `model`.
@@ -151,8 +195,7 @@ impl Lease {
 
     /// The node's memory that no model has leased.
     pub fn unleased_bytes(&self) -> u64 {
-        let leases = self.leases.borrow();
-        leases.budget_bytes - leases.held.values().sum::<u64>()
+        self.leases.borrow().free_bytes()
     }
 
     /// Notifies when some lease returns memory.
@@ -246,12 +289,23 @@ mod tests {
         assert_eq!((freed.has_changed().unwrap(), small.grow(80), small.bytes()), (true, false, 20));
         drop(large);
         assert!(small.grow(BUDGET) && !small.grow(BUDGET + 1));
+
+        let (device, model, fault) = (Device::Cuda(0), ModelId([1; 32]), super::super::gpu_faults::GpuFault::Lost);
+        broker.reject(Rejection { device, model, fault, why: String::new() }, Some(half));
+        let next = broker.lease();
+        assert_eq!((broker.limits(), next.unleased_bytes()), (half, 0), "a lost GPU takes its memory with it");
+        drop(small);
+        assert_eq!(next.unleased_bytes(), BUDGET / 2);
     }
 
     #[test]
     fn a_node_exits_only_if_it_can_run_no_model() {
-        let broker =
-            Broker { devices: [].into(), outcomes: Arc::default(), leases: Arc::default(), loans: Loans::default() };
+        let broker = Broker {
+            devices: Arc::default(),
+            outcomes: Arc::default(),
+            leases: Arc::default(),
+            loans: Loans::default(),
+        };
         let (one, other) = (ModelId([1; 32]), ModelId([2; 32]));
         let both = BTreeSet::from([one, other]);
         assert!(!broker.note_failure(one, false, &both) && broker.note_failure(other, false, &both));

@@ -140,6 +140,19 @@ impl Request {
         Self { limits, device, ..*self }
     }
 
+    /// The request once `device` is selected. If the CPU replaces a failed GPU under `--vram`, it gets `--memory`, or
+    /// else as much as `--vram`.
+    pub(super) fn resolved(&self, device: Device) -> Self {
+        let memory_bytes = self.limits.offload_bytes.unwrap_or(self.limits.memory_bytes);
+        let on_cpu = Limits { memory_bytes, vram_bytes: None, offload_bytes: None, ..self.limits };
+        Self { limits: if device == Device::Cpu { on_cpu } else { self.limits }, ..*self }
+    }
+
+    /// Whether the next device takes over if `device` fails.
+    pub(super) fn falls_back_from(&self, device: Device) -> bool {
+        self.device == Device::Auto && super::is_gpu(device)
+    }
+
     /// Whether to fall back to the CPU when the GPU is too small for the whole trunk. If not, the GPU is offered for a
     /// stage.
     pub fn gives_up_gpu(&self, sizes: &ModelSizes, split: Split) -> bool {
@@ -147,7 +160,7 @@ impl Request {
         self.may_use_cpu() && (split == Split::Experts || (split != Split::Layers && fits_cpu()))
     }
 
-    /// Whether the CPU may replace a GPU that cannot run the model.
+    /// Whether the CPU may replace a GPU that is too small or too slow for the model.
     pub fn may_use_cpu(&self) -> bool {
         self.device == Device::Auto && self.limits.vram_bytes.is_none()
     }
@@ -360,6 +373,18 @@ mod tests {
         assert_eq!(on(600, None, Some(550)), (550, None, None));
         assert_eq!(on(600, None, Some(590)), (600, Some(600), None), "the overhead does not fit beside it");
         assert_eq!(on(600, None, Some(800)), (800, Some(600), Some(200)));
+    }
+
+    #[test]
+    fn the_cpu_replaces_only_an_unnamed_gpu_and_stays_within_host_memory() {
+        let on_cpu = |vram, memory| mib(request(vram, memory).resolved(Device::Cpu).limits_on(None));
+        assert_eq!(on_cpu(None, None), (1000, None, None));
+        assert_eq!(on_cpu(Some(400 * MIB), None), (400, None, None));
+        assert_eq!(on_cpu(Some(4 * HOST), None), (1000, None, None));
+        assert_eq!(on_cpu(Some(400 * MIB), Some(70 * MIB)), (70, None, None));
+        let (auto, gpu) = (request(Some(MIB), None), Device::Cuda(0));
+        assert_eq!(auto.resolved(gpu).limits, auto.limits);
+        assert!(auto.falls_back_from(gpu) && !auto.falls_back_from(Device::Cpu) && !auto.on(gpu).falls_back_from(gpu));
     }
 
     #[test]

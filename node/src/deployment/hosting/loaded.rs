@@ -46,6 +46,11 @@ impl LoadedModel {
         !self.engine.layers().is_empty()
     }
 
+    /// Whether the engine has failed, and no other device will take its place.
+    pub(crate) fn has_failed_for_good(&self) -> bool {
+        self.engine.fault().is_some() && !self.engine.health().has_fallback()
+    }
+
     /// The kernel class to report to other homes for these precisions: `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if
     /// experts of both took part.
     pub fn class(&self, precisions: &BTreeSet<Precision>) -> String {

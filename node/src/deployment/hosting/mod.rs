@@ -21,6 +21,7 @@ pub(crate) mod coverage;
 mod disk_room;
 mod driver;
 pub mod gate_bias;
+pub(crate) mod gpu_faults;
 mod inventory;
 mod keeping;
 mod kv_holds;
@@ -71,6 +72,7 @@ pub use crate::compat::in_hosting::*;
 pub use crate::compat::tasks::host_model as run;
 use crate::config::Limits;
 use crate::mesh::planning::reports::OwnTraffic;
+use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
 use coel_transfer::fetch::{FetchError, Fetcher};
 
@@ -137,6 +139,8 @@ pub(crate) struct Settings {
     pub loads_mtp: bool,
     /// The node's memory, which all of its models share.
     pub broker: Broker,
+    /// The prompt caches to clear after a GPU has failed.
+    pub caches: Option<Caches>,
 }
 
 /// An error that ends a hosting pass early.

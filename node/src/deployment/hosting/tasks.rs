@@ -2,26 +2,27 @@
 
 use std::sync::Arc;
 
-use coel_model::serve::device::{self, Device};
+use coel_model::internal::select_except;
+use coel_model::serve::device::Device;
 use coel_model::serve::scratch::{executor_bytes, gpu_memory};
 
 use super::budget::Request;
-use super::{HostingHandles, prefetch};
+use super::{Broker, HostingHandles, prefetch};
 use crate::base::system::run_blocking;
 
 /// Maintains a registered model's adapters and advertises its scratch memory, whether or not the model is loaded. Never
 /// returns.
-pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<Device>) {
+pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<Device>, broker: Broker) {
     let node = Arc::new(node);
     let adapters = node.loaded.adapters();
     adapters.connect(&node);
-    let ((), never) = tokio::join!(offer_scratch(&node, request, devices), adapters.follow(&node));
+    let ((), never) = tokio::join!(offer_scratch(&node, request, devices, broker), adapters.follow(&node));
     match never {}
 }
 
 /// Once the model is known, advertises the scratch memory that the model needs on a device. The engine's ledger does
 /// not count that memory.
-async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Device>) {
+async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Device>, broker: Broker) {
     if node.offer.get().store_only {
         return;
     }
@@ -31,12 +32,17 @@ async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Dev
             None => tokio::time::sleep(prefetch::OFFER_PERIOD).await,
         }
     };
-    let has_gpu_budget = node.limits.vram_bytes.is_some();
-    let bytes = run_blocking(move || {
-        let (spec, Request { executor, limits, .. }) = (meta.sizes.spec(), request);
-        let gpus = devices.into_iter().filter(|_| has_gpu_budget);
-        let gpus = gpus.filter_map(|it| gpu_memory(device::select(it, executor).ok()?.device, executor, Some(spec)));
-        gpus.map(|gpu| gpu.overhead).max().unwrap_or(0) + executor_bytes(executor, spec, limits.kv_tokens)
-    });
-    node.offer.set_overhead(bytes.await);
+    loop {
+        let (faults, has_gpu_budget) = (broker.devices().faults, broker.limits().vram_bytes.is_some());
+        let (avoided, devices, sizes) = (faults.avoided(Some(meta.id)), devices.clone(), meta.sizes.clone());
+        let bytes = run_blocking(move || {
+            let (spec, Request { executor, limits, .. }) = (sizes.spec(), request);
+            let gpus = devices.into_iter().filter(|_| has_gpu_budget);
+            let gpus = gpus.filter_map(|it| select_except(it, executor, None, &avoided).ok());
+            let gpus = gpus.filter_map(|selected| gpu_memory(selected.device, executor, Some(spec)));
+            gpus.map(|gpu| gpu.overhead).max().unwrap_or(0) + executor_bytes(executor, spec, limits.kv_tokens)
+        });
+        node.offer.set_overhead(bytes.await);
+        broker.until_other_gpus(Some(meta.id), &faults).await;
+    }
 }

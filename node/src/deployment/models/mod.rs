@@ -24,7 +24,7 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, Wish};
 use tokio::sync::{mpsc, watch};
 
-use super::{Deployment, DeploymentHandles, Encoders};
+use super::{Broker, Deployment, DeploymentHandles, Encoders};
 use crate::catalog::inventory::succession::successor;
 use crate::config::Limits;
 use crate::mesh::MeshView;
@@ -72,6 +72,11 @@ impl Deployments {
 
     pub fn encoders(&self) -> &Encoders {
         &self.0.node.encoders
+    }
+
+    /// The node's devices and their memory.
+    pub fn broker(&self) -> &Broker {
+        &self.0.node.broker
     }
 
     /// The deployment that is used while no model is registered.
@@ -146,10 +151,11 @@ impl Deployments {
         coel_store::internal::Preload::of(&self.0.node.blobs).bytes()
     }
 
-    /// The budgets that hosting has settled on for the devices, if one model has the node's whole memory.
-    pub fn granted(&self) -> Option<Limits> {
-        let whole = Some(self.0.node.broker.limits().memory_bytes);
-        self.all().iter().find(|deployment| deployment.loaded.share_bytes() == whole)?.loaded.granted()
+    /// The node's budget. If one model has all of it, these are the limits that its hosting has settled on.
+    pub fn granted(&self) -> Limits {
+        let (whole, all) = (self.broker().limits(), self.all());
+        let only = all.iter().find(|deployment| deployment.loaded.share_bytes() == Some(whole.memory_bytes));
+        only.and_then(|deployment| deployment.loaded.granted()).unwrap_or(whole)
     }
 
     /// Resolves once no task of a removed model runs any more.

@@ -175,7 +175,7 @@ impl Work {
             _ => return Err(Fault::Internal("it was given an unknown kind of job".into())),
         };
         // An engine that is shut down drops its calls to other nodes. The request continues on the next engine.
-        let is_retired = || model.engine.fault().is_none() && (model.engine.is_stopped() || self.model().is_err());
+        let is_retired = || !model.has_failed_for_good() && (model.engine.is_stopped() || self.model().is_err());
         let mut outcome = outcome.map_err(|fault| if is_retired() { Fault::NotServing } else { fault })?;
         // The trunk may have been replaced meanwhile.
         let trunk = self.model().map_or(model.trunk, |now| now.trunk.min(model.trunk));

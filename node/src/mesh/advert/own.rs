@@ -38,7 +38,7 @@ pub struct OwnOffer {
 struct Node {
     whole: Arc<ModelOffer>,
     models: Mutex<Models>,
-    limits: Limits,
+    limits: Mutex<Limits>,
     devices: OnceLock<(usize, bool)>,
     api: OnceLock<ApiAddress>,
     /// Notified when the node-wide offer or any model's changes.
@@ -130,7 +130,7 @@ impl OwnOffer {
         let node = Node {
             whole: part.clone(),
             models,
-            limits: *limits,
+            limits: Mutex::new(*limits),
             devices,
             api,
             offers,
@@ -224,7 +224,7 @@ impl OwnOffer {
             return NodeBudget::default();
         }
         let (devices, grows_kv) = self.node.devices.get().copied().unwrap_or((1, false));
-        let mut budget = NodeBudget::new(&self.node.limits, devices);
+        let mut budget = NodeBudget::new(&self.limits(), devices);
         (budget.grows_kv, budget.space_bytes) = (grows_kv, *self.node.space.borrow());
         budget
     }
@@ -259,7 +259,7 @@ impl OwnOffer {
     /// Tells the planners that this node has no disk space for the model. The node's first regular offer replaces this.
     pub(crate) fn offer_no_space(&self) {
         let (mut stages, mut device) = (StageOffer::default(), DeviceOffer::default());
-        device.memory_bytes = self.node.limits.memory_bytes;
+        device.memory_bytes = self.limits().memory_bytes;
         (stages.devices, stages.space_bytes) = (vec![device], Some(0));
         self.details().activity.space_bytes = (Some(0), 0);
         self.set_stage_offer(stages);
@@ -269,7 +269,7 @@ impl OwnOffer {
     /// `taken_bytes`.
     pub(crate) fn observe_space(&self, sizes: &ModelSizes, reading: SpaceReading, taken_bytes: u64) {
         let mut details = self.details();
-        details.space.observe(sizes, &self.node.limits, reading, Instant::now());
+        details.space.observe(sizes, &self.limits(), reading, Instant::now());
         let space = details.space.bytes().map_or((None, 0), |bytes| (Some(bytes), taken_bytes));
         self.notify(std::mem::replace(&mut details.activity.space_bytes, space) != space);
     }
@@ -286,7 +286,7 @@ impl OwnOffer {
 
     /// The precisions that this node's trunk may change to; `None` if its precision is fixed.
     pub fn trunk_accepts(&self) -> Option<Bounds> {
-        (!self.part.is_trunk_fixed.load(Ordering::Acquire)).then_some(self.node.limits.trunk)
+        (!self.part.is_trunk_fixed.load(Ordering::Acquire)).then_some(self.limits().trunk)
     }
 
     pub(crate) fn stage_offer(&self) -> Option<Arc<StageOffer>> {
@@ -335,8 +335,17 @@ impl OwnOffer {
     }
 
     /// The node's configured limits.
-    pub(crate) fn limits(&self) -> &Limits {
-        &self.node.limits
+    pub(crate) fn limits(&self) -> Limits {
+        *lock(&self.node.limits)
+    }
+
+    /// Replaces the node's budget after the loss of a GPU. Loaded models make new offers themselves.
+    pub(crate) fn set_node_limits(&self, limits: Limits) {
+        *lock(&self.node.limits) = limits;
+        let parts = Vec::from_iter(lock(&self.node.models).parts.values().map(|part| self.with(part.clone())));
+        for offer in parts.into_iter().filter(|offer| offer.basis().is_none()).chain([self.whole()]) {
+            offer.set_limits(&limits, limits.memory_bytes);
+        }
     }
 
     /// The load number and memory share that the offer was made for.

@@ -9,11 +9,11 @@ use crate::deployment::hosting::Loaded;
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::MeshView;
 
-/// Updates the metrics of a node with any number of models. `budget_bytes` is its whole memory budget.
-pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, budget_bytes: u64) {
+/// Updates the metrics of a node with any number of models.
+pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) {
     let (default, all) = (deployments.default(), deployments.all());
     let (view, state) = (&default.view, default.view.mesh());
-    let budget_bytes = deployments.granted().map_or(budget_bytes, |limits| limits.memory_bytes);
+    let budget_bytes = deployments.granted().memory_bytes;
     metrics.epoch.set(view.agreed().epoch().0 as i64);
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
     metrics.coverage.set(default.readiness.now().coverage);

@@ -7,6 +7,7 @@ mod deployment;
 mod details;
 mod devices;
 mod extended;
+mod gpus;
 mod labels;
 mod ladder;
 mod lag;
@@ -34,6 +35,7 @@ pub use details::{NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
 pub use extended::Extended;
+pub(crate) use gpus::GpuFallback;
 pub(crate) use ladder::LadderStatus;
 pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
 pub use models::RemovalStatus;
@@ -106,6 +108,8 @@ pub struct OwnDetails {
     pub kv_tokens: Option<usize>,
     /// Its devices that run layers.
     pub devices: Vec<DeviceStatus>,
+    /// The GPUs that it avoids, or uses with simpler kernels.
+    pub(crate) gpu_fallbacks: Vec<GpuFallback>,
     /// The rounding of this node's expert calls, and its cost in quality.
     pub wire: WireStatus,
     /// Experts that this node has moved to disk on its own under memory pressure, since it started.

@@ -41,6 +41,8 @@ impl StatusView {
         (base.applied, base.state_hash) = (agreed.applied.index, state_hash(&agreed));
         base.models = state.models.keys().filter_map(info).collect();
         base.warnings.extend(selected.draft_mismatch());
+        extra.own.gpu_fallbacks = super::GpuFallback::all(deployments);
+        base.warnings.extend(extra.own.gpu_fallbacks.iter().map(ToString::to_string));
         extra.selected_model = selected.model.as_ref().and_then(info);
         extra.model_details = deployments.summaries();
         let labels = state.labels();
@@ -50,7 +52,7 @@ impl StatusView {
             extra.removals.push(RemovalStatus { id: id.to_string(), name: removed.name.clone(), waiting_for });
         }
         // Report the whole node's memory and limits, since the selected model may have only a share of them, or none.
-        let (all, limits) = (deployments.all(), deployments.granted().unwrap_or(self.limits));
+        let (all, limits) = (deployments.all(), deployments.granted());
         let offering_all = selected.view.offering_all();
         base.own.memory_bytes = deployments.ledger_bytes();
         base.own.ledger = sum_ledgers(all.iter().filter_map(|one| {

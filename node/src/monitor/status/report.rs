@@ -73,6 +73,7 @@ impl StatusView {
             devices,
             adapter_bytes: self.loaded.adapters().loaded_bytes(),
             encoder_bytes: 0,
+            gpu_fallbacks: Vec::new(),
             wire: WireStatus {
                 mode,
                 kl_nats: costs.map(|costs| costs.nats(mode)),

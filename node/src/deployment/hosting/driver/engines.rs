@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use coel_model::internal::{compute_threads, select_for, set_foreground};
-use coel_model::kernels::fault::DeviceFault;
+use coel_model::internal::{compute_threads, select_except, set_foreground};
 use coel_model::serve::device::{Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
 use coel_model::serve::scratch::gpu_memory;
@@ -17,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::super::blobs::trunk_parts;
-use super::super::is_gpu;
 use super::super::machine::{EngineStart, EngineState, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
 use crate::base::system::{run_blocking, trim_heap};
@@ -29,19 +27,6 @@ use crate::mesh::foreground::Need;
 /// have stopped reading.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALL_PERIOD: Duration = Duration::from_millis(100);
-
-/// Separates GPU faults, which a retry would hit again, from other errors.
-fn engine_fault(device: Device, error: EngineError) -> Stop {
-    use EngineError::{Failed, Panicked, Start, Stopped};
-    match error {
-        EngineError::Fault(DeviceFault::Full { .. }) => Stop::Device(Fault::DeviceFull, error.to_string()),
-        EngineError::Device(error) if is_gpu(device) => Stop::Device(Fault::Device, error.to_string()),
-        EngineError::Fault(_) | Start(_) | Panicked(_) | Failed(_) | Stopped if is_gpu(device) => {
-            Stop::Device(Fault::Device, format!("{device} cannot be used: {error}"))
-        }
-        error => HostingError::load("the trunk", error).into(),
-    }
-}
 
 async fn resize_kv(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
     engine.resize_kv_keeping_cache(tokens).await?;
@@ -96,8 +81,9 @@ impl Driver {
         self.node.offer.set_disk(self.node.disk().offered_bytes(meta.id).await);
         let workload = self.settings.request.workload(&meta.sizes, compute_threads());
         let preloaded_bytes = Preload::of(&self.node.blobs).bytes();
+        let avoided = self.settings.broker.devices().faults.avoided(Some(meta.id));
         let probe = move |wanted| {
-            let device = select_for(wanted, executor, workload.as_ref())?.device;
+            let device = select_except(wanted, executor, workload.as_ref(), &avoided)?.device;
             let mut gpu = gpu_memory(device, executor, Some(meta.sizes.spec()));
             // Preloaded weights are freed as they are uploaded, so they must not lower an integrated GPU's budget.
             if let Some(gpu) = gpu.as_mut().filter(|gpu| gpu.is_shared) {
@@ -112,7 +98,7 @@ impl Driver {
     pub(super) async fn start_engine(&self, start: EngineStart) -> Result<Event, Stop> {
         let EngineStart { index, device, role, sizes, trunk, limits, kv_tokens, gpu_expert_bytes, reuses_speed } =
             start;
-        let (node, meta, failed) = (&self.node, self.meta()?, |error| engine_fault(device, error));
+        let (node, meta, failed) = (&self.node, self.meta()?, |error| self.load_fault(device, "the trunk", error));
         let (spec, setup) =
             (sizes.spec().clone(), EngineSetup::default().with_executor(self.settings.request.executor));
         let setup = match &role {
@@ -132,6 +118,7 @@ impl Driver {
         let mut started = self.started.clone().lock_owned().await;
         let start = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
         let engine = run_blocking(start).await.map_err(failed)?;
+        self.supervise(&engine, meta.id);
         set_foreground(&engine, node.view.waiters().foreground(Need::Model(meta.id)));
         node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
         engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
@@ -275,7 +262,7 @@ impl Driver {
             reserved.hand_over();
         }
         let trunk = Tensors::merge(trunk).map_err(|error| HostingError::load("the trunk", error))?;
-        engine.load_trunk_tensors(trunk).await.map_err(|error| engine_fault(engine.device(), error))?;
+        engine.load_trunk_tensors(trunk).await.map_err(|error| self.load_fault(engine.device(), "the trunk", error))?;
         run_blocking(trim_heap).await;
         let name = state.registration(meta.id).map(|model| model.name.as_str());
         let precision = meta.sizes.rungs().name(*precision);

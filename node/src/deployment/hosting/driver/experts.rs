@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::engine::EngineError;
 use coel_model::weights::tensors::Tensors;
 use coel_store::internal::{MeshState, Nesting};
@@ -18,7 +17,7 @@ use tracing::debug;
 
 use super::super::machine::{ExpertBudget, ExpertLoad};
 use super::super::{ENGINE_JOBS, WantedPart, steps};
-use super::{Driver, Fault, Hosted, HostingError, Stop};
+use super::{Driver, Hosted, HostingError, Stop};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
@@ -128,19 +127,23 @@ impl Driver {
         };
         let tensors = node.get(&wanted, state, meta).await?;
         reserved.hand_over();
-        engine.load_expert_tensors(ids::to_model(expert), tensors).await.map_err(|error| match error {
-            EngineError::Fault(DeviceFault::Full { .. }) => {
-                self.interrupt.send_replace(true);
-                Stop::Device(Fault::DeviceFull, HostingError::load(&wanted.what, error).to_string())
-            }
-            error => HostingError::load(&wanted.what, error).into(),
-        })?;
+        let loaded = engine.load_expert_tensors(ids::to_model(expert), tensors).await;
+        loaded.map_err(|error| self.expert_fault(model, &wanted.what, error))?;
         drop(reserved);
         node.loaded.add(expert, precision);
         if let Some(before) = before {
             debug!(%expert, from = %before, to = %precision, "changed an expert's precision");
         }
         Ok(())
+    }
+
+    /// A fault of the device also abandons the other loads.
+    fn expert_fault(&self, model: &Hosted, what: &str, error: EngineError) -> Stop {
+        let stop = self.load_fault(model.engine.device(), what, error);
+        if matches!(stop, Stop::Device(..)) {
+            self.interrupt.send_replace(true);
+        }
+        stop
     }
 
     /// Removes each expert from the held set before the engine drops it.
@@ -174,7 +177,7 @@ impl Driver {
         model: &Hosted,
         experts: &[(ExpertId, Precision)],
         budget: &ExpertBudget,
-    ) -> Result<(), HostingError> {
+    ) -> Result<(), Stop> {
         let (mut mapped, state) = (Vec::new(), self.node.view.mesh());
         for &(expert, precision) in experts {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;
@@ -193,7 +196,7 @@ impl Driver {
     }
 
     /// Moves resident experts to disk. It downloads nothing, so an expert without intact files stays in memory.
-    pub(super) async fn page_out(&self, model: &Hosted, experts: &[(ExpertId, Precision)]) -> Result<(), HostingError> {
+    pub(super) async fn page_out(&self, model: &Hosted, experts: &[(ExpertId, Precision)]) -> Result<(), Stop> {
         let page = |(expert, precision)| async move {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;
             let blobs = wanted.blobs()?;
@@ -209,15 +212,9 @@ impl Driver {
         Ok(())
     }
 
-    async fn page(
-        &self,
-        model: &Hosted,
-        expert: ExpertId,
-        at: Precision,
-        tensors: Tensors,
-    ) -> Result<(), HostingError> {
+    async fn page(&self, model: &Hosted, expert: ExpertId, at: Precision, tensors: Tensors) -> Result<(), Stop> {
         let paged = model.engine.load_expert_tensors_on_disk(ids::to_model(expert), tensors).await;
-        paged.map_err(|error| HostingError::load(format!("expert {expert}"), error))?;
+        paged.map_err(|error| self.expert_fault(model, &format!("expert {expert}"), error))?;
         self.node.loaded.add_paged(expert, at);
         Ok(())
     }

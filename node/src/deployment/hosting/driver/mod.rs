@@ -2,6 +2,7 @@
 
 mod engines;
 mod experts;
+mod faults;
 mod mtp;
 mod progress;
 mod rungs;
@@ -18,7 +19,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use super::broker::Lease;
+use super::broker::{Devices, Lease};
 use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, HostingHandles, Settings};
@@ -83,7 +84,7 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
 }
 
 /// Hosts the model with its current rungs. Returns the settings if hosting has to restart, because the model's
-/// precisions now map to other files.
+/// precisions now map to other files, or because it has to change its device.
 async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &CancellationToken) -> Option<Settings> {
     let state = node.view.mesh();
     let (model, details) = (state.default, state.default_record().details.clone());
@@ -94,7 +95,8 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
     if node.loaded.remembered().rungs != details.rungs() {
         node.loaded.remember(|known| *known = Remembered { rungs: details.rungs(), ..Remembered::default() });
     }
-    let devices = settings.devices.iter().copied().zip(settings.broker.devices()).collect();
+    let Devices { limits, faults, .. } = settings.broker.devices();
+    let devices = settings.devices.iter().copied().zip(limits).collect();
     let is_store_only = node.offer.get().store_only;
     let setup = Setup { request: settings.request, devices, split: settings.split, is_store_only };
     let (interrupt, waiting, started, exchange, disk, trunk_bytes_read, refused_mtp, ended) = Default::default();
@@ -121,6 +123,7 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
         biased;
         () = stop.cancelled() => false,
         true = driver.until_other_rungs(details.ladder.as_deref()) => true,
+        () = driver.settings.broker.until_other_gpus(model, &faults) => true,
         () = driver.drive(&machine) => false,
         never = driver.node.prefetch(), if !is_store_only => match never {},
     };
@@ -152,8 +155,7 @@ impl Driver {
             adapter_bytes_loaded: adapters.loaded_bytes(),
             encoders: self.settings.broker.loans().accounts().reserve(self.lease.id),
             has_unreadable_trunk: self.node.loaded.has_unreadable_trunk(),
-            lost_engine: stopped
-                .map(|model| model.engine.fault().unwrap_or_else(|| "it has stopped, see the log".into())),
+            lost_engine: stopped.map(|model| faults::cause_of_stop(&model.engine)),
         }
     }
 
@@ -323,6 +325,8 @@ impl Driver {
             Action::Announce(index) => self.announce(index),
             Action::EvictAdapters(bytes) => loaded.adapters().evict_unused(bytes),
             Action::SetProblem(problem) => loaded.set_problem(problem),
+            Action::ClearPromptCaches => self.clear_prompt_caches().await,
+            Action::Reject(rejection) => self.reject(rejection).await,
             Action::GiveUp { why, is_device_fault } => self.give_up(why, is_device_fault).await?,
         }
         Ok(Event::Done)

@@ -2,8 +2,8 @@
 //! their faults.
 //!
 //! The old engines free their memory before new ones start. A GPU that runs out of memory is retried with a smaller
-//! budget each time, so the retries terminate. A GPU that cannot run the model is replaced by the CPU, unless the user
-//! chose the device.
+//! budget each time, so the retries terminate. Unless the user chose the device, a GPU that fails is replaced by the
+//! next device, and one that is too small by the CPU.
 
 use std::sync::Arc;
 
@@ -13,10 +13,22 @@ use tracing::{info, warn};
 
 use super::super::{HostingError, is_gpu};
 use super::roles::Situation;
-use super::{Action, DeviceStep, EngineStart, EngineState, Fault, Machine, Role, Step, Surroundings, Survey};
+use super::{
+    Action, DeviceStep, EngineStart, EngineState, Event, Fault, GpuFault, Machine, Rejection, Role, Step, Surroundings,
+    Survey,
+};
 use crate::budget::ModelSizes;
 use crate::config::{Limits, Size};
 use crate::placement::ModelFacts;
+
+/// The fault for which a GPU is given up. A lack of memory is none, since the load is retried with less.
+fn gpu_fault(event: &Event, lost_engine: Option<(GpuFault, String)>) -> Option<(GpuFault, String)> {
+    match event {
+        Event::Failed(Fault::DeviceFull, _) => None,
+        Event::Failed(Fault::Device, why) => lost_engine.or_else(|| Some((GpuFault::Kernels, why.clone()))),
+        _ => lost_engine,
+    }
+}
 
 impl Machine {
     fn situation<'a>(&'a self, model: &'a ModelFacts, survey: &Survey) -> Situation<'a> {
@@ -86,7 +98,7 @@ impl Machine {
             return self.give_up(why.clone(), false);
         }
         if self.latest.is_restart_due {
-            if let Some(fault) = self.around.lost_engine.clone() {
+            if let Some((_, fault)) = self.around.lost_engine.clone() {
                 // A GPU's driver rarely recovers within a process.
                 let is_final = is_gpu(survey.devices[0]) && engines.iter().all(|engine| engine.is_serving);
                 self.fail(Fault::Passing, format!("the compute thread: {fault}"));
@@ -145,6 +157,22 @@ impl Machine {
         Some(Action::Start(Box::new(start)))
     }
 
+    /// The GPU to leave, if its engine has died or `event` shows that it cannot run the model.
+    pub(super) fn rejection(&self, event: &Event) -> Option<Rejection> {
+        let device = Some(self.survey.as_ref()?.devices[0]).filter(|it| self.setup.request.falls_back_from(*it))?;
+        let (fault, why) = gpu_fault(event, self.around.lost_engine.clone())?;
+        Some(Rejection { device, model: self.around.facts.model.as_ref()?.id, fault, why })
+    }
+
+    pub(super) fn fall_back(&mut self, rejection: Rejection) {
+        warn!(reason = rejection.why, "{} has failed; continuing on the next device", rejection.device);
+        self.continue_with([]);
+        self.actions.push_back(Action::StopEngines);
+        // A GPU that fails its check has computed nothing with those weights, and fails it again at every start.
+        self.actions.extend(self.around.lost_engine.is_some().then_some(Action::ClearPromptCaches));
+        self.actions.push_back(Action::Reject(rejection));
+    }
+
     /// Decides how to continue after `action` has failed.
     pub(super) fn failed(&mut self, action: &Action, (fault, why): (Fault, String), engines: &[EngineState]) {
         let rest = std::mem::take(&mut self.actions);
@@ -168,7 +196,7 @@ impl Machine {
                 let precision = self.around.facts.state.default_record().details.rungs().name(*precision).to_owned();
                 warn!(error = why, %precision, "the trunk cannot be fetched at this precision; keeping the present one");
             }
-            (Action::Load(..) | Action::RestoreFiles(_), ..) => {
+            (Action::Load(..) | Action::RestoreFiles(_), ..) if fault != Fault::Device => {
                 match engine.filter(|_| fault == Fault::DeviceFull) {
                     Some(engine) => self.lower_budget(engine),
                     None => self.actions = rest,
@@ -257,6 +285,24 @@ impl Machine {
         self.actions.extend([Action::StopEngines, Action::Withdraw]);
         if let Some(model) = self.around.facts.model.clone() {
             self.offer_nothing(&model);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gpu_is_given_up_for_its_own_faults_only() {
+        let outcomes = |event: Event| {
+            [None, Some((GpuFault::Lost, String::new()))].map(|lost| gpu_fault(&event, lost).map(|(fault, _)| fault))
+        };
+        let failed = |fault| Event::Failed(fault, String::new());
+        assert_eq!(outcomes(failed(Fault::Device)), [Some(GpuFault::Kernels), Some(GpuFault::Lost)]);
+        assert_eq!(outcomes(failed(Fault::DeviceFull)), [None, None]);
+        for event in [Event::Done, Event::Interrupted, failed(Fault::Passing), failed(Fault::Lasting)] {
+            assert_eq!(outcomes(event), [None, Some(GpuFault::Lost)]);
         }
     }
 }

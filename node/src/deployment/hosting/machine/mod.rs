@@ -255,7 +255,9 @@ impl Machine {
         self.observe(around, now);
         let (is_done, is_shedding) = (matches!(event, Event::Done), self.is_shedding());
         self.settled.take_if(|settled| !is_done || !settled.holds(&self.around, engines, is_shedding));
+        let rejection = self.rejection(&event);
         match (self.running.take(), event) {
+            _ if rejection.is_some() => {}
             (_, Event::Interrupted) => self.continue_with([]),
             (_, Event::Probed(devices)) => self.probed(&devices, engines),
             (Some(Action::Start(start)), Event::Started(speed)) => {
@@ -263,6 +265,9 @@ impl Machine {
             }
             (Some(action), Event::Failed(fault, why)) => self.failed(&action, (fault, why), engines),
             _ => {}
+        }
+        if let Some(rejection) = rejection {
+            self.fall_back(rejection);
         }
         loop {
             if let Some(action) = self.actions.pop_front() {

@@ -13,11 +13,12 @@ use coel_store::{ExpertId, Precision, Shares, Split};
 
 use super::super::HeldExperts;
 use super::super::budget::{Budget, Request};
+pub use super::super::gpu_faults::{GpuFault, Rejection};
 use super::Role;
 use crate::budget::{DeviceOffer, ModelSizes, StageOffer};
 use crate::config::Limits;
 
-/// The configuration that is constant while the node runs.
+/// The configuration that is constant while the state machine runs.
 #[derive(Debug, Clone)]
 pub struct Setup {
     pub request: Request,
@@ -52,8 +53,8 @@ pub struct Surroundings {
     pub encoders: Reserve,
     /// Whether an engine's n-gram table has changed on disk or failed a read.
     pub has_unreadable_trunk: bool,
-    /// The fault that ended a compute thread.
-    pub lost_engine: Option<String>,
+    /// The fault that ended a compute thread, with its kind if the device is a GPU.
+    pub lost_engine: Option<(GpuFault, String)>,
 }
 
 /// One device's engine.
@@ -219,6 +220,10 @@ pub enum Action {
     EvictAdapters(u64),
     /// Show or clear a fault that waiting does not fix.
     SetProblem(Option<String>),
+    /// Clear the prompt caches of all members, since later stages and callers store what this node computed.
+    ClearPromptCaches,
+    /// Avoid this GPU from now on, and start over with a new state machine on the next device.
+    Reject(Rejection),
     /// The model cannot run here even with the whole budget. Exit if no other model can run either.
     GiveUp {
         why: String,

@@ -130,7 +130,8 @@ impl Machine {
         // The memory of running engines is only estimated, so their budgets must not grow beyond the first measurement.
         let is_bounded = allotment.share.is_some() || !engines.is_empty();
         for ((index, &(device, gpu)), &(asked, limits)) in (0..).zip(devices).zip(&self.setup.devices) {
-            let (mut request, gpu) = (self.setup.request.on(asked), gpu.map(|gpu| self.usable(index, gpu, engines)));
+            let (mut request, gpu) =
+                (self.setup.request.on(asked).resolved(device), gpu.map(|gpu| self.usable(index, gpu, engines)));
             if let Some(first) = budgets.first() {
                 // The offer has one minimum for the KV pools of all devices.
                 request.limits.kv_tokens = first.granted.kv_tokens;

@@ -1,0 +1,107 @@
+//! Connects engines to the node's record of [failed GPUs](super::super::gpu_faults).
+
+use coel_model::internal::select_except;
+use coel_model::kernels::fault::DeviceFault;
+use coel_model::serve::device::{self, Device, DeviceError};
+use coel_model::serve::engine::{Engine, EngineError};
+use coel_model::serve::scratch::gpu_memory;
+use coel_store::ModelId;
+use tracing::warn;
+
+use super::super::gpu_faults::{GpuFault, Rejection};
+use super::super::is_gpu;
+use super::{Driver, Fault, HostingError, Stop};
+use crate::base::system::run_blocking;
+
+/// The fault that has ended `engine`.
+pub(super) fn cause_of_stop(engine: &Engine) -> (GpuFault, String) {
+    let fault = match engine.health() {
+        health if health.is_lost() => GpuFault::Lost,
+        health if health.has_non_finite() => GpuFault::NonFinite,
+        _ => GpuFault::Kernels,
+    };
+    (fault, engine.fault().unwrap_or_else(|| "it has stopped, see the log".into()))
+}
+
+impl Driver {
+    /// Separates GPU faults, which a retry would hit again, from other errors in loading `what`.
+    pub(super) fn load_fault(&self, device: Device, what: &str, error: EngineError) -> Stop {
+        use EngineError::{Failed, Panicked, Start, Stopped};
+        let why = match error {
+            EngineError::Fault(DeviceFault::Full { .. }) => {
+                return Stop::Device(Fault::DeviceFull, HostingError::load(what, error).to_string());
+            }
+            _ if !is_gpu(device) => return HostingError::load(what, error).into(),
+            EngineError::Device(DeviceError::Missing { missing: why, .. })
+            | EngineError::Fault(DeviceFault::Failed(why))
+            | Failed(why) => why,
+            Start(_) | Panicked(_) | Stopped => error.to_string(),
+            _ => return HostingError::load(what, error).into(),
+        };
+        match self.settings.request.falls_back_from(device) {
+            true => Stop::Device(Fault::Device, why),
+            false => Stop::Device(Fault::Device, DeviceError::Missing { device, missing: why }.to_string()),
+        }
+    }
+
+    /// Tells a new engine how to treat faults.
+    pub(super) fn supervise(&self, engine: &Engine, model: ModelId) {
+        let (health, broker) = (engine.health(), self.settings.broker.clone());
+        let faults = broker.devices().faults;
+        if faults.has_bad_weights(model) {
+            health.excuse_non_finite();
+        }
+        if self.settings.request.falls_back_from(engine.device()) {
+            health.set_fallback();
+        } else if is_gpu(engine.device()) {
+            // The engine continues, and earlier chunks of the prompt may have cached such values.
+            let cache = self.node.view.prompt_cache().clone();
+            health.on_non_finite(Box::new(move || {
+                if let Err(error) = cache.clear(Some(model.0)) {
+                    warn!(%error, "cannot clear the prompt cache");
+                }
+            }));
+        } else if faults.doubts_weights(model) {
+            health.on_non_finite(Box::new(move || {
+                if broker.blame_weights(model) {
+                    warn!("the CPU computes non-finite values too, so the GPU is not at fault; returning to it");
+                }
+            }));
+        }
+    }
+
+    pub(super) async fn clear_prompt_caches(&self) {
+        if let Some(caches) = &self.settings.caches
+            && let Err(why) = caches.begin_clear().await
+        {
+            warn!(why, "cannot clear the prompt cache");
+        }
+    }
+
+    /// Records the rejection, which restarts the hosting of every model that it applies to.
+    pub(super) async fn reject(&self, rejection: Rejection) {
+        let (request, broker, failed) = (self.settings.request, &self.settings.broker, rejection.device);
+        let next = if rejection.fault == GpuFault::Lost {
+            let (mut lost, why) = (broker.devices().faults.avoided(None), rejection.why.clone());
+            run_blocking(move || {
+                let select = |lost: &[_]| {
+                    select_except(request.device, request.executor, None, lost).map_or(Device::Cpu, |it| it.device)
+                };
+                // The node's budget is that of its first choice.
+                (select(&lost) == failed).then(|| {
+                    lost.push((failed, why));
+                    let next = select(&lost);
+                    request.resolved(next).limits_on(gpu_memory(next, request.executor, None))
+                })
+            })
+            .await
+        } else {
+            // The query returns the stopped engine's memory to the driver.
+            run_blocking(move || device::memory(failed)).await;
+            None
+        };
+        broker.reject(rejection, next);
+        self.node.offer.set_node_limits(broker.limits());
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,57 @@
+//! The GPUs that this node avoids, or uses with simpler kernels.
+
+use std::fmt;
+
+use coel_model::internal::simpler_kernels;
+use serde::{Deserialize, Serialize};
+
+use crate::deployment::Deployments;
+
+/// A fault of one of this node's GPUs, and the node's reaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GpuFallback {
+    /// As in `--device`.
+    pub device: String,
+    /// The name of the model that is affected, or `None` for all.
+    pub model: Option<String>,
+    /// The device that computes now: the same one if simpler kernels work, and `None` while no such model is loaded.
+    pub uses: Option<String>,
+    pub reason: String,
+}
+
+impl GpuFallback {
+    pub(super) fn all(deployments: &Deployments) -> Vec<Self> {
+        let (devices, models, state) = (deployments.broker().devices(), deployments.all(), deployments.view().mesh());
+        let name = |id| Some(state.registration(id)?.name.clone());
+        let unusable = devices.unusable.iter().map(|(device, why)| (*device, None, why));
+        let rejected = devices.faults.rejections().iter().map(|it| (it.device, it.scope(), &it.why));
+        let avoided = unusable.chain(rejected).filter(|(_, scope, _)| scope.is_none_or(|id| name(id).is_some()));
+        let avoided = avoided.map(|(device, scope, why)| {
+            let affected = models.iter().filter(|one| scope.is_none() || one.model == scope);
+            let uses = affected.filter_map(|one| Some(one.loaded.model()?.engine.device())).find(|it| *it != device);
+            let (model, uses) = (scope.and_then(name), uses.map(|it| it.to_string()));
+            Self { device: device.to_string(), model, uses, reason: why.clone() }
+        });
+        let simpler = models.iter().flat_map(|one| one.loaded.engines()).filter_map(|model| {
+            let (reason, device) = (simpler_kernels(&model.engine)?, model.engine.device().to_string());
+            Some(Self { uses: Some(device.clone()), device, model: name(model.meta.id), reason })
+        });
+        avoided.chain(simpler).collect()
+    }
+
+    pub fn keeps_gpu(&self) -> bool {
+        self.uses.as_ref() == Some(&self.device)
+    }
+}
+
+impl fmt::Display for GpuFallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { device, model, uses, reason } = self;
+        let subject = model.as_deref().unwrap_or("this node");
+        match uses {
+            Some(_) if self.keeps_gpu() => write!(f, "{subject} runs on {device} {reason}"),
+            Some(other) => write!(f, "{subject} runs on {other} instead of {device}: {reason}"),
+            None => write!(f, "{subject} does not use {device}: {reason}"),
+        }
+    }
+}
