@@ -16,7 +16,7 @@ use coel_kernels::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
-    internal::{Groups, Pooling, Rotation, StreamGates, Streams},
+    internal::{Groups, Pooling, Rotation, StreamGates, Streams, Variant},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     recurrent::{DeltaNet, StateShape, StateSpan},
@@ -82,6 +82,7 @@ pub struct GpuKernels<R: CubeRuntime> {
     class: String,
     instructions: Instructions,
     tensor_cores: TensorCores,
+    offered: Variant,
     arena: RefCell<Arena>,
     /// See [`matrix::codebooks()`].
     codebooks: Words,
@@ -157,7 +158,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         instructions: Instructions,
         tensor_cores: TensorCores,
     ) -> Self {
-        let queue = Queue::new(R::client(&device), lost);
+        let queue = Queue::new(R::client(&device), lost, tag.to_string());
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let codebooks = queue.upload(&matrix::codebooks());
         queue.flush();
@@ -169,6 +170,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             class,
             instructions,
             tensor_cores,
+            offered: Variant::default(),
             arena,
             codebooks,
             projections,
@@ -177,9 +179,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             factors,
             angles,
         };
-        if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
-            kernels.tensor_cores = TensorCores::Off;
-        }
+        kernels.choose_variant();
         kernels
     }
 
