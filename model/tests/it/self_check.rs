@@ -141,6 +141,8 @@ const KERNELS: &[(&str, &str)] = &[
     ("families/qwen3_5", "convolve delta_rule gated_norm apply"),
     ("families/qwen4-exp", "ngram_gate add_convolution read_streams write_streams"),
     ("families/deepseek-v4", "rotate_heads store_rows pool_groups score_groups top_groups stream_gates"),
+    ("families/nemotron-h", "delta_rule gate_then_norm activate"),
+    ("families/glm5-next", "layer_norm join_columns channel_decay"),
 ];
 
 #[test]
