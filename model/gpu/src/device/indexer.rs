@@ -13,6 +13,8 @@ use super::{
 
 /// Threads per cube.
 pub const THREADS: usize = 256;
+/// The most heads whose dot products a thread accumulates at once.
+pub const HEADS_MAX: usize = 32;
 /// The number of values of a four-bit radix digit.
 const DIGITS: usize = 16;
 /// Stride of the digits' counts in shared memory, padded to avoid bank conflicts.
@@ -38,7 +40,9 @@ pub fn layer_norm(x: &Array<f32>, weight: &Array<f32>, bias: &Array<f32>, out: &
     }
 }
 
-/// Scores each visible group with one thread, which keeps the group's key in registers for all heads.
+/// Scores each visible group with one thread. It reads the group's key once for every `together` heads, a divisor of
+/// `heads`. The loop over a head's values is not unrolled, because wide heads would take seconds to compile and more
+/// registers than a thread has.
 #[cube(launch_unchecked)]
 pub fn score_groups(
     q: &Array<f32>,
@@ -50,30 +54,37 @@ pub fn score_groups(
     stride: u32,
     ratio: u32,
     heads: u32,
+    dim: u32,
     #[comptime] weighted: bool,
     #[comptime] kind: u32,
-    #[comptime] dim: usize,
+    #[comptime] together: usize,
 ) {
     let (row, group) = ((first_row + CUBE_POS_Y) as usize, CUBE_POS_X as usize * THREADS + UNIT_POS as usize);
     if group < (pages.spans[2usize * row] / ratio) as usize {
         let at = place(pages, row, group, 0usize);
-        let mut held = Array::<f32>::new(dim);
-        #[unroll]
-        for index in 0..dim {
-            held[index] = stored(cache, at, index, kind);
-        }
         let mut score = 0.0f32;
-        for head in row * heads as usize..(row + 1usize) * heads as usize {
-            let mut dot = 0.0f32;
+        for pass in 0..heads as usize / together {
+            let first = row * heads as usize + pass * together;
+            let mut dots = Array::<f32>::new(together);
             #[unroll]
-            for index in 0..dim {
-                dot = fma(q[head * dim + index], held[index], dot);
+            for head in 0..together {
+                dots[head] = 0.0f32;
             }
-            dot = max(dot, 0.0f32);
-            if comptime!(weighted) {
-                dot *= weights[head];
+            for index in 0..dim as usize {
+                let value = stored(cache, at, index, kind);
+                #[unroll]
+                for head in 0..together {
+                    dots[head] = fma(q[(first + head) * dim as usize + index], value, dots[head]);
+                }
             }
-            score += dot;
+            #[unroll]
+            for head in 0..together {
+                let mut dot = max(dots[head], 0.0f32);
+                if comptime!(weighted) {
+                    dot *= weights[first + head];
+                }
+                score += dot;
+            }
         }
         // Map -0 to the sort key of +0, so that they tie.
         scores[(CUBE_POS_Y * stride) as usize + group] = select(score == 0.0f32, 0x8000_0000u32, key(score));

@@ -105,6 +105,7 @@ impl PagedCache {
         let heads = q.len() / (n * dim);
         assert!(q.len() == n * heads * dim && weights.is_none_or(|weights| weights.len() == n * heads));
         let groups = spans.iter().map(|span| (span.past + span.rows) / ratio).fold(1, usize::max);
+        let pass_heads = (1..=indexer::HEADS_MAX).rfind(|count| heads.is_multiple_of(*count)).unwrap_or(1);
         let stride = groups.next_multiple_of(indexer::THREADS);
         let together = (SCRATCH_FLOATS_MAX / stride).clamp(1, n);
         let ([table, _], scores, chosen) =
@@ -128,9 +129,10 @@ impl PagedCache {
                         first as u32,
                         stride as u32,
                         ratio as u32,
-                        heads as u32
+                        heads as u32,
+                        dim as u32
                     ],
-                    [weights.is_some(), Self::kind(self.shape), dim]
+                    [weights.is_some(), Self::kind(self.shape), pass_heads]
                 );
                 launch!(
                     indexer::top_groups::TopGroups,
