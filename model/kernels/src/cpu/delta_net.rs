@@ -115,6 +115,8 @@ impl StatePool {
 pub(super) struct Scratch {
     /// The head's [`Row`]s, with whole padded values.
     inputs: Vec<Line>,
+    /// The span and key head of the queries and keys in `inputs`, which the group's next head can reuse.
+    group: Option<[usize; 2]>,
     gates: Vec<Gates>,
     /// The delta rule's outputs, `[rows, padded value_dim]`.
     outputs: Vec<f32>,
@@ -135,6 +137,8 @@ struct Gates {
 struct Unit<'a> {
     shape: DeltaShape,
     weights: &'a DeltaNet<'a, Vec<f32>>,
+    /// The span's index in the batch.
+    span: usize,
     head: usize,
     /// The span's rows of `qkv`, `z`, `b` and `a`.
     rows: [&'a [f32]; 4],
@@ -173,6 +177,7 @@ pub(super) fn delta_net(
     let start = |slot: u32| (slot as usize * layers + layer) * layer_values(shape);
     let (matrix, window) = (head_values(shape), shape.window_values());
     scratch.resize_with(pool.threads().max(scratch.len()), Scratch::default);
+    scratch.iter_mut().for_each(|scratch| scratch.group = None);
     let mut out = vec![0.0; rows[1].len()];
     let copies = Vec::from_iter(spans.iter().map(|span| {
         (span.read == Some(span.write)).then(|| states.values()[start(span.write)..][..layer_values(shape)].to_vec())
@@ -185,7 +190,7 @@ pub(super) fn delta_net(
         let before = copies[index / heads].as_deref().or_else(stored);
         let before = before.map(|all| (&all[heads * matrix..][..window], &all[head * matrix..][..matrix]));
         let rows = std::array::from_fn(|at| &rows[at][first * widths[at]..][..span.rows * widths[at]]);
-        let unit = Unit { shape, weights, head, rows, before };
+        let unit = Unit { shape, weights, span: index / heads, head, rows, before };
         // SAFETY: each worker has its own scratch and is in one unit at a time.
         let scratch = unsafe { &mut scratch.part(worker, 1)[0] };
         // SAFETY: only this span uses the slot, and only this unit uses the head.
@@ -306,27 +311,30 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     after: &mut [f32],
     scratch: &mut Scratch,
 ) {
-    let Unit { shape, weights, head, rows: [_, z, b, a], before } = *unit;
+    let Unit { shape, weights, span, head, rows: [_, z, b, a], before } = *unit;
     let DeltaShape { key_heads, value_heads: heads, key_dim, value_dim, .. } = shape;
     let (rows, key_head, padded) = (b.len() / heads, weights.key_head(shape, head), value_dim.next_multiple_of(STRIP));
-    let Scratch { inputs, gates, outputs } = scratch;
+    let Scratch { inputs, group, gates, outputs } = scratch;
+    let by_channel = matches!(weights.rule, Rule::ChannelDelta { .. });
+    let has_keys = group.replace([span, key_head]) == Some([span, key_head]) && !by_channel;
     let convolved = 2 * key_dim + padded;
-    let stride = convolved + if matches!(weights.rule, Rule::ChannelDelta { .. }) { 2 * key_dim } else { 0 };
+    let stride = convolved + if by_channel { 2 * key_dim } else { 0 };
     let inputs = &mut Line::values(Line::grow(inputs, (rows * stride).div_ceil(LANES)))[..rows * stride];
     outputs.resize(rows * padded, 0.0);
     gates.clear();
+    let reused = if has_keys { 2 } else { 0 };
     for (row, inputs) in inputs.chunks_exact_mut(stride).enumerate() {
-        let (inputs, by_channel) = inputs.split_at_mut(convolved);
+        let (inputs, rest) = inputs.split_at_mut(convolved);
         let firsts = [key_head * key_dim, (key_heads + key_head) * key_dim, 2 * key_heads * key_dim + head * value_dim];
-        for (part, len) in [key_dim, key_dim, value_dim].into_iter().enumerate() {
+        for (part, len) in [key_dim, key_dim, value_dim].into_iter().enumerate().skip(reused) {
             // SAFETY: the caller enables the instruction set of `V`.
             unsafe { unit.convolve::<V>(row, firsts[part], &mut inputs[part * key_dim..][..len]) };
         }
         inputs[2 * key_dim + value_dim..].fill(0.0);
-        inputs.iter_mut().for_each(|value| *value = math::silu(*value));
+        inputs[reused * key_dim..].iter_mut().for_each(|value| *value = math::silu(*value));
         let (q, k) = inputs[..2 * key_dim].split_at_mut(key_dim);
         let is_delta = !matches!(weights.rule, Rule::StateSpace { .. });
-        if is_delta {
+        if is_delta && !has_keys {
             for (values, length) in [(&mut *q, 1.0 / (key_dim as f32).sqrt()), (&mut *k, 1.0)] {
                 // SAFETY: the caller enables the instruction set of `V`.
                 let scale = length / (unsafe { dot::<V>(values, values) } + L2_EPS).sqrt();
@@ -336,7 +344,7 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
         // SAFETY: as above.
         let (overlap, beta) = (unsafe { dot::<V>(q, k) }, math::sigmoid(b[row * heads + head]));
         gates.push(if let Rule::ChannelDelta { lower_bound } = weights.rule {
-            let (written, decays) = by_channel.split_at_mut(key_dim);
+            let (written, decays) = rest.split_at_mut(key_dim);
             written.copy_from_slice(k);
             unit.channel_decays(row, lower_bound, decays);
             for ((q, k), decay) in q.iter_mut().zip(k).zip(&*decays) {
