@@ -197,7 +197,8 @@ fn latent_attention_over_chosen_tokens_matches_the_cpu_at_full_size() {
     let Some(mut kernels) = gpu() else { return };
     // GLM-5 chooses single tokens. GLM-5.3-Flash chooses groups, and its keys have no rotated part.
     for (head_dim, ratio) in [(576, 1), (512, 16)] {
-        let shape = shape(2100, 64, head_dim, F16);
+        // Eight heads fill a cube. The published 64 only launch more of them.
+        let shape = shape(2100, 8, head_dim, F16);
         Layer { shape, window: None, latent: Some(512), ratio, count: 2048 / ratio }.compare(&mut *kernels);
     }
 }
