@@ -152,6 +152,7 @@ pub(super) fn pair_kernel(encoding: Encoding, rows: &[u32]) -> Option<PairKernel
 unsafe fn pair<const BITS: u8>(blocks: [Block; 2], x: View<'_>, row: usize, sums: &mut [[Sums; 2]]) {
     /// Leaves room in the L1 cache for the sums.
     const GROUPS: usize = CHUNK / 2;
+    const { assert!(GROUPS.is_multiple_of(8), "`unpack` takes whole blocks of up to eight groups") };
     let Typed { unpack, .. } = by_format!(blocks[0].encoding, typed)();
     let [early, late] = &mut [[[const { MaybeUninit::uninit() }]; CHUNK]; 2];
     sums.fill([[0.0; BLOCK_ROWS]; 2]);
