@@ -82,7 +82,9 @@ pub(super) fn grammar(
         }
         // These models write line breaks between the reasoning and a call.
         CallFormat::Tagged | CallFormat::Keyed { has_newlines: true } => {
-            (r"/\n{1,2}/?".into(), Some(literal("\n")), String::new())
+            // Nemotron 3 also writes one after its last call, which must not force another call.
+            let close = if style.format == CallFormat::Tagged { r#""\n"?"# } else { "" };
+            (r"/\n{1,2}/?".into(), Some(literal("\n")), close.into())
         }
         CallFormat::Keyed { has_newlines: false } | CallFormat::Gemma => Default::default(),
         CallFormat::Harmony if style.has_channel => Default::default(),

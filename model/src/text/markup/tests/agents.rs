@@ -164,3 +164,13 @@ fn at_its_budget_the_reasoning_is_closed_and_the_model_answers() {
         }
     }
 }
+
+#[test]
+fn nemotron_may_end_its_required_calls_with_a_line_break() {
+    let (prompt, call) = (Prompt::new(&QWEN, None), "<tool_call>\n<function=now>\n</function>\n</tool_call>\n");
+    for count in [1, 2] {
+        let reply = format!("</think>\n{}", call.repeat(count));
+        assert!(prompt.admits(&prompt.constrain(&Form::Calls { tools: schemas(), several: count > 1 }), &reply));
+        prompt.check(&reply, &vec![json!(["now", {}]); count].into());
+    }
+}
