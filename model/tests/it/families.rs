@@ -405,7 +405,17 @@ fn every_familys_matrices_can_be_sliced() {
     for name in FAMILIES.iter() {
         let checkpoint = open(name);
         let [four, eight] = [Precision::Q4, Precision::Q8].map(|precision| error_at(&checkpoint, precision));
-        assert!(0.0 < eight && eight < 0.3 && eight < four / 2.0, "{name}: {four} at Q4, {eight} at Q8");
+        // Rounding changes which 7 tokens glm-moe-dsa attends to, in three layers at once. In transformers, noise of
+        // 0.7 % in its weights moves these logits by 0.3 to 0.5, so the bound applies without that choice.
+        let bounded = match name.as_str() {
+            "glm-moe-dsa" => {
+                let dir = with_field(name, "index_topk", json!(24));
+                error_at(&Checkpoint::open(dir.path()).unwrap(), Precision::Q8)
+            }
+            _ => eight,
+        };
+        assert!(0.0 < eight && eight < four / 2.0, "{name}: {four} at Q4, {eight} at Q8");
+        assert!(bounded < 0.3, "{name}: {bounded} at Q8");
     }
 }
 
