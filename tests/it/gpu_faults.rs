@@ -14,8 +14,7 @@ use crate::several_gpus::lavapipe;
 use crate::support::{Copy, MODEL, coel_at, fixture, last_words, launcher, post, report_skip, run, turn, until};
 
 /// More than a page of the KV cache.
-const PROMPT: &str =
-    "Once upon a time there was a little girl who lived in a small house near the big green forest. Every day she \
+const PROMPT: &str = "Once upon a time there was a little girl who lived in a small house near the big green forest. Every day she \
      went to the river with her dog, and every night she came home. One morning she";
 const MEMORY_BYTES: u64 = 256 << 20;
 
@@ -193,9 +192,16 @@ async fn a_named_gpu_never_falls_back() {
 async fn weights_that_overflow_are_not_blamed_on_the_gpu() {
     let _turn = turn().await;
     let Some(gpus) = Gpus::vulkan() else { return };
+    // The check at load finds the first. The second is in a layer that it skips, so only the CPU's output tells.
+    for tensor in ["model.norm.weight", "model.layers.0.input_layernorm.weight"] {
+        check_overflow(&gpus, tensor).await;
+    }
+}
+
+async fn check_overflow(gpus: &Gpus, tensor: &str) {
     let model = Copy::new();
     model.edit_weights(|header, data| {
-        let [start, end] = [0, 1].map(|at| header["model.norm.weight"]["data_offsets"][at].as_u64().unwrap() as usize);
+        let [start, end] = [0, 1].map(|at| header[tensor]["data_offsets"][at].as_u64().unwrap() as usize);
         // The largest BF16 value.
         data[start..end].fill(0x7f);
     });

@@ -190,6 +190,8 @@ impl Completion {
         let outdone = staged.client.outdone.clone();
         let reply = match self.node.admitter.unless_gone(outdone.run_until_cancelled(staged.client.receive())).await? {
             None | Some(Err(StageFailure::DraftsRefused)) => return Ok(None),
+            // Compiling kernels and reloading a large model can outlast the wait for a route.
+            Some(Err(StageFailure::Unavailable { .. })) if self.node.loaded.is_changing_device() => return Ok(None),
             Some(reply) => reply.map_err(|failure| stage_error(failure, tokens))?,
         };
         self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));

@@ -81,6 +81,7 @@ impl Driver {
     /// Records the rejection, which restarts the hosting of every model that it applies to.
     pub(super) async fn reject(&self, rejection: Rejection) {
         let (request, broker, failed) = (self.settings.request, &self.settings.broker, rejection.device);
+        self.node.loaded.set_changing_device(true);
         let next = if rejection.fault == GpuFault::Lost {
             let (mut lost, why) = (broker.devices().faults.avoided(None), rejection.why.clone());
             run_blocking(move || {

@@ -81,6 +81,7 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
     while let Some(settings) = next {
         next = run_with_rungs(node.clone(), settings, &stop).await;
     }
+    node.loaded.set_changing_device(false);
 }
 
 /// Hosts the model with its current rungs. Returns the settings if hosting has to restart, because the model's
@@ -123,7 +124,10 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
         biased;
         () = stop.cancelled() => false,
         true = driver.until_other_rungs(details.ladder.as_deref()) => true,
-        () = driver.settings.broker.until_other_gpus(model, &faults) => true,
+        () = driver.settings.broker.until_other_gpus(model, &faults) => {
+            loaded.set_changing_device(true);
+            true
+        }
         () = driver.drive(&machine) => false,
         never = driver.node.prefetch(), if !is_store_only => match never {},
     };
@@ -263,6 +267,7 @@ impl Driver {
         let (node, loaded, holds) = (&self.node, &self.node.loaded, self.node.loaded.kv_holds());
         match action {
             Action::Wait(time) => {
+                loaded.set_changing_device(false);
                 let waited = async {
                     if time < super::RETRY { sleep(time).await } else { beat::sleep(time + beat::PERIOD).await }
                 };
