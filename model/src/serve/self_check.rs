@@ -192,6 +192,10 @@ impl SelfCheck {
         };
         let Some(failure) = attempt([kernels, &mut *cpu], trials, &mut verdict)? else { return Ok(verdict) };
         for simpler in usual.simpler() {
+            // The first wait may still report the failed work. On a lost device, every wait fails.
+            if (0..2).all(|_| catch_unwind(AssertUnwindSafe(|| kernels.wait())).is_err()) {
+                break;
+            }
             set_variant(kernels, simpler);
             let text = lacking(kernels, &failure).unwrap_or_default();
             let mut retried = Verdict { text, variant: simpler, ..verdict.clone() };

@@ -5,14 +5,15 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use coel_common::PAGE_TOKENS;
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
-    kv::KvPrecision,
+    kv::{CacheShape, KvPrecision, Span},
     low_rank::{LowRank, Term},
 };
 use coel_weights::{
     config::ModelSpec,
-    layout::layer_tensors,
+    layout::{Role, layer_tensors},
     matrix::{DType, Matrix},
     slices::{GROUP, Precision, Weight},
     tensors::Tensors,
@@ -21,7 +22,10 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 pub(crate) use self::score::{Comparison, Findings};
-use self::{layer::LayerTrial, score::tolerance};
+use self::{
+    layer::LayerTrial,
+    score::{Scores, tolerance},
+};
 use crate::nn::trunk::{Trunk, needed_tensors};
 
 mod layer;
@@ -90,6 +94,48 @@ pub(crate) fn layer(both: Both<'_>, trunk: &Trunk, tensors: &Tensors, layer: usi
     })
 }
 
+/// Compares the choices of a layer's indexer, if it has one, among random keys. In the layer's output, a slightly wrong
+/// choice would pass for a near-tie.
+fn indexer(
+    both: Both<'_>,
+    spec: &ModelSpec,
+    layer: usize,
+    precision: KvPrecision,
+    rng: &mut ChaCha8Rng,
+    scores: &mut Scores,
+) -> Option<()> {
+    const ROWS: usize = 4;
+    let Some(indexer) = spec.layers()[layer].indexer() else { return Some(()) };
+    // With this many groups, an error in the scores changes nearly every row's choice.
+    let (count, head_dim, ratio) = (indexer.top_k.clamp(128, 2048), indexer.keys.width, indexer.keys.block);
+    let (groups, pages) = (4 * count, Vec::from_iter(0..(4 * count).div_ceil(PAGE_TOKENS) as u32));
+    let shape = CacheShape {
+        layers: 1,
+        pages: pages.len(),
+        page_tokens: PAGE_TOKENS,
+        heads: 1,
+        kv_heads: 1,
+        head_dim,
+        precision,
+    };
+    let is_weighted = layer_tensors(spec, layer).iter().any(|(role, _)| *role == Role::IndexWeights);
+    let inputs = [(groups, head_dim), (ROWS, indexer.heads * head_dim), (ROWS, indexer.heads)];
+    let inputs = inputs.map(|(rows, width)| (noise(rng, rows * width, 1.0), width));
+    let [found, expected] = both.map(|kernels| {
+        let [keys, q, weights] = inputs.clone().map(|(values, width)| kernels.upload(values, width));
+        let mut cache = kernels.latent_cache(shape);
+        kernels.store_rows(&mut cache, 0, &[Span { rows: groups, past: 0, pages: &pages }], &keys, None);
+        let spans = [Span { rows: ROWS, past: groups * ratio - ROWS, pages: &pages }];
+        let chosen = kernels.top_groups(&q, is_weighted.then_some(&weights), &cache, 0, &spans, ratio, count);
+        kernels.download(chosen)
+    });
+    let case = scores.case(format!("layer {layer} indexer"), tolerance(false)).choosing(true);
+    found
+        .chunks(count)
+        .zip(expected.chunks(count))
+        .try_for_each(|(found, expected)| case.add(f32::from(found != expected)))
+}
+
 /// Compares a routed expert.
 pub(crate) fn expert(mut both: Both<'_>, weights: &Gated<Weight>) -> Findings {
     let name = |weight: &Weight| weight.encoding().map_or_else(|| weight.precision().to_string(), |it| it.to_string());
@@ -131,7 +177,7 @@ mod tests {
     use std::{fs, path::Path};
 
     use coel_kernels::cpu::{CpuKernels, isa::Isa};
-    use coel_weights::{checkpoint::Checkpoint, layout::Role};
+    use coel_weights::checkpoint::Checkpoint;
 
     use super::*;
 

@@ -39,6 +39,30 @@ impl KvCache {
         }
         cache
     }
+
+    /// The row width and the values of the first `pages` in each paged cache of the tuned kernels.
+    pub(crate) fn stored_rows(&self, kernels: &dyn DynKernels, pages: usize) -> Vec<(usize, Vec<f32>)> {
+        let read = |&(index, slot): &(usize, usize)| match self.plan.groups[index] {
+            Group::KeysAndValues(_, shape) | Group::Latent(_, shape) | Group::Side(_, shape, _) => {
+                let pages = Vec::from_iter(0..(pages * shape.pages / self.plan.pages) as u32);
+                let bytes = kernels.export_pages(&self.memory[index], slot, &pages);
+                let rows = bytes.chunks_exact(shape.precision.row_bytes(shape.head_dim));
+                let values = rows.flat_map(|row| (0..shape.head_dim).map(move |at| value(shape.precision, row, at)));
+                Some((shape.head_dim, values.collect()))
+            }
+            Group::Recurrent(_) => None,
+        };
+        self.plan.slots.iter().flatten().filter_map(read).collect()
+    }
+}
+
+fn value(precision: KvPrecision, row: &[u8], at: usize) -> f32 {
+    let float = |at: usize| f32::from_le_bytes(row.as_chunks().0[at]);
+    match precision {
+        KvPrecision::F32 => float(at),
+        KvPrecision::F16 => f16::from_le_bytes(row.as_chunks().0[at]).to_f32(),
+        KvPrecision::Q8 => float(0) * f32::from(row[4 + at] as i8),
+    }
 }
 
 /// Four bytes of a stored row whose values are within -1..1.

@@ -15,7 +15,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    Both, has_tensor_cores, noise, phases, random_matrix,
+    Both, has_tensor_cores, indexer, noise, phases, random_matrix,
     score::{Case, Scores, tolerance},
 };
 use crate::nn::{
@@ -148,7 +148,17 @@ impl LayerTrial<'_> {
             }
             past += rows - short;
         }
-        Some(())
+        if device.interpreter().is_some() {
+            return Some(());
+        }
+        // A few new rows hardly change the attention over a long context, or the choice of an indexer.
+        let (pages, case) = (WRITTEN_PAGES.end as usize, scores.case(format!("layer {layer} cache"), tolerance));
+        for ((width, found), (_, expected)) in
+            on_device.stored_rows(device, pages).into_iter().zip(on_cpu.stored_rows(cpu, pages))
+        {
+            case.compare(expected.len() / width, &[found, expected], None)?;
+        }
+        indexer([device, cpu], spec, layer, kv, rng, scores)
     }
 
     fn case(&mut self, block: &str, tolerance: f32) -> &mut Case {
