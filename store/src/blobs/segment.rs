@@ -4,7 +4,8 @@
 
 use super::error::{BlobError, io};
 use crate::ids::BlobId;
-use coel_os::{file::FileExt, page_cache::read_uncached};
+use coel_os::file::FileExt;
+use coel_os::page_cache::{read_resident, read_uncached};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -120,11 +121,13 @@ pub(super) struct Reader {
     open: Option<(PathBuf, File)>,
     /// Whether reads should populate the page cache.
     pub caches: bool,
+    /// Whether the buffers are part of resident weights, which lie in huge pages.
+    pub is_resident: bool,
 }
 
 impl Reader {
     pub fn new(id: BlobId, segments: Vec<Segment>) -> Self {
-        Self { id, segments, open: None, caches: true }
+        Self { id, segments, open: None, caches: true, is_resident: false }
     }
 
     /// Splits `[start, start + len)` into tuples of segment index, offset in the segment, offset in the range, and
@@ -180,7 +183,8 @@ impl Reader {
         let Some((_, file)) = &mut self.open else {
             return Ok(());
         };
-        if !self.caches && read_uncached(file, offset, target).map_err(io(&path))? {
+        let read_direct = if self.is_resident { read_resident } else { read_uncached };
+        if !self.caches && read_direct(file, offset, target).map_err(io(&path))? {
             return Ok(());
         }
         match file.read_exact_at(target, offset) {

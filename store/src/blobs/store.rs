@@ -464,6 +464,8 @@ impl Blobs {
     ) -> Result<(), BlobError> {
         let mut reader = segment::Reader::new(entry.id, segments);
         reader.caches = !lock(&self.0.read).insert(entry.id);
+        // A heap buffer is rarely page-aligned, and a wrong guess only costs time.
+        reader.is_resident = buffer.as_ptr().addr().is_multiple_of(4096);
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
             let at = (start % buffer.len() as u64) as usize;

@@ -4,7 +4,7 @@
 //! nearly fills the machine's memory, caching also evicts the weights that are read next.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::{Mutex, PoisonError};
@@ -39,12 +39,20 @@ fn huge_page() -> Option<&'static mut [u8]> {
 /// Fills `target` with direct I/O if most of it is not cached. If this returns false, the caller must do an ordinary
 /// read. No other thread may use `file` meanwhile.
 pub fn read(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
-    let is_cold = target.len() >= BYTES_MIN
-        && cached_bytes(file, offset, target.len()).is_some_and(|bytes| bytes < target.len() / 2);
+    if_cold(file, offset, target.len(), || read_aligned(file, offset, target))
+}
+
+/// Like [`read`], for a `target` in huge pages, which the disk can fill without an intermediate buffer.
+pub fn read_resident(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
+    if_cold(file, offset, target.len(), || read_in_place(file, offset, target))
+}
+
+fn if_cold(file: &File, offset: u64, len: usize, read: impl FnOnce() -> bool) -> io::Result<bool> {
+    let is_cold = len >= BYTES_MIN && cached_bytes(file, offset, len).is_some_and(|bytes| bytes < len / 2);
     if !is_cold || fcntl_setfl(file, OFlags::DIRECT).is_err() {
         return Ok(false);
     }
-    let is_read = read_aligned(file, offset, target);
+    let is_read = read();
     fcntl_setfl(file, OFlags::empty())?;
     Ok(is_read)
 }
@@ -88,9 +96,44 @@ fn read_aligned(file: &File, offset: u64, target: &mut [u8]) -> bool {
     is_read
 }
 
+/// Reads into the whole blocks of `target` and a small buffer for the rest, then shifts the bytes into position.
+fn read_in_place(file: &File, offset: u64, target: &mut [u8]) -> bool {
+    #[repr(align(4096))]
+    struct Rest([u8; 3 * ALIGN]);
+
+    let (skip, start) = ((offset % ALIGN as u64) as usize, target.as_ptr().align_offset(ALIGN));
+    let (end, inside) = (skip + target.len(), (target.len() - start) / ALIGN * ALIGN);
+    let rest = &mut Rest([0; 3 * ALIGN]).0[..end.next_multiple_of(ALIGN) - inside];
+    let mut buffers = [&mut target[start..start + inside], &mut *rest].map(IoSliceMut::new);
+    let is_read = rustix::io::preadv(file, &mut buffers, offset - skip as u64).is_ok_and(|read| read >= end);
+    if start + skip > 0 {
+        target.copy_within(start + skip..start + inside, 0);
+    }
+    target[inside - skip..].copy_from_slice(&rest[..end - inside]);
+    is_read
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_read_in_place_fills_only_its_target_at_any_alignment() {
+        let content: Vec<u8> = (0..BYTES_MIN + 2 * ALIGN - 2).map(|index| (index % 251 + 1) as u8).collect();
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&content, 0).unwrap();
+        // Not every file system has direct I/O.
+        let _ = fcntl_setfl(&file, OFlags::DIRECT);
+        for case in 0..64 {
+            let [offset, shift, extra] = [case % 4, case / 4 % 4, case / 16].map(|at| [0, 1, ALIGN - 2, ALIGN - 1][at]);
+            let (mut memory, len) = (vec![0; BYTES_MIN + 4 * ALIGN], BYTES_MIN + extra);
+            let (start, mut expected) = (memory.as_ptr().align_offset(ALIGN) + shift, memory.clone());
+            expected[start..start + len].copy_from_slice(&content[offset..offset + len]);
+            assert!(read_in_place(&file, offset as u64, &mut memory[start..start + len]), "{case}");
+            assert!(memory == expected, "{case}");
+        }
+        assert!(!read_in_place(&file, 1, &mut vec![0; content.len()]), "the file is too short");
+    }
 
     #[test]
     fn any_range_is_read_whole_or_left_to_an_ordinary_read() {
