@@ -101,7 +101,11 @@ impl Engine {
         if let Some(layers) = setup.layers.as_ref().filter(is_bad) {
             return Err(EngineError::Start(format!("layers {layers:?} are not a non-empty range within 0..{count}")));
         }
-        let start = |device| {
+        let is_auto = device == Device::Auto;
+        let start = |device: Device| {
+            if is_auto && device != Device::Cpu {
+                device::probe::examine_ahead(device, setup.executor)?;
+            }
             let device_expert_bytes = options.device_expert_bytes.filter(|_| device != Device::Cpu);
             let kv_tokens = if has_layers { options.kv_tokens } else { 0 };
             let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };

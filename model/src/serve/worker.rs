@@ -386,7 +386,7 @@ impl Worker {
             self.executor.kernels().works()
         }));
         let works = works.unwrap_or(false);
-        if works && was_computing && state.health.tolerates_failure() {
+        if works && was_computing && state.health.tolerates_failure(Instant::now()) {
             tracing::error!(
                 panic = why,
                 "the compute thread panicked; requests in progress failed, and the thread continues"

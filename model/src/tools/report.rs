@@ -93,6 +93,8 @@ impl DeviceReport {
             block_on(engine.shut_down());
             speed
         });
+        let checks = Checks::run(tried.collect(), executor);
+        let error = speed.as_ref().err().cloned().or_else(|| checks.failure(selected?));
         Self {
             coel: release.to_owned(),
             os: os(),
@@ -102,14 +104,14 @@ impl DeviceReport {
             executor,
             device: selected.map(|device| device.to_string()),
             skipped: skipped.iter().map(|(of, why)| Skipped { device: of.to_string(), reason: why.clone() }).collect(),
-            checks: Checks::run(tried.collect(), executor),
+            checks,
             model: model.to_owned(),
-            error: speed.as_ref().err().cloned(),
+            error,
             speed: speed.ok(),
         }
     }
 
-    /// Why there are no speed figures.
+    /// Why there are no speed figures, or which check the selected GPU failed.
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }

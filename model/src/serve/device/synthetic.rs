@@ -170,6 +170,21 @@ mod tests {
     use super::*;
     use crate::{nn::forward::trial, serve::device::open};
 
+    #[test]
+    fn a_vulkan_device_passes_the_self_check() {
+        let device = Device::Vulkan(0);
+        if let Err(why) = crate::serve::drivers::probe(device) {
+            assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why:?}");
+            let skipped = b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n";
+            _ = std::io::Write::write_all(&mut std::io::stderr(), skipped);
+            return;
+        }
+        let mut kernels = open(device, 1).unwrap();
+        for case in [MODELS[1], MODELS[3], MODELS[4], Case { encoding: Some(Encoding::IQ2_XXS), ..BASIC }] {
+            case.check(&mut *kernels, device, ExecutorKind::Tuned).expect(case.name);
+        }
+    }
+
     /// A faulty kernel has the same effect as wrong weights, so changing any tensor must fail a trial.
     #[test]
     fn a_change_in_any_tensor_fails_a_trial() {

@@ -6,8 +6,9 @@
 
 use std::sync::{
     Mutex,
-    atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+    atomic::{AtomicBool, Ordering::SeqCst},
 };
+use std::time::{Duration, Instant};
 
 use coel_os::sync::lock;
 
@@ -19,6 +20,8 @@ type Callback = Box<dyn Fn() + Send>;
 /// The failures after which an engine with a fallback stops. Successes do not reset the count, so it also bounds how
 /// often a request is repeated.
 pub(crate) const FAILURES_MAX: u32 = 3;
+/// The count starts over after this long without a failure.
+const FAILURES_EXPIRE: Duration = Duration::from_secs(3600);
 
 /// The faults of an engine's device, and the owner's policy for them.
 #[derive(Default)]
@@ -26,7 +29,8 @@ pub struct Health {
     has_fallback: AtomicBool,
     is_excused: AtomicBool,
     is_lost: AtomicBool,
-    failures: AtomicU32,
+    /// Their count, and the time of the latest.
+    failures: Mutex<Option<(u32, Instant)>>,
     has_non_finite: AtomicBool,
     on_non_finite: Mutex<Option<Callback>>,
 }
@@ -66,8 +70,12 @@ impl Health {
     }
 
     /// Counts a failure that the device has survived, and returns whether the engine continues.
-    pub(crate) fn tolerates_failure(&self) -> bool {
-        !self.has_fallback() || self.failures.fetch_add(1, SeqCst) + 1 < FAILURES_MAX
+    pub(crate) fn tolerates_failure(&self, now: Instant) -> bool {
+        let mut failures = lock(&self.failures);
+        let recent = failures.filter(|(_, latest)| now - *latest < FAILURES_EXPIRE);
+        let count = recent.map_or(1, |(count, _)| count.saturating_add(1));
+        *failures = Some((count, now));
+        !self.has_fallback() || count < FAILURES_MAX
     }
 }
 
@@ -102,5 +110,18 @@ impl EngineState {
         let why =
             format!("{device} computed non-finite values; if --device cpu works, the GPU or its driver is at fault");
         Err(SourceError::Failed(why).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failures_in_close_succession_stop_an_engine() {
+        let (health, start) = (Health::default(), Instant::now());
+        health.set_fallback();
+        let tolerates = |minute: u64| health.tolerates_failure(start + Duration::from_secs(60 * minute));
+        assert_eq!([0, 1, 100, 200, 201, 202].map(tolerates), [true, true, true, true, true, false]);
     }
 }

@@ -65,6 +65,12 @@ impl Checks {
         checks
     }
 
+    /// The first fault of `device` that simpler kernels do not avoid.
+    pub(super) fn failure(&self, device: Device) -> Option<String> {
+        let fault = self.faults.iter().find(|fault| !fault.usable && fault.device == device.to_string())?;
+        Some(format!("{device} cannot run {}: {}", fault.model, fault.reason))
+    }
+
     /// A line for each model, with the comparison that is closest to failing, and a line for each fault.
     pub(super) fn lines(&self) -> Vec<String> {
         let models = self.self_check.chunk_by(|a, b| (&a.device, &a.model) == (&b.device, &b.model));
