@@ -403,19 +403,17 @@ fn error_at(checkpoint: &Checkpoint, precision: Precision) -> f64 {
 #[test]
 fn every_familys_matrices_can_be_sliced() {
     for name in FAMILIES.iter() {
-        let checkpoint = open(name);
-        let [four, eight] = [Precision::Q4, Precision::Q8].map(|precision| error_at(&checkpoint, precision));
-        // Rounding changes which 7 tokens glm-moe-dsa attends to, in three layers at once. In transformers, noise of
-        // 0.7 % in its weights moves these logits by 0.3 to 0.5, so the bound applies without that choice.
-        let bounded = match name.as_str() {
-            "glm-moe-dsa" => {
-                let dir = with_field(name, "index_topk", json!(24));
-                error_at(&Checkpoint::open(dir.path()).unwrap(), Precision::Q8)
-            }
-            _ => eight,
+        // In these two, rounding changes a choice of tokens or of experts, which outweighs the matrices' own error.
+        let without_choice = match name.as_str() {
+            "glm-moe-dsa" => Some(with_field(name, "index_topk", json!(24))),
+            "nemotron-h-latent" => Some(with_field(name, "num_experts_per_tok", json!(4))),
+            _ => None,
         };
-        assert!(0.0 < eight && eight < four / 2.0, "{name}: {four} at Q4, {eight} at Q8");
-        assert!(bounded < 0.3, "{name}: {bounded} at Q8");
+        let checkpoint =
+            without_choice.as_ref().map_or_else(|| open(name), |dir| Checkpoint::open(dir.path()).unwrap());
+        let [four, eight] = [Precision::Q4, Precision::Q8].map(|precision| error_at(&checkpoint, precision));
+        println!("{name}: {four:.3} at Q4, {eight:.3} at Q8");
+        assert!(0.0 < eight && eight < four / 2.0 && eight < 0.3, "{name}: {four} at Q4, {eight} at Q8");
     }
 }
 

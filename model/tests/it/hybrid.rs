@@ -130,7 +130,14 @@ fn reserved_cache_memory_matches_the_footprint() {
             assert_eq!(footprint.state_bytes(4096), 12 * 4 * layer.state_per_sequence() as u64);
             if let Some(latent) = layer.latent() {
                 let per_token = footprint.kv_bytes_per_token(kv) - footprint.saved_row_bytes();
-                assert_eq!(per_token, kv.row_bytes(latent.row_width()) as u64, "{name} caches one row");
+                let key =
+                    layer.indexer().map_or(0, |indexer| match (kv.row_bytes(indexer.keys.width), indexer.keys.block) {
+                        (row, 1) => row,
+                        // A block's values and gates wait in a pool of one page in 32.
+                        (row, block) => row / block + 2 * row / 32,
+                    });
+                let expected = (kv.row_bytes(latent.row_width()) + key) as u64;
+                assert_eq!(per_token, expected, "{name} caches one row, and its indexer's keys");
             }
         }
     }
