@@ -66,7 +66,10 @@ impl Gpus {
             ("XDG_CACHE_HOME".into(), self.folder.path().display().to_string()),
         ];
         let env = self.environment.iter().chain(&own).map(|(name, value)| (name.into(), value.into())).collect();
-        let flags = flags.iter().chain(&["--precision", "exact", "--trunk", "exact"]).map(Into::into).collect();
+        // The testnet's nodes default to the CPU.
+        let device = if flags.contains(&"--device") { &[][..] } else { &["--device", "auto"] };
+        let flags =
+            flags.iter().chain(device).chain(&["--precision", "exact", "--trunk", "exact"]).map(Into::into).collect();
         let spec = NodeSpec { name: "gpu".into(), memory_bytes: MEMORY_BYTES, flags, env, ..NodeSpec::default() };
         mesh.create(spec).await.unwrap();
         mesh

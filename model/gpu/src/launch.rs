@@ -79,7 +79,7 @@ macro_rules! launch {
             );
             launcher.launch_unchecked($cubes, kernel, client);
             if let Some(corruption) = planted {
-                corruption.apply(client);
+                corruption.apply(client, $crate::queue::cubes);
             }
         }
     }};

@@ -12,10 +12,7 @@ use std::{
 
 use cubecl::{prelude::*, server::Binding};
 
-use crate::{
-    queue::cubes,
-    watch::{Lost, checked},
-};
+use crate::watch::{Lost, checked};
 
 const VARIABLE: &str = "COEL_TEST_GPU_FAULT";
 const THREADS: usize = 256;
@@ -125,7 +122,7 @@ impl Corruption {
         }
     }
 
-    pub(crate) fn apply<R: Runtime>(self, client: &ComputeClient<R>) {
+    pub(crate) fn apply<R: Runtime>(self, client: &ComputeClient<R>, cubes: fn(usize) -> CubeCount) {
         let Self { keep, set, floats_only, output: Some((binding, words)) } = self else { return };
         let (count, dim) = (cubes(words.div_ceil(THREADS)), CubeDim::new_1d(THREADS as u32));
         // SAFETY: the binding has `words` words.
