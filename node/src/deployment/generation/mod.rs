@@ -233,6 +233,10 @@ impl Requests {
     async fn wait_for_tokenizer(&self) {
         let view = &self.node.view;
         let Some(model) = view.model() else { return };
+        // An adapter may bring the template, and a new version of a model gets requests before its tasks have started.
+        if !view.mesh().deployment(model).adapters.is_empty() {
+            let _ = tokio::time::timeout(FILES_WAIT_MAX, self.node.loaded.adapters().until_started()).await;
+        }
         if view.model_meta(model).is_some() {
             return view.refresh_model_meta(model).await;
         }

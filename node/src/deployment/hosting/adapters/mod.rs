@@ -134,6 +134,11 @@ impl Adapters {
         Ok(Registry { node, meta, adapters: self.clone() })
     }
 
+    /// Waits until the model's tasks have started. They may have ended since.
+    pub async fn until_started(&self) {
+        let _ = self.0.node.subscribe().wait_for(|node| !node.ptr_eq(&Weak::new())).await;
+    }
+
     pub(super) fn connect(&self, node: &Arc<HostingHandles>) {
         self.0.node.send_replace(Arc::downgrade(node));
     }
