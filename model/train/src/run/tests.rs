@@ -218,7 +218,7 @@ fn a_run_on_every_file_of_a_folder_resumes() {
 }
 
 /// Trains a family's tiny checkpoint in one process and with a stage for each layer, and returns the adapter.
-fn train_on_stages(family: &str, expert_share: u8) -> coel_adapters::Adapter {
+fn train_on_stages(family: &str, expert_share: u8) -> Adapter {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/families").join(family);
     let (model, dir) = (LocalModel::open(&folder, None).unwrap(), tempfile::tempdir().unwrap());
     let open = |name| {
