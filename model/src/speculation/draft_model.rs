@@ -2,17 +2,22 @@
 //!
 //! The draft model's KV cache has a fixed size and serves one completion at a time. The model sees only the tail of a
 //! long sequence, so a draft never waits for pages or for a long prefill.
+//!
+//! Under [`Device::Auto`], a model whose GPU fails reloads in the background, and makes no drafts meanwhile.
 
 use std::{
     error::Error,
+    fmt,
     path::Path,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
+    thread,
 };
 
 use coel_kernels::kv::KvPrecision;
+use coel_os::sync::lock;
 use coel_weights::{folder::ModelFolder, layout, slices::Precision};
 
 use super::{DraftRequest, Drafter, Drafting};
@@ -36,6 +41,7 @@ use crate::{
 
 /// The size of the KV cache. A session that would outgrow it restarts from the latest half of its context.
 const CONTEXT_TOKENS: usize = 2048;
+const KV: KvPrecision = KvPrecision::F16;
 /// The number of tokens sampled to compare two vocabularies. A sample is used because the comparison runs for every
 /// request, and a missed difference costs only speed.
 const SAMPLED_TOKENS: usize = 1024;
@@ -55,10 +61,90 @@ pub struct DraftSetup {
     pub budget: Option<(&'static str, u64)>,
 }
 
+type OpenError = Box<dyn Error + Send + Sync>;
+
+/// Loads a draft model on the first device that has not failed.
+#[derive(Clone)]
+struct Loader {
+    folder: Arc<ModelFolder>,
+    setup: DraftSetup,
+    foreground: Foreground,
+    failed: Vec<(Device, String)>,
+}
+
+impl Loader {
+    /// Returns the engine and its memory. Skips a GPU on which the model needs more than `bytes_max`.
+    fn load(&mut self, bytes_max: u64) -> Result<(Engine, u64), OpenError> {
+        let DraftSetup { device: asked, threads, budget, .. } = self.setup;
+        let workload = device::Workload::of_folder(&self.folder, [Precision::Exact; 2], threads);
+        loop {
+            let device = device::select_except(asked, ExecutorKind::Tuned, Some(&workload), &self.failed)?.device;
+            let (bytes, has_fallback) = (self.bytes_on(device), asked == Device::Auto && device != Device::Cpu);
+            if has_fallback && bytes > bytes_max {
+                self.failed.push((device, "the draft model needs more memory there than it has reserved".into()));
+                continue;
+            }
+            if let Some((flag, budget)) = budget.filter(|(_, budget)| bytes >= *budget) {
+                let (bytes, budget) = (rounded_up(&bytes), rounded_down(&budget));
+                return Err(format!("the draft model alone needs {bytes}, but {flag} is {budget}").into());
+            }
+            match self.load_on(device) {
+                Ok(engine) => {
+                    if has_fallback {
+                        engine.health().set_fallback();
+                    }
+                    return Ok((engine, bytes));
+                }
+                Err(error) if has_fallback => self.failed.push((device, device::blame(*error.downcast()?)?)),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn kv_tokens(&self) -> usize {
+        CONTEXT_TOKENS.min(self.folder.config().max_position_embeddings)
+    }
+
+    fn bytes_on(&self, device: Device) -> u64 {
+        let (spec, inventory) = (self.folder.spec(), Inventory::of(&self.folder));
+        inventory.trunk.exact
+            + inventory.experts.exact
+            + inventory.buffer_bytes
+            + Footprint::of_spec(spec).kv_bytes(KV, self.kv_tokens())
+            + gpu_memory(device, ExecutorKind::Tuned, Some(spec)).map_or(0, |gpu| gpu.overhead)
+    }
+
+    fn load_on(&self, device: Device) -> Result<Engine, OpenError> {
+        let (folder, kv_tokens) = (&self.folder, self.kv_tokens());
+        folder.verify(Precision::Exact, Precision::Exact)?;
+        let (threads, low_priority) = (threads_or_default(self.setup.threads), self.setup.low_priority);
+        let options = EngineOptions { kv_tokens, kv: KV, threads, low_priority, ..EngineOptions::default() };
+        let engine = Engine::start_with_spec(device, folder.spec().clone(), options)?;
+        engine.set_foreground(self.foreground.clone());
+        block_on(engine.load_trunk_tensors(folder.trunk(Precision::Exact)?))?;
+        for id in layout::experts(folder.config()) {
+            block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact)?))?;
+        }
+        Ok(engine)
+    }
+}
+
+struct Hosted {
+    /// `None` during a reload, and after one has failed.
+    engine: Option<Engine>,
+    loader: Loader,
+}
+
+impl fmt::Debug for Hosted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hosted").field("engine", &self.engine).finish_non_exhaustive()
+    }
+}
+
 /// A loaded draft model. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct DraftModel {
-    engine: Engine,
+    hosted: Arc<Mutex<Hosted>>,
     bytes: u64,
     vocab_size: usize,
     /// Evenly spaced tokens and their text.
@@ -72,53 +158,59 @@ impl DraftModel {
     /// # Errors
     /// Fails if the model cannot be read or run, or needs the whole budget.
     pub fn open(dir: &Path, setup: DraftSetup) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let folder = ModelFolder::open(dir)?;
-        let workload = device::Workload::of_folder(&folder, [Precision::Exact; 2], setup.threads);
-        let mut failed = Vec::new();
-        loop {
-            let device = device::select_except(setup.device, ExecutorKind::Tuned, Some(&workload), &failed)?.device;
-            match Self::load(&folder, &setup, device) {
-                Err(error) if setup.device == Device::Auto && device != Device::Cpu => {
-                    failed.push((device, device::blame(*error.downcast()?)?));
-                }
-                loaded => return loaded,
-            }
-        }
-    }
+        let folder = Arc::new(ModelFolder::open(dir)?);
+        // Treat the load as foreground work, because the command that starts the node is waiting for it.
+        let foreground = Foreground::new(favors_foreground);
+        let mut loader = Loader { folder: folder.clone(), setup, foreground, failed: Vec::new() };
+        let (engine, bytes) = loader.load(u64::MAX)?;
+        let hosted = Arc::new(Mutex::new(Hosted { engine: Some(engine), loader }));
 
-    fn load(folder: &ModelFolder, setup: &DraftSetup, device: Device) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let (spec, config, inventory) = (folder.spec(), folder.config(), Inventory::of(folder));
-        let (kv, kv_tokens) = (KvPrecision::F16, CONTEXT_TOKENS.min(config.max_position_embeddings));
-        let bytes = inventory.trunk.exact
-            + inventory.experts.exact
-            + inventory.buffer_bytes
-            + Footprint::of_spec(spec).kv_bytes(kv, kv_tokens)
-            + gpu_memory(device, ExecutorKind::Tuned, Some(spec)).map_or(0, |gpu| gpu.overhead);
-        if let Some((flag, budget)) = setup.budget.filter(|(_, budget)| bytes >= *budget) {
-            let (bytes, budget) = (rounded_up(&bytes), rounded_down(&budget));
-            return Err(format!("the draft model alone needs {bytes}, but {flag} is {budget}").into());
-        }
-        folder.verify(Precision::Exact, Precision::Exact)?;
-        let tokenizer = TextModel::load(config, &folder.read_files()?.into_iter().collect())?.tokenizer;
+        let tokenizer = TextModel::load(folder.config(), &folder.read_files()?.into_iter().collect())?.tokenizer;
         let vocab_size = tokenizer.vocab_size();
         let sampled = (0..vocab_size as u32).step_by(vocab_size.div_ceil(SAMPLED_TOKENS));
         let samples = sampled.map(|token| (token, tokenizer.token_bytes(token).to_vec())).collect();
+        Ok(Self { hosted, bytes, vocab_size, samples, is_taken: Arc::default() })
+    }
 
-        let (threads, low_priority) = (threads_or_default(setup.threads), setup.low_priority);
-        let options = EngineOptions { kv_tokens, kv, threads, low_priority, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(device, spec.clone(), options)?;
-        // Treat the load as foreground work, because the command that starts the node is waiting for it.
-        engine.set_foreground(Foreground::new(favors_foreground));
-        block_on(engine.load_trunk_tensors(folder.trunk(Precision::Exact)?))?;
-        for id in layout::experts(config) {
-            block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact)?))?;
+    /// The current engine. Starts a reload instead if that has given up its device.
+    fn engine(&self) -> Option<Engine> {
+        let mut hosted = lock(&self.hosted);
+        if let Some(stopped) = hosted.engine.take_if(|engine| engine.health().has_fallback() && engine.is_stopped()) {
+            let model = self.clone();
+            if let Err(error) = thread::Builder::new().name("coel-draft".into()).spawn(move || model.reload(&stopped)) {
+                tracing::warn!(%error, "cannot reload the draft model");
+            }
         }
-        Ok(Self { engine, bytes, vocab_size, samples, is_taken: Arc::default() })
+        hosted.engine.clone()
+    }
+
+    /// Replaces the `stopped` engine with one on the next device, within the same memory.
+    fn reload(&self, stopped: &Engine) {
+        let (failed, why) = (stopped.device(), stopped.fault().unwrap_or_else(|| "it has stopped".into()));
+        block_on(stopped.shut_down());
+        if !stopped.health().is_lost() {
+            // The query returns the stopped engine's memory to the driver.
+            _ = device::memory(failed);
+        }
+        let mut loader = lock(&self.hosted).loader.clone();
+        loader.failed.push((failed, why.clone()));
+        match loader.load(self.bytes) {
+            Ok((engine, _)) => {
+                tracing::warn!("the draft model runs on {} instead of {failed}: {why}", engine.device());
+                let mut hosted = lock(&self.hosted);
+                engine.set_foreground(hosted.loader.foreground.clone());
+                hosted.loader.failed = loader.failed;
+                hosted.engine = Some(engine);
+            }
+            Err(error) => tracing::warn!(%error, "cannot reload the draft model after {failed} failed: {why}"),
+        }
     }
 
     /// Exempts the draft model from yielding the CPU while `foreground` is active.
     pub fn set_foreground(&self, foreground: Foreground) {
-        self.engine.set_foreground(foreground);
+        let mut hosted = lock(&self.hosted);
+        hosted.engine.iter().for_each(|engine| engine.set_foreground(foreground.clone()));
+        hosted.loader.foreground = foreground;
     }
 
     /// The memory of its weights, KV cache and buffers, which is less than the budget that it was opened with.
@@ -162,8 +254,17 @@ struct ModelDrafter {
 }
 
 impl ModelDrafter {
+    /// Ends the session, and this completion's exclusive use of the model.
+    fn release(&mut self) {
+        if self.session.take().is_some() {
+            self.model.is_taken.store(false, Ordering::Release);
+        }
+        (self.start, self.held) = (0, Vec::new());
+    }
+
     async fn try_draft(&mut self, request: DraftRequest<'_>) -> Result<Vec<(u32, f32)>, EngineError> {
-        let DraftModel { engine, vocab_size, is_taken, .. } = &self.model;
+        let engine = self.model.engine().ok_or(EngineError::Stopped)?;
+        let DraftModel { vocab_size, is_taken, .. } = &self.model;
         let capacity = CONTEXT_TOKENS.min(engine.config().max_position_embeddings);
         let unverified_max = unverified_rows_max(engine.spec()).min(capacity / 2);
         let count = request.count.min(unverified_max.saturating_sub(request.tokens.len() - request.verified));
@@ -198,19 +299,20 @@ impl ModelDrafter {
 impl Drafter for ModelDrafter {
     fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a> {
         Box::pin(async move {
-            self.try_draft(request)
-                .await
-                .inspect_err(|error| tracing::debug!(%error, "drafting failed"))
-                .unwrap_or_default()
+            let drafted = self.try_draft(request).await;
+            drafted.unwrap_or_else(|error| {
+                tracing::debug!(%error, "drafting failed");
+                // The session may have lost its rows, or its engine.
+                self.release();
+                Vec::new()
+            })
         })
     }
 }
 
 impl Drop for ModelDrafter {
     fn drop(&mut self) {
-        if self.session.take().is_some() {
-            self.model.is_taken.store(false, Ordering::Release);
-        }
+        self.release();
     }
 }
 
@@ -239,7 +341,7 @@ mod tests {
 
     /// Four greedy tokens from a new session.
     fn greedy(model: &DraftModel, tokens: &[u32]) -> Vec<(u32, f32)> {
-        let (mut session, mut input) = (model.engine.open_session(CONTEXT_TOKENS).unwrap(), tokens.to_vec());
+        let (mut session, mut input) = (model.engine().unwrap().open_session(CONTEXT_TOKENS).unwrap(), tokens.to_vec());
         let step = |_| {
             let next = likeliest(&block_on(session.advance(&input, Want::Last)).unwrap().logits).unwrap();
             input = vec![next.0];
@@ -275,9 +377,29 @@ mod tests {
     }
 
     #[test]
+    fn a_stopped_engine_is_replaced_only_if_it_has_a_fallback() {
+        let model = open(u64::MAX).unwrap();
+        let (mut drafter, first) = (model.drafter(&fixture()).unwrap(), model.engine().unwrap());
+        let expected = greedy(&model, &[7, 8]);
+        assert_eq!(draft(&mut drafter, &[7, 8], 2, 0.0), expected);
+        block_on(first.shut_down());
+        assert!(model.engine().unwrap().is_stopped());
+
+        first.health().set_fallback();
+        let handles = Arc::strong_count(&model.hosted);
+        assert!(draft(&mut drafter, &[7, 8], 2, 0.0).is_empty());
+        // The reload holds a handle until it ends.
+        while Arc::strong_count(&model.hosted) > handles {
+            thread::sleep(std::time::Duration::from_millis(1));
+        }
+        assert_eq!(draft(&mut drafter, &[7, 8], 2, 0.0), expected);
+        assert_eq!(lock(&model.hosted).loader.failed.len(), 1);
+    }
+
+    #[test]
     fn the_budget_and_the_vocabulary_are_checked() {
         let model = open(u64::MAX).unwrap();
-        assert!(model.engine.memory().total() <= model.bytes());
+        assert!(model.engine().unwrap().memory().total() <= model.bytes());
         assert!(open(model.bytes()).unwrap_err().contains("--memory"));
         let check = |vocab_size, changed: usize| {
             let mut samples = model.samples.to_vec();
