@@ -147,18 +147,21 @@ impl<B: Backend> Table<B> {
         }
     }
 
-    /// Converts `rows` to a table at the cache's precision.
+    /// Converts `rows` to a table at the cache's precision. Adding `x * 0` keeps the bits of a finite value, and turns
+    /// any other into NaN, where a clamp or a maximum would hide it.
     fn encode(rows: Array<B>, shape: CacheShape) -> Self {
         match shape.precision {
             KvPrecision::F32 => Self::Floats(rows.0),
             KvPrecision::F16 => {
                 let largest = f16::MAX.to_f32();
-                Self::Floats(B::float_cast(rows.clamp(-largest, largest).0, FloatDType::F16))
+                let clamped = rows.clone().clamp(-largest, largest) + rows * 0.0;
+                Self::Floats(B::float_cast(clamped.0, FloatDType::F16))
             }
             KvPrecision::Q8 => {
                 let heads = rows.rows_of(shape.head_dim);
                 // The lower bound keeps a head of zeros from dividing by zero.
                 let steps = heads.clone().abs().row_maxima().clamp(1e-30, f32::MAX) / 127.0;
+                let steps = steps + (heads.clone() * 0.0).row_sums();
                 let levels = (heads / steps.clone()).round().rows_of(shape.kv_heads * shape.head_dim);
                 Self::Quantized {
                     levels: B::float_into_int(levels.0, IntDType::I8),

@@ -16,7 +16,7 @@ const ROW_VALUES: usize = 16;
 pub enum KvPrecision {
     /// Not rounded.
     F32,
-    /// Half precision. Out-of-range values saturate.
+    /// Half precision. Finite values that are out of range saturate.
     #[default]
     F16,
     /// 8-bit integers with one scale per head and position.

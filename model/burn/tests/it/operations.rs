@@ -144,6 +144,25 @@ fn norms_and_selections_match() {
     });
 }
 
+#[test]
+fn non_finite_values_survive_the_cache() {
+    let (angles, spans) = (Angles::new(4, vec![1.0; 4], vec![0.0; 4]), [Span { rows: 1, past: 0, pages: &[0] }]);
+    for mut kernels in executors() {
+        for precision in KvPrecision::ALL {
+            let shape =
+                CacheShape { layers: 1, pages: 1, page_tokens: 16, heads: 1, kv_heads: 1, head_dim: 8, precision };
+            for value in [1e30f32, f32::NEG_INFINITY, f32::NAN] {
+                let (mut cache, mut qkv) = (kernels.cache(shape), [[1.0f32; 8]; 3]);
+                qkv[2][5] = value;
+                let qkv = qkv.map(|values| kernels.upload(values.to_vec(), 8));
+                let q = kernels.append(&mut cache, 0, &spans, qkv, Rotary::from(&angles));
+                let out = kernels.attention(q, &cache, 0, None, &spans);
+                assert_eq!(kernels.download(out)[5].is_finite(), value.is_finite(), "{precision} {value}");
+            }
+        }
+    }
+}
+
 /// Two sessions on interleaved pages. The longer one has several blocks of queries and of keys.
 #[test]
 fn attention_matches_at_every_cache_precision() {

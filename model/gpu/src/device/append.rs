@@ -5,7 +5,7 @@ use cubecl::prelude::*;
 use super::{
     attention::{F16, F32, Pages, place},
     norm::{inverse_rms, turns},
-    numbers::f32_to_half,
+    numbers::{INFINITE, NAN, f32_to_half, magnitude},
 };
 
 /// Threads per cube. A cube handles one head of one row.
@@ -22,7 +22,7 @@ pub struct Projected {
     pub heads: u32,
 }
 
-/// Encodes word `word` of a cache row of `dim` values at precision `kind`.
+/// Encodes word `word` of a cache row of `dim` values at precision `kind`. A non-finite value makes a Q8 scale NaN.
 #[cube]
 pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[comptime] dim: usize) -> u32 {
     let mut bits = 0u32;
@@ -38,14 +38,17 @@ pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[
             }
         }
     } else {
-        let mut most = 0.0f32;
+        let mut largest = 0u32;
         for index in 0..dim {
-            most = max(most, f32::abs(values[index]));
+            largest = max(largest, magnitude(values[index]));
         }
-        let some = most >= 1e-30f32;
+        let finite = largest < INFINITE;
+        let most = f32::reinterpret(largest);
+        let some = finite && most >= 1e-30f32;
         let divisor = select(some, most, 1.0f32);
         if word == 0usize {
-            bits = u32::reinterpret(select(some, divisor / 127.0f32, 0.0f32));
+            let step = select(some, divisor / 127.0f32, 0.0f32);
+            bits = select(finite, u32::reinterpret(step), NAN);
         } else {
             let scale = select(some, 127.0f32 / divisor, 0.0f32);
             for part in 0..4usize {
@@ -61,10 +64,10 @@ pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[
     bits
 }
 
-/// Clamps `x` to `-limit..=limit`. A negative limit disables clamping.
+/// Clamps `x` to `-limit..=limit`, but keeps a NaN. A negative limit disables clamping.
 #[cube]
 fn clipped(x: f32, limit: f32) -> f32 {
-    select(limit < 0.0f32, x, clamp(x, -limit, limit))
+    select(limit < 0.0f32 || magnitude(x) > INFINITE, x, clamp(x, -limit, limit))
 }
 
 /// Writes this cube's head of `x` to `head`, normed, clipped and rotated.

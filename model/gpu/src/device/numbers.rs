@@ -16,7 +16,7 @@ pub fn half_to_f32(bits: u32) -> f32 {
     f32::reinterpret(select(exponent == 31u32, special, finite) | sign)
 }
 
-/// The f16 nearest to `x`, ties to even, in the low half. Out-of-range values saturate.
+/// The f16 nearest to `x`, ties to even, in the low half. Finite values saturate, and all others become NaN.
 #[cube]
 pub fn f32_to_half(x: f32) -> u32 {
     let bits = u32::reinterpret(x);
@@ -25,7 +25,7 @@ pub fn f32_to_half(x: f32) -> u32 {
     // Adding 0.5 makes the last mantissa bit worth 2^-24, the step of f16 subnormals.
     let subnormal = u32::reinterpret(f32::reinterpret(magnitude) + 0.5f32) - 0x3F00_0000u32;
     let finite = select(magnitude < 0x3880_0000u32, subnormal, normal);
-    let none = (bits & 0x7FFF_FFFFu32) > 0x7F80_0000u32;
+    let none = (bits & 0x7FFF_FFFFu32) >= 0x7F80_0000u32;
     select(none, 0x7E00u32, finite) | ((bits >> 16u32) & 0x8000u32)
 }
 

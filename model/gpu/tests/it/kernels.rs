@@ -476,6 +476,36 @@ fn nan_propagates_only_to_its_own_row() {
     }
 }
 
+/// The attention of one position to itself, where one of its values is `value`.
+fn attend_to(kernels: &mut dyn DynKernels, precision: KvPrecision, clip: Option<f32>, value: f32) -> Vec<f32> {
+    let shape = CacheShape { layers: 1, pages: 1, page_tokens: 32, heads: 1, kv_heads: 1, head_dim: 32, precision };
+    let (mut cache, spans) = (kernels.cache(shape), [Span { rows: 1, past: 0, pages: &[0] }]);
+    let (mut qkv, angles) = ([[1.0f32; 32]; 3], identity_angles(1, 32));
+    qkv[2][5] = value;
+    let qkv = qkv.map(|values| kernels.upload(values.to_vec(), 32));
+    let q = kernels.append(&mut cache, 0, &spans, qkv, Rotary { norms: None, eps: 0.0, clip, angles: &angles });
+    let out = kernels.attention(q, &cache, 0, None, &spans);
+    kernels.download(out)
+}
+
+#[test]
+fn non_finite_values_survive_the_cache_here_and_on_the_cpu() {
+    let cpu: Box<dyn DynKernels> = Box::new(oracle());
+    for mut kernels in [cpu].into_iter().chain(gpu()) {
+        for precision in KvPrecision::ALL {
+            for (value, clip) in [(1e30, None), (f32::NEG_INFINITY, None), (f32::NAN, None), (f32::NAN, Some(8.0))] {
+                let found = attend_to(&mut *kernels, precision, clip, value)[5];
+                assert_eq!(
+                    found.is_finite(),
+                    f32::is_finite(value),
+                    "{}: {precision} {value} {clip:?}",
+                    kernels.class()
+                );
+            }
+        }
+    }
+}
+
 #[test]
 fn uploaded_weights_download_unchanged() {
     let Some(kernels) = gpu() else { return };

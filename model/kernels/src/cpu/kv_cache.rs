@@ -206,7 +206,7 @@ unsafe fn widen_stored<V: Lanes, S: Stored>(dim: usize, rows: &[&[u8]], stride: 
     }
 }
 
-/// Stores one head of a row.
+/// Stores one head of a row. Rounding never makes a value finite, which would hide a fault.
 fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
     match precision {
         KvPrecision::F32 => {
@@ -216,16 +216,18 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
         }
         KvPrecision::F16 => {
             let most = f16::MAX.to_f32();
+            let saturate = |value: f32| if value.is_finite() { value.clamp(-most, most) } else { f32::NAN };
             // Convert in chunks, because the slice conversion uses vector instructions.
             let (mut clamped, mut halves) = ([0.0; 64], [f16::ZERO; 64]);
             for (values, to) in values.chunks(64).zip(to.as_chunks_mut::<2>().0.chunks_mut(64)) {
-                clamped.iter_mut().zip(values).for_each(|(to, value)| *to = value.clamp(-most, most));
+                clamped.iter_mut().zip(values).for_each(|(to, value)| *to = saturate(*value));
                 halves.convert_from_f32_slice(&clamped);
                 to.iter_mut().zip(&halves).for_each(|(to, half)| *to = half.to_le_bytes());
             }
         }
         KvPrecision::Q8 => {
-            let most = values.iter().fold(0.0, |most: f32, value| if value.abs() > most { value.abs() } else { most });
+            // Magnitudes have the same order as their bit patterns, in which infinity and NaN are the largest.
+            let most = f32::from_bits(values.iter().fold(0, |most: u32, value| most.max(value.abs().to_bits())));
             // A smaller maximum would overflow the division.
             let (scale, step) = if most < 1e-30 { (0.0, 0.0) } else { (127.0 / most, most / 127.0) };
             let (first, rest) = to.split_at_mut(4);
