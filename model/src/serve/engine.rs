@@ -104,7 +104,8 @@ impl Engine {
         let is_auto = device == Device::Auto;
         let start = |device: Device| {
             if is_auto && device != Device::Cpu {
-                device::probe::examine_ahead(device, setup.executor)?;
+                // The caller cannot change the device once weights load.
+                device::probe::examine_fully(device, setup.executor).collect::<Result<(), EngineError>>()?;
             }
             let device_expert_bytes = options.device_expert_bytes.filter(|_| device != Device::Cpu);
             let kv_tokens = if has_layers { options.kv_tokens } else { 0 };

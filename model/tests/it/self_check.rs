@@ -5,11 +5,13 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
     process::Command,
+    thread,
+    time::Duration,
 };
 
 use coel_gpu::internal::{TEST_SPEEDUP, plant};
 use coel_model::{
-    internal::{recorded_verdicts, simpler_kernels},
+    internal::{DraftModel, DraftRequest, DraftSetup, Drafter, recorded_verdicts, simpler_kernels},
     kernels::kv::KvPrecision,
     nn::batch::Want,
     serve::{
@@ -17,6 +19,7 @@ use coel_model::{
         engine::{Engine, EngineOptions, block_on},
         setup::{EngineSetup, ExecutorKind},
     },
+    text::model::TextModel,
     tools::{
         generate::{LocalModel, LocalOptions},
         report::DeviceReport,
@@ -131,6 +134,42 @@ fn a_model_runs_on_simpler_kernels_or_else_on_the_cpu() {
     assert!(open(MXFP4, &options()).is_err());
 }
 
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn an_engine_started_with_auto_avoids_a_gpu_that_fails_on_any_test_model() {
+    let Some(_) = child("an_engine_started_with_auto_avoids_a_gpu_that_fails_on_any_test_model", 1) else { return };
+    let model = Checkpoint::open(&whole::fixture()).unwrap();
+    let start = |asked| Engine::start(asked, model.config().clone(), EngineOptions::default()).unwrap().device();
+    assert_eq!(start(Device::Auto), device());
+    // Device selection does not check this kernel.
+    plant(Some("wrong:append_latent"));
+    assert_eq!([start(Device::Auto), start(device())], [Device::Cpu, device()]);
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn a_draft_model_moves_when_its_gpu_fails() {
+    let faults = ["nan:attention", "fail:attention", "lost:*"];
+    let Some(run) = child("a_draft_model_moves_when_its_gpu_fails", faults.len()) else { return };
+    let text = TextModel::open(&Checkpoint::open(&whole::fixture()).unwrap()).unwrap();
+    let [mut on_cpu, mut moving] = [Device::Cpu, Device::Auto].map(|device| {
+        let setup = DraftSetup { device, threads: 1, low_priority: false, budget: None };
+        DraftModel::open(&whole::fixture(), setup).unwrap().drafter(&text.tokenizer).unwrap()
+    });
+    let draft = |drafter: &mut Box<dyn Drafter>| {
+        block_on(drafter.draft(DraftRequest { tokens: &[7, 8], verified: 2, count: 2, floor: 0.0 }))
+    };
+    assert_eq!(draft(&mut moving).len(), 2);
+    plant(Some(faults[run]));
+    assert!(draft(&mut moving).is_empty());
+    let resumed = (0..3000).find_map(|_| {
+        thread::sleep(Duration::from_millis(100));
+        let drafts = draft(&mut moving);
+        (!drafts.is_empty()).then_some(drafts)
+    });
+    assert_eq!(resumed, Some(draft(&mut on_cpu)));
+}
+
 /// Models, and the kernels that are broken under each in turn.
 const KERNELS: &[(&str, &str)] = &[
     ("families/mixtral", "copy join select exact rms_norm add_norm append run combine activate"),
@@ -214,4 +253,10 @@ fn a_report_says_what_works_and_what_does_not() {
         let found = json["self_check"].as_array().unwrap().iter().find(|checked| checked["case"] == case).expect(case);
         assert!(found["error"].as_f64().unwrap() <= found["tolerance"].as_f64().unwrap());
     }
+
+    // A failed check is an error, and so the command's exit code is 1, even if the measured model runs.
+    let start = |_, tokens| open("../fixture", &LocalOptions { kv_tokens: Some(tokens), ..options() });
+    let report = DeviceReport::measure("1", device(), ExecutorKind::Tuned, 1, "a model", start);
+    assert!(serde_json::to_value(&report).unwrap()["speed"].is_object(), "{report}");
+    assert!(report.error().unwrap().starts_with(&format!("{} cannot run ", device())), "{report}");
 }

@@ -44,22 +44,11 @@ fn examine(device: Device, executor: ExecutorKind) -> Result<(), String> {
     })
 }
 
-/// Checks a GPU on all synthetic models, for a caller who cannot change its device once weights load.
-pub(crate) fn examine_ahead(device: Device, executor: ExecutorKind) -> Result<(), EngineError> {
-    synthetic::cases(executor).into_iter().try_for_each(|case| {
+/// Runs the self-check on one synthetic model or weight format per item. A failed check is an [`EngineError::Device`].
+pub(crate) fn examine_fully(device: Device, executor: ExecutorKind) -> impl Iterator<Item = Result<(), EngineError>> {
+    synthetic::cases(executor).into_iter().map(move |case| {
         with_kernels(device, executor, 1, move |kernels| case.check(kernels, device, executor))
-            .map_err(EngineError::Start)?
-    })
-}
-
-/// Runs the self-check on every synthetic model and weight format, to record their verdicts. The error says why it
-/// ended early.
-pub(crate) fn examine_fully(device: Device, executor: ExecutorKind) -> Result<(), String> {
-    synthetic::cases(executor).into_iter().try_for_each(|case| {
-        match with_kernels(device, executor, 1, move |kernels| case.check(kernels, device, executor))? {
-            Ok(()) | Err(EngineError::Device(_)) => Ok(()),
-            Err(error) => Err(error.to_string()),
-        }
+            .unwrap_or_else(|why| Err(EngineError::Start(why)))
     })
 }
 

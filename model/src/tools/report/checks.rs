@@ -7,6 +7,7 @@ use crate::{
     serve::{
         device::{Device, probe},
         drivers,
+        error::EngineError,
         self_check::verdicts::Store,
         setup::ExecutorKind,
     },
@@ -48,7 +49,13 @@ impl Checks {
         let mut checks = Self::default();
         // A GPU without any verdict cannot be opened, or hangs.
         for gpu in tried.into_iter().filter(|device| device.gpu().is_some() && !Store::of(*device).fresh().is_empty()) {
-            let (ended, device) = (probe::examine_fully(gpu, executor), || gpu.to_string());
+            // A failed check leaves a verdict, and the others still run.
+            let ended = probe::examine_fully(gpu, executor).find_map(|checked| match checked {
+                Ok(()) | Err(EngineError::Device(_)) => None,
+                Err(EngineError::Start(why)) => Some(why),
+                Err(error) => Some(error.to_string()),
+            });
+            let device = || gpu.to_string();
             for verdict in Store::of(gpu).fresh() {
                 let checked = |comparison| Checked { device: device(), model: verdict.model.clone(), comparison };
                 checks.self_check.extend(verdict.comparisons.into_iter().map(checked));
@@ -60,7 +67,7 @@ impl Checks {
             }
             let fault =
                 |reason| Fault { device: device(), model: "the remaining checks".into(), usable: false, reason };
-            checks.faults.extend(ended.err().map(fault));
+            checks.faults.extend(ended.map(fault));
         }
         checks
     }

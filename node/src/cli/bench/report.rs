@@ -15,7 +15,7 @@ use crate::config::Size;
 /// The placeholder value of `--model` when the user gave no model.
 pub(super) const NO_MODEL: &str = "(synthetic)";
 
-/// Prints the report. Fails after printing if the speed could not be measured.
+/// Prints the report. Fails after printing if the speed could not be measured, or the selected GPU failed a check.
 pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
     let (device, executor, threads) = (local.device()?, local.executor(), local.threads());
     let is_synthetic = local.dir() == Path::new(NO_MODEL);
