@@ -182,3 +182,13 @@ pub fn open_with_mtp(
 ) -> Result<LocalModel, LocalError> {
     LocalModel::load(dir, options, executor, None, adapter, true)
 }
+
+/// The weight files of an export. With `has_tower`, the last part is the model's vision tower.
+pub fn export_assembly(
+    spec: &coel_weights::config::ModelSpec,
+    parts: &[coel_weights::parts::Part],
+    has_tower: bool,
+    shard_bytes: u64,
+) -> crate::tools::assembly::Assembly {
+    crate::tools::assembly::Assembly::with_tower(spec, parts, has_tower, shard_bytes)
+}

@@ -140,6 +140,10 @@ async fn a_registered_model_gains_a_checked_tower_whose_last_copy_is_handed_over
     copy(&whole, &mesh.folder().join("copy"));
     assert_eq!(id(coel(mesh, 0, "model import copy").await, "takes images"), text_only);
     assert_eq!(encoder(mesh, 0).await["blob"], pulled["blob"]);
+
+    coel(mesh, 0, "weights export exported").await.printed();
+    assert!(mesh.folder().join("exported/preprocessor_config.json").is_file());
+    assert_eq!(id(coel(mesh, 0, "model import exported").await, "takes images"), text_only);
 }
 
 #[tokio::test]
@@ -181,6 +185,7 @@ async fn gguf_encoders_come_from_folders_the_hub_and_ollama() {
     assert!(towers.iter().all(|blob| blob.is_string() && *blob == towers[0]), "{towers:?}");
 
     coel(mesh, 0, "model import seeing").await.printed();
+    assert!(coel(mesh, 0, "weights export exported").await.printed().contains("cannot hold a GGUF tower"));
     publish(mesh, "seeing", &[("model", &local.join("tiny-Q8_0.gguf"))]);
     coel(mesh, 0, "model import seeing").await.refused(1, &["was not updated", "vision tower"]);
     publish(mesh, "seeing", &[("model", &local.join("tiny-Q8_0.gguf")), ("projector", &projector)]);

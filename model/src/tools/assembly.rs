@@ -6,7 +6,11 @@
 //! Sharding, tensor order and headers follow transformers' `save_pretrained`, so a checkpoint that it saved with the
 //! same shard size is reproduced byte for byte.
 
-use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use serde_json::{Map, json};
 
@@ -63,6 +67,12 @@ impl Assembly {
 
     /// Like [`of`](Self::of), but fuses experts and renames tensors to match the family's published checkpoints.
     pub fn as_published(spec: &ModelSpec, parts: &[Part], shard_bytes: u64) -> Self {
+        Self::with_tower(spec, parts, false, shard_bytes)
+    }
+
+    /// Like [`as_published`](Self::as_published). With `has_tower`, the last part is a vision tower, whose tensors keep
+    /// their names.
+    pub(crate) fn with_tower(spec: &ModelSpec, parts: &[Part], has_tower: bool, shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
         for (whole, pieces) in published_fused(spec) {
@@ -89,7 +99,15 @@ impl Assembly {
                 tensors.insert(name, Placed { tensor, sources });
             }
         }
-        Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes, &|name| exported_name(spec, name))
+        let tower = parts.last().filter(|_| has_tower).into_iter().flat_map(|part| &part.tensors);
+        let tower: BTreeSet<&str> = tower.map(|tensor| tensor.name.as_str()).collect();
+        let rename = |name: &str| match exported_name(spec, name) {
+            _ if tower.contains(name) => name.to_owned(),
+            // Beside a tower, the text model is a submodule.
+            same if has_tower && same == name => name.replacen("model.", "model.language_model.", 1),
+            exported => exported,
+        };
+        Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes, &rename)
     }
 
     fn of_tensors(parts: &[Part], mut tensors: Vec<Placed>, shard_bytes: u64, rename: &dyn Fn(&str) -> String) -> Self {
@@ -280,7 +298,8 @@ mod tests {
     use safetensors::SafeTensors;
 
     use super::*;
-    use crate::weights::{checkpoint::Checkpoint, parts::kinds, parts::parts};
+    use crate::weights::internal::{safetensors_where, whole_part};
+    use crate::weights::{checkpoint::Checkpoint, layout::canonical, parts::kinds, parts::parts};
 
     /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[
@@ -372,6 +391,31 @@ mod tests {
             for (name, view) in checkpoint.tensors().iter() {
                 assert!(again.tensors().get(name).unwrap().bytes.as_slice() == view.bytes.as_slice(), "{name}");
             }
+        }
+    }
+
+    #[test]
+    fn a_tower_and_its_text_model_get_their_published_names() {
+        for name in ["gemma4", "idefics3", "qwen3-vl", "qwen3-vl-moe", "qwen3.5-moe", "qwen4-exp"] {
+            let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vision").join(name);
+            let checkpoint = Checkpoint::open(&dir).unwrap();
+            let files = [std::fs::read(dir.join("model.safetensors")).unwrap()];
+            let is_tower = |tensor: &str| canonical(checkpoint.spec(), tensor).is_none();
+            let tower = safetensors_where(files[0].clone().into(), name, &is_tower).unwrap();
+            let mut all = parts(&checkpoint);
+            all.push(whole_part("encoder", &tower));
+            let blobs: Vec<_> = all.iter().map(|part| blob(part, &files)).collect();
+            let written = written(&Assembly::with_tower(checkpoint.spec(), &all, true, SHARD_BYTES), &blobs);
+            let [original, exported] = [&files[0], &written[0]].map(|file| SafeTensors::deserialize(file).unwrap());
+            for (tensor, view) in original.iter() {
+                if is_tower(tensor) || tensor.contains("self_attn") {
+                    assert!(exported.tensor(tensor).is_ok_and(|found| found == view), "{name}: {tensor}");
+                }
+            }
+            let out = tempfile::tempdir().unwrap();
+            std::fs::copy(dir.join("config.json"), out.path().join("config.json")).unwrap();
+            std::fs::write(out.path().join("model.safetensors"), &written[0]).unwrap();
+            Checkpoint::open(out.path()).unwrap();
         }
     }
 

@@ -53,6 +53,34 @@ impl TowerConfig {
         }
         config.validated().map(Some)
     }
+
+    /// The name and content of a processor file that gives this tower again, beside the model's `config.json`.
+    pub fn processor_file(&self) -> (String, Vec<u8>) {
+        let mut values = match self.family {
+            Family::Qwen { frames, pixels_min, pixels_max } => json!({
+                "image_processor_type": "Qwen2VLImageProcessor",
+                "size": {"shortest_edge": pixels_min, "longest_edge": pixels_max},
+                "patch_size": self.patch, "temporal_patch_size": frames, "merge_size": self.merge,
+                "image_mean": self.mean, "image_std": self.std,
+            }),
+            Family::Idefics { edge, tile, is_split } => json!({
+                "image_processor_type": "Idefics3ImageProcessor",
+                "size": {"longest_edge": edge}, "max_image_size": {"longest_edge": tile},
+                "do_image_splitting": is_split, "image_mean": self.mean, "image_std": self.std,
+            }),
+            Family::Gemma { tokens, .. } => json!({
+                "image_processor_type": "Gemma4ImageProcessor", "do_normalize": false,
+                "max_soft_tokens": tokens, "patch_size": self.patch, "pooling_kernel_size": self.merge,
+            }),
+        };
+        let resample: u8 = match self.filter {
+            Filter::Lanczos => 1,
+            Filter::Bilinear => 2,
+            Filter::Bicubic => 3,
+        };
+        values["resample"] = resample.into();
+        (PROCESSOR_FILES[0].into(), format!("{values:#}\n").into_bytes())
+    }
 }
 
 fn sizes(vision: &Settings, [layers, width, heads, mlp_width]: [usize; 4]) -> Result<Spec, String> {

@@ -117,6 +117,16 @@ fn checkpoints_give_the_pixels_and_rows_of_transformers() {
 }
 
 #[test]
+fn a_written_processor_file_gives_the_same_tower() {
+    for name in CHECKPOINTS {
+        let config = checkpoint(name).0;
+        let files = [config.processor_file(), ("config.json".to_owned(), read(&format!("{name}/config.json")))];
+        let find = |file: &str| files.iter().find(|found| found.0 == file).map(|found| found.1.clone());
+        assert_eq!(TowerConfig::from_files(&find), Ok(Some(config)), "{name}");
+    }
+}
+
+#[test]
 fn each_damaged_processor_file_is_refused_by_name() {
     for damaged in ["preprocessor_config.json", "processor_config.json"] {
         let intact = |file: &str| fs::read(path("idefics3").join(file)).ok();

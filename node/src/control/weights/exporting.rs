@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use coel_model::internal::encoder::vision::TowerConfig;
+use coel_model::internal::export_assembly;
 use coel_model::tools::assembly::{Assembly, INDEX, expected, expected_like, pieces};
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::input::{self, target};
@@ -51,7 +53,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let folder = dir.to_owned();
     // Check the folder before anything is fetched.
     run_blocking(move || target::check_folder(&folder)).await.map_err(|error| with_remedy(&error))?;
-    let files = Arc::new(metadata_files(stock).await?);
+    let mut files = metadata_files(stock).await?;
     let (_, config) = files.iter().find(|(name, _)| name == "config.json").ok_or("the model has no config.json")?;
     let spec = ModelSpec::from_bytes(config).map_err(|error| error.to_string())?;
     let all = ModelPart::all(&stock.manifest);
@@ -59,22 +61,58 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     if stock.running.is_none() {
         check_complete(stock, &weights)?;
     }
+    // A tower that is unavailable must not prevent the rescue of the language model.
+    let (tower, left_out) = match Box::pin(obtain_tower(stock)).await {
+        Ok(tower) => (tower, None),
+        Err(why) => (None, Some(format!("the export has the language model, without its vision tower: {why}"))),
+    };
+    let tower_parts = tower.as_ref().map(|tower| ModelPart::all(&tower.stock.manifest)).unwrap_or_default();
+    let mut sources: Vec<_> = weights.iter().map(|part| (stock, *part)).collect();
+    if let (Some(tower), Some(part)) = (&tower, tower_parts.last()) {
+        sources.push((&tower.stock, part));
+        files.insert(0, tower.config.processor_file());
+    }
+    let files = Arc::new(files);
     let mut types = Types::new(spec.config().dtype);
     // Start over if a part turns out to have other element types than predicted.
     let target = loop {
-        let parts = headers(stock, &spec, &weights, &mut types).await?;
+        let mut parts = headers(stock, &spec, &weights, &mut types).await?;
+        parts.extend(tower.as_ref().map(|tower| tower.header.clone()));
         let (folder, files) = (dir.to_owned(), files.clone());
-        let assembly = Assembly::as_published(&spec, &parts, shard_bytes);
+        let assembly = export_assembly(&spec, &parts, tower.is_some(), shard_bytes);
         let opened = run_blocking(move || Target::open(&folder, parts, assembly, &files)).await?;
-        if write_weights(stock, &weights, &opened, talk).await? {
+        if write_weights(&sources, &opened, talk).await? {
             break opened;
         }
     };
     run_blocking(move || target.finish(&files)).await?;
     let outcome = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
-    let tower = stock.tower().map(|_| "the export has the language model, without its vision tower".to_owned());
-    let outcome = outcome.into_iter().chain(tower).reduce(|first, second| format!("{first}; {second}"));
+    let outcome = outcome.into_iter().chain(left_out).reduce(|first, second| format!("{first}; {second}"));
     Ok(Report { outcome, ..talk.report(None) })
+}
+
+/// A vision tower whose blob is on this node.
+struct Tower {
+    stock: Stock,
+    config: TowerConfig,
+    header: Part,
+}
+
+/// The model's tower, which is fetched if necessary. The error is the reason that it cannot be exported.
+async fn obtain_tower(model: &Stock) -> Result<Option<Tower>, String> {
+    let Some(stock) = model.tower() else { return Ok(None) };
+    let entry = stock.encoder().ok_or("the manifest is inconsistent")?;
+    if entry.is_gguf {
+        return Err("a Hugging Face checkpoint cannot hold a GGUF tower, so keep the original files for images".into());
+    }
+    let config = TowerConfig::from_json(&entry.config)?;
+    let part = ModelPart::all(&stock.manifest).pop().ok_or("the manifest is inconsistent")?;
+    if stock.running.is_some() {
+        fetch(&stock, &part).await?;
+    }
+    let missing = "it is missing or damaged here; start the node and export to a new folder";
+    let header = header(&stock, &part).await?.ok_or(missing)?;
+    Ok(Some(Tower { stock: stock.clone(), config, header }))
 }
 
 /// The precision that is exported.
@@ -200,8 +238,14 @@ async fn header(stock: &Stock, part: &ModelPart<'_>) -> Result<Option<Part>, Str
     Ok(read.await)
 }
 
-/// Fetches a part's exact weights.
+/// Like [`fetch`], for a part without which the export fails.
 async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
+    stock.running()?;
+    fetch(stock, part).await.map_err(|why| format!("{why}. Progress is saved; run the same export again to resume"))
+}
+
+/// Fetches a part's exact weights.
+async fn fetch(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
     let running = stock.running()?;
     // A damaged blob is discarded first.
     let held = running.fetcher.held(&part.name.to_string(), part.exact(), Blobs::verify).await;
@@ -210,7 +254,7 @@ async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
     }
     let from = running.sources(stock, FetchFrom::Anyone)?;
     let got = running.bring(stock, part, &[(Slice::Exact, part.exact())], &from).await;
-    got.map_err(|error| format!("{error}. Progress is saved; run the same export again to resume"))
+    got.map_err(|error| error.to_string())
 }
 
 /// The outcome of writing one part.
@@ -224,13 +268,12 @@ enum Written {
 
 /// Writes the missing weights. Returns `false` if a part's header was mispredicted.
 async fn write_weights(
-    stock: &Stock,
-    weights: &[&ModelPart<'_>],
+    weights: &[(&Stock, &ModelPart<'_>)],
     target: &Arc<Target>,
     talk: &Talk,
 ) -> Result<bool, String> {
-    let (mut done, total) = (0, weights.iter().map(|part| part.exact().bytes).sum());
-    for (index, part) in weights.iter().enumerate() {
+    let (mut done, total) = (0, weights.iter().map(|(_, part)| part.exact().bytes).sum());
+    for (index, &(stock, part)) in weights.iter().enumerate() {
         talk.progress("writing", done, total);
         let entry = part.exact();
         let has = |target: Arc<Target>, entry: BlobEntry| run_blocking(move || target.has(index, &entry));
