@@ -28,12 +28,7 @@ pub fn import(path: &Path, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
     let bytes = WeightBytes::map(&file).map_err(at(&file))?;
     let adapter = read(&dir, &file, bytes.as_slice(), &config, spec);
     bytes.intact().map_err(|_| unusable(&file, "it became unreadable while it was being read"))?;
-    adapter.map_err(|error| match (&error, &config.base_model_name) {
-        (AdapterError::Shape { .. } | AdapterError::NoSuchTarget { .. }, Some(name)) => {
-            AdapterError::WrongModel(format!("{error} (its base model is {name})"))
-        }
-        _ => error,
-    })
+    adapter
 }
 
 fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
@@ -68,30 +63,37 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
     let shown = fused.find_map(|module| module.fused(config, spec).ok()?.1);
     let is_oriented = shown.unwrap_or(config.is_oriented || names::alternates_experts(spec));
-    let mut halves = BTreeMap::<_, [Option<Lora>; 2]>::new();
+    let mut halves = BTreeMap::<(usize, u16), [Option<Lora>; 2]>::new();
     for module in &modules {
-        match module.place {
-            Place::Matrix(target) => add(&mut adapter, module.layer, target, module.lora(config, spec, target, 1)?)?,
+        let added = match module.place {
+            Place::Matrix(target) => module
+                .lora(config, spec, target, 1)
+                .and_then(|lora| add(&mut adapter, module.layer, target, lora, &module.name)),
             Place::ExpertHalf { expert, half } => {
-                let lora = module.lora(config, spec, Target::ExpertGateUp(expert), 2)?;
-                if halves.entry((module.layer, expert)).or_default()[half].replace(lora).is_some() {
-                    return Err(invalid(format!("it has weights for {} under two names", module.name)));
-                }
+                module.lora(config, spec, Target::ExpertGateUp(expert), 2).and_then(|lora| {
+                    check_vacant(halves.entry((module.layer, expert)).or_default()[half].replace(lora), &module.name)
+                })
             }
-            Place::Experts => module.add_experts(config, spec, is_oriented, &mut adapter)?,
-        }
+            Place::Experts => module.add_experts(config, spec, is_oriented, &mut adapter),
+        };
+        added.map_err(|error| module.explain(error, config))?;
     }
     for ((layer, expert), halves) in halves {
-        add(&mut adapter, layer, Target::ExpertGateUp(expert), join(&halves)?)?;
+        let name = format!("expert {expert} of layer {layer}");
+        add(&mut adapter, layer, Target::ExpertGateUp(expert), join(&halves)?, &name)?;
     }
     adapter.check(spec)?;
     adapter.prune();
     Ok(adapter)
 }
 
-fn add(adapter: &mut Adapter, layer: usize, target: Target, lora: Lora) -> Result<(), AdapterError> {
-    match adapter.layers.entry(layer).or_default().insert(target, lora.trimmed()) {
-        Some(_) => Err(invalid(format!("it has weights for {target} of layer {layer} under two names"))),
+fn add(adapter: &mut Adapter, layer: usize, target: Target, lora: Lora, name: &str) -> Result<(), AdapterError> {
+    check_vacant(adapter.layers.entry(layer).or_default().insert(target, lora.trimmed()), name)
+}
+
+fn check_vacant(previous: Option<Lora>, name: &str) -> Result<(), AdapterError> {
+    match previous {
+        Some(_) => Err(invalid(format!("it has weights for {name} under two names"))),
         None => Ok(()),
     }
 }
@@ -201,18 +203,43 @@ fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module
 }
 
 impl Module<'_> {
+    /// Restates an error with this module's name in the file, if that is not its target's, and with the base model.
+    fn explain(&self, error: AdapterError, config: &Config) -> AdapterError {
+        let (generic, is_mismatch) = match &error {
+            AdapterError::Shape { target, .. } | AdapterError::NoSuchTarget { target, .. } => {
+                (target.to_string(), true)
+            }
+            AdapterError::NotFinite { target, .. } => (target.to_string(), false),
+            _ => return error,
+        };
+        let own = self.name.split_once(&format!("layers.{}.", self.layer)).map_or(self.name.as_str(), |(_, own)| own);
+        let message = error.to_string().replacen(&generic, own, 1);
+        match &config.base_model_name {
+            Some(base) if is_mismatch => AdapterError::WrongModel(format!("{message} (its base model is {base})")),
+            _ if own.ends_with(&format!(".{generic}")) => error,
+            _ if is_mismatch => AdapterError::WrongModel(message),
+            _ => invalid(message),
+        }
+    }
+
+    fn finite(&self, target: Target, lora: Lora) -> Result<Lora, AdapterError> {
+        if lora.is_finite() { Ok(lora) } else { Err(AdapterError::NotFinite { layer: self.layer, target }) }
+    }
+
     fn expected(&self, spec: &ModelSpec, target: Target) -> Result<[usize; 2], AdapterError> {
         target.shape(spec, self.layer).ok_or(AdapterError::NoSuchTarget { layer: self.layer, target })
     }
 
     /// The update of a linear module that computes `1 / parts` of the outputs of `target`.
     fn lora(&self, config: &Config, spec: &ModelSpec, target: Target, parts: usize) -> Result<Lora, AdapterError> {
-        let (found, expected) = ([parts * self.b.rows, self.a.columns], self.expected(spec, target)?);
+        let [outputs, inputs] = self.expected(spec, target)?;
+        let (found, expected) = ([self.b.rows, self.a.columns], [outputs / parts, inputs]);
         if found != expected {
             return Err(AdapterError::Shape { layer: self.layer, target, found, expected });
         }
         let rank = self.a.rows;
-        Lora::new(rank, config.scale(&self.name, rank)?, self.a.values(), transposed(&self.b.values(), rank))
+        let scale = config.scale(&self.name, rank)?;
+        self.finite(target, Lora::new(rank, scale, self.a.values(), transposed(&self.b.values(), rank))?)
     }
 
     /// The index in [`names::fused`] of the parameter that this module updates, and whether A is the input-side factor,
@@ -258,7 +285,8 @@ impl Module<'_> {
             if which == 0 && names::alternates_experts(spec) {
                 bt = bt.chunks(bt.len() / rank).flat_map(|row| transposed(row, 2)).collect();
             }
-            add(adapter, self.layer, Target::of_expert(expert as u16)[which], Lora::new(rank, scale, a, bt)?)?;
+            let target = Target::of_expert(expert as u16)[which];
+            add(adapter, self.layer, target, self.finite(target, Lora::new(rank, scale, a, bt)?)?, &self.name)?;
         }
         Ok(())
     }

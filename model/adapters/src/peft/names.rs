@@ -42,7 +42,8 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
     }
     let start = parts.iter().take_while(|part| matches!(**part, "module" | "base_model" | "model")).count();
     let module = parts[start..at].join(".");
-    Some((if module == "lm_head" { module } else { format!("model.{module}") }, factor % 2))
+    let is_outside = module == "lm_head" || module.starts_with("backbone.");
+    Some((if is_outside { module } else { format!("model.{module}") }, factor % 2))
 }
 
 /// The layer and place of a module. The error says what the module is instead.

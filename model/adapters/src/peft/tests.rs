@@ -116,6 +116,30 @@ fn unsupported_target_modules_are_refused_by_name() {
 }
 
 #[test]
+fn errors_name_a_matrix_as_the_file_does() {
+    let moved = |mut tensors: Vec<Tensor>, to: &str| {
+        tensors.iter_mut().for_each(|tensor| tensor.0 = tensor.0.replace("model.layers.1", to));
+        tensors
+    };
+    for (family, layer, module, target) in [
+        ("nemotron-h", 0, "mixer.in_proj", Target::DeltaInput),
+        ("nemotron-h", 1, "mixer.experts.2.up_proj", Target::ExpertGateUp(2)),
+        ("deepseek-v32", 1, "self_attn.kv_a_proj_with_mqa", Target::KeyValueDown),
+        ("glm-moe-dsa", 1, "self_attn.q_b_proj", Target::Query),
+        ("glm5-next", 0, "self_attn.b_proj", Target::DeltaBeta),
+    ] {
+        let (spec, to) = (tiny(family), format!("model.layers.{layer}"));
+        let misshapen = moved(pair(module, [3, 5], 8), &to);
+        assert_refused(imported(&spec, json!({}), &misshapen), &format!("{module} of layer {layer} has shape [3, 5]"));
+        let mut not_finite = moved(pair(module, target.shape(&spec, layer).unwrap(), 8), &to);
+        not_finite[0].2[0] = f32::NAN;
+        assert_refused(imported(&spec, json!({}), &not_finite), &format!("values in {module} of layer {layer}"));
+    }
+    let router = moved(pair("mixer.gate", [3, 5], 8), "backbone.layers.1");
+    assert_refused(imported(&tiny("nemotron-h"), json!({}), &router), "(backbone.layers.1.mixer.gate)");
+}
+
+#[test]
 fn the_matrices_of_ungated_experts_are_told_apart() {
     let spec = tiny("nemotron-h");
     for (target, name) in Target::of_expert(2).into_iter().zip(["up_proj", "down_proj"]) {
@@ -270,7 +294,8 @@ fn unsupported_adapters_are_refused_with_the_reason() {
             "q_proj of layer 2, which the model does not have (its base model is org/big)",
         ),
         (pair("self_attn.k_proj", [8, 8], 8), "k_proj of layer 1 has shape [8, 8] in the adapter, but [4, 8]"),
-        (pair("mlp.experts.3.up_proj", [6, 8], 8), "expert 3"),
+        (pair("mlp.experts.3.up_proj", [6, 8], 8), "mlp.experts.3.up_proj of layer 1, which the model does not"),
+        (pair("mlp.experts.2.up_proj", [5, 8], 8), "2.up_proj of layer 1 has shape [5, 8] in the adapter, but [6, 8]"),
         (pair("mlp.experts", [8, 6], 8), "which 3 experts cannot share"),
         (pair("mlp.experts", [8, 7], 24), "has shape [8, 7]"),
         ([query.clone(), renamed(".weight", ".other.weight")].concat(), "several adapters"),
