@@ -1,6 +1,7 @@
 //! The MTP layer in an engine. `src/nn/mtp/tests.rs` compares its logits with llama.cpp's.
 
 use std::{
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
@@ -24,14 +25,47 @@ use coel_model::{
         tensors::Tensors,
     },
 };
+use safetensors::{SafeTensors, tensor::TensorView};
+use tempfile::TempDir;
 
-use crate::{part_blobs::blob, stages::Chain};
+use crate::{families::family, part_blobs::blob, stages::Chain};
 
 const MODELS: [&str; 3] = ["qwen3_5-moe", "glm4-moe.gguf", "glm4-moe-lite"];
 const NEXT: u32 = 9;
 
 fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp").join(name)
+}
+
+/// DeepSeek-V3.2 and GLM-5 with an MTP layer, which is a copy of the last layer with the indexer of layer 1.
+pub(crate) fn indexed_models() -> [TempDir; 2] {
+    ["deepseek-v32", "glm-moe-dsa"].map(|model| {
+        let (source, copy) = (family(model), tempfile::tempdir().unwrap());
+        let checkpoint = Checkpoint::open(&source).unwrap();
+        let (layers, width) = (checkpoint.spec().layers().len(), checkpoint.config().hidden_size);
+        let [last, own] = [layers - 1, layers].map(|layer| format!("model.layers.{layer}."));
+        let bytes = fs::read(source.join("model.safetensors")).unwrap();
+        let file = SafeTensors::deserialize(&bytes).unwrap();
+        let mut tensors: BTreeMap<_, _> = file.tensors().into_iter().collect();
+        for (name, view) in file.tensors() {
+            let prefix = if name.contains("indexer") { "model.layers.1." } else { last.as_str() };
+            if let Some(rest) = name.strip_prefix(prefix) {
+                tensors.insert(format!("{own}{rest}"), view);
+            }
+        }
+        for norm in ["enorm", "hnorm", "shared_head.norm"] {
+            tensors.insert(format!("{own}{norm}.weight"), file.tensor("model.norm.weight").unwrap());
+        }
+        let table = file.tensor(layout::EMBED).unwrap();
+        let values = &table.data()[..2 * width * width * table.dtype().bitsize() / 8];
+        let projection = TensorView::new(table.dtype(), vec![width, 2 * width], values).unwrap();
+        tensors.insert(format!("{own}eh_proj.weight"), projection);
+        fs::write(copy.path().join("model.safetensors"), safetensors::serialize(tensors, None).unwrap()).unwrap();
+        for name in ["config.json", "tokenizer.json", "tokenizer_config.json"] {
+            fs::copy(source.join(name), copy.path().join(name)).unwrap();
+        }
+        copy
+    })
 }
 
 /// A chain whose last engine has the MTP layer, loaded as a node loads it.
@@ -59,7 +93,9 @@ fn drafts(engine: &Engine, prompt: &[u32]) -> (Vec<(u32, f32)>, usize) {
 #[test]
 fn drafts_are_the_same_from_the_prefix_cache_after_a_rejection_and_on_a_last_stage() {
     let mut longest = 0;
-    for (name, length) in MODELS.into_iter().flat_map(|name| [(name, 95), (name, 96)]) {
+    let indexed = indexed_models();
+    let models = MODELS.into_iter().chain(indexed.iter().map(|dir| dir.path().to_str().unwrap()));
+    for (name, length) in models.flat_map(|name| [(name, 95), (name, 96)]) {
         let (prompt, whole, end) = (prompt(length), engines(name, &[]).remove(0), length as usize);
         let (expected, _) = drafts(&whole, &prompt);
         assert!(!expected.is_empty(), "{name}");

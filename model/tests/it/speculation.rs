@@ -43,7 +43,7 @@ use coel_model::{
 use rand::Rng;
 use serde_json::json;
 
-use crate::{families::family, stages::Chain, support::rng};
+use crate::{families::family, mtp::indexed_models, stages::Chain, support::rng};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -324,11 +324,17 @@ fn check_local(dir: &Path, executor: ExecutorKind, bias: f32) -> DraftCounts {
 fn lookup_drafts_a_repetition_except_on_burn() {
     assert!(check_local(&family("mixtral"), ExecutorKind::Tuned, 100.0).accepted > 15);
     assert_eq!(check_local(&family("mixtral"), ExecutorKind::Burn, 100.0), DraftCounts::default());
+    for name in ["deepseek-v32", "glm-moe-dsa", "glm5-next"] {
+        assert!(check_local(&family(name), ExecutorKind::Tuned, 100.0).accepted > 0, "{name}");
+    }
 }
 
 #[test]
 fn an_mtp_layer_changes_no_token() {
     for name in ["qwen3_5-moe", "glm4-moe-lite"] {
         check_local(&family("../mtp").join(name), ExecutorKind::Tuned, 0.0);
+    }
+    for dir in indexed_models() {
+        check_local(dir.path(), ExecutorKind::Tuned, 0.0);
     }
 }
