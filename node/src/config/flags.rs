@@ -244,7 +244,8 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_SPECULATE", value_name = "on|off", help_heading = RESOURCES, hide_possible_values = true)]
     #[serde(deserialize_with = "keys::boolean")]
     pub speculate: Option<bool>,
-    /// A small model that drafts tokens for models with the same vocabulary: a checkpoint folder, a GGUF file or a Hub name.
+    /// A small model that drafts tokens for models with the same vocabulary: a checkpoint folder, a GGUF file, a
+    /// Hub name or a name in Ollama's store.
     ///
     /// This node holds all of it on its first device, within --memory and --vram.
     #[arg(long, env = "COEL_DRAFT", value_name = "MODEL", help_heading = RESOURCES)]

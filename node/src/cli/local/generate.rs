@@ -57,7 +57,8 @@ pub struct Generate {
     /// Speculative decoding: verify several drafted tokens in one pass, with identical output [default: on].
     #[arg(long, env = "COEL_SPECULATE", value_name = "on|off", hide_possible_values = true)]
     speculate: Option<bool>,
-    /// A small model with the same vocabulary that drafts tokens. It counts against --vram, or else --memory.
+    /// A small model with the same vocabulary that drafts tokens: a checkpoint folder, a GGUF file, a Hub name or a
+    /// name in Ollama's store. It counts against --vram, or else --memory.
     #[arg(long, value_name = "MODEL")]
     draft: Option<PathBuf>,
     #[command(flatten)]
