@@ -114,15 +114,18 @@ async fn check_reports(mesh: &Mesh, failed: &str, next: &str, reason: &str) {
     }
 }
 
-/// Checks that a request survives the fault, without the pages that the GPU has cached.
-async fn check_failover(gpus: &Gpus, mesh: &mut Mesh) {
+/// Checks that a request survives the fault, and that only a GPU that `may_corrupt` pages clears its model's cache.
+async fn check_failover(gpus: &Gpus, mesh: &mut Mesh, may_corrupt: bool) {
     assert!(load(mesh, fixture()).await.starts_with(gpus.api));
     let cached = |reply: &Value| reply["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap();
     let before = complete(mesh, 200).await;
     assert!(cached(&complete(mesh, 200).await) > 0);
     strike(mesh);
     let after = complete(mesh, 200).await;
-    assert_eq!((&after["choices"], cached(&after)), (&before["choices"], 0));
+    assert_eq!(after["choices"], before["choices"]);
+    assert!(!may_corrupt || cached(&after) == 0, "{after}");
+    let cleared = ["cache-cleared", "cache-cleared-models"].map(|file| mesh.nodes()[0].data().join(file).exists());
+    assert_eq!(cleared, [false, may_corrupt]);
     assert!(after["usage"]["coel"]["failovers"].as_u64() > Some(0), "{after}");
 }
 
@@ -133,7 +136,7 @@ async fn a_request_continues_on_the_next_gpu() {
     for gpus in Gpus::all().await {
         for (fault, reason) in [("lost:*", "is lost"), ("fail:attention", "3 times"), ("nan:attention", "non-finite")] {
             let mut mesh = gpus.start(&format!("{}={fault}", gpus.name(0)), &[]).await;
-            check_failover(&gpus, &mut mesh).await;
+            check_failover(&gpus, &mut mesh, fault != "lost:*").await;
             check_reports(&mesh, &gpus.name(0), &gpus.name(1), reason).await;
         }
     }
@@ -145,7 +148,7 @@ async fn a_node_that_loses_its_gpus_keeps_to_the_cpu_and_its_memory() {
     let _turn = turn().await;
     for gpus in Gpus::all().await {
         let mut mesh = gpus.start("lost:*", &["--vram", "2GiB"]).await;
-        check_failover(&gpus, &mut mesh).await;
+        check_failover(&gpus, &mut mesh, false).await;
         std::fs::remove_file(trigger(&mesh)).unwrap();
         coel_at(&mesh.nodes()[0].data(), ["model", "unload", MODEL]).await.printed();
         let status = until(&mut mesh, 0, "unloaded", |status| status.device.is_none()).await;

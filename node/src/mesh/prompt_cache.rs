@@ -1,7 +1,8 @@
 //! Opens this node's prompt cache on disk, and lists and clears those of all members.
 //!
 //! Clears are numbered. Each node stores and advertises the highest number that it has carried out, and clears when it
-//! sees a higher one. So a clear needs no quorum, and a member that was offline learns of it from any peer.
+//! sees a higher one. So a clear needs no quorum, and a member that was offline learns of it from any peer. Clears of
+//! one model have a separate number for each model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,11 +14,14 @@ use coel_gossip::{Incoming, Protocol};
 use coel_model::internal::disk::{PromptCache, Stored};
 use coel_os::sync::lock;
 use coel_store::internal::{Reclaimable, cache_room_bytes, register_cache};
-use coel_store::{BlobId, MeshId, NodeId, cbor, replace_file};
+use coel_store::{BlobId, MeshId, ModelId, NodeId, cbor, replace_file};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::advert::clears::Clears;
 use super::rpc::fan_out;
 use super::{MeshView, now_ms};
 use crate::base::system::run_blocking;
@@ -34,6 +38,9 @@ const REPAIR_QUIET: Duration = Duration::from_secs(60);
 /// The file that stores the mesh id and the number of the last clear. It is outside the cache's folder, because
 /// `--cache-disk 0` deletes that folder.
 const CLEARED_FILE: &str = "cache-cleared";
+/// The same for the clears of single models.
+const MODELS_CLEARED_FILE: &str = "cache-cleared-models";
+const RECORD_BYTES_MAX: usize = 4096;
 
 /// A member's entries, or the reason why it could not delete them.
 pub(crate) type Report = Result<Stored, String>;
@@ -69,15 +76,22 @@ pub(crate) async fn abandon(cache: PromptCache) {
     }
 }
 
-/// The number of the last clear in `mesh` that the data folder has seen.
-pub(crate) fn last_clear(data: &Path, mesh: MeshId) -> u64 {
-    let bytes = std::fs::read(data.join(CLEARED_FILE)).unwrap_or_default();
-    cbor::from_slice::<(MeshId, u64)>(&bytes, 1024).ok().filter(|(of, _)| *of == mesh).map_or(0, |(_, number)| number)
+/// The latest clears in `mesh` that the data folder has seen.
+pub(crate) fn last_clears(data: &Path, mesh: MeshId) -> Clears {
+    Clears { all: read_record(data, CLEARED_FILE, mesh), models: read_record(data, MODELS_CLEARED_FILE, mesh) }
 }
 
-fn record_clear(data: &Path, mesh: MeshId, number: u64) {
-    let record = cbor::to_vec(&(mesh, number)).expect("plain data");
-    if let Err(error) = replace_file(&data.join(CLEARED_FILE), &record) {
+fn read_record<T: DeserializeOwned + Default>(data: &Path, file: &str, mesh: MeshId) -> T {
+    let bytes = std::fs::read(data.join(file)).unwrap_or_default();
+    match cbor::from_slice::<(MeshId, T)>(&bytes, RECORD_BYTES_MAX) {
+        Ok((of, numbers)) if of == mesh => numbers,
+        _ => T::default(),
+    }
+}
+
+fn write_record(data: &Path, file: &str, mesh: MeshId, numbers: impl Serialize) {
+    let record = cbor::to_vec(&(mesh, numbers)).expect("plain data");
+    if let Err(error) = replace_file(&data.join(file), &record) {
         warn!(%error, "cannot record that the prompt cache was cleared; the next start may repeat it");
     }
 }
@@ -86,7 +100,7 @@ fn record_clear(data: &Path, mesh: MeshId, number: u64) {
 pub(crate) fn clear_stopped(data: &Path, mesh: MeshId) {
     // Opening the cache with a budget of 0 deletes it.
     drop(open(data.to_owned(), 0));
-    record_clear(data, mesh, last_clear(data, mesh).saturating_add(1).max(now_ms()));
+    write_record(data, CLEARED_FILE, mesh, last_clears(data, mesh).all.saturating_add(1).max(now_ms()));
 }
 
 /// Calls `clear` when a blob is found corrupt, and again when the repair has finished. A repair may replace thousands
@@ -112,28 +126,37 @@ pub(crate) struct Caches {
 }
 
 impl Caches {
-    /// The number of the latest clear that any member is known to have carried out.
-    fn latest_clear(&self) -> u64 {
+    /// The latest clears that any member is known to have carried out.
+    fn latest_clears(&self) -> Clears {
         let (state, peers) = (self.view.mesh(), self.view.gossip().peers().borrow().clone());
         let heard = state.members.iter().filter_map(|(&node, member)| {
-            Some(self.view.heard().cache_clear(node, peers.get(&ids::peer_id(&member.peer)?)?))
+            self.view.heard().cache_clears(node, peers.get(&ids::peer_id(&member.peer)?)?)
         });
-        heard.fold(self.view.offer().cache_clear(), u64::max)
+        heard.fold(self.view.offer().cache_clears(), Clears::merged)
     }
 
-    /// Carries out clear `number`, unless this node has already done so.
-    async fn catch_up(&self, number: u64) -> Report {
+    /// Carries out `clears`, unless this node has already done so.
+    async fn catch_up(&self, clears: Clears) -> Report {
         /// Makes each clear run once, although it arrives both by request and by gossip. A second run would delete
         /// newer entries.
         static CLEARING: Mutex<()> = Mutex::new(());
         let Self { view, data } = self.clone();
         run_blocking(move || -> Report {
             let _clearing = lock(&CLEARING);
-            if number > view.offer().cache_clear() {
-                view.prompt_cache().clear(None).map_err(|error| format!("cannot delete {error}"))?;
-                record_clear(&data, view.log().mesh_id(), number);
-                view.offer().set_cache_clear(number);
-                info!("cleared the prompt cache");
+            let done = view.offer().cache_clears();
+            let latest = done.clone().merged(clears);
+            for model in latest.due_after(&done) {
+                view.prompt_cache().clear(model.map(|id| id.0)).map_err(|error| format!("cannot delete {error}"))?;
+                info!(model = model.map(|id| id.to_string()), "cleared the prompt cache");
+            }
+            if latest.all != done.all {
+                write_record(&data, CLEARED_FILE, view.log().mesh_id(), latest.all);
+            }
+            if latest.models != done.models {
+                write_record(&data, MODELS_CLEARED_FILE, view.log().mesh_id(), &latest.models);
+            }
+            if latest != done {
+                view.offer().set_cache_clears(latest);
             }
             Ok(view.prompt_cache().stored())
         })
@@ -142,7 +165,7 @@ impl Caches {
 
     /// The reports of this node and of the members that reply.
     pub(crate) async fn list(&self) -> BTreeMap<NodeId, Report> {
-        self.ask(self.latest_clear()).await
+        self.ask(self.latest_clears().all).await
     }
 
     /// Like [`Self::list`], after deleting all entries.
@@ -150,21 +173,23 @@ impl Caches {
         self.ask(self.next_clear()).await
     }
 
-    /// Deletes this node's entries. The other members follow once gossip reaches them.
-    pub(crate) async fn begin_clear(&self) -> Report {
-        self.catch_up(self.next_clear()).await
+    /// Deletes this node's entries of `model`. The other members follow once gossip reaches them.
+    pub(crate) async fn begin_clear(&self, model: ModelId) -> Report {
+        self.catch_up(Clears::of_model(model, self.next_clear())).await
     }
 
     fn next_clear(&self) -> u64 {
         // This node may have missed earlier clears, for example during a partition. Using the current time as a lower
         // bound gives this clear a higher number than those.
-        self.latest_clear().saturating_add(1).max(now_ms())
+        self.latest_clears().highest().saturating_add(1).max(now_ms())
     }
 
     async fn ask(&self, number: u64) -> BTreeMap<NodeId, Report> {
         let request = move |_| Bytes::copy_from_slice(&number.to_le_bytes());
-        let (own, replies) =
-            tokio::join!(self.catch_up(number), fan_out::ask(&self.view, PROTOCOL, request, REPLY_TIMEOUT));
+        let (own, replies) = tokio::join!(
+            self.catch_up(Clears::of_all(number)),
+            fan_out::ask(&self.view, PROTOCOL, request, REPLY_TIMEOUT)
+        );
         let decode =
             |(node, reply): (NodeId, Bytes)| Some((node, cbor::from_slice::<Report>(&reply, REPORT_BYTES_MAX).ok()?));
         replies.into_iter().filter_map(decode).chain([(self.view.node(), own)]).collect()
@@ -175,7 +200,7 @@ impl Caches {
             let caches = self.clone();
             async move {
                 let report = match <[u8; 8]>::try_from(&request[..]) {
-                    Ok(number) => caches.catch_up(u64::from_le_bytes(number)).await,
+                    Ok(number) => caches.catch_up(Clears::of_all(u64::from_le_bytes(number))).await,
                     Err(_) => Err("malformed request".into()),
                 };
                 cbor::to_vec(&report).expect("plain data")
@@ -203,9 +228,9 @@ impl Caches {
     async fn follow_clears(&self) {
         let mut peers = self.view.gossip().peers();
         loop {
-            let number = self.latest_clear();
-            if number > self.view.offer().cache_clear()
-                && let Err(why) = self.catch_up(number).await
+            let latest = self.latest_clears();
+            if latest != self.view.offer().cache_clears()
+                && let Err(why) = self.catch_up(latest).await
             {
                 warn!(why, "cannot clear the prompt cache; retrying");
                 beat::sleep(MAINTENANCE_PERIOD).await;
@@ -229,6 +254,7 @@ impl Caches {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mesh::local::tests::new_mesh;
 
     #[tokio::test]
     async fn a_long_repair_clears_twice() {
@@ -249,8 +275,28 @@ mod tests {
         let (data, mesh) = (tempfile::tempdir().unwrap(), MeshId([1; 16]));
         let entries = data.path().join("cache").join("07".repeat(32));
         std::fs::create_dir_all(&entries).unwrap();
-        record_clear(data.path(), mesh, u64::MAX - 1);
+        write_record(data.path(), CLEARED_FILE, mesh, u64::MAX - 1);
         clear_stopped(data.path(), mesh);
-        assert_eq!((entries.exists(), last_clear(data.path(), mesh)), (false, u64::MAX));
+        assert_eq!((entries.exists(), last_clears(data.path(), mesh).all), (false, u64::MAX));
+    }
+
+    #[tokio::test]
+    async fn a_clear_of_one_model_spares_the_others_and_runs_once() {
+        let data = tempfile::tempdir().unwrap();
+        let cache = PromptCache::open(&data.path().join("cache"), 1 << 20, Box::new(|| 1 << 20));
+        let view = new_mesh(data.path()).await.with_prompt_cache(cache);
+        let caches = Caches { view, data: data.path().to_owned() };
+        let [faulty, other] = ["01", "02"].map(|byte| data.path().join("cache").join(byte.repeat(32)));
+        for entries in [&faulty, &other] {
+            std::fs::create_dir_all(entries).unwrap();
+        }
+        caches.begin_clear(ModelId([1; 32])).await.unwrap();
+        assert_eq!((faulty.exists(), other.exists()), (false, true));
+
+        let stored = last_clears(data.path(), caches.view.log().mesh_id());
+        assert_eq!(stored.due_after(&Clears::default()), [Some(ModelId([1; 32]))]);
+        std::fs::create_dir_all(&faulty).unwrap();
+        caches.catch_up(stored).await.unwrap();
+        assert!(faulty.exists());
     }
 }

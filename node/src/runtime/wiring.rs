@@ -29,7 +29,7 @@ use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
 use crate::mesh::advert::api_address::ApiAddress;
 use crate::mesh::membership::members::Departure;
-use crate::mesh::prompt_cache::last_clear;
+use crate::mesh::prompt_cache::last_clears;
 use crate::mesh::weights::encoders::EncoderStore;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
@@ -85,7 +85,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let (metrics, answers, offer) = (Arc::new(Metrics::default()), AnswerGate::default(), OwnOffer::new(&limits));
     let imports = Imports::within(offer.work().clone());
     offer.set_devices(config.devices().len(), config.kv_tokens_is_default());
-    offer.set_cache_clear(last_clear(&config.data, log.mesh_id()));
+    offer.set_cache_clears(last_clears(&config.data, log.mesh_id()));
     if config.store_only {
         offer.set_store_only();
     } else {

@@ -5,7 +5,8 @@
 //! with identical bits on tuned kernels. The request waits outside the engine, so it keeps its KV pages but takes no
 //! batch slot.
 //!
-//! A request waits at most [`WAIT_MAX`] in total. Hosts that are live but failing are retried only after a pause.
+//! A request waits at most [`WAIT_MAX`] in total, unless a member is reloading the model after a GPU fault. Hosts that
+//! are live but failing are retried only after a pause.
 
 use std::time::{Duration, Instant};
 

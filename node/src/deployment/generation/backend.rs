@@ -21,9 +21,10 @@ use tracing::info;
 
 use super::completion::Completion;
 use super::overflow::Limit;
+use super::reload::ReloadWatch;
 use super::{Counted, internal};
 use crate::base::system::run_blocking;
-use crate::deployment::experts::wait::wait;
+use crate::deployment::experts::wait::{ExpertWait, wait};
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::prefixes::Prompt;
 use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
@@ -181,17 +182,23 @@ impl Completion {
     }
 
     /// Receives the next reply from the stages. `tokens` is the sequence length sent so far. Returns `None` if a much
-    /// faster route has become available, or if the stages refuse the drafts in flight.
+    /// faster route has become available, if the stages refuse the drafts in flight, or to keep waiting for a reload.
     pub(super) async fn receive(
         &mut self,
         staged: &mut Staged,
         tokens: usize,
     ) -> Result<Option<StageReply>, ServiceError> {
         let outdone = staged.client.outdone.clone();
-        let reply = match self.node.admitter.unless_gone(outdone.run_until_cancelled(staged.client.receive())).await? {
+        let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
+        let received = reload.during(outdone.run_until_cancelled(staged.client.receive()));
+        let received = self.node.admitter.unless_gone(received).await?;
+        let reply = match received {
             None | Some(Err(StageFailure::DraftsRefused)) => return Ok(None),
-            // Compiling kernels and reloading a large model can outlast the wait for a route.
-            Some(Err(StageFailure::Unavailable { .. })) if self.node.loaded.is_changing_device() => return Ok(None),
+            Some(Err(StageFailure::Unavailable { .. })) if reload.check() => {
+                // The client has ended, so a draft window must reopen the backend too.
+                outdone.cancel();
+                return Ok(None);
+            }
             Some(reply) => reply.map_err(|failure| stage_error(failure, tokens))?,
         };
         self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
@@ -275,7 +282,13 @@ impl Completion {
             info!(why, "waiting for experts");
             let _waiting = Counted::new(&self.node.metrics.answers_waiting);
             let waited = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
-            self.node.admitter.unless_gone(waited).await?.map_err(|waited| {
+            let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
+            let waited = self.node.admitter.unless_gone(reload.during(waited)).await?;
+            if reload.check() {
+                self.waits = ExpertWait::default();
+                continue;
+            }
+            waited.map_err(|waited| {
                 ServiceError::MissingExperts(format!("timed out after {} s: {why}", waited.as_secs()))
             })?;
             info!("the experts are available again");

@@ -20,8 +20,11 @@ mod overflow;
 mod permits;
 mod prefill;
 mod prompt;
+mod reload;
 mod score;
 mod slot;
+#[cfg(test)]
+mod tests;
 mod usage;
 mod windows;
 

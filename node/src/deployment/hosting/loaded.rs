@@ -154,7 +154,6 @@ struct Inner {
     adapters: Adapters,
     wire: WireMode,
     is_gate_biased: bool,
-    is_changing_device: watch::Sender<bool>,
     profiles: watch::Sender<()>,
     /// Held while engines that are no longer listed write their prefix caches.
     flushing: tokio::sync::Mutex<()>,
@@ -204,15 +203,6 @@ impl Loaded {
 
     pub(super) fn note_profile_changed(&self) {
         self.0.profiles.send_replace(());
-    }
-
-    /// Whether hosting is busy moving the model from a failed GPU to the next device.
-    pub(crate) fn is_changing_device(&self) -> bool {
-        *self.0.is_changing_device.borrow()
-    }
-
-    pub(super) fn set_changing_device(&self, is_changing: bool) {
-        self.0.is_changing_device.send_replace(is_changing);
     }
 
     /// The adapters on this node.

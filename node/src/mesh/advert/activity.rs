@@ -35,6 +35,9 @@ pub(crate) struct Progress {
     /// Why it cannot load the higher rungs of a ladder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stall: Option<String>,
+    /// Whether it is reloading the model after leaving a GPU.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_changing_device: bool,
 }
 
 /// The inputs to this node's [`Demand`] for a model. They change only on events, never with time alone.

@@ -9,6 +9,7 @@ use coel_gossip::PeerView;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::watch;
 
+use super::clears::Clears;
 use super::models::{ModelAdvert, ModelAdverts};
 use super::{Advert, decode};
 use crate::catalog::work::Step;
@@ -66,9 +67,9 @@ impl Heard {
         read(member)
     }
 
-    /// The sequence number of `node`'s latest prompt cache clear, or 0 if it has advertised none.
-    pub fn cache_clear(&self, node: NodeId, view: &PeerView) -> u64 {
-        self.read(node, view, |member| member.gossiped.as_ref()?.cache_clear).unwrap_or(0)
+    /// The prompt cache clears that `node` has carried out.
+    pub fn cache_clears(&self, node: NodeId, view: &PeerView) -> Option<Clears> {
+        self.read(node, view, |member| member.gossiped.as_ref().map(Advert::cache_clears))
     }
 
     /// `node`'s advert for `model`, with ages as of now. Falls back to its node-wide offer.

@@ -6,6 +6,7 @@
 
 pub(super) mod activity;
 pub(crate) mod api_address;
+pub(super) mod clears;
 mod compat;
 pub(crate) mod direct;
 pub(super) mod heard;
@@ -14,12 +15,12 @@ mod own;
 mod publisher;
 pub(super) mod work;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coel_base::text::{abridged, single_line};
 use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
-use coel_store::{Bounds, MeshId, NodeId, Progress, cbor};
+use coel_store::{Bounds, MeshId, ModelId, NodeId, Progress, cbor};
 use serde::{Deserialize, Serialize};
 
 use self::api_address::ApiAddress;
@@ -30,6 +31,7 @@ use crate::budget::{Offer, StageOffer};
 use crate::catalog::work::Step;
 use crate::placement::Allowance;
 use crate::placement::models::NodeBudget;
+use clears::Clears;
 use models::ModelAdverts;
 pub(crate) use models::{Basis, EncoderAdvert, ModelAdvert};
 pub use own::OwnOffer;
@@ -82,12 +84,19 @@ pub(crate) struct Advert {
     /// The number of the last `coel cache clear` that it has carried out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cache_clear: Option<u64>,
+    /// The same for clears of one model's entries.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    model_clears: BTreeMap<ModelId, u64>,
     /// For a model that is listed here, this overrides the node-wide offer and its related fields.
     #[serde(default)]
     models: ModelAdverts,
 }
 
 impl Advert {
+    fn cache_clears(&self) -> Clears {
+        Clears { all: self.cache_clear.unwrap_or(0), models: self.model_clears.clone() }
+    }
+
     /// The node-wide values, which apply to a model without its own section.
     fn whole(&self) -> ModelAdvert {
         ModelAdvert {

@@ -3,7 +3,7 @@
 //! Hosting and import update them; gossip and the planner read them.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::activity::{Activity, Progress};
 use super::api_address::ApiAddress;
+use super::clears::Clears;
 use super::models::{Basis, DiskAdvert, EncoderAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
 use crate::budget::{DeviceOffer, Holdings, ModelSizes, Offer, StageOffer};
@@ -50,7 +51,7 @@ struct Node {
     work: Work,
     /// See [`NodeBudget::space_bytes`].
     space: watch::Sender<Option<u64>>,
-    cache_clear: AtomicU64,
+    cache_clears: Mutex<Clears>,
     needs_wire_costs: AtomicBool,
 }
 
@@ -126,7 +127,7 @@ impl OwnOffer {
             ..Offer::default()
         };
         let part = ModelOffer::new(offer, limits.vram_bytes, Allowance::default());
-        let (models, devices, api, offers, activity, said, work, space, cache_clear) = Default::default();
+        let (models, devices, api, offers, activity, said, work, space, cache_clears) = Default::default();
         let node = Node {
             whole: part.clone(),
             models,
@@ -138,7 +139,7 @@ impl OwnOffer {
             said,
             work,
             space,
-            cache_clear,
+            cache_clears,
             needs_wire_costs: AtomicBool::new(false),
         };
         Self { node: Arc::new(node), part }
@@ -238,13 +239,14 @@ impl OwnOffer {
         }
     }
 
-    /// The number of the last clear of the prompt cache that this node has carried out, or 0.
-    pub(in crate::mesh) fn cache_clear(&self) -> u64 {
-        self.node.cache_clear.load(Ordering::Relaxed)
+    /// The prompt cache clears that this node has carried out.
+    pub(in crate::mesh) fn cache_clears(&self) -> Clears {
+        lock(&self.node.cache_clears).clone()
     }
 
-    pub(crate) fn set_cache_clear(&self, number: u64) {
-        self.notify(self.node.cache_clear.swap(number, Ordering::Relaxed) != number);
+    pub(crate) fn set_cache_clears(&self, clears: Clears) {
+        *lock(&self.node.cache_clears) = clears;
+        self.notify(true);
     }
 
     pub(crate) fn node_space(&self) -> watch::Receiver<Option<u64>> {
@@ -382,8 +384,14 @@ impl OwnOffer {
     pub(crate) fn set_progress(&self, bytes_assigned: u64, bytes_held: u64, problem: Option<&str>) {
         let problem = problem.map(|problem| abridged(problem, PROBLEM_CHARS_MAX).into_owned());
         self.change_activity(|it| {
-            it.progress = Progress { bytes_assigned, bytes_held, problem, stall: it.progress.stall.take() }
+            it.progress = Progress { bytes_assigned, bytes_held, problem, ..std::mem::take(&mut it.progress) }
         });
+    }
+
+    /// Sets whether this node is reloading the model after leaving a GPU.
+    pub(crate) fn set_changing_device(&self, is_changing: bool) {
+        let was_changing = std::mem::replace(&mut self.details().activity.progress.is_changing_device, is_changing);
+        self.node.activity.send_if_modified(|()| was_changing != is_changing);
     }
 
     /// Sets why this node cannot load the higher rungs of a ladder.

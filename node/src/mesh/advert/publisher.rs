@@ -153,6 +153,7 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
     // about to be registered.
     offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
     offer.complete_models.retain(|id| !models.each.contains_key(id));
+    let clears = own.cache_clears();
     Advert {
         offer,
         speaks: Some(formats::spoken()),
@@ -162,7 +163,8 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
         stage_offer: own.stage_offer().as_deref().cloned(),
         stage_loads: own.stage_loads(),
         api: own.api(),
-        cache_clear: Some(own.cache_clear()).filter(|number| *number > 0),
+        cache_clear: Some(clears.all).filter(|number| *number > 0),
+        model_clears: clears.models,
         budget: Some(own.budget()),
         work: work::shown(own.work().steps()),
         models,
@@ -233,6 +235,7 @@ mod tests {
     use coel_store::{Holdings, Precision, cbor};
     use serde::Serialize;
 
+    use super::super::clears::Clears;
     use super::super::own::tests::LIMITS;
     use super::*;
 
@@ -312,5 +315,22 @@ mod tests {
             offer.set_trunk(Precision::Q8);
             assert!(said.update(&own, &models));
         }
+    }
+
+    #[tokio::test]
+    async fn peers_learn_of_one_models_clear_and_reload() {
+        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(2), Published::new());
+        let [moving, _] = [0, 1].map(|index| own.for_model(models[index]));
+        said.update(&own, &models);
+        let changes = own.activity_changes();
+        moving.set_changing_device(true);
+        assert!(changes.has_changed().unwrap());
+        moving.withdraw();
+        moving.set_progress(2, 1, None);
+        own.set_cache_clears(Clears::of_model(models[0], 7));
+        said.update(&own, &models);
+        let read = cbor::from_slice::<Advert>(&encode(&facts(&own, said.adverts)), FACTS_BYTES_MAX).unwrap();
+        assert_eq!(read.cache_clears(), Clears::of_model(models[0], 7));
+        assert_eq!(Vec::from_iter(read.models.each.values().map(|it| it.progress.is_changing_device)), [true, false]);
     }
 }

@@ -5,7 +5,7 @@
 mod fork;
 mod registration;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -25,7 +25,7 @@ const LIMITS: Limits = Limits {
     trunk: Bounds::AUTO,
 };
 
-async fn new_mesh(folder: &Path) -> MeshView {
+pub(crate) async fn new_mesh(folder: &Path) -> MeshView {
     let mut config = coel_gossip::Config::new(coel_gossip::Identity::generate());
     config.listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
     config.mdns = false;

@@ -38,6 +38,8 @@ pub(crate) struct ModelMember {
     pub problem: Option<String>,
     /// Why it cannot load the higher rungs of a ladder.
     pub stall: Option<String>,
+    /// Whether it is reloading the model after leaving a GPU.
+    pub is_changing_device: bool,
     pub needs_wire_costs: bool,
 }
 
@@ -152,9 +154,15 @@ impl MeshView {
                 bytes_held: progress.bytes_held,
                 problem: progress.problem.as_deref().map(printable_problem),
                 stall: progress.stall.as_deref().map(printable_problem),
+                is_changing_device: progress.is_changing_device,
                 needs_wire_costs,
             })
         })
+    }
+
+    /// Whether a live member is reloading `model` after leaving a GPU. A load that keeps failing does not count.
+    pub(crate) fn is_reloading(&self, model: ModelId) -> bool {
+        self.members_of(model).values().any(|it| it.is_changing_device && it.problem.is_none())
     }
 
     /// The members that could run the encoder of `model`.

@@ -147,6 +147,10 @@ impl Driver {
         if !started.is_empty() {
             self.node.loaded.flush(&started).await;
             join_all(started.iter().map(Engine::shut_down)).await;
+            // The machine may never see this fault: an unload, or another model's loss of the GPU, can end it first.
+            if started.iter().any(|it| it.health().has_fallback() && it.health().has_non_finite()) {
+                self.clear_prompt_caches().await;
+            }
             started.clear();
             run_blocking(trim_heap).await;
         }

@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::super::gpu_faults::{GpuFault, Rejection};
 use super::super::is_gpu;
-use super::{Driver, Fault, HostingError, Stop};
+use super::{Action, Driver, Fault, HostingError, Stop};
 use crate::base::system::run_blocking;
 
 /// The fault that has ended `engine`.
@@ -70,9 +70,24 @@ impl Driver {
         }
     }
 
+    /// Tells the entry nodes whether their requests should keep waiting for this node.
+    pub(super) fn advertise_reload(&self, action: &Action) {
+        let has_left_gpu = || !self.settings.broker.devices().faults.avoided(self.node.view.model()).is_empty();
+        match action {
+            Action::Wait(_) => self.node.offer.set_changing_device(false),
+            // The load may resume after a wait for the leader to plan with the new budget.
+            Action::Start(_) | Action::LoadTrunk(..) | Action::Load(..) if has_left_gpu() => {
+                self.node.offer.set_changing_device(true);
+            }
+            _ => {}
+        }
+    }
+
+    /// Deletes the model's entries on all members.
     pub(super) async fn clear_prompt_caches(&self) {
         if let Some(caches) = &self.settings.caches
-            && let Err(why) = caches.begin_clear().await
+            && let Some(model) = self.node.view.model()
+            && let Err(why) = caches.begin_clear(model).await
         {
             warn!(why, "cannot clear the prompt cache");
         }
@@ -81,7 +96,7 @@ impl Driver {
     /// Records the rejection, which restarts the hosting of every model that it applies to.
     pub(super) async fn reject(&self, rejection: Rejection) {
         let (request, broker, failed) = (self.settings.request, &self.settings.broker, rejection.device);
-        self.node.loaded.set_changing_device(true);
+        self.node.offer.set_changing_device(true);
         let next = if rejection.fault == GpuFault::Lost {
             let (mut lost, why) = (broker.devices().faults.avoided(None), rejection.why.clone());
             run_blocking(move || {

@@ -81,7 +81,7 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
     while let Some(settings) = next {
         next = run_with_rungs(node.clone(), settings, &stop).await;
     }
-    node.loaded.set_changing_device(false);
+    node.offer.set_changing_device(false);
 }
 
 /// Hosts the model with its current rungs. Returns the settings if hosting has to restart, because the model's
@@ -125,7 +125,7 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
         () = stop.cancelled() => false,
         true = driver.until_other_rungs(details.ladder.as_deref()) => true,
         () = driver.settings.broker.until_other_gpus(model, &faults) => {
-            loaded.set_changing_device(true);
+            offer.set_changing_device(true);
             true
         }
         () = driver.drive(&machine) => false,
@@ -192,6 +192,7 @@ impl Driver {
                 loans.occupy(self.lease.id, occupancy).await;
             }
             loaded.set_moving(action.experts());
+            self.advertise_reload(&action);
             // If the previous pass reported a stalled upgrade, keep showing its reason until this pass ends or
             // downloads something.
             if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
@@ -267,7 +268,6 @@ impl Driver {
         let (node, loaded, holds) = (&self.node, &self.node.loaded, self.node.loaded.kv_holds());
         match action {
             Action::Wait(time) => {
-                loaded.set_changing_device(false);
                 let waited = async {
                     if time < super::RETRY { sleep(time).await } else { beat::sleep(time + beat::PERIOD).await }
                 };

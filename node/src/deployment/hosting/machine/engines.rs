@@ -30,6 +30,13 @@ fn gpu_fault(event: &Event, lost_engine: Option<(GpuFault, String)>) -> Option<(
     }
 }
 
+/// The actions that give up a GPU. A failed kernel may have left cached pages unwritten. But a lost GPU returns
+/// no values, and one that fails its check has served nothing. After non-finite values, stopping the engines clears.
+fn leave_gpu(rejection: Rejection, has_engine_died: bool) -> impl Iterator<Item = Action> {
+    let clear = (has_engine_died && rejection.fault == GpuFault::Kernels).then_some(Action::ClearPromptCaches);
+    [Some(Action::StopEngines), clear, Some(Action::Reject(rejection))].into_iter().flatten()
+}
+
 impl Machine {
     fn situation<'a>(&'a self, model: &'a ModelFacts, survey: &Survey) -> Situation<'a> {
         let Surroundings { facts, .. } = &self.around;
@@ -167,10 +174,7 @@ impl Machine {
     pub(super) fn fall_back(&mut self, rejection: Rejection) {
         warn!(reason = rejection.why, "{} has failed; continuing on the next device", rejection.device);
         self.continue_with([]);
-        self.actions.push_back(Action::StopEngines);
-        // A GPU that fails its check has computed nothing with those weights, and fails it again at every start.
-        self.actions.extend(self.around.lost_engine.is_some().then_some(Action::ClearPromptCaches));
-        self.actions.push_back(Action::Reject(rejection));
+        self.actions.extend(leave_gpu(rejection, self.around.lost_engine.is_some()));
     }
 
     /// Decides how to continue after `action` has failed.
@@ -291,6 +295,9 @@ impl Machine {
 
 #[cfg(test)]
 mod tests {
+    use coel_model::serve::device::Device;
+    use coel_store::ModelId;
+
     use super::*;
 
     #[test]
@@ -304,5 +311,15 @@ mod tests {
         for event in [Event::Done, Event::Interrupted, failed(Fault::Passing), failed(Fault::Lasting)] {
             assert_eq!(outcomes(event), [None, Some(GpuFault::Lost)]);
         }
+    }
+
+    #[test]
+    fn a_lost_gpu_or_a_failed_check_clears_no_prompt_cache() {
+        let clears = |fault, has_engine_died| {
+            let rejection = Rejection { device: Device::Cuda(0), model: ModelId([1; 32]), fault, why: String::new() };
+            leave_gpu(rejection, has_engine_died).any(|action| matches!(action, Action::ClearPromptCaches))
+        };
+        assert!(clears(GpuFault::Kernels, true));
+        assert!(!clears(GpuFault::Lost, true) && !clears(GpuFault::Kernels, false));
     }
 }

@@ -220,7 +220,7 @@ pub enum Action {
     EvictAdapters(u64),
     /// Show or clear a fault that waiting does not fix.
     SetProblem(Option<String>),
-    /// Clear the prompt caches of all members, since later stages and callers store what this node computed.
+    /// Clear the model's prompt cache on all members, since later stages and callers store what this node computed.
     ClearPromptCaches,
     /// Avoid this GPU from now on, and start over with a new state machine on the next device.
     Reject(Rejection),
