@@ -27,6 +27,8 @@ use coel_weights::{
 
 mod batch;
 
+pub(super) use batch::Floats;
+
 /// Up to this many input rows are memory-bound, and weight rows are then fastest to read one by one.
 const FEW_ROWS: usize = 2;
 /// Rows of a packed matrix that are decoded at a time for [`FEW_ROWS`].
@@ -35,6 +37,11 @@ const ROWS_DECODED: usize = 4;
 /// Computes output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]` into `sums`. Outputs past the matrix's
 /// last row are left unchanged. A packed matrix gives the same bits as its F32 copy.
 pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) {
+    block_of(isa, matrix, block, Floats::new(x), rows, sums);
+}
+
+/// [`block`], which is faster if the thread's last call had the same `x` and `rows`.
+pub(super) fn block_of(isa: Isa, matrix: &Matrix, block: usize, x: Floats<'_>, rows: &[u32], sums: &mut [Sums]) {
     thread_local! {
         static DECODED: RefCell<Vec<Line>> = const { RefCell::new(Vec::new()) };
     }
@@ -43,7 +50,7 @@ pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], s
     let is_batch = rows.len() > FEW_ROWS;
     let mut multiply = |weights: (DType, &[u8]), lane| match is_batch {
         true => batch::floats(isa, weights, len, x, rows, sums),
-        false => floats(isa, weights, len, x, rows, lane, sums),
+        false => floats(isa, weights, len, x.values(), rows, lane, sums),
     };
     if matrix.encoding().is_none() {
         return multiply((matrix.dtype(), matrix.rows_bytes(range)), 0);

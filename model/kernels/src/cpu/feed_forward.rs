@@ -14,6 +14,7 @@ use std::{cmp::Reverse, sync::OnceLock};
 
 use super::{
     activations::{Quantized, Slots},
+    exact::Floats,
     isa::{Isa, per_isa},
     lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
@@ -104,7 +105,7 @@ pub(super) fn experts(
         true => input.fill(pool, isa, x, d),
         false => input.reset(0, 0),
     }
-    let batch = Batch { x, quantized: input.view() };
+    let batch = Batch { x: Floats::new(x), quantized: input.view() };
     let terms: Vec<OnceLock<Terms>> = match most > CHUNK_ROWS_SMALL {
         true => gate_up_terms(Some(pool), isa, batch, work, pairs).into_iter().map(OnceLock::from).collect(),
         false => vec![OnceLock::new(); pairs.len()],
@@ -162,7 +163,7 @@ pub(super) fn experts(
             if own.expert.replace(index) != Some(index) {
                 own.rows.gather(batch.quantized, chosen);
             }
-            (item.work.rows, batch) = (&rows[..chosen.len()], Batch { x: &[], quantized: own.rows.view() });
+            (item.work.rows, batch) = (&rows[..chosen.len()], Batch { x: Floats::EMPTY, quantized: own.rows.view() });
         }
         // SAFETY: each piece is a distinct group of an expert, so no other worker accesses these columns.
         unsafe {
@@ -186,15 +187,13 @@ pub(super) fn experts(
         pieces.extend((0..blocks(&work.expert.down)).map(|block| (index, block)));
     }
     drop(free);
-    let hidden = &*hidden;
-    let hidden_of = |index: usize| {
-        let Hidden { values, quantized } = &hidden[places[index]];
-        Batch { x: values, quantized: quantized.view() }
-    };
+    let hidden = places.iter().map(|place| &hidden[*place]);
+    let hidden: Vec<_> =
+        hidden.map(|own| Batch { x: Floats::new(&own.values), quantized: own.quantized.view() }).collect();
     let mut down_terms = vec![Vec::new(); pairs.len()];
     let jobs = pairs.iter().zip(&mut down_terms).enumerate().filter_map(|(index, (pairs, terms))| {
         let (ExpertWork { expert, rows: chosen }, pair) = (work[index], (*pairs)?.down.as_ref()?);
-        Some((job(&expert.down, pair, hidden_of(index), &rows[..chosen.len()]), terms))
+        Some((job(&expert.down, pair, hidden[index], &rows[..chosen.len()]), terms))
     });
     let term_pieces = low_rank::pieces(jobs);
     pool.each(term_pieces.len() + pieces.len(), 1, |_, piece| {
@@ -204,7 +203,7 @@ pub(super) fn experts(
         let (down, rows) = ((down, down.bias()), &rows[..work[index].rows.len()]);
         let next = work.get(index + 1).map(|work| &work.expert.down);
         // SAFETY: no two pieces are the same block of the same expert.
-        unsafe { columns(isa, down, next, block, hidden_of(index), rows, parts[index]) }
+        unsafe { columns(isa, down, next, block, hidden[index], rows, parts[index]) }
     });
     // SAFETY: the pieces have written every column of every row.
     let mut output = unsafe { output.assume_init() }.into_vec();
@@ -243,7 +242,12 @@ fn striped_outputs(pool: &mut Pool, isa: Isa, batch: Batch<'_>, work: &[ExpertWo
 fn job<'a>(weight: &Weight, pair: &'a LowRank, batch: Batch<'a>, rows: &'a [u32]) -> Job<'a> {
     assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), weight.cols()]);
     let narrow = reads_int8(weight);
-    Job { pair, narrow, input: if narrow { Input::Int8(batch.quantized) } else { Input::Floats(batch.x) }, rows }
+    Job {
+        pair,
+        narrow,
+        input: if narrow { Input::Int8(batch.quantized) } else { Input::Floats(batch.x.values()) },
+        rows,
+    }
 }
 
 /// See [`Item::terms`].

@@ -87,11 +87,12 @@ impl Piece<'_> {
                 (&widened[..], &FIRST_ROWS[..rows.len()])
             }
         };
+        let x = exact::Floats::new(x);
         let stride = pair.rank().next_multiple_of(BLOCK_ROWS);
         let mut shrunk = vec![0.0; rows.len() * stride];
         let mut sums = [[0.0; BLOCK_ROWS]; PIECE_ROWS];
         for block in 0..stride / BLOCK_ROWS {
-            exact::block(isa, a, block, x, rows, &mut sums[..rows.len()]);
+            exact::block_of(isa, a, block, x, rows, &mut sums[..rows.len()]);
             for (row, sums) in shrunk.chunks_exact_mut(stride).zip(&sums) {
                 row[block * BLOCK_ROWS..][..BLOCK_ROWS].copy_from_slice(sums);
             }

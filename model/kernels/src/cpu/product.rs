@@ -40,7 +40,7 @@ pub(super) struct Held<const N: usize, T = Sums>(pub(super) [T; N]);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Batch<'a> {
     /// `[n, cols]`
-    pub(super) x: &'a [f32],
+    pub(super) x: exact::Floats<'a>,
     /// The same rows as int8. Empty if no matrix reads int8.
     pub(super) quantized: View<'a>,
 }
@@ -60,7 +60,7 @@ pub(super) fn reads_int8(weight: &Weight) -> bool {
 pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, rows: &[u32], sums: &mut [Sums]) {
     match weight {
         Weight::Exact(matrix) if reads_int8(weight) => packed::block(isa, matrix, block, batch.quantized, rows, sums),
-        Weight::Exact(matrix) => exact::block(isa, matrix, block, batch.x, rows, sums),
+        Weight::Exact(matrix) => exact::block_of(isa, matrix, block, batch.x, rows, sums),
         Weight::Sliced(sliced) => sliced::block(isa, sliced, block, batch.quantized, rows, sums),
     }
 }
@@ -111,7 +111,7 @@ pub(super) fn linears(
             true => quantized.fill(pool, isa, x, cols),
             false => quantized.reset(0, 0),
         }
-        let (batch, rows) = (Batch { x, quantized: quantized.view() }, &rows[..x.len() / cols]);
+        let (batch, rows) = (Batch { x: exact::Floats::new(x), quantized: quantized.view() }, &rows[..x.len() / cols]);
         let parts =
             outputs.iter_mut().zip(matrices).map(|(output, (weight, _))| &mut output[pass * step * weight.rows()..]);
         // SAFETY: `columns` only writes.
@@ -144,7 +144,7 @@ pub(super) fn pass_rows(n: usize, weight: &Weight) -> usize {
     const TILE: usize = 12;
     let most = match reads_int8(weight) {
         true => CHUNK_ROWS_LARGE,
-        false => (BYTES / size_of::<f32>() / weight.cols() / TILE * TILE).max(CHUNK_ROWS),
+        false => (BYTES / size_of::<f32>() / weight.cols() / TILE * TILE).clamp(CHUNK_ROWS, CHUNK_ROWS_LARGE),
     };
     sliced::tile_rows(n.max(1), most).next_multiple_of(TILE)
 }
@@ -176,7 +176,7 @@ pub(super) unsafe fn columns(
     let (cols, mut sums) = (weight.cols(), [0.0; BLOCK_ROWS]);
     match reads_int8(weight) {
         true => sums = packed::stripe(isa, stripe, next.and_then(striped), batch.quantized, row),
-        false => exact::stripe(isa, stripe, &batch.x[row as usize * cols..][..cols], &mut sums),
+        false => exact::stripe(isa, stripe, &batch.x.values()[row as usize * cols..][..cols], &mut sums),
     }
     for stream in 0..STREAMS {
         let first = stripe.row(stream);

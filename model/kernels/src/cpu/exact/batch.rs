@@ -1,16 +1,21 @@
 //! Float matmul for batches.
 //!
 //! A *panel*, which is a few hundred columns of up to [`ROWS`] input rows, is copied into the L1 cache and multiplied
-//! with all weight rows of the block. In place, the rows would be unaligned and compete for the same cache sets.
+//! with all weight rows of the block. In place, the rows would be unaligned and compete for the same cache sets. Each
+//! thread keeps its panels for the next block, unless they are too large for its L2 cache.
 
-use std::mem::MaybeUninit;
+use std::{
+    cell::RefCell,
+    mem::MaybeUninit,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use coel_weights::{matrix::DType, slices::BLOCK_ROWS};
 
 use super::{BF16, Element, F16, F32};
 use crate::cpu::{
-    isa::{fetch_far, per_isa},
-    lanes::{LANES, Lanes},
+    isa::{Isa, fetch_far, per_isa},
+    lanes::{LANES, Lanes, Line},
     primitives::load_at,
     sliced::{Sums, tile_rows},
 };
@@ -18,29 +23,69 @@ use crate::cpu::{
 const ROWS: usize = 6;
 /// Vectors in each row of a panel, which then takes 12 KiB.
 const STEPS: usize = 32;
+/// A thread keeps up to 1 MiB of panels.
+const LINES_KEPT_MAX: usize = (1 << 20) / size_of::<Line>();
 
 /// One vector for each row of a panel.
 type Column<V> = [MaybeUninit<V>; ROWS];
 
+/// Input rows with a unique id. Their address would not identify them, because buffers are reused.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::cpu) struct Floats<'a> {
+    values: &'a [f32],
+    id: u64,
+}
+
+impl<'a> Floats<'a> {
+    pub(in crate::cpu) const EMPTY: Self = Self { values: &[], id: 0 };
+
+    pub(in crate::cpu) fn new(values: &'a [f32]) -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        Self { values, id: NEXT.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(in crate::cpu) fn values(self) -> &'a [f32] {
+        self.values
+    }
+}
+
+/// The panels of a thread's last call.
+struct Panels {
+    /// The input's id and row length, if `lines` has all panels of `rows`.
+    source: Option<(u64, usize)>,
+    rows: Vec<u32>,
+    lines: Vec<Line>,
+}
+
+/// Multiplies up to [`BLOCK_ROWS`] weight rows of length `len` by `rows` of `x [n, len]`.
+pub(super) fn floats(isa: Isa, weights: (DType, &[u8]), len: usize, x: Floats<'_>, rows: &[u32], sums: &mut [Sums]) {
+    thread_local! {
+        static KEPT: RefCell<Panels> = const { RefCell::new(Panels { source: None, rows: Vec::new(), lines: Vec::new() }) };
+    }
+    KEPT.with_borrow_mut(|kept| multiply(isa, weights, len, x, rows, kept, sums));
+}
+
 per_isa! {
-    /// Multiplies up to [`BLOCK_ROWS`] weight rows of length `len` by `rows` of `x [n, len]`.
-    pub(super) fn floats(weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) = floats_body,
+    fn multiply(
+        weights: (DType, &[u8]), len: usize, x: Floats<'_>, rows: &[u32], kept: &mut Panels, sums: &mut [Sums]
+    ) = multiply_body,
     is_batch: true
 }
 
 #[inline(always)]
-unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
+unsafe fn multiply_body<V: Lanes, const R: usize, const C: usize>(
     weights: (DType, &[u8]),
     len: usize,
-    x: &[f32],
+    x: Floats<'_>,
     rows: &[u32],
+    kept: &mut Panels,
     sums: &mut [Sums],
 ) {
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         match const { R >= ROWS } {
-            true => panels::<V, C>(weights, len, x, rows, sums),
-            false => panels::<V, 1>(weights, len, x, rows, sums),
+            true => panels::<V, C>(weights, len, x, rows, kept, sums),
+            false => panels::<V, 1>(weights, len, x, rows, kept, sums),
         }
     }
 }
@@ -50,8 +95,9 @@ unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
 unsafe fn panels<V: Lanes, const C: usize>(
     (dtype, weights): (DType, &[u8]),
     len: usize,
-    x: &[f32],
+    x: Floats<'_>,
     mut rows: &[u32],
+    kept: &mut Panels,
     mut sums: &mut [Sums],
 ) {
     let (size, whole) = (dtype.size(), len / LANES * LANES);
@@ -61,7 +107,15 @@ unsafe fn panels<V: Lanes, const C: usize>(
     let tails = (whole < len).then(|| tails(weights, len * size, whole * size));
     let step = (C * LANES * size).div_ceil(rows.len().div_ceil(ROWS));
     let mut ahead = Prefetch { next: weights.as_ptr_range().end, step };
-    let mut panel = [[MaybeUninit::<V>::uninit(); ROWS]; STEPS];
+    let is_filled = kept.source.take() == Some((x.id, len)) && kept.rows == rows;
+    rows.clone_into(&mut kept.rows);
+    let lines = rows.len().next_multiple_of(ROWS) * len.div_ceil(LANES);
+    let keeps = lines <= LINES_KEPT_MAX;
+    let lines = Line::grow(&mut kept.lines, if keeps { lines } else { STEPS * ROWS });
+    const { assert!(size_of::<V>() == size_of::<Line>()) };
+    // SAFETY: a vector is sixteen floats, like a line, whose alignment equals its size.
+    let mut columns: &mut [Column<V>] =
+        unsafe { std::slice::from_raw_parts_mut(lines.as_mut_ptr().cast(), lines.len() / ROWS) };
     let mut partial = [[MaybeUninit::<V>::uninit(); ROWS]; BLOCK_ROWS];
     while !rows.is_empty() {
         let (count, mut first) = (tile_rows(rows.len(), ROWS), 0);
@@ -70,12 +124,13 @@ unsafe fn panels<V: Lanes, const C: usize>(
                 Some(tails) if first == whole => (len, tails.as_flattened(), size_of_val(&tails[0])),
                 _ => (whole.min(first + STEPS * LANES), &weights[first * size..], len * size),
             };
-            let panel = &mut panel[..(end - first).div_ceil(LANES)];
+            let steps = (end - first).div_ceil(LANES);
+            let panel = &mut columns[..steps];
             // SAFETY: the caller enables the instruction set of `V`. Each weight row has the panel's columns, and the
             // first panel initializes the partial sums of `count` rows.
             unsafe {
-                for (r, row) in (0..ROWS).zip(&rows[..count]) {
-                    let (vectors, tail) = x[*row as usize * len..][first..end].as_chunks::<LANES>();
+                for (r, row) in (0..ROWS).zip(&rows[..if is_filled { 0 } else { count }]) {
+                    let (vectors, tail) = x.values[*row as usize * len..][first..end].as_chunks::<LANES>();
                     for (column, vector) in panel.iter_mut().zip(vectors) {
                         column[r].write(V::load(vector.as_ptr()));
                     }
@@ -105,6 +160,9 @@ unsafe fn panels<V: Lanes, const C: usize>(
                 }
             }
             first = end;
+            if keeps {
+                columns = &mut columns[steps..];
+            }
         }
         for (r, sums) in (0..ROWS).zip(&mut sums[..count]) {
             let (fours, rest) = sums[..outputs].as_chunks_mut::<4>();
@@ -120,6 +178,7 @@ unsafe fn panels<V: Lanes, const C: usize>(
         }
         (rows, sums) = (&rows[count..], &mut sums[count..]);
     }
+    kept.source = keeps.then_some((x.id, len));
 }
 
 /// The bytes from `first` on of each weight row, padded with zeros.
@@ -172,6 +231,33 @@ unsafe fn add<V: Lanes, E: Element, const R: usize, const C: usize>(
         for c in 0..C {
             for r in 0..R {
                 partial[c][r].write(sums[c][r]);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn panels_are_reused_only_for_the_same_rows_of_the_same_input() {
+        // Small integers make every sum exact. The last length is too long to keep.
+        for (isa, len) in Isa::available().into_iter().flat_map(|isa| [7, 1043, 50_000].map(|len| (isa, len))) {
+            let mut values = vec![0.0; 9 * len];
+            for round in 0..2 {
+                values.iter_mut().enumerate().for_each(|(at, value)| *value = ((at + round) % 11) as f32);
+                let x = Floats::new(&values);
+                let (some, others) = ([0, 1, 2, 3, 4, 5, 6], [0, 1, 2, 3, 4, 5, 8]);
+                for (block, rows) in [some, some, others, some].iter().enumerate() {
+                    let weights: Vec<f32> = (0..len).map(|at| ((at + block) % 5) as f32).collect();
+                    let bytes: Vec<u8> = weights.iter().flat_map(|weight| weight.to_le_bytes()).collect();
+                    let mut sums = [[0.0; BLOCK_ROWS]; 7];
+                    floats(isa, (DType::F32, &bytes), len, x, rows, &mut sums);
+                    let dot =
+                        |row: u32| values[row as usize * len..].iter().zip(&weights).map(|(x, w)| x * w).sum::<f32>();
+                    assert_eq!(sums.map(|sums| sums[0]), rows.map(dot), "{isa:?}, {len} columns, block {block}");
+                }
             }
         }
     }
