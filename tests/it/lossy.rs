@@ -162,14 +162,17 @@ async fn a_node_counts_the_rows_that_it_fuses_and_prunes() {
     let _turn = turn().await;
     // Force the expert split, because only the rows of expert calls are fused and pruned.
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
-    let flags = ["--precision=exact", "--wire=int8", "--fuse=0.8"].map(Into::into).into();
-    let env = vec![("COEL_PRUNE".into(), "0.05".into())];
-    mesh.add(NodeSpec { flags, env, ..sized("lossy", 60) }).unwrap();
-    mesh.add(NodeSpec { flags: vec!["--precision=exact".into()], ..sized("default", 60) }).unwrap();
+    // The plan decides which layers are remote, and no threshold prunes some but not all rows of every layer. One node
+    // therefore only fuses, and another prunes every row that it may.
+    let flags = |flags: &str| flags.split(' ').map(Into::into).collect();
+    let env = vec![("COEL_PRUNE".into(), "1".into())];
+    mesh.add(NodeSpec { flags: flags("--precision=exact --wire=int8 --fuse=0.8"), ..sized("fuses", 45) }).unwrap();
+    mesh.add(NodeSpec { flags: flags("--precision=exact --wire=int8"), env, ..sized("prunes", 45) }).unwrap();
+    mesh.add(NodeSpec { flags: flags("--precision=exact"), ..sized("default", 45) }).unwrap();
     stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
 
     let request = json!({"prompt": log(30, &mut StdRng::seed_from_u64(1)), "max_tokens": 4, "temperature": 0});
-    for (node, is_lossy) in [(0, true), (1, false)] {
+    for (node, reduced) in [(0, Some("rows_fused")), (1, Some("rows_pruned")), (2, None)] {
         let client = Client::of(&mesh.nodes()[node]).unwrap();
         let usage = client.complete(request.clone()).await.unwrap().usage;
         let metrics = client.metrics().await.unwrap();
@@ -177,7 +180,7 @@ async fn a_node_counts_the_rows_that_it_fuses_and_prunes() {
             let counted = metrics.get(&format!("coel_{name}_total")).unwrap();
             assert_eq!(
                 (usage["coel"][name].as_f64(), counted > 0.0),
-                (is_lossy.then_some(counted), is_lossy),
+                (reduced.map(|_| counted), reduced == Some(name)),
                 "{usage}"
             );
         }
