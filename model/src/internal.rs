@@ -24,6 +24,7 @@ pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptW
 pub use crate::serve::retention::PROMPT_MARGIN;
 pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
 use crate::serve::session::SessionOptions;
+pub use crate::serve::state_pool::SNAPSHOT_GAIN_MIN;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{

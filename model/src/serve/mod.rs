@@ -51,7 +51,7 @@ pub mod session;
 pub mod setup;
 pub mod stage;
 mod state;
-mod state_pool;
+pub(crate) mod state_pool;
 mod tier;
 pub mod verify;
 mod watchdog;

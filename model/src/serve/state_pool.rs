@@ -19,7 +19,7 @@ use super::retention::{Forks, Point, STRIDE};
 
 /// The minimum number of prefill tokens that a snapshot must save. Splitting a chunk to take one costs an extra pass
 /// over the weights.
-const GAIN_MIN: usize = 64;
+pub const SNAPSHOT_GAIN_MIN: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
@@ -169,7 +169,7 @@ impl StatePool {
     /// Moves a chunk's `end` earlier if a snapshot is worth taking there. The request ends at `length`.
     pub(super) fn chunk_end(&self, table: &StateTable, end: usize, length: usize, forks: Forks) -> usize {
         let latest = table.latest.filter(|point| self.has(point.key)).map(|point| point.position);
-        let pays = |at: &usize| *at >= latest.unwrap_or(0) + GAIN_MIN;
+        let pays = |at: &usize| *at >= latest.unwrap_or(0) + SNAPSHOT_GAIN_MIN;
         let ends = [forks.cached, self.page_start(forks.repeated())].into_iter();
         let turns =
             [forks.turns.system_end, forks.turns.user_start, forks.turns.user_end].map(|at| self.page_start(at));

@@ -156,6 +156,9 @@ pub struct Topology {
     /// Set if stages end a batch for a state snapshot, at the last page boundary this far before a prompt's end.
     #[doc(hidden)]
     pub snapshot_margin: Option<usize>,
+    /// Stages skip a snapshot that is fewer tokens after the previous one.
+    #[doc(hidden)]
+    pub snapshot_gain_min: usize,
 }
 
 /// Layers that no usable stage runs.

@@ -18,8 +18,6 @@ const CHUNK_BYTES_MAX: usize = 4 << 20;
 const NOISE: f64 = 1.25;
 /// The largest ratio between consecutive chunks.
 const GROWTH_MAX: f64 = 4.0;
-/// Stages skip a snapshot that is fewer pages after the previous one, such as at the start of the chunk.
-const SNAPSHOT_PAGES_MIN: usize = 2;
 
 #[derive(Debug)]
 pub(super) struct Chunks {
@@ -34,6 +32,8 @@ pub(super) struct Chunks {
     rows_max: usize,
     /// A position at which stages end a batch anyway. The next stage can start earlier if a chunk ends there too.
     snapshot: Option<usize>,
+    /// The shortest chunk that ends at `snapshot`, since the previous snapshot may be at its start. At least 1.
+    snapshot_gain_min: usize,
 }
 
 impl Chunks {
@@ -64,6 +64,7 @@ impl Chunks {
             rest_min: topology.pass_rows,
             rows_max: longest.clamp(CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX).min(fitting),
             snapshot: margin.map(|margin| end.saturating_sub(margin) / page * page),
+            snapshot_gain_min: topology.snapshot_gain_min.max(1),
         }
     }
 
@@ -75,7 +76,7 @@ impl Chunks {
         let rows = rising.into_iter().chain(falling).reduce(f64::min).map_or(self.even, |rows| rows as usize);
         let rows = ((rows + self.page / 2) / self.page).max(1) * self.page;
         let rows = if rest.len() < rows + self.rest_min { rows.max(rest.len()) } else { rows };
-        let snapshot = self.snapshot.filter(|at| *at >= rest.start + SNAPSHOT_PAGES_MIN * self.page);
+        let snapshot = self.snapshot.filter(|at| *at >= rest.start + self.snapshot_gain_min);
         let rows = snapshot.map_or(rows, |at| rows.min(at - rest.start));
         rows.min(if is_alone { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) })
     }
@@ -99,10 +100,10 @@ mod tests {
 
     /// The chunks of a prompt on stages that take these times per row, for a model with 256 experts.
     fn sizes(times: &[u64], rows: usize, is_alone: bool) -> Vec<usize> {
-        sizes_with(times, rows, is_alone, None)
+        sizes_with(times, rows, is_alone, (None, 0))
     }
 
-    fn sizes_with(times: &[u64], rows: usize, is_alone: bool, snapshot_margin: Option<usize>) -> Vec<usize> {
+    fn sizes_with(times: &[u64], rows: usize, is_alone: bool, snapshots: (Option<usize>, usize)) -> Vec<usize> {
         let stages = (0u16..).zip(times).map(|(index, time)| Candidate {
             class: "cpu-avx2".into(),
             timed_prefill: Some(Duration::from_millis(*time)),
@@ -110,7 +111,7 @@ mod tests {
         });
         let mut topology = Topology::new(1, times.len() as u16, stages.collect());
         (topology.pass_rows, topology.long_chunk_rows, topology.row_bytes) = (54, 672, 8192);
-        topology.snapshot_margin = snapshot_margin;
+        (topology.snapshot_margin, topology.snapshot_gain_min) = snapshots;
         let hops = Vec::from_iter(topology.stages.iter().map(|stage| stage.hop.clone()));
         let chunks = Chunks::plan(&topology, &hops, &vec![0; hops.len()], rows, &Settings::default());
         let mut sizes = Vec::new();
@@ -137,11 +138,12 @@ mod tests {
 
     #[test]
     fn a_chunk_ends_at_the_last_snapshot_if_that_adds_no_batch() {
-        let sizes = |times: &[u64], rows| sizes_with(times, rows, true, Some(16));
+        let sizes = |times: &[u64], rows| sizes_with(times, rows, true, (Some(16), 64));
         assert_eq!(sizes(&[10, 10], 512), [160, 160, 160, 32]);
         assert_eq!(sizes(&[10, 10], 544), [160, 160, 160, 64]);
         assert_eq!(sizes(&[10, 10], 10), [10]);
         assert_eq!(sizes(&[10], 512), [512]);
+        assert_eq!(sizes_with(&[10, 10], 544, true, (Some(16), 32)), [160, 160, 160, 32, 32]);
     }
 
     #[test]

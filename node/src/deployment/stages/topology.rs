@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerView, Status};
-use coel_model::internal::PROMPT_MARGIN;
+use coel_model::internal::{PROMPT_MARGIN, SNAPSHOT_GAIN_MIN};
 use coel_pipeline::{Candidate, Entry, Hop, NoRoute, Route, Settings, Topology};
 use coel_placement::internal::pass_rows;
 use coel_store::internal::MeshState;
@@ -98,6 +98,7 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     (topology.pass_rows, topology.long_chunk_rows) = (pass_rows(&meta.sizes), meta.sizes.long_chunk_rows());
     topology.snapshot_margin =
         spec.layers().iter().any(|layer| layer.state_per_sequence() > 0).then_some(PROMPT_MARGIN);
+    topology.snapshot_gain_min = SNAPSHOT_GAIN_MIN;
     topology
 }
 
