@@ -187,13 +187,13 @@ impl DraftModel {
     /// Replaces the `stopped` engine with one on the next device, within the same memory.
     fn reload(&self, stopped: &Engine) {
         let (failed, why) = (stopped.device(), stopped.fault().unwrap_or_else(|| "it has stopped".into()));
+        lock(&self.hosted).loader.failed.push((failed, why.clone()));
         block_on(stopped.shut_down());
         if !stopped.health().is_lost() {
             // The query returns the stopped engine's memory to the driver.
             _ = device::memory(failed);
         }
         let mut loader = lock(&self.hosted).loader.clone();
-        loader.failed.push((failed, why.clone()));
         match loader.load(self.bytes) {
             Ok((engine, _)) => {
                 tracing::warn!("the draft model runs on {} instead of {failed}: {why}", engine.device());
@@ -204,6 +204,12 @@ impl DraftModel {
             }
             Err(error) => tracing::warn!(%error, "cannot reload the draft model after {failed} failed: {why}"),
         }
+    }
+
+    /// Its device, unless it is not loaded, and the GPUs that it has given up, each with the reason.
+    pub fn devices(&self) -> (Option<Device>, Vec<(Device, String)>) {
+        let hosted = lock(&self.hosted);
+        (hosted.engine.as_ref().map(Engine::device), hosted.loader.failed.clone())
     }
 
     /// Exempts the draft model from yielding the CPU while `foreground` is active.
@@ -393,7 +399,7 @@ mod tests {
             thread::sleep(std::time::Duration::from_millis(1));
         }
         assert_eq!(draft(&mut drafter, &[7, 8], 2, 0.0), expected);
-        assert_eq!(lock(&model.hosted).loader.failed.len(), 1);
+        assert_eq!(model.devices(), (Some(Device::Cpu), vec![(Device::Cpu, "it has stopped".to_owned())]));
     }
 
     #[test]

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
+use coel_model::internal::DraftModel;
 use coel_store::internal::MeshState;
 use coel_store::{ModelId, Wish};
 use tokio::sync::{mpsc, watch};
@@ -77,6 +78,10 @@ impl Deployments {
     /// The node's devices and their memory.
     pub fn broker(&self) -> &Broker {
         &self.0.node.broker
+    }
+
+    pub fn draft(&self) -> Option<&DraftModel> {
+        self.0.node.config.draft.as_ref()
     }
 
     /// The deployment that is used while no model is registered.

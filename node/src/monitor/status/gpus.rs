@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_model::internal::simpler_kernels;
+use coel_model::internal::{DraftModel, simpler_kernels};
 use serde::{Deserialize, Serialize};
 
 use crate::deployment::Deployments;
@@ -12,7 +12,7 @@ use crate::deployment::Deployments;
 pub(crate) struct GpuFallback {
     /// As in `--device`.
     pub device: String,
-    /// The name of the model that is affected, or `None` for all.
+    /// The name of the model that is affected, "the draft model", or `None` for all.
     pub model: Option<String>,
     /// The device that computes now: the same one if simpler kernels work, and `None` while no such model is loaded.
     pub uses: Option<String>,
@@ -36,7 +36,12 @@ impl GpuFallback {
             let (reason, device) = (simpler_kernels(&model.engine)?, model.engine.device().to_string());
             Some(Self { uses: Some(device.clone()), device, model: name(model.meta.id), reason })
         });
-        avoided.chain(simpler).collect()
+        let (uses, left) = deployments.draft().map(DraftModel::devices).unwrap_or_default();
+        let draft = left.into_iter().map(|(device, reason)| {
+            let (model, uses) = (Some("the draft model".into()), uses.map(|it| it.to_string()));
+            Self { device: device.to_string(), model, uses, reason }
+        });
+        avoided.chain(simpler).chain(draft).collect()
     }
 
     pub fn keeps_gpu(&self) -> bool {
