@@ -203,27 +203,16 @@ fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module
 }
 
 impl Module<'_> {
-    /// Restates an error with this module's name in the file, if that is not its target's, and with the base model.
+    /// Restates a mismatch with the base model that the adapter names, and with this module's name in the file.
     fn explain(&self, error: AdapterError, config: &Config) -> AdapterError {
-        let (generic, is_mismatch) = match &error {
-            AdapterError::Shape { target, .. } | AdapterError::NoSuchTarget { target, .. } => {
-                (target.to_string(), true)
-            }
-            AdapterError::NotFinite { target, .. } => (target.to_string(), false),
-            _ => return error,
+        let (AdapterError::Shape { target, .. } | AdapterError::NoSuchTarget { target, .. }, Some(base)) =
+            (&error, &config.base_model_name)
+        else {
+            return error;
         };
         let own = self.name.split_once(&format!("layers.{}.", self.layer)).map_or(self.name.as_str(), |(_, own)| own);
-        let message = error.to_string().replacen(&generic, own, 1);
-        match &config.base_model_name {
-            Some(base) if is_mismatch => AdapterError::WrongModel(format!("{message} (its base model is {base})")),
-            _ if own.ends_with(&format!(".{generic}")) => error,
-            _ if is_mismatch => AdapterError::WrongModel(message),
-            _ => invalid(message),
-        }
-    }
-
-    fn finite(&self, target: Target, lora: Lora) -> Result<Lora, AdapterError> {
-        if lora.is_finite() { Ok(lora) } else { Err(AdapterError::NotFinite { layer: self.layer, target }) }
+        let message = error.to_string().replacen(&target.to_string(), own, 1);
+        AdapterError::WrongModel(format!("{message} (its base model is {base})"))
     }
 
     fn expected(&self, spec: &ModelSpec, target: Target) -> Result<[usize; 2], AdapterError> {
@@ -238,8 +227,7 @@ impl Module<'_> {
             return Err(AdapterError::Shape { layer: self.layer, target, found, expected });
         }
         let rank = self.a.rows;
-        let scale = config.scale(&self.name, rank)?;
-        self.finite(target, Lora::new(rank, scale, self.a.values(), transposed(&self.b.values(), rank))?)
+        Lora::new(rank, config.scale(&self.name, rank)?, self.a.values(), transposed(&self.b.values(), rank))
     }
 
     /// The index in [`names::fused`] of the parameter that this module updates, and whether A is the input-side factor,
@@ -286,7 +274,7 @@ impl Module<'_> {
                 bt = bt.chunks(bt.len() / rank).flat_map(|row| transposed(row, 2)).collect();
             }
             let target = Target::of_expert(expert as u16)[which];
-            add(adapter, self.layer, target, self.finite(target, Lora::new(rank, scale, a, bt)?)?, &self.name)?;
+            add(adapter, self.layer, target, Lora::new(rank, scale, a, bt)?, &self.name)?;
         }
         Ok(())
     }

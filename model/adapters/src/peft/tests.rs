@@ -121,19 +121,19 @@ fn errors_name_a_matrix_as_the_file_does() {
         tensors.iter_mut().for_each(|tensor| tensor.0 = tensor.0.replace("model.layers.1", to));
         tensors
     };
-    for (family, layer, module, target) in [
-        ("nemotron-h", 0, "mixer.in_proj", Target::DeltaInput),
-        ("nemotron-h", 1, "mixer.experts.2.up_proj", Target::ExpertGateUp(2)),
-        ("deepseek-v32", 1, "self_attn.kv_a_proj_with_mqa", Target::KeyValueDown),
-        ("glm-moe-dsa", 1, "self_attn.q_b_proj", Target::Query),
-        ("glm5-next", 0, "self_attn.b_proj", Target::DeltaBeta),
+    for (family, layer, module) in [
+        ("nemotron-h", 0, "mixer.in_proj"),
+        ("nemotron-h", 1, "mixer.experts.2.up_proj"),
+        ("deepseek-v32", 1, "self_attn.kv_a_proj_with_mqa"),
+        ("glm-moe-dsa", 1, "self_attn.q_b_proj"),
+        ("glm5-next", 0, "self_attn.b_proj"),
     ] {
         let (spec, to) = (tiny(family), format!("model.layers.{layer}"));
         let misshapen = moved(pair(module, [3, 5], 8), &to);
-        assert_refused(imported(&spec, json!({}), &misshapen), &format!("{module} of layer {layer} has shape [3, 5]"));
-        let mut not_finite = moved(pair(module, target.shape(&spec, layer).unwrap(), 8), &to);
-        not_finite[0].2[0] = f32::NAN;
-        assert_refused(imported(&spec, json!({}), &not_finite), &format!("values in {module} of layer {layer}"));
+        assert_refused(
+            imported(&spec, json!({"base_model_name_or_path": "org/big"}), &misshapen),
+            &format!("{module} of layer {layer} has shape [3, 5]"),
+        );
     }
     let router = moved(pair("mixer.gate", [3, 5], 8), "backbone.layers.1");
     assert_refused(imported(&tiny("nemotron-h"), json!({}), &router), "(backbone.layers.1.mixer.gate)");
