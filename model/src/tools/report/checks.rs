@@ -7,7 +7,7 @@ use crate::{
     serve::{
         device::{Device, probe},
         drivers,
-        error::EngineError,
+        engine::EngineError,
         self_check::verdicts::Store,
         setup::ExecutorKind,
     },
