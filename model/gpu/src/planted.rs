@@ -1,7 +1,7 @@
 //! Faults that tests plant in the tuned kernels, on any runtime.
 //!
 //! `COEL_TEST_GPU_FAULT=[DEVICE=]KIND:KERNEL[:FILE]` describes one. `KIND` is `lost`, `fail`, `nan` or `wrong`. `KERNEL`
-//! is a kernel, a module of [`device`](crate::device), `module::kernel`, `subgroups` or `*`. With a `FILE`, the fault is
+//! is a kernel, a module of [`device`](crate::device), `module.kernel`, `subgroups` or `*`. With a `FILE`, the fault is
 //! active only while that file exists.
 
 use std::{
@@ -86,7 +86,7 @@ impl Site {
     pub(crate) fn strike(&self, module: &str, kernel: &str, lost: &Lost) -> Option<Corruption> {
         let fault = active().filter(|fault| fault.device.as_ref().is_none_or(|device| *device == self.device))?;
         let shuffles = self.uses_subgroups && kernel == "packed";
-        if !(["*", module, kernel, &format!("{module}::{kernel}")].contains(&fault.kernel.as_str())
+        if !(["*", module, kernel, &format!("{module}.{kernel}")].contains(&fault.kernel.as_str())
             || (shuffles && fault.kernel == "subgroups"))
         {
             return None;

@@ -206,7 +206,7 @@ fn finite_but_wrong_values_are_found_in_every_kernel() {
             let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
             let engine = Engine::start_with_spec(device(), model.spec().clone(), options).unwrap();
             // These names alone would select a module with further kernels.
-            let module = if ["quantize", "route"].contains(&kernel) { format!("{kernel}::") } else { String::new() };
+            let module = if ["quantize", "route"].contains(&kernel) { format!("{kernel}.") } else { String::new() };
             plant(Some(&format!("wrong:{module}{kernel}")));
             let loaded = match kernel {
                 "sliced" => block_on(engine.load_trunk_tensors(model.trunk().sliced(Precision::Q4).unwrap())),
