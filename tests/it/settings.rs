@@ -64,3 +64,15 @@ async fn replicas_and_the_freeze_apply_to_the_mesh_and_survive_a_restart() {
     coel_at(&c, ["model", "replicas", "3"]).await.printed();
     until(&mut mesh, 0, "three replicas again", has_replicas(3)).await;
 }
+
+#[tokio::test]
+async fn a_command_right_after_a_join_waits_for_the_log() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    coel_at(&mesh.nodes()[0].data(), ["model", "replicas", "3"]).await.printed();
+    let invite = mesh.invite(3).await.unwrap();
+    for (index, name) in [(1, "b"), (2, "c"), (3, "d")] {
+        mesh.join(vec![spec(name)], &invite).await.unwrap();
+        assert_eq!(coel_at(&mesh.nodes()[index].data(), ["model", "replicas"]).await.printed(), "3");
+    }
+}

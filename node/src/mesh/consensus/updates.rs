@@ -82,6 +82,17 @@ impl MeshView {
         }
     }
 
+    /// If this node has just joined, briefly waits until it has the whole log.
+    pub(crate) async fn until_joined(&self) {
+        if !self.is_member(&self.mesh()) {
+            self.until_level_with_peers().await;
+            // The peers may not have advertised their progress yet.
+            if self.is_member(&self.mesh()) {
+                self.catch_up().await;
+            }
+        }
+    }
+
     /// Briefly waits until this node has applied its own admission and whatever its peers have applied. Writes nothing
     /// to the log.
     pub(crate) async fn until_level_with_peers(&self) {
