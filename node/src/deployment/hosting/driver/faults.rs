@@ -1,5 +1,7 @@
 //! Connects engines to the node's record of [failed GPUs](super::super::gpu_faults).
 
+use std::time::{Duration, Instant};
+
 use coel_model::internal::select_except;
 use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::device::{self, Device, DeviceError};
@@ -12,6 +14,40 @@ use super::super::gpu_faults::{GpuFault, Rejection};
 use super::super::is_gpu;
 use super::{Action, Driver, Fault, HostingError, Stop};
 use crate::base::system::run_blocking;
+
+/// The total time that a reload may spend waiting for the leader's plans. A request waits as long for an expert.
+const PLAN_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Tells the loads that follow a change of device from later ones. The default is a reload that is over.
+///
+/// A reload may resume after a wait, because the leader plans with the new budget. The old plan may also stand, which
+/// nothing announces. So a reload ends by its time spent waiting, while its loads may take any time.
+#[derive(Debug, Default)]
+pub(super) struct Reload {
+    wait_left: Duration,
+    waiting_since: Option<Instant>,
+}
+
+impl Reload {
+    pub(super) fn begin() -> Self {
+        Self { wait_left: PLAN_WAIT_MAX, waiting_since: None }
+    }
+
+    /// Takes the action that starts `now`. Returns whether to advertise a reload, or `None` for no change.
+    fn advance(&mut self, action: &Action, now: Instant) -> Option<bool> {
+        if let Some(since) = self.waiting_since.take() {
+            self.wait_left = self.wait_left.saturating_sub(now.saturating_duration_since(since));
+        }
+        match action {
+            Action::Wait(_) => {
+                self.waiting_since = Some(now);
+                Some(false)
+            }
+            Action::Start(_) | Action::LoadTrunk(..) | Action::Load(..) if !self.wait_left.is_zero() => Some(true),
+            _ => None,
+        }
+    }
+}
 
 /// The fault that has ended `engine`.
 pub(super) fn cause_of_stop(engine: &Engine) -> (GpuFault, String) {
@@ -71,15 +107,9 @@ impl Driver {
     }
 
     /// Tells the entry nodes whether their requests should keep waiting for this node.
-    pub(super) fn advertise_reload(&self, action: &Action) {
-        let has_left_gpu = || !self.settings.broker.devices().faults.avoided(self.node.view.model()).is_empty();
-        match action {
-            Action::Wait(_) => self.node.offer.set_changing_device(false),
-            // The load may resume after a wait for the leader to plan with the new budget.
-            Action::Start(_) | Action::LoadTrunk(..) | Action::Load(..) if has_left_gpu() => {
-                self.node.offer.set_changing_device(true);
-            }
-            _ => {}
+    pub(super) fn advertise_reload(&self, reload: &mut Reload, action: &Action) {
+        if let Some(is_reloading) = reload.advance(action, Instant::now()) {
+            self.node.offer.set_changing_device(is_reloading);
         }
     }
 
@@ -119,5 +149,27 @@ impl Driver {
         broker.reject(rejection, next);
         self.node.offer.set_node_limits(broker.limits());
         std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::Precision;
+
+    use super::*;
+
+    #[test]
+    fn only_the_loads_that_follow_a_change_of_device_are_advertised() {
+        let (load, wait) = (Action::LoadTrunk(0, Precision::Exact), Action::Wait(PLAN_WAIT_MAX));
+        let (mut reload, mut now) = (Reload::begin(), Instant::now());
+        assert_eq!(Reload::default().advance(&load, now), None);
+        for advertised in [Some(true), Some(true), None, None] {
+            assert_eq!(reload.advance(&load, now), advertised);
+            // A slow load does not end the reload, and frequent ones do not prolong it.
+            now += PLAN_WAIT_MAX * 10;
+            assert_eq!(reload.advance(&wait, now), Some(false));
+            now += PLAN_WAIT_MAX / 2;
+            assert_eq!(reload.advance(&Action::Recheck, now), None);
+        }
     }
 }

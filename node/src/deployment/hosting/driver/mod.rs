@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
+use self::faults::Reload;
 use super::broker::{Devices, Lease};
 use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
@@ -77,16 +78,21 @@ impl From<HostingError> for Stop {
 /// Hosts the view's model within its share of the node. Once `stop` is cancelled, it frees all of the model's memory
 /// and returns. It may then be called again.
 pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: CancellationToken) {
-    let mut next = Some(settings);
+    let (mut next, mut reload) = (Some(settings), Reload::default());
     while let Some(settings) = next {
-        next = run_with_rungs(node.clone(), settings, &stop).await;
+        next = run_with_rungs(node.clone(), settings, &mut reload, &stop).await;
     }
     node.offer.set_changing_device(false);
 }
 
 /// Hosts the model with its current rungs. Returns the settings if hosting has to restart, because the model's
 /// precisions now map to other files, or because it has to change its device.
-async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &CancellationToken) -> Option<Settings> {
+async fn run_with_rungs(
+    node: HostingHandles,
+    settings: Settings,
+    reload: &mut Reload,
+    stop: &CancellationToken,
+) -> Option<Settings> {
     let state = node.view.mesh();
     let (model, details) = (state.default, state.default_record().details.clone());
     drop(state);
@@ -125,10 +131,11 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
         () = stop.cancelled() => false,
         true = driver.until_other_rungs(details.ladder.as_deref()) => true,
         () = driver.settings.broker.until_other_gpus(model, &faults) => {
+            *reload = Reload::begin();
             offer.set_changing_device(true);
             true
         }
-        () = driver.drive(&machine) => false,
+        () = driver.drive(&machine, reload) => false,
         never = driver.node.prefetch(), if !is_store_only => match never {},
     };
     let last_trunk = machine.lock().await.last_trunk();
@@ -164,7 +171,7 @@ impl Driver {
     }
 
     /// Runs until the log stops.
-    async fn drive(&self, machine: &Arc<Mutex<Machine>>) {
+    async fn drive(&self, machine: &Arc<Mutex<Machine>>, reload: &mut Reload) {
         let HostingHandles { view, offer, loaded, .. } = &self.node;
         let (mut log, mut allowance, mut adapters) =
             (view.watch_mesh(), offer.allowance(), loaded.adapters().reserved());
@@ -192,7 +199,7 @@ impl Driver {
                 loans.occupy(self.lease.id, occupancy).await;
             }
             loaded.set_moving(action.experts());
-            self.advertise_reload(&action);
+            self.advertise_reload(reload, &action);
             // If the previous pass reported a stalled upgrade, keep showing its reason until this pass ends or
             // downloads something.
             if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
