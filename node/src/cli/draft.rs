@@ -4,12 +4,13 @@ use std::path::Path;
 
 use coel_api::service::ModelInfo;
 use coel_model::internal::{DraftModel, DraftSetup, Yields, set_cpu_use};
+use coel_model::serve::device::Device;
 
 use super::console::note;
 use super::model_arg::model_dir;
 use super::{Failure, interruptible};
 use crate::base::system::run_blocking;
-use crate::config::{NodeConfig, Settings, Size};
+use crate::config::{Limits, NodeConfig, Settings, Size};
 use crate::control::Scope;
 
 /// The prefix of a node's warning about its draft model.
@@ -17,36 +18,87 @@ const FLAG: &str = "--draft";
 const HOW_TO_RESET: &str = "To start without a draft model, leave it out and pass `--reset draft`";
 
 /// Loads the model that `source` names, downloading it if necessary.
-pub(super) fn open(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failure> {
+fn read(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failure> {
     let opened = model_dir(source).and_then(|dir| DraftModel::open(&dir, setup).map_err(Failure::new));
-    let draft = opened.map_err(|failure| Failure { message: format!("{FLAG}: {}", failure.message), ..failure })?;
-    if let Some((flag, bytes)) = setup.budget {
-        note(format_args!(
-            "The draft model takes {} of {flag}, which leaves {}.",
-            Size(draft.bytes()),
-            Size(bytes - draft.bytes())
-        ));
+    opened.map_err(|failure| Failure { message: format!("{FLAG}: {}", failure.message), ..failure })
+}
+
+fn note_charge(bytes: u64, (flag, budget): (&str, u64)) {
+    note(format_args!("The draft model takes {} of {flag}, which leaves {}.", Size(bytes), Size(budget - bytes)));
+}
+
+/// Loads a local tool's draft model, and says how much of the budget is left.
+pub(super) fn open(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failure> {
+    let draft = read(source, setup)?;
+    if let Some(budget) = setup.budget {
+        note_charge(draft.bytes(), budget);
     }
     Ok(draft)
 }
 
+/// Where a draft model is held.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Cpu,
+    Gpu,
+    /// It moves to the CPU if its GPU fails. It does not wait for other models to free memory then, so its host memory
+    /// is reserved from the start.
+    GpuThenCpu,
+}
+
+/// `limits` less a draft model of `bytes`, which is below their fixed budget.
+fn charge(limits: Limits, bytes: u64, place: Place) -> Result<Limits, String> {
+    let vram_bytes = limits.vram_bytes.map(|vram| if place == Place::Cpu { vram } else { vram - bytes });
+    let Some((vram, host)) = vram_bytes.zip(limits.offload_bytes) else {
+        // Without offload, `memory_bytes` is also the budget on the CPU.
+        return Ok(Limits { memory_bytes: limits.memory_bytes - bytes, vram_bytes, ..limits });
+    };
+    let host = match place {
+        Place::Cpu | Place::GpuThenCpu if bytes < host => host - bytes,
+        Place::Cpu => {
+            return Err(format!("the draft model needs {} on the CPU, but --memory is {}", Size(bytes), Size(host)));
+        }
+        // A fault that may never occur does not keep a node from starting.
+        Place::Gpu | Place::GpuThenCpu => host,
+    };
+    Ok(Limits { memory_bytes: vram.saturating_add(host), vram_bytes, offload_bytes: Some(host), ..limits })
+}
+
 /// Loads the draft model of `config`, and reduces the budgets by its size.
-pub(super) async fn load(mut config: NodeConfig) -> Result<NodeConfig, Failure> {
+pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
     let Some(source) = config.draft_source.clone() else { return Ok(config) };
     set_cpu_use(config.threads, config.yields);
-    let limits = &mut config.limits;
+    let whole = config.limits;
     let setup = DraftSetup {
         device: config.device,
         threads: config.threads,
         low_priority: config.yields != Yields::Never,
-        budget: Some(limits.fixed_budget()),
+        budget: Some(whole.fixed_budget()),
     };
-    let opened = interruptible(run_blocking(move || open(&source, setup))).await;
+    let opened = interruptible(run_blocking(move || read(&source, setup))).await;
     let draft =
         opened.map_err(|failure| Failure { message: format!("{}\n{HOW_TO_RESET}", failure.message), ..failure })?;
-    limits.memory_bytes -= draft.bytes();
-    limits.vram_bytes = limits.vram_bytes.map(|bytes| bytes - draft.bytes());
-    Ok(NodeConfig { draft: Some(draft), ..config })
+    let place = match (draft.devices().0, config.device) {
+        (Some(Device::Cpu), _) => Place::Cpu,
+        (_, Device::Auto) => Place::GpuThenCpu,
+        _ => Place::Gpu,
+    };
+    let bytes = draft.bytes();
+    let limits = charge(whole, bytes, place).map_err(|why| Failure::usage(format!("{FLAG}: {why}\n{HOW_TO_RESET}")))?;
+    if place != Place::Cpu || whole.vram_bytes.is_none() {
+        note_charge(bytes, whole.fixed_budget());
+    }
+    match whole.offload_bytes {
+        Some(host) if limits.offload_bytes != Some(host) => note_charge(bytes, ("--memory", host)),
+        Some(_) if place == Place::GpuThenCpu => {
+            note(format_args!(
+                "Warning: if its GPU fails, the draft model needs {}, which --memory lacks.",
+                Size(bytes)
+            ));
+        }
+        _ => {}
+    }
+    Ok(NodeConfig { draft: Some(draft), limits, ..config })
 }
 
 /// Reports a draft model that is incompatible with `model`. This is an error only if the command's own `flags` include
@@ -60,4 +112,28 @@ pub(super) async fn check(data: &Path, model: &ModelInfo, flags: &Settings) -> R
         note(format_args!("Warning: {why}."));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::Bounds;
+
+    use super::*;
+
+    fn limits(memory_bytes: u64, vram_bytes: Option<u64>, offload_bytes: Option<u64>) -> Limits {
+        let (kv, experts, trunk) = (Default::default(), Bounds::AUTO, Bounds::AUTO);
+        Limits { memory_bytes, vram_bytes, offload_bytes, disk_bytes: None, kv_tokens: 16, kv, experts, trunk }
+    }
+
+    #[test]
+    fn a_draft_model_is_charged_wherever_it_may_run() {
+        let both = |vram: u64, host: u64| limits(vram + host, Some(vram), Some(host));
+        for (place, vram, host) in [(Place::Cpu, 50, 20), (Place::Gpu, 40, 30), (Place::GpuThenCpu, 40, 20)] {
+            assert_eq!(charge(both(50, 30), 10, place), Ok(both(vram, host)));
+            assert_eq!(charge(limits(50, Some(50), None), 10, place), Ok(limits(40, Some(vram), None)));
+            assert_eq!(charge(limits(50, None, None), 10, place), Ok(limits(40, None, None)));
+        }
+        assert!(charge(both(50, 10), 10, Place::Cpu).unwrap_err().contains("--memory"));
+        assert_eq!(charge(both(50, 10), 10, Place::GpuThenCpu), Ok(both(40, 10)));
+    }
 }
