@@ -147,6 +147,37 @@ async fn a_registered_model_gains_a_checked_tower_whose_last_copy_is_handed_over
 }
 
 #[tokio::test]
+async fn an_export_without_the_log_has_the_tower_or_says_that_it_does_not() {
+    let _turn = turn().await;
+    let hub = Hub::start(REPOSITORY, fixture("tests/vision/idefics3")).await.unwrap();
+    let mut mesh = mesh(&hub, &["a"]).await;
+    copy(&fixture("tests/vision/idefics3"), &mesh.folder().join("copy"));
+    id(coel(&mesh, 0, "model import copy").await, "takes images");
+    coel(&mesh, 0, "weights export logged").await.printed();
+    let data = mesh.nodes()[0].data();
+    let find_note = || {
+        let mut names = fs::read_dir(&data).unwrap().flatten().filter_map(|it| it.file_name().into_string().ok());
+        names.find(|name| name.starts_with("model-encoder-") && name.ends_with("cbor"))
+    };
+    guarded(async {
+        while find_note().is_none() {
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await;
+    mesh.node(0).stop().await;
+    fs::remove_dir_all(data.join("log")).unwrap();
+
+    assert!(!coel(&mesh, 0, "weights export rescued").await.printed().contains("without its vision tower"));
+    for file in ["model.safetensors", "preprocessor_config.json"] {
+        let read = |folder: &str| fs::read(mesh.folder().join(folder).join(file)).unwrap();
+        assert!(read("rescued") == read("logged"), "{file}");
+    }
+    fs::remove_file(data.join(find_note().unwrap())).unwrap();
+    assert!(coel(&mesh, 0, "weights export text").await.printed().contains("without its vision tower"));
+}
+
+#[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
 async fn gguf_encoders_come_from_folders_the_hub_and_ollama() {
     let _turn = turn().await;

@@ -31,6 +31,7 @@ use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_byte
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Talk};
 use crate::base::system::run_blocking;
+use crate::catalog::encoders::read_note;
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
@@ -62,7 +63,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         check_complete(stock, &weights)?;
     }
     // A tower that is unavailable must not prevent the rescue of the language model.
-    let (tower, left_out) = match Box::pin(obtain_tower(stock)).await {
+    let (tower, left_out) = match Box::pin(obtain_tower(stock, config)).await {
         Ok(tower) => (tower, None),
         Err(why) => (None, Some(format!("the export has the language model, without its vision tower: {why}"))),
     };
@@ -99,9 +100,20 @@ struct Tower {
 }
 
 /// The model's tower, which is fetched if necessary. The error is the reason that it cannot be exported.
-async fn obtain_tower(model: &Stock) -> Result<Option<Tower>, String> {
-    let Some(stock) = model.tower() else { return Ok(None) };
-    let entry = stock.encoder().ok_or("the manifest is inconsistent")?;
+async fn obtain_tower(model: &Stock, model_config: &[u8]) -> Result<Option<Tower>, String> {
+    let entry = if model.state.registration(model.model).is_some() {
+        model.state.record(model.model).details.tower.clone()
+    } else {
+        // The log is lost, but the data folder has a copy of the entry.
+        let (data, id) = (model.data.clone(), model.model);
+        run_blocking(move || read_note(&data, id)).await.map(Arc::new)
+    };
+    let Some(entry) = entry else {
+        let settings: serde_json::Value = serde_json::from_slice(model_config).unwrap_or_default();
+        let unknown = "this node has no record of it, so keep the original files for images";
+        return if settings["vision_config"].is_object() { Err(unknown.into()) } else { Ok(None) };
+    };
+    let stock = model.tower().unwrap_or_else(|| Stock { manifest: Arc::new(entry.manifest()), ..model.clone() });
     if entry.is_gguf {
         return Err("a Hugging Face checkpoint cannot hold a GGUF tower, so keep the original files for images".into());
     }
