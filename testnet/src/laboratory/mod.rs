@@ -33,6 +33,7 @@ pub mod miniature;
 pub mod optimum;
 pub mod plot;
 pub mod predictions;
+mod readmission;
 pub mod report;
 mod rounds;
 mod routes;

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::load::LoadDriver;
+use super::readmission;
 use super::scenario::{Action, Event, LinkTable, Scenario};
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{NodeSpec, Start};
@@ -95,9 +96,18 @@ impl<'a> Stage<'a> {
         events.sort_by_key(|event| event.at);
         let mut events = events.into_iter().peekable();
         let mut record = Record::default();
+        // A wait postpones all later events, so that they keep their spacing.
+        let (mut actions, mut delay) = (Vec::new(), Duration::ZERO);
         while !*is_over.borrow() || !work.is_finished() {
             let elapsed = begun.elapsed();
-            while let Some(event) = events.next_if(|event| event.at.0 <= elapsed) {
+            while let Some(event) = events.next_if(|event| event.at.0 + delay <= elapsed) {
+                actions.push(&event.action);
+                if let Some(name) = readmission::awaited(&actions) {
+                    // A suspended node would not respond.
+                    self.resume_all();
+                    readmission::wait(self.mesh, self.scenario.index(name)).await?;
+                    delay = begun.elapsed().saturating_sub(event.at.0);
+                }
                 let what = self.happen(&event.action).await?;
                 record.events.push(Happened { at_s: begun.elapsed().as_secs_f64(), what });
             }
@@ -111,7 +121,7 @@ impl<'a> Stage<'a> {
                 record.samples.push(Sample { at: elapsed, traffic: self.links.lock().traffic() });
             }
             let next = self.keep_pace(elapsed).min(if self.load.is_some() { LoadDriver::STEP } else { SAMPLE });
-            let next = events.peek().map_or(next, |event| next.min(event.at.0.saturating_sub(elapsed)));
+            let next = events.peek().map_or(next, |event| next.min((event.at.0 + delay).saturating_sub(elapsed)));
             tokio::time::sleep(next).await;
         }
         self.resume_all();
