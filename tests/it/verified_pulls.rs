@@ -8,8 +8,10 @@ use coel_cloud::internal::{damage, list_hashes};
 use coel_cloud::testing::{COMMIT, Fault, Hub};
 use coel_node::service::ModelInfo;
 use coel_testnet::node::Start;
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
+use crate::cache_commands;
 use crate::pull::{REPOSITORY, bytes, hub, mesh, pull};
 use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, interrupt, run, start, turn, unloaded, until};
 
@@ -191,6 +193,14 @@ async fn gc_clears_a_helper_after_an_abandoned_pull_and_a_restarted_helper_rejoi
     until(&mut mesh, 1, "b has parts", |_| files_below(&blobs) > 0).await;
     interrupt(pulling).await;
     until(&mut mesh, 1, "b has stopped", |status| status.importing.is_none()).await;
+    // A node keeps its leftovers while any member advertises an import, and the end of one takes time to be gossiped.
+    for node in [&data, &helper] {
+        cache_commands::until(async || {
+            let status: Value = serde_json::from_str(coel_at(node, ["status", "--json"]).await.printed()).unwrap();
+            status["progress"].as_array().unwrap().is_empty()
+        })
+        .await;
+    }
     let preview = coel_at(&data, ["weights", "gc", "--dry-run", "--json"]).await;
     assert!(preview.printed().contains("would go on node b") && files_below(&blobs) > 0, "{preview:?}");
     coel_at(&data, ["weights", "gc"]).await.printed();

@@ -16,7 +16,7 @@ use coel_testnet::process::Process;
 use serde_json::{Value, json};
 
 use super::fields::paths;
-use super::{Interfaces, command};
+use super::{Interfaces, command, other_binary};
 use crate::support::{MODEL, QUESTION, fixture, get, guarded, run};
 
 const POLL: Duration = Duration::from_millis(100);
@@ -64,6 +64,10 @@ pub async fn exposed() -> Interfaces {
         }
     })
     .await;
+    // An earlier release may report no tasks.
+    if other_binary().is_none() {
+        guarded(found.progress(&api, &on_node)).await;
+    }
     found.routes(&api).await;
     for name in NODE_COMMANDS {
         found.command(name, "", &on_node).await;
@@ -96,6 +100,23 @@ impl Found {
             eprintln!("coel {name}: {}", ended.stderr);
         }
         self.fields(&format!("coel {name}"), &ended.stdout);
+    }
+
+    /// Waits until the dashboard and the status have each shown a background task. Its thread has idle priority, so it
+    /// may start late, and on a fast machine it may end before the other commands do.
+    async fn progress(&mut self, api: &str, on_node: &[&OsStr]) {
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let wanted = ["json GET /v1/coel/mesh .models.progress[].kind", "json coel status .progress[].kind"];
+        loop {
+            let mut sample = Self::default();
+            sample.request("GET /v1/coel/mesh", client.get(format!("{api}/v1/coel/mesh"))).await;
+            sample.command("status", "", on_node).await;
+            self.0.extend(sample.0.into_iter().filter(|line| line.contains(".progress[].")));
+            if wanted.iter().all(|line| self.0.contains(*line)) {
+                return;
+            }
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     async fn local_commands(&mut self, model: &Path, folder: &Path) {
