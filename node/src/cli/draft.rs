@@ -47,21 +47,15 @@ enum Place {
 }
 
 /// `limits` less a draft model of `bytes`, which is below their fixed budget.
-fn charge(limits: Limits, bytes: u64, place: Place) -> Result<Limits, String> {
+fn charge(limits: Limits, bytes: u64, place: Place) -> Limits {
     let vram_bytes = limits.vram_bytes.map(|vram| if place == Place::Cpu { vram } else { vram - bytes });
     let Some((vram, host)) = vram_bytes.zip(limits.offload_bytes) else {
         // Without offload, `memory_bytes` is also the budget on the CPU.
-        return Ok(Limits { memory_bytes: limits.memory_bytes - bytes, vram_bytes, ..limits });
+        return Limits { memory_bytes: limits.memory_bytes - bytes, vram_bytes, ..limits };
     };
-    let host = match place {
-        Place::Cpu | Place::GpuThenCpu if bytes < host => host - bytes,
-        Place::Cpu => {
-            return Err(format!("the draft model needs {} on the CPU, but --memory is {}", Size(bytes), Size(host)));
-        }
-        // A fault that may never occur does not keep a node from starting.
-        Place::Gpu | Place::GpuThenCpu => host,
-    };
-    Ok(Limits { memory_bytes: vram.saturating_add(host), vram_bytes, offload_bytes: Some(host), ..limits })
+    // Settings that a release accepted must still start a node, so a lack of host memory only causes a warning.
+    let host = if place != Place::Gpu && bytes < host { host - bytes } else { host };
+    Limits { memory_bytes: vram.saturating_add(host), vram_bytes, offload_bytes: Some(host), ..limits }
 }
 
 /// Loads the draft model of `config`, and reduces the budgets by its size.
@@ -84,17 +78,14 @@ pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
         _ => Place::Gpu,
     };
     let bytes = draft.bytes();
-    let limits = charge(whole, bytes, place).map_err(|why| Failure::usage(format!("{FLAG}: {why}\n{HOW_TO_RESET}")))?;
+    let limits = charge(whole, bytes, place);
     if place != Place::Cpu || whole.vram_bytes.is_none() {
         note_charge(bytes, whole.fixed_budget());
     }
     match whole.offload_bytes {
         Some(host) if limits.offload_bytes != Some(host) => note_charge(bytes, ("--memory", host)),
-        Some(_) if place == Place::GpuThenCpu => {
-            note(format_args!(
-                "Warning: if its GPU fails, the draft model needs {}, which --memory lacks.",
-                Size(bytes)
-            ));
+        Some(_) if place != Place::Gpu => {
+            note(format_args!("Warning: on the CPU, the draft model needs {}, which --memory lacks.", Size(bytes)));
         }
         _ => {}
     }
@@ -129,11 +120,11 @@ mod tests {
     fn a_draft_model_is_charged_wherever_it_may_run() {
         let both = |vram: u64, host: u64| limits(vram + host, Some(vram), Some(host));
         for (place, vram, host) in [(Place::Cpu, 50, 20), (Place::Gpu, 40, 30), (Place::GpuThenCpu, 40, 20)] {
-            assert_eq!(charge(both(50, 30), 10, place), Ok(both(vram, host)));
-            assert_eq!(charge(limits(50, Some(50), None), 10, place), Ok(limits(40, Some(vram), None)));
-            assert_eq!(charge(limits(50, None, None), 10, place), Ok(limits(40, None, None)));
+            assert_eq!(charge(both(50, 30), 10, place), both(vram, host));
+            assert_eq!(charge(limits(50, Some(50), None), 10, place), limits(40, Some(vram), None));
+            assert_eq!(charge(limits(50, None, None), 10, place), limits(40, None, None));
         }
-        assert!(charge(both(50, 10), 10, Place::Cpu).unwrap_err().contains("--memory"));
-        assert_eq!(charge(both(50, 10), 10, Place::GpuThenCpu), Ok(both(40, 10)));
+        assert_eq!(charge(both(50, 10), 10, Place::Cpu), both(50, 10));
+        assert_eq!(charge(both(50, 10), 10, Place::GpuThenCpu), both(40, 10));
     }
 }
