@@ -3,7 +3,8 @@
 //! The draft model's KV cache has a fixed size and serves one completion at a time. The model sees only the tail of a
 //! long sequence, so a draft never waits for pages or for a long prefill.
 //!
-//! Under [`Device::Auto`], a model whose GPU fails reloads in the background, and makes no drafts meanwhile.
+//! Under [`Device::Auto`], a model whose GPU fails reloads in the background, and makes no drafts meanwhile. After
+//! a failed reload and a pause, the next request for drafts starts another.
 
 use std::{
     error::Error,
@@ -14,6 +15,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
+    time::{Duration, Instant},
 };
 
 use coel_kernels::kv::KvPrecision;
@@ -49,6 +51,8 @@ const SAMPLED_TOKENS: usize = 1024;
 const DIFFERING_PERCENT_MAX: usize = 1;
 /// A token whose logit is this far below the largest is left out of the softmax.
 const LOGIT_RANGE: f32 = 12.0;
+/// The pause after a failed reload.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The device, threads and memory budget of a draft model.
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +136,8 @@ impl Loader {
 struct Hosted {
     /// `None` during a reload, and after one has failed.
     engine: Option<Engine>,
+    /// The earliest time of the next reload, if the last one has failed.
+    retry_at: Option<Instant>,
     loader: Loader,
 }
 
@@ -163,7 +169,7 @@ impl DraftModel {
         let foreground = Foreground::new(favors_foreground);
         let mut loader = Loader { folder: folder.clone(), setup, foreground, failed: Vec::new() };
         let (engine, bytes) = loader.load(u64::MAX)?;
-        let hosted = Arc::new(Mutex::new(Hosted { engine: Some(engine), loader }));
+        let hosted = Arc::new(Mutex::new(Hosted { engine: Some(engine), retry_at: None, loader }));
 
         let tokenizer = TextModel::load(folder.config(), &folder.read_files()?.into_iter().collect())?.tokenizer;
         let vocab_size = tokenizer.vocab_size();
@@ -172,37 +178,47 @@ impl DraftModel {
         Ok(Self { hosted, bytes, vocab_size, samples, is_taken: Arc::default() })
     }
 
-    /// The current engine. Starts a reload instead if that has given up its device.
+    /// The current engine. Starts a reload instead if that has given up its device, or if a retry is due.
     fn engine(&self) -> Option<Engine> {
         let mut hosted = lock(&self.hosted);
-        if let Some(stopped) = hosted.engine.take_if(|engine| engine.health().has_fallback() && engine.is_stopped()) {
+        let stopped = hosted.engine.take_if(|engine| engine.health().has_fallback() && engine.is_stopped());
+        if let Some(stopped) = &stopped {
+            hosted.loader.failed.push((stopped.device(), stopped.fault().unwrap_or_else(|| "it has stopped".into())));
+        }
+        if stopped.is_some() || hosted.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             let model = self.clone();
-            if let Err(error) = thread::Builder::new().name("coel-draft".into()).spawn(move || model.reload(&stopped)) {
+            if let Err(error) = thread::Builder::new().name("coel-draft".into()).spawn(move || model.reload(stopped)) {
                 tracing::warn!(%error, "cannot reload the draft model");
+                hosted.retry_at = Some(Instant::now() + RETRY_AFTER);
             }
         }
         hosted.engine.clone()
     }
 
-    /// Replaces the `stopped` engine with one on the next device, within the same memory.
-    fn reload(&self, stopped: &Engine) {
-        let (failed, why) = (stopped.device(), stopped.fault().unwrap_or_else(|| "it has stopped".into()));
-        lock(&self.hosted).loader.failed.push((failed, why.clone()));
-        block_on(stopped.shut_down());
-        if !stopped.health().is_lost() {
-            // The query returns the stopped engine's memory to the driver.
-            _ = device::memory(failed);
+    /// Frees the `stopped` engine, and starts one on the next device, within the same memory.
+    fn reload(&self, stopped: Option<Engine>) {
+        if let Some(stopped) = stopped {
+            block_on(stopped.shut_down());
+            if !stopped.health().is_lost() {
+                // The query returns the stopped engine's memory to the driver.
+                _ = device::memory(stopped.device());
+            }
         }
         let mut loader = lock(&self.hosted).loader.clone();
-        match loader.load(self.bytes) {
+        let (failed, why) = loader.failed.last().cloned().unwrap_or_default();
+        let outcome = loader.load(self.bytes);
+        let mut hosted = lock(&self.hosted);
+        hosted.loader.failed = loader.failed;
+        match outcome {
             Ok((engine, _)) => {
                 tracing::warn!("the draft model runs on {} instead of {failed}: {why}", engine.device());
-                let mut hosted = lock(&self.hosted);
                 engine.set_foreground(hosted.loader.foreground.clone());
-                hosted.loader.failed = loader.failed;
                 hosted.engine = Some(engine);
             }
-            Err(error) => tracing::warn!(%error, "cannot reload the draft model after {failed} failed: {why}"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot reload the draft model yet after {failed} failed: {why}");
+                hosted.retry_at = Some(Instant::now() + RETRY_AFTER);
+            }
         }
     }
 
@@ -396,10 +412,29 @@ mod tests {
         assert!(draft(&mut drafter, &[7, 8], 2, 0.0).is_empty());
         // The reload holds a handle until it ends.
         while Arc::strong_count(&model.hosted) > handles {
-            thread::sleep(std::time::Duration::from_millis(1));
+            thread::sleep(Duration::from_millis(1));
         }
         assert_eq!(draft(&mut drafter, &[7, 8], 2, 0.0), expected);
         assert_eq!(model.devices(), (Some(Device::Cpu), vec![(Device::Cpu, "it has stopped".to_owned())]));
+    }
+
+    #[test]
+    fn a_failed_reload_is_retried_after_a_pause() {
+        let model = open(u64::MAX).unwrap();
+        let first = model.engine().unwrap();
+        block_on(first.shut_down());
+        first.health().set_fallback();
+        let reloads = |budget| {
+            lock(&model.hosted).loader.setup.budget = Some(("--memory", budget));
+            assert!(model.engine().is_none());
+            while Arc::strong_count(&model.hosted) > 1 {
+                thread::sleep(Duration::from_millis(1));
+            }
+            model.devices().0.is_some()
+        };
+        assert!(!reloads(1) && !reloads(u64::MAX));
+        assert!(lock(&model.hosted).retry_at.replace(Instant::now()).is_some());
+        assert!(reloads(u64::MAX));
     }
 
     #[test]
