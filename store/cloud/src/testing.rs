@@ -470,8 +470,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
         let bytes = left.min(BLOCK_BYTES as u64) as usize;
         let start = range.end - left;
         file.read_exact_at(&mut block[..bytes], start)?;
-        if let (damaged, offset, times) = &mut shared.state().damage
-            && *times > 0
+        if let (damaged, offset, times @ 1..) = &mut shared.state().damage
             && damaged.as_path() == path
             && (start..start + bytes as u64).contains(&*offset)
         {
