@@ -58,7 +58,8 @@ def main() -> int:
 
     # Collection takes most of the time of parsing large JSON files, which have no cycles.
     gc.disable()
-    compiler = Compiler(working_libraries(), Path(os.environ["CARGO_TARGET_DIR"]) / "api")
+    externs, _ = working_libraries("build", "--release", "--workspace")
+    compiler = Compiler(externs, Path(os.environ["CARGO_TARGET_DIR"]) / "api")
     with ThreadPoolExecutor(min(4, len(os.sched_getaffinity(0)))) as pool:
         # The last libraries take longest.
         files = list(pool.map(compiler.document_if_changed, reversed(libraries(Path.cwd()))))

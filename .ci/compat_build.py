@@ -6,6 +6,7 @@ Building a release with Cargo would compile all of its dependencies again, so th
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -95,8 +96,8 @@ def resolve(root: Path) -> tuple[dict[str, Any], dict[str, str]]:
     metadata = json.loads(output("cargo", "metadata", *flags))
     manifests = {package["id"]: package for package in metadata["packages"]}
     graph = {node["id"]: manifests[node["id"]] | node for node in metadata["resolve"]["nodes"]}
-    # coel-unify only selects features, and names other versions of some crates.
-    members = [graph[id_] for id_ in metadata["workspace_members"] if graph[id_]["name"] != "coel-unify"]
+    # No library needs the dependencies of these, and coel-unify names other versions of some crates.
+    members = [graph[id_] for id_ in metadata["workspace_members"] if crate_name(graph[id_]["name"]) not in INTERNAL]
     direct = {dependency["name"]: dependency["pkg"] for member in members for dependency in member["deps"]}
     return graph, direct | {crate_name(member["name"]): member["id"] for member in members}
 
@@ -118,27 +119,38 @@ def check_working_tree() -> tuple[Externs, dict[str, Path]]:
     return {name: checked[id_] for name, id_ in direct.items() if id_ in checked}, checked
 
 
-def linted_libraries(*command: str) -> Externs:
-    """The libraries that a Cargo command builds through .ci/compile-and-lint, and their direct dependencies."""
-    members = {package.name for package in libraries(Path.cwd())}
+def linted_libraries(*command: str) -> tuple[Externs, dict[str, Path]]:
+    """Like `check_working_tree`, for what a Cargo command builds through .ci/compile-and-lint."""
+    members = {package.folder for package in packages(Path.cwd()) if package.name not in INTERNAL}
     externs: Externs = {}
+    copies: dict[str, list[tuple[bool, Path]]] = {}
     for message in map(json.loads, output(*command, "--message-format=json-render-diagnostics").splitlines()):
-        target = message.get("target", {})
-        if message["reason"] == "compiler-artifact" and target["kind"] == ["lib"] and target["name"] in members:
-            (file,) = (Path(name) for name in message["filenames"] if name.endswith(".rmeta"))
-            externs[target["name"]] = file
+        if message["reason"] != "compiler-artifact" or message["target"]["kind"] == ["custom-build"]:
+            continue
+        file, is_library = Path(message["filenames"][-1]), message["executable"] is None
+        if is_library:
+            copies.setdefault(message["package_id"], []).append((message["profile"]["opt_level"] != "0", file))
+        if Path(message["manifest_path"]).parent in members and (is_library or message["profile"]["test"]):
             # Cargo's messages do not tell a library's copy of a dependency from a build script's.
             arguments = file.with_name(f"{file.stem.removeprefix('lib')}.args").read_text().splitlines()
-            pairs = (value.split("=", 1) for flag, value in itertools.pairwise(arguments) if flag == "--extern")
-            externs |= {name: Path(path) for name, path in pairs}
-    return externs
+            for flag, value in itertools.pairwise(arguments):
+                if flag == "--extern" and "=" in value:
+                    name, path = value.split("=", 1)
+                    dependency = Path(re.sub(r"\.rlib$", ".rmeta", path))
+                    if externs.setdefault(name, dependency) != dependency:
+                        sys.exit(f"error: the workspace uses two copies of {name}: {externs[name]} and {dependency}")
+            if is_library:
+                externs[message["target"]["name"]] = file
+    # A build script's copy is unoptimized, unless the profile names the crate.
+    direct = set(externs.values())
+    return externs, {id_: max(files, key=lambda copy: (copy[1] in direct, copy))[1] for id_, files in copies.items()}
 
 
-def working_libraries() -> Externs:
-    """The working tree's libraries and their direct dependencies: from the build in CI, and otherwise from Clippy."""
+def working_libraries(*build: str) -> tuple[Externs, dict[str, Path]]:
+    """The result of `check_working_tree`. In CI it comes from the Cargo command `build`, which .ci/run has run."""
     if os.environ.get("RUSTC_WORKSPACE_WRAPPER", "").endswith("compile-and-lint"):
-        return linted_libraries("cargo", "build", "--release", "--workspace", "--locked", "--quiet")
-    return check_working_tree()[0]
+        return linted_libraries("cargo", *build, "--locked", "--quiet")
+    return check_working_tree()
 
 
 def check_dropped_dependencies(tree: Path, externs: Externs, checked: dict[str, Path], out: Path) -> Externs:

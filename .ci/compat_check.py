@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from compat_build import Compiler, Externs, check_dropped_dependencies, check_working_tree, libraries, output, packages
+from compat_build import Compiler, Externs, check_dropped_dependencies, libraries, output, packages, working_libraries
 
 # cargo-semver-checks needs them to tell which types are exhaustive.
 PRIVATE_ITEMS = "--document-private-items"
@@ -79,7 +79,8 @@ def semver_breaks(old: Path, new: Path) -> dict[str, str]:
 
 
 def find_breaks(commit: str, work: Path) -> dict[str, str]:
-    externs, checked = check_working_tree()
+    # A release's tests need the dev-dependencies too.
+    externs, checked = working_libraries("test-all", "--no-run")
     tree = extract(commit, work / commit[:7])
     old = baseline(tree, externs, checked)
     compiler = Compiler(externs, work / "current")
