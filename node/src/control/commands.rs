@@ -105,12 +105,21 @@ pub(crate) async fn converse_with(
         node.importer.cloud = node.importer.cloud.for_command(variables);
     }
     let (deployments, asked) = (deployments.as_ref(), conversation.model.clone());
-    if !matches!(incoming, Incoming::Request(Request::Status | Request::Clocks | Request::Stop)) {
-        node.view.until_joined().await;
-    }
-    // Another member may just have registered the model.
-    if deployments.is_some_and(|all| all.find(asked.as_deref()).is_err()) {
-        node.view.until_level_with_peers().await;
+    let needs_log = !matches!(incoming, Incoming::Request(Request::Status | Request::Clocks | Request::Stop));
+    let caught_up = async {
+        if needs_log {
+            node.view.until_joined().await;
+        }
+        // Another member may just have registered the model.
+        if deployments.is_some_and(|all| all.find(asked.as_deref()).is_err()) {
+            node.view.until_level_with_peers().await;
+        }
+    };
+    // A command that is interrupted while it waits must not run afterwards.
+    tokio::select! {
+        biased;
+        () = caught_up => {}
+        () = conversation.closed() => return,
     }
     let scoped = || node.of_model(deployments, asked.as_deref());
     let request = match incoming {
