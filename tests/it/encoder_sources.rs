@@ -8,10 +8,11 @@ use coel_cloud::testing::Hub;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::packed::Encoding;
 use coel_testnet::mesh::Mesh;
+use coel_testnet::node::Start;
 use serde_json::{Value, json};
 
 use crate::pull::{REPOSITORY, mesh};
-use crate::support::{Ended, POLL, guarded, post, run, turn, unloaded};
+use crate::support::{Ended, POLL, guarded, lone_node, post, run, turn, unloaded};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model").join(name)
@@ -175,6 +176,24 @@ async fn an_export_without_the_log_has_the_tower_or_says_that_it_does_not() {
     }
     fs::remove_file(data.join(find_note().unwrap())).unwrap();
     assert!(coel(&mesh, 0, "weights export text").await.printed().contains("without its vision tower"));
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_gguf_model_without_the_log_warns_that_it_may_have_had_a_tower() {
+    let _turn = turn().await;
+    let (mut mesh, warning) = (lone_node().await, "if the model had a vision tower");
+    copy(&fixture("tests/gguf/qwen4-exp.gguf"), &mesh.folder().join("tiny.gguf"));
+    coel(&mesh, 0, "model import tiny.gguf").await.printed();
+    assert!(!coel(&mesh, 0, "weights export logged").await.printed().contains(warning));
+    mesh.node(0).stop().await;
+    fs::remove_dir_all(mesh.nodes()[0].data().join("log")).unwrap();
+    assert!(coel(&mesh, 0, "weights export rescued").await.printed().contains(warning));
+
+    mesh.node(0).start(&Start::New).await.unwrap();
+    coel(&mesh, 0, "model restore").await.printed();
+    mesh.node(0).stop().await;
+    assert!(fs::read_to_string(mesh.nodes()[0].log()).unwrap().contains(warning));
 }
 
 #[tokio::test]

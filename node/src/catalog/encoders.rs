@@ -27,6 +27,10 @@ pub(crate) fn owner(state: &MeshState, id: ModelId) -> (ModelId, String) {
     (model, format!("{}{part}", state.record(model).registration.name))
 }
 
+/// The warning for a GGUF model without a log entry or a note. Its own file does not show whether it had a tower.
+pub(crate) const UNKNOWN_GGUF_TOWER: &str =
+    "if the model had a vision tower (mmproj), keep that file: this node has no record of one";
+
 /// The copy of a model's [`EncoderEntry`] in a data folder, from which it is restored if the log is lost.
 pub(crate) fn note_path(data: &Path, model: ModelId) -> PathBuf {
     data.join(format!("model-encoder-{model}.cbor"))

@@ -16,7 +16,7 @@ use super::ladder::note::restored;
 use super::slices::{SliceBytes, announce, kinds};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, models_on_disk};
-use crate::catalog::encoders::read_note;
+use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
@@ -107,6 +107,9 @@ async fn prepare_chat_model(
     details: &mut ModelDetails,
 ) -> Result<(), String> {
     let meta = importer.registry.obtain_with(id, model, details, &[]).await.map_err(|error| error.to_string())?;
+    if details.tower.is_none() && meta.sizes.spec().is_gguf() {
+        warn!(model = model.name, "{UNKNOWN_GGUF_TOWER}");
+    }
     let (blobs, seen) = (importer.blobs.clone(), meta.clone());
     if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {
         details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());

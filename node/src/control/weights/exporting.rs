@@ -31,7 +31,7 @@ use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_byte
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Talk};
 use crate::base::system::run_blocking;
-use crate::catalog::encoders::read_note;
+use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
@@ -64,6 +64,9 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     }
     // A tower that is unavailable must not prevent the rescue of the language model.
     let (tower, left_out) = match Box::pin(obtain_tower(stock, config)).await {
+        Ok(None) if spec.is_gguf() && stock.state.registration(stock.model).is_none() => {
+            (None, Some(UNKNOWN_GGUF_TOWER.to_owned()))
+        }
         Ok(tower) => (tower, None),
         Err(why) => (None, Some(format!("the export has the language model, without its vision tower: {why}"))),
     };
