@@ -97,7 +97,8 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
         "{wire:?}"
     );
 
-    coel_at(&large, ["model", "precision", "q4"]).await.printed();
+    let set = coel_at(&large, ["model", "precision", "q4"]).await;
+    assert!(set.printed().is_empty() && set.stderr.contains("Precision is set to 'q4'."), "{}", set.stderr);
     serving(&large, exact, |status| status.extra.own.kv_tokens > Some(4096)).await;
     coel_at(&large, ["model", "precision", "auto"]).await.printed();
     serving(&large, exact, |status| status.own.precisions.exact == 144 && status.extra.own.kv_tokens == Some(4096))

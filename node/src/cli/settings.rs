@@ -90,6 +90,8 @@ impl Precision {
             // `q8` means the middle rung whatever its type, so show how the argument was interpreted.
             let set = bounds.map(|bounds| format!("Precision is set to '{}'. ", rungs.bounds_text(bounds)));
             note(single_line(&format!("{}The model's rungs are {list}.", set.unwrap_or_default())));
+        } else if sets_bounds {
+            note(format!("Precision is set to '{}'.", print::precisions(settings.bounds, settings.preference, rungs)));
         }
         Ok(())
     }

@@ -45,7 +45,7 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     let mut header = vec![
         "node",
         "experts",
-        "to fetch",
+        "experts to fetch",
         "free memory",
         "remote rounds",
         "decode tokens/s",
