@@ -78,7 +78,17 @@ async fn compressed_attention_and_hash_routing_work_in_both_splits() {
 async fn other_families_work_in_both_splits() {
     // The last layer of qwen4-exp-text has n-gram embeddings, so a later stage needs token ids wherever the model is
     // split.
-    for family in ["qwen4-exp-text", "qwen3_5-moe", "qwen3_5", "qwen3-next", "qwen3-vl-moe", "kimi-k25", "minimax-m2"] {
+    for family in [
+        "qwen4-exp-text",
+        "qwen3_5-moe",
+        "qwen3_5",
+        "qwen3-next",
+        "qwen3-vl-moe",
+        "kimi-k25",
+        "minimax-m2",
+        "qwen4",
+        "qwen4-moe",
+    ] {
         check_family(family).await;
     }
 }

@@ -3,10 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use coel_store::Split;
 use coel_testnet::job::import;
+use coel_testnet::layout::Route;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
+use coel_testnet::stages::{self, Goal};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -17,6 +20,9 @@ use crate::support::{Copy, MODEL, coel_at, fixture, last_words, launcher, post, 
 const PROMPT: &str = "Once upon a time there was a little girl who lived in a small house near the big green forest. Every day she \
      went to the river with her dog, and every night she came home. One morning she";
 const MEMORY_BYTES: u64 = 256 << 20;
+/// Enough to take requests, but not to run a layer.
+const ENTRY_BYTES: u64 = 6 << 20;
+const EXACT: [&str; 4] = ["--precision", "exact", "--trunk", "exact"];
 
 /// A machine with two GPUs.
 struct Gpus {
@@ -60,19 +66,22 @@ impl Gpus {
     /// Starts a node whose `fault` is dormant until [`strike`].
     async fn start(&self, fault: &str, flags: &[&str]) -> Mesh {
         let mut mesh = Mesh::new(launcher()).unwrap();
+        let spec = self.spec(&mesh, fault, flags);
+        mesh.create(spec).await.unwrap();
+        mesh
+    }
+
+    fn spec(&self, mesh: &Mesh, fault: &str, flags: &[&str]) -> NodeSpec {
         let own = [
-            ("COEL_TEST_GPU_FAULT".into(), format!("{fault}:{}", trigger(&mesh).display())),
+            ("COEL_TEST_GPU_FAULT".into(), format!("{fault}:{}", trigger(mesh).display())),
             ("COEL_TEST_GPU_SPEEDUP".into(), "1e9".into()),
             ("XDG_CACHE_HOME".into(), self.folder.path().display().to_string()),
         ];
         let env = self.environment.iter().chain(&own).map(|(name, value)| (name.into(), value.into())).collect();
         // The testnet's nodes default to the CPU.
         let device = if flags.contains(&"--device") { &[][..] } else { &["--device", "auto"] };
-        let flags =
-            flags.iter().chain(device).chain(&["--precision", "exact", "--trunk", "exact"]).map(Into::into).collect();
-        let spec = NodeSpec { name: "gpu".into(), memory_bytes: MEMORY_BYTES, flags, env, ..NodeSpec::default() };
-        mesh.create(spec).await.unwrap();
-        mesh
+        let flags = flags.iter().chain(device).chain(&EXACT).map(Into::into).collect();
+        NodeSpec { name: "gpu".into(), memory_bytes: MEMORY_BYTES, flags, env, ..NodeSpec::default() }
     }
 }
 
@@ -90,9 +99,12 @@ async fn load(mesh: &mut Mesh, model: PathBuf) -> String {
     until(mesh, 0, "ready", |status| status.readiness.ready && status.device.is_some()).await.device.unwrap()
 }
 
+fn request() -> String {
+    json!({ "model": MODEL, "prompt": PROMPT, "max_tokens": 3, "temperature": 0 }).to_string()
+}
+
 async fn complete(mesh: &mut Mesh, code: u16) -> Value {
-    let body = json!({ "model": MODEL, "prompt": PROMPT, "max_tokens": 3, "temperature": 0 });
-    let (found, reply) = post(&format!("{}/v1/completions", mesh.nodes()[0].api().unwrap()), body.to_string()).await;
+    let (found, reply) = post(&format!("{}/v1/completions", mesh.nodes()[0].api().unwrap()), request()).await;
     assert_eq!(found, code, "{reply}\n{}", mesh.last_words().await);
     reply
 }
@@ -106,10 +118,15 @@ async fn fallbacks(mesh: &Mesh) -> Vec<Value> {
 async fn check_reports(mesh: &Mesh, failed: &str, next: &str, reason: &str) {
     let first = fallbacks(mesh).await.remove(0);
     assert_eq!([&first["device"], &first["uses"]], [failed, next], "{first}");
-    for (command, code) in [("status", 0), ("doctor", 1)] {
+    check_printed(mesh, &[&format!("runs on {next} instead of {failed}"), reason], 1).await;
+}
+
+/// Checks that `status` and `doctor` both print all `phrases`.
+async fn check_printed(mesh: &Mesh, phrases: &[&str], doctor_code: i32) {
+    for (command, code) in [("status", 0), ("doctor", doctor_code)] {
         let ended = coel_at(&mesh.nodes()[0].data(), [command]).await;
         let text = Vec::from_iter(ended.stdout.split_whitespace()).join(" ");
-        assert!(text.contains(&format!("runs on {next} instead of {failed}")) && text.contains(reason), "{text}");
+        assert!(phrases.iter().all(|phrase| text.contains(phrase)), "{text}");
         assert_eq!(ended.code, Some(code), "{text}");
     }
 }
@@ -156,6 +173,59 @@ async fn a_node_that_loses_its_gpus_keeps_to_the_cpu_and_its_memory() {
         assert_eq!((status.own.memory_budget_bytes, advertised), (MEMORY_BYTES, (Some(MEMORY_BYTES), None)));
         complete(&mut mesh, 200).await;
         check_reports(&mesh, &gpus.name(0), "cpu", "is lost").await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_request_survives_the_loss_of_a_peers_gpu() {
+    let _turn = turn().await;
+    let Some(gpus) = Gpus::vulkan() else { return };
+    let kv_tokens = 512;
+    let cpu = |name: &str, memory_bytes| {
+        let flags = EXACT.map(Into::into).into();
+        NodeSpec { name: name.into(), memory_bytes, kv_tokens, flags, ..NodeSpec::default() }
+    };
+    // The stage moves to the peer's CPU if it fits there, and otherwise to another node.
+    for (memory_bytes, next) in [(MEMORY_BYTES, "gpu"), (ENTRY_BYTES, "spare")] {
+        let mut mesh = Mesh::new(launcher().with_split(Split::Layers)).unwrap();
+        mesh.create(cpu("entry", ENTRY_BYTES)).await.unwrap();
+        let invite = mesh.invite(2).await.unwrap();
+        let peer = NodeSpec { memory_bytes, kv_tokens, ..gpus.spec(&mesh, "lost:*", &["--vram", "2GiB"]) };
+        mesh.join(vec![peer], &invite).await.unwrap();
+        import(&mesh, fixture(), MODEL, &mut Progress::new()).await.unwrap();
+        stages::wait_for(&mut mesh, Goal::SERVING.at_once()).await.unwrap();
+        let before = complete(&mut mesh, 200).await;
+        assert!(before["usage"]["coel"]["other_classes"].to_string().contains("vulkan"), "{before}");
+
+        strike(&mesh);
+        let url = format!("{}/v1/completions", mesh.nodes()[0].api().unwrap());
+        let recovery = async {
+            until(&mut mesh, 1, "off the GPU", |status| status.own.memory_budget_bytes <= memory_bytes).await;
+            // A spare that joined earlier could take the stage before the fault, depending on measured speeds.
+            if next == "spare" {
+                mesh.join(vec![cpu(next, MEMORY_BYTES)], &invite).await.unwrap();
+            }
+        };
+        let ((code, after), ()) = tokio::join!(post(&url, request()), recovery);
+        assert_eq!(code, 200, "{after}\n{}", mesh.last_words().await);
+        assert_eq!(after["choices"], before["choices"]);
+        assert!(Route::of_usage(&after["usage"]).uses(next), "{after}");
+        assert!(after["usage"]["coel"]["failovers"].as_u64() > Some(0), "{after}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn status_and_doctor_name_the_simpler_kernels() {
+    let _turn = turn().await;
+    let Some(gpus) = Gpus::cuda().await else { return };
+    let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/quantized/gpt-oss-mxfp4");
+    for (fault, feature) in [("wrong:mma", "tensor cores"), ("wrong:subgroups", "subgroups")] {
+        let mut mesh = gpus.start(fault, &[]).await;
+        strike(&mesh);
+        assert!(load(&mut mesh, model.clone()).await.starts_with(gpus.api));
+        check_printed(&mesh, &[&format!("{MODEL} runs on cuda:0 without {feature}, because")], 0).await;
     }
 }
 
