@@ -6,7 +6,6 @@ Building a release with Cargo would compile all of its dependencies again, so th
 import itertools
 import json
 import os
-import re
 import subprocess
 import sys
 import tomllib
@@ -119,6 +118,12 @@ def check_working_tree() -> tuple[Externs, dict[str, Path]]:
     return {name: checked[id_] for name, id_ in direct.items() if id_ in checked}, checked
 
 
+def metadata_file(artifact: str) -> Path:
+    """The .rmeta beside an .rlib, or else the artifact. A crate that also builds a C library has no .rmeta."""
+    metadata = Path(artifact).with_suffix(".rmeta")
+    return metadata if artifact.endswith(".rlib") and metadata.exists() else Path(artifact)
+
+
 def linted_libraries(*command: str) -> tuple[Externs, dict[str, Path]]:
     """Like `check_working_tree`, for what a Cargo command builds through .ci/compile-and-lint."""
     members = {package.folder for package in packages(Path.cwd()) if package.name not in INTERNAL}
@@ -127,7 +132,7 @@ def linted_libraries(*command: str) -> tuple[Externs, dict[str, Path]]:
     for message in map(json.loads, output(*command, "--message-format=json-render-diagnostics").splitlines()):
         if message["reason"] != "compiler-artifact" or message["target"]["kind"] == ["custom-build"]:
             continue
-        file, is_library = Path(message["filenames"][-1]), message["executable"] is None
+        file, is_library = metadata_file(message["filenames"][-1]), message["executable"] is None
         if is_library:
             copies.setdefault(message["package_id"], []).append((message["profile"]["opt_level"] != "0", file))
         if Path(message["manifest_path"]).parent in members and (is_library or message["profile"]["test"]):
@@ -136,7 +141,7 @@ def linted_libraries(*command: str) -> tuple[Externs, dict[str, Path]]:
             for flag, value in itertools.pairwise(arguments):
                 if flag == "--extern" and "=" in value:
                     name, path = value.split("=", 1)
-                    dependency = Path(re.sub(r"\.rlib$", ".rmeta", path))
+                    dependency = metadata_file(path)
                     if externs.setdefault(name, dependency) != dependency:
                         sys.exit(f"error: the workspace uses two copies of {name}: {externs[name]} and {dependency}")
             if is_library:
