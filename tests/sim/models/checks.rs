@@ -64,6 +64,8 @@ pub struct Truth {
     /// The checkpoints that users have overwritten, moved or damaged, in order, and the version that the Hub publishes.
     pub edits: Vec<Source>,
     pub hub_version: u8,
+    /// The calls of `Driver::import`, each with a token that lives while it runs.
+    pub imports: Vec<(ModelId, Weak<()>)>,
     /// The time to download one part of a model.
     pub download_time: Duration,
     /// Whether the ladder's higher rungs can be downloaded, and the bytes downloaded so far.

@@ -305,6 +305,7 @@ impl Driver {
         };
         loop {
             let since = self.scene.edits();
+            self.guards().marked.clear();
             if due().is_some()
                 && self.catch_up().await
                 && let Some((model, removal)) = due()

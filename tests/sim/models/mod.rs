@@ -363,6 +363,9 @@ fn rare_histories_keep_every_invariant() {
         (6025, "the founder leaves before an absent member knows its successor"),
         (1039, "a node with room for two pooled experts could reserve it for context"),
         (1562, "a member crashes before reporting its last entry, and returns much later"),
+        (3777, "a node purges a model while it imports the model again"),
+        (3561, "a node purges a model that a peer has just registered again"),
+        (5871, "a lagging follower imports a model again while its purge waits for the log"),
         (1561, "a placement made for a smaller trunk raises an expert's precision"),
     ] {
         assert_eq!(history(seed, None).0.violation, None, "{what}");

@@ -156,11 +156,13 @@ impl Driver {
     pub fn import(&self, model: ModelId) {
         let this = self.clone();
         self.setup.simulation.spawn_in(self.setup.process, async move {
-            if this.log.update(catalog::registration(model), PROPOSE_DEADLINE).await == Ok(Ok(()))
-                && this.scene.truth().latest.models.contains_key(&model)
-                && !this.node.departs()
-            {
+            let running = Arc::new(());
+            this.scene.truth().imports.push((model, Arc::downgrade(&running)));
+            let outcome = this.log.update(catalog::registration(model), PROPOSE_DEADLINE).await;
+            this.note(format_args!("registration of {}: {outcome:?}", catalog::name(model)));
+            if outcome == Ok(Ok(())) && this.scene.truth().latest.models.contains_key(&model) && !this.node.departs() {
                 this.scene.truth().machines[this.machine()].disk.import(model);
+                this.guards().marked.push(model);
                 this.take_inventory(model);
             }
         });

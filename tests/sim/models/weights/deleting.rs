@@ -148,7 +148,9 @@ impl Driver {
     pub fn purge(&self, model: ModelId, since: u64) -> bool {
         let used = blobs_of(self.whole().models.keys().copied());
         let going = used.purge_order(blobs_of([model]).ids, BTreeSet::new()).expect("all manifests are known").concat();
-        let (busy, free): (Vec<_>, Vec<_>) = going.into_iter().partition(|id| self.guards().is_pinned(id));
+        let marked = blobs_of(self.guards().marked.iter().copied());
+        let (busy, free): (Vec<_>, Vec<_>) =
+            going.into_iter().partition(|id| marked.has(id) || self.guards().is_pinned(id));
         self.note(format_args!("purges {}, {} blobs are busy", catalog::name(model), busy.len()));
         free.into_iter().for_each(|id| self.delete(id, "blobs purged", since));
         busy.is_empty()

@@ -58,6 +58,13 @@ impl Truth {
         is_in_cloud || self.disks().any(|disk| disk.is_valid(id) || disk.is_valid(&origin))
     }
 
+    /// Whether a running import has the blob. A node stores and pins a model's blobs before it registers the model,
+    /// whereas `Driver::import` puts them on the simulated disk only afterwards.
+    fn is_importing(&self, model: ModelId, id: &BlobId) -> bool {
+        self.imports.iter().any(|(of, running)| *of == model && running.strong_count() > 0)
+            && catalog::registered(model).blobs().any(|blob| blob.id == *id)
+    }
+
     /// Deletes a blob, and checks that it was no model's last valid copy.
     pub fn delete(&mut self, machine: usize, id: BlobId, act: &'static str, since: u64) -> Result<(), String> {
         let mut users = staying(&self.latest);
@@ -67,7 +74,7 @@ impl Truth {
         });
         self.machines[machine].disk.delete(&id);
         self.count(act);
-        match users.into_iter().find(|model| !self.can_supply(*model, &id)) {
+        match users.into_iter().find(|model| !self.can_supply(*model, &id) && !self.is_importing(*model, &id)) {
             Some(model) => {
                 Err(format!("the last copy of a part of {} is among the {act} on machine {machine}", name(model)))
             }

@@ -23,6 +23,8 @@ pub struct Guards {
     pub promised: Promises,
     /// The versions that are being imported, pulled or staged.
     pinned: Vec<ModelId>,
+    /// The models imported since the current purge began. Its tracker keeps their marks (`Blobs::track`).
+    pub marked: Vec<ModelId>,
     /// The pulls that this node has helped with. Each runs while its stream is open.
     helped: Vec<Weak<()>>,
     /// The numbers of running imports and of running `gc` commands.
