@@ -211,7 +211,10 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     let before = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched;
     let filling = async {
         until(&mut mesh, 1, "the download has begun", |status| status.own.bytes_fetched > before + (4 << 20)).await;
+        // On a loaded machine, filling the disk takes longer than the download.
+        mesh.node(0).suspend();
         disk::fill(&data).unwrap();
+        mesh.node(0).resume();
     };
     let (refused, ()) = tokio::join!(fetch(), filling);
     let name = data.display().to_string();
