@@ -74,7 +74,8 @@ impl Truth {
         });
         self.machines[machine].disk.delete(&id);
         self.count(act);
-        match users.into_iter().find(|model| !self.can_supply(*model, &id) && !self.is_importing(*model, &id)) {
+        users.retain(|model| act != "blobs purged" || !self.is_importing(*model, &id));
+        match users.into_iter().find(|model| !self.can_supply(*model, &id)) {
             Some(model) => {
                 Err(format!("the last copy of a part of {} is among the {act} on machine {machine}", name(model)))
             }
