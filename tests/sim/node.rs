@@ -41,6 +41,8 @@ pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
 /// An invite's lifetime, by the clock of its issuer.
 pub const INVITE_TTL_MS: u64 = 3_600_000;
+/// The number of members that an invite lists besides its issuer.
+const FALLBACK_MEMBERS: usize = 3;
 
 /// Planted bugs, which the checks must catch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -124,7 +126,7 @@ pub struct Folder {
 #[derive(Clone, Debug)]
 pub enum Origin {
     New,
-    Join { mesh: MeshId, via: PeerId, token: TokenHash },
+    Join { mesh: MeshId, via: PeerId, fallbacks: Vec<PeerId>, token: TokenHash },
 }
 
 /// The peers for gossip, once known.
@@ -161,6 +163,14 @@ impl Node {
 
     pub fn state(&self) -> Option<Arc<State>> {
         Some(self.log()?.state().borrow().clone())
+    }
+
+    /// The other members that an invite from this node lists. `None` until its log is open.
+    pub fn fallbacks(&self) -> Option<Vec<PeerId>> {
+        let (state, liveness) = (self.state()?, self.liveness.lock().unwrap());
+        let peers = state.members.values().filter(|member| !member.awaited).filter_map(|member| peer_id(&member.peer));
+        let others = peers.filter(|peer| *peer != self.port.peer && liveness.get(peer) != Some(&Liveness::Down));
+        Some(others.take(FALLBACK_MEMBERS).collect())
     }
 }
 
@@ -264,12 +274,15 @@ async fn open(setup: &Setup, node: &Node, origin: Origin, members: &Members) -> 
             setup.folder.lock().unwrap().belongs = true;
             Ok(log)
         }
-        Origin::Join { mesh, via, token } => {
-            *members.lock().unwrap() = Some(BTreeSet::from([via]));
+        Origin::Join { mesh, via, fallbacks, token } => {
+            // Like `coel join`, ask the invite's members in turn.
+            let mut hosts = [vec![via], fallbacks].concat();
             let (id, welcome) = loop {
-                if let Ok(admitted) = admission(setup, node, mesh, via, token).await {
+                members.lock().unwrap().get_or_insert_default().insert(hosts[0]);
+                if let Ok(admitted) = admission(setup, node, mesh, hosts[0], token).await {
                     break admitted;
                 }
+                hosts.rotate_left(1);
                 setup.simulation.sleep(Duration::from_millis(500)).await;
             };
             // As on a real disk: write the welcome before the log, and the marker last.
@@ -313,7 +326,7 @@ async fn admission(
     setup.network.ask(&node.port, via, move |there| admit(there, handshake, answer, token).boxed()).await
 }
 
-/// The invite issuer's side of the join handshake.
+/// The member's side of the join handshake.
 async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, token: TokenHash) -> Option<Admitted> {
     let log = there.log.lock().unwrap().clone()?;
     let now_ms = there.clock.now_ms();

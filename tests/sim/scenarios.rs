@@ -70,6 +70,19 @@ fn joiners_that_die_at_once_do_not_cost_the_quorum() {
 }
 
 #[test]
+fn a_joiner_that_cannot_reach_its_inviter_joins_through_another_member() {
+    hold(10, async |world| {
+        settled(world, 3).await;
+        let joiner = world.join(0).await.expect("the mesh has a quorum");
+        world.partition(&[joiner], &[0], true);
+        world.sleep(10_000).await;
+        assert!(world.log_of(joiner).is_some(), "{}", world.describe());
+        world.heal();
+        world.await_convergence().await;
+    });
+}
+
+#[test]
 fn promoting_a_dead_learner_is_caught() {
     let violation = caught(Faults { promotes_dead_learners: true, ..Faults::default() }, newcomers_die);
     assert!(violation.contains("cannot write"), "{violation}");

@@ -258,9 +258,10 @@ impl World {
         let token = self.token();
         let host = &self.hosts[via];
         let (log, peer) = (self.log_of(via)?, host.identity.peer_id());
+        let fallbacks = host.node.as_ref()?.fallbacks()?;
         let invite = Command::Invite { token, uses: 1, expires_at_ms: host.clock.now_ms() + INVITE_TTL_MS };
         let done = log.propose(invite, WRITE_DEADLINE).await == Ok(Outcome::Done);
-        done.then_some(Origin::Join { mesh: log.mesh_id(), via: peer, token })
+        done.then_some(Origin::Join { mesh: log.mesh_id(), via: peer, fallbacks, token })
     }
 
     /// Simulates `coel join`, with a new invite from `via`, on a machine that is out of the mesh. Its old log is
