@@ -107,12 +107,7 @@ impl SelfCheck {
         kv: KvPrecision,
         progress: &dyn Fn(),
     ) -> Result<(), EngineError> {
-        let mut hasher = blake3::Hasher::new();
-        for (name, view) in tensors.iter().filter(|(name, _)| !is_on_disk(name)) {
-            hasher.update(name.as_bytes()).update(trial::stored_form(tensors, name).as_bytes());
-            hasher.update(&view.bytes.as_slice()[..view.bytes.len().min(SAMPLE_BYTES)]);
-        }
-        self.identity[1] = hasher.finalize();
+        self.identify(tensors);
         let layers = trial::representatives(&trunk.spec, trunk.range(), tensors);
         self.decide(kernels, kv.name(), tensors, &|both, index| {
             progress();
@@ -142,6 +137,20 @@ impl SelfCheck {
         Ok(())
     }
 
+    /// Ties later verdicts to the weights in `tensors`.
+    fn identify(&mut self, tensors: &Tensors) {
+        let mut hasher = blake3::Hasher::new();
+        for (name, view) in tensors.iter().filter(|(name, _)| !is_on_disk(name)) {
+            hasher.update(name.as_bytes()).update(trial::stored_form(tensors, name).as_bytes());
+            hasher.update(&view.bytes.as_slice()[..view.bytes.len().min(SAMPLE_BYTES)]);
+        }
+        self.identity[1] = hasher.finalize();
+    }
+
+    fn key(&self, part: &str, variant: Variant) -> blake3::Hash {
+        blake3::hash(format!("{:?} {part} {variant:?}", self.identity).as_bytes())
+    }
+
     /// Finds the verdict on `part` of the model, and switches `kernels` to the variant that passed.
     fn decide(
         &mut self,
@@ -151,7 +160,7 @@ impl SelfCheck {
         trials: &Trials<'_>,
     ) -> Result<(), EngineError> {
         let (device, store) = (self.device, Store::of(self.device));
-        let key = blake3::hash(format!("{:?} {part} {:?}", self.identity, variant(kernels)).as_bytes());
+        let key = self.key(part, variant(kernels));
         let (verdict, note) = match store.get(key).filter(|verdict| verdict.is_final) {
             Some(verdict) => (verdict, "; this verdict is cached until `coel bench --report` runs"),
             None => {
@@ -246,4 +255,30 @@ fn attempt(
             None => Ok(Some(panic_message(&*cause))),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use coel_weights::checkpoint::Checkpoint;
+
+    use super::*;
+
+    #[test]
+    fn the_key_of_a_verdict_changes_with_the_model() {
+        let families = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families");
+        let open = |family: &str| Checkpoint::open(&families.join(family)).unwrap();
+        let key = |family: &str, tensors: &Tensors| {
+            let mut check = SelfCheck::new(Device::Cuda(0), ExecutorKind::Tuned, 1, open(family).spec());
+            check.identify(tensors);
+            check.key("f16", Variant::default())
+        };
+        let trunk = open("mixtral").trunk();
+        let zeroed = trunk.moved::<()>(|_, bytes| Ok(vec![0u8; bytes.len()].into())).unwrap();
+        let first = key("mixtral", &trunk);
+        assert_eq!(key("mixtral", &open("mixtral").trunk()), first);
+        assert_ne!(key("gpt-oss", &trunk), first, "another configuration");
+        assert_ne!(key("mixtral", &zeroed), first, "other weights of the same shapes");
+    }
 }

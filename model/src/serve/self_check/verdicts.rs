@@ -4,7 +4,7 @@
 //! or written only makes the check run again.
 
 use std::{
-    env, fs, io,
+    env, fmt, fs, io,
     path::{Path, PathBuf},
     sync::{LazyLock, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
@@ -63,8 +63,12 @@ impl Store {
         let compiler = matches!(device, Device::Cuda(_)).then(coel_gpu::cuda::compiler);
         // Metal's version is that of the system.
         let driver = (gpu, compiler, machine::system_name(), coel_gpu::internal::planted());
-        let id = blake3::hash(format!("{device} {driver:?} {} {:?}", env!("CARGO_PKG_VERSION"), *BUILD).as_bytes());
-        let folder = BUILD.and(folders::cache()).map(|root| root.join("coel/checks").join(&id.to_hex()[..32]));
+        Self::new(folders::cache(), device, driver, *BUILD)
+    }
+
+    fn new(cache: Option<PathBuf>, device: Device, driver: impl fmt::Debug, build: Option<(u64, SystemTime)>) -> Self {
+        let id = blake3::hash(format!("{device} {driver:?} {} {build:?}", env!("CARGO_PKG_VERSION")).as_bytes());
+        let folder = build.and(cache).map(|root| root.join("coel/checks").join(&id.to_hex()[..32]));
         Self { id, folder }
     }
 
@@ -124,4 +128,38 @@ fn write(folder: &Path, file: &Path, verdict: &Verdict) -> io::Result<()> {
         fs::create_dir_all(folder)?;
     }
     fs::write(file, serde_json::to_vec(verdict)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_verdict_is_not_reused_after_the_device_driver_or_build_changes() {
+        let cache = tempfile::tempdir().unwrap();
+        let store = |gpu: usize, driver: &str, bytes: u64, seconds: u64| {
+            let build = (bytes, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+            Store::new(Some(cache.path().to_owned()), Device::Cuda(gpu), driver, Some(build))
+        };
+        let key = blake3::hash(b"model");
+        // A pass is read from memory, and a failure from disk.
+        for is_usable in [true, false] {
+            let verdict = Verdict {
+                model: "tiny".into(),
+                is_usable,
+                text: String::new(),
+                variant: Variant::default(),
+                is_final: true,
+                has_invalid_weights: false,
+                comparisons: Vec::new(),
+            };
+            store(0, "550", 100, 1).put(key, &verdict);
+            assert_eq!(store(0, "550", 100, 1).get(key), Some(verdict));
+            assert_eq!(store(0, "550", 100, 1).get(blake3::hash(b"other")), None, "another key");
+            assert_eq!(store(1, "550", 100, 1).get(key), None, "another device");
+            assert_eq!(store(0, "560", 100, 1).get(key), None, "another driver");
+            assert_eq!(store(0, "550", 101, 1).get(key), None, "a larger build");
+            assert_eq!(store(0, "550", 100, 2).get(key), None, "a later build");
+        }
+    }
 }
