@@ -96,6 +96,7 @@ impl Launch {
             api_key,
             model: model.clone(),
             context_tokens,
+            context_limit: recipe::context_limit(&status.extra.deployment),
             takes_images: listed.has("vision"),
             data: std::path::absolute(data)?,
         })

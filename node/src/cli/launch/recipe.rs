@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use coel_api::service::ModelInfo;
 use serde_json::{Value, json};
 
+use crate::monitor::status::DeploymentStatus;
+
 /// Request timeout. The agents default to 5 or 10 minutes, and the first prefill on a CPU may take longer.
 const TIMEOUT_MS: u64 = 3_600_000;
 /// The cap on an agent's maximum reply length. Claude Code and opencode subtract that length from the usable context,
@@ -62,6 +64,8 @@ pub(super) struct Target {
     pub api_key: Option<String>,
     pub model: ModelInfo,
     pub context_tokens: u64,
+    /// The longest context that the model supports, if known.
+    pub context_limit: Option<u64>,
     pub takes_images: bool,
     /// The node's data folder, as an absolute path.
     pub data: PathBuf,
@@ -86,6 +90,11 @@ pub(super) fn reachable(listens: SocketAddr) -> SocketAddr {
         SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
         SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
     }
+}
+
+/// The longest context that the model supports. A status shows it only if the mesh provides all of it.
+pub(super) fn context_limit(deployment: &DeploymentStatus) -> Option<u64> {
+    deployment.context_tokens.filter(|_| deployment.context_advice.is_none()).map(|tokens| tokens as u64)
 }
 
 impl Target {
@@ -141,13 +150,15 @@ impl Agent {
     pub(super) fn context_warning(self, target: &Target) -> Option<String> {
         let (needed, tokens, model) = (self.context_tokens_min(), target.context_tokens, target.model_for(self));
         (tokens < needed).then(|| {
-            format!(
-                "Warning: {} needs a context of at least {needed} tokens, and {} has {tokens}. Ask for more with \
-                 `coel model context {}k --model {model}`, or use a model with a longer context.",
-                self.program(),
-                target.model.name,
-                needed / 1024
-            )
+            let advice = match target.context_limit {
+                Some(limit) if limit < needed => "Use a model with a longer context".to_owned(),
+                _ => format!(
+                    "Ask for more with `coel model context {}k --model {model}`, or use a model with a longer context",
+                    needed / 1024
+                ),
+            };
+            let (agent, name) = (self.program(), &target.model.name);
+            format!("Warning: {agent} needs a context of at least {needed} tokens, and {name} has {tokens}. {advice}.")
         })
     }
 

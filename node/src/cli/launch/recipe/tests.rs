@@ -8,6 +8,7 @@ fn target(context_tokens: u64) -> Target {
         api_key: None,
         model: ModelInfo { id: "0a1b".into(), name: "org/Coder".into() },
         context_tokens,
+        context_limit: None,
         takes_images: false,
         data: "/data".into(),
     }
@@ -177,6 +178,23 @@ fn a_short_context_gets_a_warning() {
         "Warning: claude needs a context of at least 49152 tokens, and org/Coder has 32768. Ask for more with \
          `coel model context 48k --model org/Coder`, or use a model with a longer context."
     );
+}
+
+#[test]
+fn a_model_at_its_own_limit_is_not_asked_for_more_context() {
+    let warning = |context_tokens: Option<usize>, context_advice: Option<String>| {
+        let status = DeploymentStatus { context_tokens, context_advice, ..DeploymentStatus::default() };
+        Agent::Claude.context_warning(&Target { context_limit: context_limit(&status), ..target(32_768) }).unwrap()
+    };
+    assert_eq!(
+        warning(Some(32_768), None),
+        "Warning: claude needs a context of at least 49152 tokens, and org/Coder has 32768. Use a model with a longer \
+         context."
+    );
+    let command = "`coel model context 48k";
+    assert!(warning(Some(32_768), Some("Add a node.".into())).contains(command), "the model supports more");
+    assert!(warning(Some(49_152), None).contains(command), "the limit is enough");
+    assert!(warning(None, None).contains(command), "the limit is unknown");
 }
 
 #[test]
