@@ -421,6 +421,27 @@ fn a_leader_with_a_full_disk_steps_down_and_the_others_continue() {
     hold(20, async |world| leader_full(world, 3).await);
 }
 
+/// The first write to find the disk full saves the members' progress, so no Raft write is blocked.
+#[test]
+fn an_idle_leader_with_a_full_disk_is_replaced() {
+    hold(20, async |world| {
+        let first = world.create().await;
+        world.join(first).await;
+        world.join(first).await;
+        world.sleep(20_000).await;
+        let full = world.leading().expect("the mesh has a leader");
+        assert!(world.can_write(full, Duration::from_secs(5)).await);
+        world.sleep(100).await;
+        world.fill(full, true);
+        world.sleep(20_000).await;
+        if !world.can_write((full + 1) % 3, Duration::from_secs(15)).await {
+            world.checker.violated(format!("the full disk of {full} blocks the mesh; {}", world.describe()));
+        }
+        world.heal();
+        world.await_convergence().await;
+    });
+}
+
 #[test]
 fn a_log_that_fails_on_a_full_disk_is_caught() {
     let violation =

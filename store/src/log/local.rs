@@ -127,8 +127,8 @@ impl LocalMember {
         found.is_some()
     }
 
-    /// The full disk that is blocking writes, if any. openraft is stalled meanwhile: it sends nothing, and queues
-    /// incoming requests without bound.
+    /// The full disk that is blocking writes, if any. openraft stalls at its next write: it then sends nothing, and
+    /// queues incoming requests without bound.
     pub fn full_disk(&self) -> Option<FullDisk> {
         self.full.borrow().clone()
     }

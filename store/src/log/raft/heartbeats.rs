@@ -4,8 +4,8 @@
 //! Each heartbeat is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a
 //! log.
 //!
-//! Invariant: a heartbeat is sent only after openraft's main loop has run or a write has completed. A leader with a
-//! hung or full disk therefore stops sending them and is replaced.
+//! Invariant: a heartbeat is sent only after openraft's main loop has run or a write has completed. A leader whose
+//! write hangs therefore stops sending them and is replaced.
 
 use super::links::Links;
 use super::network::{Transport, call};

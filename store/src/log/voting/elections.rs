@@ -134,6 +134,7 @@ type Answers = FuturesUnordered<BoxFuture<'static, Input>>;
 
 /// Runs until the log stops.
 pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elections>) {
+    let Some(mut full) = member.upgrade().map(|local| local.full.clone()) else { return };
     let mut answers = Answers::new();
     let mut input = Input::Tick;
     loop {
@@ -141,6 +142,9 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
         if local.has_ended() {
             return;
         }
+        // A leader with a full disk must stop its heartbeats to be replaced. openraft stalls only if the blocked write
+        // is its own.
+        local.raft.runtime_config().heartbeat(full.borrow_and_update().is_none());
         for effect in elections.handle(input, &local) {
             match effect {
                 Effect::Stand => {
@@ -171,6 +175,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
             () = runtime::sleep_near(due) => Input::Tick,
             () = async { sleep_until(due).await }, if is_close && runtime::has_shared_timer() => Input::Tick,
             () = elections.changed.notified() => Input::Tick,
+            Ok(()) = full.changed() => Input::Tick,
             Some(answer) = answers.next() => answer,
         };
     }
