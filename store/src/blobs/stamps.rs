@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_os::file::Stamp;
+use coel_os::file::Stat;
 use coel_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +29,8 @@ pub struct FileStamp {
 impl FileStamp {
     /// `None` if the file is missing or inaccessible.
     pub fn of(path: &Path) -> Option<Self> {
-        let Stamp { bytes, modified_ns, inode, .. } = Stamp::of(path).ok()?;
-        Some(Self { bytes, modified_ns: modified_ns as u64, inode })
+        let Stat { stamp, bytes, modified_ns, .. } = Stat::of(path).ok()?;
+        Some(Self { bytes, modified_ns: modified_ns as u64, inode: stamp.inode })
     }
 }
 

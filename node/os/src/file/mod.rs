@@ -17,10 +17,7 @@ pub use system::{
 pub struct Stamp {
     pub device: u64,
     pub inode: u64,
-    pub bytes: u64,
     pub allocated_bytes: u64,
-    /// The modification time since the Unix epoch.
-    pub modified_ns: i128,
     /// The change time since the Unix epoch. Every write updates it, and copying does not preserve it.
     pub changed_ns: i128,
 }
@@ -28,7 +25,24 @@ pub struct Stamp {
 impl Stamp {
     /// Reads the stamp of a file or folder, following links.
     pub fn of(path: &Path) -> io::Result<Self> {
-        system::stamp(path)
+        Stat::of(path).map(|stat| stat.stamp)
+    }
+}
+
+/// A file's stamp, length and modification time.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Stat {
+    pub stamp: Stamp,
+    pub bytes: u64,
+    /// The modification time since the Unix epoch.
+    pub modified_ns: i128,
+}
+
+impl Stat {
+    /// Follows links.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        system::stat(path)
     }
 }
 

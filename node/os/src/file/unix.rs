@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 pub use std::os::unix::fs::{FileExt, symlink as link_file, symlink as link_folder};
 use std::path::Path;
 
-use super::{Space, Stamp};
+use super::{Space, Stamp, Stat};
 use crate::access::{Open, open_private};
 
 /// The path of a file that is always empty.
@@ -51,14 +51,16 @@ pub fn is_link_loop(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::ELOOP)
 }
 
-pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
-    fs::metadata(path).map(|found| Stamp {
-        device: found.dev(),
-        inode: found.ino(),
+pub(super) fn stat(path: &Path) -> io::Result<Stat> {
+    fs::metadata(path).map(|found| Stat {
+        stamp: Stamp {
+            device: found.dev(),
+            inode: found.ino(),
+            allocated_bytes: found.blocks() * 512,
+            changed_ns: i128::from(found.ctime()) * 1_000_000_000 + i128::from(found.ctime_nsec()),
+        },
         bytes: found.len(),
-        allocated_bytes: found.blocks() * 512,
         modified_ns: i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec()),
-        changed_ns: i128::from(found.ctime()) * 1_000_000_000 + i128::from(found.ctime_nsec()),
     })
 }
 

@@ -14,7 +14,7 @@ use windows_sys::Win32::Storage::FileSystem::{
 };
 use windows_sys::Win32::System::{IO::DeviceIoControl, Ioctl::FSCTL_SET_SPARSE};
 
-use super::{Space, Stamp};
+use super::{Space, Stamp, Stat};
 use crate::access::{Open, open_private};
 use crate::durable::{rename, sync_path};
 use crate::windows::{check, has_code, open_any, wide_path};
@@ -109,7 +109,7 @@ fn link_or<'a>(
 
 /// Folders cannot be locked, so this opens a lock file in the user's temporary folder.
 pub fn folder_lock(folder: &Path) -> io::Result<File> {
-    let Stamp { device, inode, .. } = stamp(folder)?;
+    let Stamp { device, inode, .. } = Stamp::of(folder)?;
     open_private(&std::env::temp_dir().join(format!("coel-{device:x}-{inode:x}.lock")), Open::Append)
 }
 
@@ -135,7 +135,7 @@ pub fn is_link_loop(error: &io::Error) -> bool {
     has_code(error, &[ERROR_CANT_RESOLVE_FILENAME])
 }
 
-pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
+pub(super) fn stat(path: &Path) -> io::Result<Stat> {
     let file = open_any(path, File::options().access_mode(FILE_READ_ATTRIBUTES))?;
     let (mut ids, mut times, mut sizes) =
         <(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_STANDARD_INFO)>::default();
@@ -148,13 +148,15 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
     }
     // FAT has no change time, so take the latest of the three times.
     let changed = times.ChangeTime.max(times.LastWriteTime).max(times.CreationTime);
-    Ok(Stamp {
-        device: ids.dwVolumeSerialNumber.into(),
-        inode: u64::from(ids.nFileIndexHigh) << 32 | u64::from(ids.nFileIndexLow),
+    Ok(Stat {
+        stamp: Stamp {
+            device: ids.dwVolumeSerialNumber.into(),
+            inode: u64::from(ids.nFileIndexHigh) << 32 | u64::from(ids.nFileIndexLow),
+            allocated_bytes: sizes.AllocationSize.cast_unsigned(),
+            changed_ns: (i128::from(changed) - UNIX_EPOCH) * 100,
+        },
         bytes: sizes.EndOfFile.cast_unsigned(),
-        allocated_bytes: sizes.AllocationSize.cast_unsigned(),
         modified_ns: (i128::from(times.LastWriteTime) - UNIX_EPOCH) * 100,
-        changed_ns: (i128::from(changed) - UNIX_EPOCH) * 100,
     })
 }
 
