@@ -98,6 +98,16 @@ pub struct ChatTemplate {
     markup: Option<Markup>,
     /// The model's templates as they were written, by name.
     sources: BTreeMap<String, Source>,
+    /// Detected at the first request, with the model's tokenizer.
+    pub(super) delimiters: OnceLock<Option<Delimiters>>,
+}
+
+/// The tokens that a chat template writes around a user's message.
+pub(super) struct Delimiters {
+    pub open: Vec<u32>,
+    pub close: Vec<u32>,
+    /// The start of a tool result, if the template renders it as a user's message.
+    pub result: Option<Vec<u32>>,
 }
 
 struct Template {
@@ -149,7 +159,7 @@ impl ChatTemplate {
         let sources = sources::find(files, config)?;
         let templates = sources.iter().map(|(name, source)| (name.clone(), Template::compile(&source.text))).collect();
         let special_tokens = config.named().map(|(name, token)| (name.to_owned(), token.to_owned())).collect();
-        Ok(Self { templates, special_tokens, markup: None, sources })
+        Ok(Self { templates, special_tokens, markup: None, sources, delimiters: OnceLock::new() })
     }
 
     /// Sets the model's markup, and installs the built-in template for it if the checkpoint has none. Call this before

@@ -14,7 +14,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use chrono::Local;
@@ -60,8 +60,6 @@ pub struct TextModel {
     pub sampling: SamplingPreferences,
     /// Built at the first structured output request.
     grammars: Arc<Mutex<GrammarsByEnd>>,
-    /// Detected from `chat` at the first request.
-    delimiters: Arc<OnceLock<Option<turns::Delimiters>>>,
 }
 
 /// Grammar compilers, keyed by the end token that an adapter adds, if any.
@@ -129,18 +127,12 @@ impl TextModel {
 
     fn new(tokenizer: Tokenizer, chat: ChatTemplate, sampling: SamplingPreferences) -> Self {
         let chat = chat.with_markup(tokenizer.markers().map(|markers| markers.markup));
-        Self {
-            tokenizer: Arc::new(tokenizer),
-            chat: Arc::new(chat),
-            sampling,
-            grammars: Arc::default(),
-            delimiters: Arc::default(),
-        }
+        Self { tokenizer: Arc::new(tokenizer), chat: Arc::new(chat), sampling, grammars: Arc::default() }
     }
 
     /// A copy with other chat templates.
     pub(crate) fn with_chat(&self, chat: ChatTemplate) -> Self {
-        Self { chat: Arc::new(chat), delimiters: Arc::default(), ..self.clone() }
+        Self { chat: Arc::new(chat), ..self.clone() }
     }
 
     /// Compiles `form` into the constraint for a new completion. It may take seconds, so call it on a blocking thread.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use coel_adapters::ChatFormat;
 use coel_weights::input::{json, text};
@@ -59,6 +60,7 @@ impl ChatTemplate {
             special_tokens: self.special_tokens.iter().cloned().chain(known).collect(),
             markup: self.markup,
             sources: BTreeMap::new(),
+            delimiters: OnceLock::new(),
         };
         match chat.templates.get(DEFAULT) {
             None => Err("none of the templates is called `default`".into()),

@@ -10,13 +10,7 @@ use crate::text::tokenizer::tests::{fixture, mixtral_decoder, sentencepiece};
 fn text_model(tokenizer: Arc<Tokenizer>, template: &str, config: &Value) -> TextModel {
     let config = config.to_string();
     let chat = ChatTemplate::from_files(Some(template.as_bytes()), Some(config.as_bytes())).unwrap();
-    TextModel {
-        tokenizer,
-        chat: Arc::new(chat),
-        sampling: SamplingPreferences::default(),
-        grammars: Arc::default(),
-        delimiters: Arc::default(),
-    }
+    TextModel { tokenizer, chat: Arc::new(chat), sampling: SamplingPreferences::default(), grammars: Arc::default() }
 }
 
 /// The family's name, its tokenizer and template, and the names of its special tokens.

@@ -9,21 +9,14 @@ use chrono::NaiveDateTime;
 use serde_json::json;
 
 use super::TextModel;
-use crate::text::chat::{Message, ToolCall};
-
-/// The tokens that a chat template writes around a user's message.
-pub(super) struct Delimiters {
-    open: Vec<u32>,
-    close: Vec<u32>,
-    /// The start of a tool result, if the template renders it as a user's message.
-    result: Option<Vec<u32>>,
-}
+use crate::text::chat::{Delimiters, Message, ToolCall};
 
 impl TextModel {
     /// The position of the first user message's text, and the range of the last one's. `None` if `tokens` has no such
     /// message in this model's chat format.
     pub(crate) fn user_messages(&self, tokens: &[u32]) -> Option<(usize, Range<usize>)> {
-        let Delimiters { open, close, result } = self.delimiters.get_or_init(|| self.detect_delimiters()).as_ref()?;
+        let Delimiters { open, close, result } =
+            self.chat.delimiters.get_or_init(|| self.detect_delimiters()).as_ref()?;
         let is_user = |at: &usize| result.as_ref().is_none_or(|result| !tokens[*at..].starts_with(result));
         let mut starts = occurrences(tokens, open).filter(is_user).map(|at| at + open.len());
         let first = starts.next()?;
