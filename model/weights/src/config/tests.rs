@@ -121,6 +121,7 @@ fn family_is_detected_by_architecture_or_model_type() {
     assert_eq!(with(json!({"architectures": null, "model_type": "qwen2_moe"})).unwrap(), named);
     assert_eq!(with(json!({"architectures": [], "model_type": "qwen2_moe"})).unwrap(), named);
     check_refused(json!({"architectures": null, "model_type": "gpt2"}), &["gpt2", "MixtralForCausalLM"]);
+    check_refused(json!({"architectures": null, "model_type": "gpt2"}), &["Qwen3_5MoeForConditionalGeneration"]);
     check_refused(json!({"architectures": null}), &["lacks `architectures`"]);
 }
 

@@ -265,6 +265,9 @@ pub(super) fn unsupported(name: &str) -> String {
     if Family::of_name(name).is_some() {
         return format!("a ModelConfig cannot describe {name}; use ModelSpec::parse");
     }
-    let names: Vec<_> = Family::ALL.iter().map(|family| family.name()).collect();
+    let multimodal = Family::ALL.iter().filter_map(|family| Some(family.definition().dialect.multimodal?[0]));
+    let mut names: Vec<_> = Family::ALL.iter().map(|family| family.name()).chain(multimodal).collect();
+    names.sort_unstable();
+    names.dedup();
     format!("unsupported architecture {name}; coel runs {}", names.join(", "))
 }
