@@ -9,13 +9,30 @@ import subprocess
 import sys
 from pathlib import Path
 
-from compat_build import Compiler, Externs, check_dropped_dependencies, libraries, output, packages, working_libraries
+from compat_build import (
+    Compiler,
+    Externs,
+    check_dropped_dependencies,
+    libraries,
+    output,
+    packages,
+    working_libraries,
+)
 
 # cargo-semver-checks needs them to tell which types are exhaustive.
 PRIVATE_ITEMS = "--document-private-items"
 
-# Replacements in private code that let a release compile with the current dependencies: file, old text, new text.
+# Replacements in private code that let a release compile with the current dependencies, and its tests with the current
+# `internal` modules: file, old text, new text.
 PATCHES = {
+    "2090dfa": [
+        (
+            "tests/sim/models/hosting.rs",
+            f"{before} Surroundings {{",
+            f"{before} Surroundings {{ encoders: <_>::default(),",
+        )
+        for before in (" ", "|")
+    ],
     "4994005": [
         ("gossip/src/swarm.rs", " noise,", ""),
         ("gossip/src/swarm.rs", "noise::", "libp2p_tls::"),
@@ -31,7 +48,11 @@ PATH_LINTS = re.compile(
 
 def extract(commit: str, folder: Path) -> Path:
     """Extracts a release into `folder`, unless a run with the same compiler already has. Returns the source tree."""
-    tree, stamp, version = folder / "src", folder / "rustc-version", output("rustc", "--version")
+    tree, stamp, version = (
+        folder / "src",
+        folder / "rustc-version",
+        output("rustc", "--version"),
+    )
     if not stamp.exists() or stamp.read_text() != version:
         shutil.rmtree(folder, ignore_errors=True)
         tree.mkdir(parents=True)
@@ -49,7 +70,9 @@ def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Pat
     out, members = tree.parent / "baseline", libraries(tree)
     files = [out / f"{package.name}.json" for package in members]
     if not all(file.exists() for file in files):
-        compiler = Compiler(externs | check_dropped_dependencies(tree, externs, checked, out), out)
+        compiler = Compiler(
+            externs | check_dropped_dependencies(tree, externs, checked, out), out
+        )
         for package, file in zip(members, files, strict=True):
             print(f"Building the baseline of {package.name}", file=sys.stderr)
             if not file.exists():
@@ -61,11 +84,18 @@ def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Pat
 
 def semver_breaks(old: Path, new: Path) -> dict[str, str]:
     """The findings of cargo-semver-checks for one library, without their source locations."""
-    command = ["cargo-semver-checks", "semver-checks", "--release-type=minor", "--color=never"]
+    command = [
+        "cargo-semver-checks",
+        "semver-checks",
+        "--release-type=minor",
+        "--color=never",
+    ]
     command += [f"--baseline-rustdoc={old}", f"--current-rustdoc={new}"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     failures = re.findall(
-        r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n?)+)", result.stdout, re.DOTALL | re.MULTILINE
+        r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n?)+)",
+        result.stdout,
+        re.DOTALL | re.MULTILINE,
     )
     if result.returncode != 0 and not failures:
         sys.exit(f"{result.stderr}error: cargo-semver-checks failed on {old.stem}")
@@ -73,7 +103,9 @@ def semver_breaks(old: Path, new: Path) -> dict[str, str]:
     for lint, lines in failures:
         if not PATH_LINTS.fullmatch(lint):
             for line in lines.splitlines():
-                finding = re.sub(r",? (previously )?(in |at )?(file )?\S+\.rs:\d+", "", line.strip())
+                finding = re.sub(
+                    r",? (previously )?(in |at )?(file )?\S+\.rs:\d+", "", line.strip()
+                )
                 found[f"semver {old.stem} {lint}: {finding}"] = ""
     return found
 
@@ -84,7 +116,10 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
     tree = extract(commit, work / commit[:7])
     old = baseline(tree, externs, checked)
     compiler = Compiler(externs, work / "current")
-    new = {package.name: compiler.document_if_changed(package, PRIVATE_ITEMS) for package in libraries(Path.cwd())}
+    new = {
+        package.name: compiler.document_if_changed(package, PRIVATE_ITEMS)
+        for package in libraries(Path.cwd())
+    }
     found: dict[str, str] = {}
     for file in old:
         if file.stem in new:
@@ -93,8 +128,13 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
     for package in packages(tree):
         for test in package.tests:
             errors = compiler.test_errors(package, test, tree)
-            print(f"{test.relative_to(tree)}: {len(errors)} lines do not compile", file=sys.stderr)
-            found |= {f"test {location}": message for location, message in errors.items()}
+            print(
+                f"{test.relative_to(tree)}: {len(errors)} lines do not compile",
+                file=sys.stderr,
+            )
+            found |= {
+                f"test {location}": message for location, message in errors.items()
+            }
     return found
 
 
@@ -102,10 +142,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog=".ci/compat", description=__doc__)
     parser.add_argument("release", help="commit or tag of the release")
     arguments = parser.parse_args()
-    command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{arguments.release}^{{commit}}"]
-    commit = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
+    command = [
+        "git",
+        "rev-parse",
+        "--verify",
+        "--quiet",
+        "--end-of-options",
+        f"{arguments.release}^{{commit}}",
+    ]
+    commit = subprocess.run(
+        command, stdout=subprocess.PIPE, text=True, check=False
+    ).stdout.strip()
     if not commit:
-        parser.error(f"{arguments.release} is not a commit in this repository (a shallow clone may lack it)")
+        parser.error(
+            f"{arguments.release} is not a commit in this repository (a shallow clone may lack it)"
+        )
 
     # Collection takes most of the time of parsing large JSON files, which have no cycles.
     gc.disable()
@@ -119,7 +170,9 @@ def main() -> int:
         print(f"fixed: {line}")
     for line in new:
         print(f"NEW: {line}" + (f" ({found[line]})" if found[line] else ""))
-    print(f"{commit[:7]}: {len(new)} new breaks, {len(found) - len(new)} known, {len(fixed)} fixed ({listed})")
+    print(
+        f"{commit[:7]}: {len(new)} new breaks, {len(found) - len(new)} known, {len(fixed)} fixed ({listed})"
+    )
     return 1 if new else 0
 
 
