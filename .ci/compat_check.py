@@ -9,15 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from compat_build import (
-    Compiler,
-    Externs,
-    check_dropped_dependencies,
-    libraries,
-    output,
-    packages,
-    working_libraries,
-)
+from compat_build import Compiler, Externs, check_dropped_dependencies, libraries, output, packages, working_libraries
 
 # cargo-semver-checks needs them to tell which types are exhaustive.
 PRIVATE_ITEMS = "--document-private-items"
@@ -26,12 +18,8 @@ PRIVATE_ITEMS = "--document-private-items"
 # `internal` modules: file, old text, new text.
 PATCHES = {
     "2090dfa": [
-        (
-            "tests/sim/models/hosting.rs",
-            f"{before} Surroundings {{",
-            f"{before} Surroundings {{ encoders: <_>::default(),",
-        )
-        for before in (" ", "|")
+        ("tests/sim/models/hosting.rs", "  Surroundings {", "  Surroundings { encoders: Default::default(),"),
+        ("tests/sim/models/hosting.rs", "| Surroundings {", "| Surroundings { encoders: Default::default(),"),
     ],
     "4994005": [
         ("gossip/src/swarm.rs", " noise,", ""),
@@ -47,19 +35,16 @@ PATH_LINTS = re.compile(
 
 
 def extract(commit: str, folder: Path) -> Path:
-    """Extracts a release into `folder`, unless a run with the same compiler already has. Returns the source tree."""
-    tree, stamp, version = (
-        folder / "src",
-        folder / "rustc-version",
-        output("rustc", "--version"),
-    )
+    """Extracts a release into `folder`, unless a run with the same compiler and patches has. Returns its tree."""
+    patches = PATCHES.get(commit[:7], [])
+    tree, stamp, version = folder / "src", folder / "stamp", output("rustc", "--version") + repr(patches)
     if not stamp.exists() or stamp.read_text() != version:
         shutil.rmtree(folder, ignore_errors=True)
         tree.mkdir(parents=True)
         output("git", "archive", f"--output={folder / 'src.tar'}", commit)
         output("tar", "-xf", str(folder / "src.tar"), "-C", str(tree))
         (folder / "src.tar").unlink()
-        for name, old, new in PATCHES.get(commit[:7], []):
+        for name, old, new in patches:
             (tree / name).write_text((tree / name).read_text().replace(old, new))
         stamp.write_text(version)
     return tree
@@ -70,9 +55,7 @@ def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Pat
     out, members = tree.parent / "baseline", libraries(tree)
     files = [out / f"{package.name}.json" for package in members]
     if not all(file.exists() for file in files):
-        compiler = Compiler(
-            externs | check_dropped_dependencies(tree, externs, checked, out), out
-        )
+        compiler = Compiler(externs | check_dropped_dependencies(tree, externs, checked, out), out)
         for package, file in zip(members, files, strict=True):
             print(f"Building the baseline of {package.name}", file=sys.stderr)
             if not file.exists():
@@ -84,18 +67,11 @@ def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Pat
 
 def semver_breaks(old: Path, new: Path) -> dict[str, str]:
     """The findings of cargo-semver-checks for one library, without their source locations."""
-    command = [
-        "cargo-semver-checks",
-        "semver-checks",
-        "--release-type=minor",
-        "--color=never",
-    ]
+    command = ["cargo-semver-checks", "semver-checks", "--release-type=minor", "--color=never"]
     command += [f"--baseline-rustdoc={old}", f"--current-rustdoc={new}"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     failures = re.findall(
-        r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n?)+)",
-        result.stdout,
-        re.DOTALL | re.MULTILINE,
+        r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n?)+)", result.stdout, re.DOTALL | re.MULTILINE
     )
     if result.returncode != 0 and not failures:
         sys.exit(f"{result.stderr}error: cargo-semver-checks failed on {old.stem}")
@@ -103,9 +79,7 @@ def semver_breaks(old: Path, new: Path) -> dict[str, str]:
     for lint, lines in failures:
         if not PATH_LINTS.fullmatch(lint):
             for line in lines.splitlines():
-                finding = re.sub(
-                    r",? (previously )?(in |at )?(file )?\S+\.rs:\d+", "", line.strip()
-                )
+                finding = re.sub(r",? (previously )?(in |at )?(file )?\S+\.rs:\d+", "", line.strip())
                 found[f"semver {old.stem} {lint}: {finding}"] = ""
     return found
 
@@ -116,10 +90,7 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
     tree = extract(commit, work / commit[:7])
     old = baseline(tree, externs, checked)
     compiler = Compiler(externs, work / "current")
-    new = {
-        package.name: compiler.document_if_changed(package, PRIVATE_ITEMS)
-        for package in libraries(Path.cwd())
-    }
+    new = {package.name: compiler.document_if_changed(package, PRIVATE_ITEMS) for package in libraries(Path.cwd())}
     found: dict[str, str] = {}
     for file in old:
         if file.stem in new:
@@ -128,13 +99,8 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
     for package in packages(tree):
         for test in package.tests:
             errors = compiler.test_errors(package, test, tree)
-            print(
-                f"{test.relative_to(tree)}: {len(errors)} lines do not compile",
-                file=sys.stderr,
-            )
-            found |= {
-                f"test {location}": message for location, message in errors.items()
-            }
+            print(f"{test.relative_to(tree)}: {len(errors)} lines do not compile", file=sys.stderr)
+            found |= {f"test {location}": message for location, message in errors.items()}
     return found
 
 
@@ -142,21 +108,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog=".ci/compat", description=__doc__)
     parser.add_argument("release", help="commit or tag of the release")
     arguments = parser.parse_args()
-    command = [
-        "git",
-        "rev-parse",
-        "--verify",
-        "--quiet",
-        "--end-of-options",
-        f"{arguments.release}^{{commit}}",
-    ]
-    commit = subprocess.run(
-        command, stdout=subprocess.PIPE, text=True, check=False
-    ).stdout.strip()
+    command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{arguments.release}^{{commit}}"]
+    commit = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
     if not commit:
-        parser.error(
-            f"{arguments.release} is not a commit in this repository (a shallow clone may lack it)"
-        )
+        parser.error(f"{arguments.release} is not a commit in this repository (a shallow clone may lack it)")
 
     # Collection takes most of the time of parsing large JSON files, which have no cycles.
     gc.disable()
@@ -170,9 +125,7 @@ def main() -> int:
         print(f"fixed: {line}")
     for line in new:
         print(f"NEW: {line}" + (f" ({found[line]})" if found[line] else ""))
-    print(
-        f"{commit[:7]}: {len(new)} new breaks, {len(found) - len(new)} known, {len(fixed)} fixed ({listed})"
-    )
+    print(f"{commit[:7]}: {len(new)} new breaks, {len(found) - len(new)} known, {len(fixed)} fixed ({listed})")
     return 1 if new else 0
 
 
