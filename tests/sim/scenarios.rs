@@ -434,6 +434,7 @@ fn an_idle_leader_with_a_full_disk_is_replaced() {
         world.sleep(100).await;
         world.fill(full, true);
         world.sleep(20_000).await;
+        assert!(world.log_of(full).unwrap().full_disk().is_some(), "no background write found the disk full");
         if !world.can_write((full + 1) % 3, Duration::from_secs(15)).await {
             world.checker.violated(format!("the full disk of {full} blocks the mesh; {}", world.describe()));
         }
