@@ -336,7 +336,6 @@ fn planted_bugs_in_the_handling_of_weights_are_caught() {
         (Bug::SkipsThePublishedHash, 1, "without a valid copy"),
         (Bug::IgnoresAMovedFile, 38, "without a valid copy"),
         (Bug::HidesAFullDisk, 28, "beside a full disk"),
-        (Bug::WaitsForAReplacedVersion, 200, "sleeping through an update"),
         (Bug::KeepsAbandonedPulls, 1, "cannot be freed"),
         (Bug::HidesPartialFiles, 4, "unused bytes"),
     ];

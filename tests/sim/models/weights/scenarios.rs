@@ -72,6 +72,24 @@ fn a_model_moves_off_an_importer_that_cannot_store_its_slices() {
 }
 
 #[test]
+fn a_request_on_a_node_that_slept_through_an_update_moves_to_the_new_version() {
+    guard(&[(Bug::WaitsForAReplacedVersion, "sleeping through an update")], async |run| {
+        let [importer, sleeper] = run.form_of([600, 600], &[SPARSE]).await?;
+        let old = run.import_on(&importer, Kind::Sparse).await?;
+        // The request has to wait only if the old version is not loaded.
+        importer.operate(vec![Update::Wish { model: old, wish: Wish::Unload }]);
+        run.sleep(10_000).await?;
+        run.put_to_sleep(1);
+        run.edit(SPARSE, Edit::Overwrite);
+        importer.add(Import::of(Kind::Sparse));
+        run.sleep(60_000).await?;
+        assert!(importer.whole().successor(old).is_some());
+        run.world.heal();
+        run.serves(&sleeper, old, REST_S, "after sleeping through an update").await
+    });
+}
+
+#[test]
 fn an_abandoned_pull_of_once_promised_blobs_can_be_freed() {
     guard(&[(Bug::KeepsStalePromises, "cannot be freed")], async |run| {
         let [node] = run.form_of([600], &[Home { source: Source::Hub, machine: 0 }]).await?;
