@@ -21,6 +21,8 @@ use crate::node::{Ended, PROPOSE_DEADLINE};
 /// The interval at which a waiting request checks whether its model can be loaded at all.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
+/// How long `coel leave` waits for an import that started during its last handover.
+const LATE_IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
     /// Whether this node or live peers run every layer and every expert.
@@ -205,14 +207,21 @@ impl Driver {
             (self.now() - began < HANDOVER_DEADLINE).then_some(())?;
             self.sleep(TICK).await;
         }
-        while self.guards().is_importing() && !self.scene.has(Bug::LeavesDuringAPull) {
+        let is_importing = || self.guards().is_importing() && !self.scene.has(Bug::LeavesDuringAPull);
+        while is_importing() {
             self.sleep(TICK).await;
         }
         strands_nobody()?;
         loop {
             let before = self.whole();
             self.hand_over_last_copies(&mut checks).await?;
-            if self.whole().models.keys().eq(before.models.keys()) {
+            if is_importing() {
+                let since = self.now();
+                while is_importing() {
+                    (self.now() - since < LATE_IMPORT_TIMEOUT).then_some(())?;
+                    self.sleep(TICK).await;
+                }
+            } else if self.whole().models.keys().eq(before.models.keys()) {
                 break;
             }
         }

@@ -314,6 +314,11 @@ fn a_helper_that_leaves_during_a_pull_hands_over_its_share() {
     assert_caught(history, Bug::LeavesDuringAPull, 5472, "left with the last copy");
 }
 
+#[test]
+fn a_pull_that_starts_during_a_departure_is_handed_over() {
+    assert_caught(history, Bug::LeavesDuringAPull, 4682, "left with the last copy");
+}
+
 /// A replica's download finishes while an eviction waits for a sleeping importer, whose files are then overwritten.
 #[test]
 fn a_slow_eviction_keeps_a_download_that_became_the_last_copy() {
