@@ -162,7 +162,10 @@ impl Driver {
             this.scene.truth().imports.push((model, Arc::downgrade(&running)));
             let outcome = this.log.update(catalog::registration(model), PROPOSE_DEADLINE).await;
             this.note(format_args!("registration of {}: {outcome:?}", catalog::name(model)));
-            if outcome == Ok(Ok(())) && this.scene.truth().latest.models.contains_key(&model) && !this.node.departs() {
+            // This task may wake before `Driver::observe` has recorded the registration in `latest`.
+            let (own, latest) = (this.whole(), this.scene.truth().latest.clone());
+            let newest = if own.applied.index > latest.applied.index { own } else { latest };
+            if outcome == Ok(Ok(())) && newest.models.contains_key(&model) && !this.node.departs() {
                 this.scene.truth().machines[this.machine()].disk.import(model);
                 this.guards().marked.push(model);
                 this.take_inventory(model);
