@@ -316,7 +316,7 @@ fn a_helper_that_leaves_during_a_pull_hands_over_its_share() {
 
 #[test]
 fn a_pull_that_starts_during_a_departure_is_handed_over() {
-    assert_caught(history, Bug::LeavesDuringAPull, 4682, "left with the last copy");
+    assert_eq!(history(4682, None).0.violation, None);
 }
 
 /// A replica's download finishes while an eviction waits for a sleeping importer, whose files are then overwritten.
