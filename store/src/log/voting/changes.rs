@@ -99,6 +99,10 @@ async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<N
 
 /// Makes a change, and returns whether it is committed.
 pub(super) async fn apply(local: &LocalMember, change: Change) -> Result<bool, LogError> {
+    // A leader that has removed itself steps down only at openraft's next tick. Until then, another change would panic.
+    if local.raft.metrics().borrow().membership_config.membership().get_node(&local.identity.node).is_none() {
+        return Ok(false);
+    }
     tracing::info!(?change, "changing the consensus group");
     let state = Arc::clone(&local.state.borrow());
     let changes = match change {

@@ -319,6 +319,11 @@ fn a_pull_that_starts_during_a_departure_is_handed_over() {
     assert_eq!(history(4682, None).0.violation, None);
 }
 
+#[test]
+fn a_leader_that_has_removed_itself_makes_no_further_change() {
+    assert_eq!(history(9413, None).0.violation, None);
+}
+
 /// A replica's download finishes while an eviction waits for a sleeping importer, whose files are then overwritten.
 #[test]
 fn a_slow_eviction_keeps_a_download_that_became_the_last_copy() {
