@@ -191,7 +191,7 @@ async fn a_gguf_model_without_the_log_warns_that_it_may_have_had_a_tower() {
     assert!(coel(&mesh, 0, "weights export rescued").await.printed().contains(warning));
 
     mesh.node(0).start(&Start::New).await.unwrap();
-    coel(&mesh, 0, "model restore").await.printed();
+    id(coel(&mesh, 0, "model restore").await, warning);
     mesh.node(0).stop().await;
     assert!(fs::read_to_string(mesh.nodes()[0].log()).unwrap().contains(warning));
 }

@@ -27,7 +27,7 @@ use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::PartStore;
 use crate::deployment::{Deployment, Deployments};
 use crate::import::pull::pull_until;
-use crate::import::restore::restore;
+use crate::import::restore::restore_with_notes;
 use crate::import::{Importer, import_until};
 use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
@@ -180,7 +180,15 @@ pub(crate) async fn converse_with(
             })
             .await
         }
-        Request::Restore { name } => restore(&node.importer, name).await.and_then(|model| json(&model)),
+        Request::Restore { name } => {
+            // Unlike an import, it continues if the client disconnects, so that `gc` keeps every model's weights.
+            let mut notes = Vec::new();
+            let restored = restore_with_notes(&node.importer, name, &mut notes).await;
+            for what in notes {
+                conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+            }
+            restored.and_then(|model| json(&model))
+        }
         Request::Plan { trace, answers } => {
             let split = conversation.split;
             async { plan(&scoped()?, trace, answers, split).await }.await

@@ -18,6 +18,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, models_on_disk};
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
+use crate::catalog::work::NOTE;
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
 use coel_api::service::ModelInfo;
@@ -32,9 +33,18 @@ const ID_DIGITS: usize = 8;
 /// # Errors
 /// There is no model to restore, or the mesh refuses the first one. Later failures are only logged.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
-    let (first, further) = restore_next(importer, name).await?;
+    restore_with_notes(importer, name, &mut Vec::new()).await
+}
+
+/// [`restore`], which also appends the messages for the command to print to `notes`.
+pub(crate) async fn restore_with_notes(
+    importer: &Importer,
+    name: Option<String>,
+    notes: &mut Vec<String>,
+) -> Result<ModelInfo, String> {
+    let (first, further) = restore_next(importer, name, notes).await?;
     for _ in 0..further {
-        if let Err(why) = restore_next(importer, None).await {
+        if let Err(why) = restore_next(importer, None, notes).await {
             warn!("cannot restore another model on this disk: {why}");
             break;
         }
@@ -43,7 +53,11 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
 }
 
 /// Registers one model, and also returns the number that remain.
-async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(ModelInfo, usize), String> {
+async fn restore_next(
+    importer: &Importer,
+    name: Option<String>,
+    notes: &mut Vec<String>,
+) -> Result<(ModelInfo, usize), String> {
     let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
     let mut found = run_blocking(move || find(&blobs)).await;
     let (is_first, node) = (log.models.is_empty(), importer.view.node());
@@ -90,7 +104,7 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
             Some(encoder.ok_or("an embedding model on this disk cannot be restored; import it again")?.into());
     } else {
         details.tower = encoder.map(Arc::new);
-        prepare_chat_model(importer, id, &model, &mut details).await?;
+        prepare_chat_model(importer, id, &model, &mut details, notes).await?;
     }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
@@ -105,10 +119,12 @@ async fn prepare_chat_model(
     id: ModelId,
     model: &Model,
     details: &mut ModelDetails,
+    notes: &mut Vec<String>,
 ) -> Result<(), String> {
     let meta = importer.registry.obtain_with(id, model, details, &[]).await.map_err(|error| error.to_string())?;
     if details.tower.is_none() && meta.sizes.spec().is_gguf() {
         warn!(model = model.name, "{UNKNOWN_GGUF_TOWER}");
+        notes.push(format!("{NOTE}'{}': {UNKNOWN_GGUF_TOWER}.", model.name));
     }
     let (blobs, seen) = (importer.blobs.clone(), meta.clone());
     if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {
