@@ -12,7 +12,7 @@ use crate::log::raft::types::RaftNode;
 use crate::runtime;
 use coel_os::sync::lock;
 use openraft::ChangeMembers;
-use openraft::error::RaftError;
+use openraft::error::{ClientWriteError, RaftError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -115,8 +115,14 @@ pub(super) async fn apply(local: &LocalMember, change: Change) -> Result<bool, L
         Change::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
         Change::Remove(nodes) => ChangeMembers::RemoveNodes(nodes),
     };
-    match runtime::timeout(CHANGE_TIMEOUT, local.raft.change_membership(changes, true)).await {
-        Ok(Ok(_)) => return Ok(true),
+    let changed = async {
+        let entry = local.raft.change_membership(changes, true).await?.log_id;
+        // The next change is based on the metrics, which may lag behind the reply.
+        let _ = local.raft.metrics().wait_for(|seen| *seen.membership_config.log_id() >= Some(entry)).await;
+        Ok::<_, RaftError<NodeId, ClientWriteError<NodeId, RaftNode>>>(())
+    };
+    match runtime::timeout(CHANGE_TIMEOUT, changed).await {
+        Ok(Ok(())) => return Ok(true),
         Ok(Err(RaftError::Fatal(error))) => return Err(LogError::Fatal(error.to_string())),
         // Another change is under way, or this node no longer leads.
         Ok(Err(RaftError::APIError(error))) => tracing::debug!(%error, "the consensus group was not changed"),

@@ -69,6 +69,7 @@ pub(crate) enum Change {
 /// The leader's view of the Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
+    pub leader: Option<NodeId>,
     /// All nodes that the log is replicated to.
     pub nodes: BTreeSet<NodeId>,
     /// The voters, from both halves of a joint configuration.
@@ -86,6 +87,7 @@ impl Group {
         let replication = metrics.replication.iter().flatten();
         let close = replication.filter(|(_, matched)| matched.index().is_some_and(|m| m + LAG_MAX >= last));
         Self {
+            leader: metrics.current_leader,
             nodes: membership.nodes().map(|(node, _)| *node).collect(),
             voters: membership.voter_ids().collect(),
             joint: membership.get_joint_config().len() > 1,
@@ -120,8 +122,9 @@ impl Group {
         if has_quorum && (self.joint || target != self.voters) {
             return Some(Change::SetVoters(target));
         }
-        let gone: BTreeSet<NodeId> =
-            self.nodes.iter().filter(|node| !members.contains(node) && !self.voters.contains(node)).copied().collect();
+        let mut gone = &(&self.nodes - members) - &self.voters;
+        // In a joint configuration, openraft appends each change twice, which a leader cannot do once it is removed.
+        gone.retain(|node| !self.joint || Some(*node) != self.leader);
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
 }
@@ -220,7 +223,7 @@ mod tests {
     }
 
     fn group(nodes: &[u64], voters: &[u64], caught_up: &[u64]) -> Group {
-        Group { nodes: set(nodes), voters: set(voters), joint: false, caught_up: set(caught_up) }
+        Group { nodes: set(nodes), voters: set(voters), caught_up: set(caught_up), ..Group::default() }
     }
 
     #[test]
@@ -281,6 +284,16 @@ mod tests {
         let joint = Group { joint: true, ..group(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]) };
         let everyone = without(&[1, 2, 3], &[]);
         assert_eq!(joint.next(&set(&[1, 2, 3]), &everyone), Some(Change::SetVoters(set(&[1, 2, 3]))));
+    }
+
+    #[test]
+    fn the_leader_is_not_removed_in_a_joint_configuration() {
+        let next = |joint| {
+            let group = Group { leader: Some(NodeId(1)), joint, ..group(&[1, 2, 3, 4], &[2, 3], &[]) };
+            group.next(&set(&[2, 3]), &Presence::default())
+        };
+        assert_eq!(next(true), Some(Change::Remove(set(&[4]))));
+        assert_eq!(next(false), Some(Change::Remove(set(&[1, 4]))));
     }
 
     fn turnout(voters: &[u64], staying: &[u64], stopping: &[u64]) -> Turnout {
@@ -345,7 +358,7 @@ mod tests {
             presence in any_presence(),
         ) {
             let nodes = members.union(&voting).copied().collect();
-            let group = Group { nodes, voters: voting.clone(), joint, caught_up };
+            let group = Group { leader: None, nodes, voters: voting.clone(), joint, caught_up };
             if let Some(Change::SetVoters(target)) = group.next(&members, &presence) {
                 let there = target.intersection(&presence.up).count();
                 prop_assert!(there >= majority(target.len()), "{target:?} of {presence:?}");
