@@ -46,6 +46,7 @@ pub(crate) async fn restore_with_notes(
     for _ in 0..further {
         if let Err(why) = restore_next(importer, None, notes).await {
             warn!("cannot restore another model on this disk: {why}");
+            notes.push(format!("{NOTE}cannot restore another model on this disk: {why}"));
             break;
         }
     }
@@ -136,6 +137,7 @@ async fn prepare_chat_model(
     // from deletion.
     if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
         warn!("{why}");
+        notes.push(format!("{NOTE}{why}"));
     }
     Ok(())
 }
