@@ -230,6 +230,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
     let json: serde_json::Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
     assert!(json.get("context_tokens").is_none() && json["deployment"]["context_tokens"] == 2048, "{json}");
+    assert_eq!(json["deployment"]["context_limit"], 2048);
     assert!(coel_at(data, ["ps"]).await.printed().contains("fixture"));
     coel_at(data, ["stop", "fixture"]).await.printed();
     assert_eq!(coel_at(data, ["ps", "--json"]).await.printed(), "[]");

@@ -9,8 +9,6 @@ use std::path::PathBuf;
 use coel_api::service::ModelInfo;
 use serde_json::{Value, json};
 
-use crate::monitor::status::DeploymentStatus;
-
 /// Request timeout. The agents default to 5 or 10 minutes, and the first prefill on a CPU may take longer.
 const TIMEOUT_MS: u64 = 3_600_000;
 /// The cap on an agent's maximum reply length. Claude Code and opencode subtract that length from the usable context,
@@ -90,11 +88,6 @@ pub(super) fn reachable(listens: SocketAddr) -> SocketAddr {
         SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
         SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
     }
-}
-
-/// The longest context that the model supports. A status shows it only if the mesh provides all of it.
-pub(super) fn context_limit(deployment: &DeploymentStatus) -> Option<u64> {
-    deployment.context_tokens.filter(|_| deployment.context_advice.is_none()).map(|tokens| tokens as u64)
 }
 
 impl Target {

@@ -35,6 +35,8 @@ pub struct DeploymentStatus {
     pub context_tokens: Option<usize>,
     /// Advice on raising `context_tokens`; `None` if that is already the model's maximum.
     pub context_advice: Option<String>,
+    /// The longest context that the model supports, in tokens.
+    pub context_limit: Option<usize>,
     /// The next layout, which nodes are downloading while the current one serves.
     pub pending: Option<PendingStatus>,
     /// The nodes on other machines that slow this node's requests, because other programs keep their CPUs busy.
@@ -157,7 +159,7 @@ impl DeploymentStatus {
         let layers = view.model_meta(model).map_or(0, |meta| meta.config.num_hidden_layers);
         let status = facts.status(stages::route(view, loaded, model).ok().as_ref());
         let busy_nodes = view.busy_nodes(&Vec::from_iter(status.route.iter().map(|hop| hop.node)));
-        Self { split, layers, context_tokens, context_advice, busy_nodes, ..status }
+        Self { split, layers, context_tokens, context_advice, context_limit: limit, busy_nodes, ..status }
     }
 
     /// The stages of one node.

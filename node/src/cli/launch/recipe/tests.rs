@@ -182,19 +182,16 @@ fn a_short_context_gets_a_warning() {
 
 #[test]
 fn a_model_at_its_own_limit_is_not_asked_for_more_context() {
-    let warning = |context_tokens: Option<usize>, context_advice: Option<String>| {
-        let status = DeploymentStatus { context_tokens, context_advice, ..DeploymentStatus::default() };
-        Agent::Claude.context_warning(&Target { context_limit: context_limit(&status), ..target(32_768) }).unwrap()
-    };
+    let warning = |context_limit| Agent::Claude.context_warning(&Target { context_limit, ..target(32_768) }).unwrap();
     assert_eq!(
-        warning(Some(32_768), None),
+        warning(Some(32_768)),
         "Warning: claude needs a context of at least 49152 tokens, and org/Coder has 32768. Use a model with a longer \
          context."
     );
     let command = "`coel model context 48k";
-    assert!(warning(Some(32_768), Some("Add a node.".into())).contains(command), "the model supports more");
-    assert!(warning(Some(49_152), None).contains(command), "the limit is enough");
-    assert!(warning(None, None).contains(command), "the limit is unknown");
+    assert!(!warning(Some(40_960)).contains(command), "the model supports more, but not enough");
+    assert!(warning(Some(49_152)).contains(command), "the limit is enough");
+    assert!(warning(None).contains(command), "the limit is unknown");
 }
 
 #[test]
