@@ -3,13 +3,9 @@
 
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/coel-ci/target}"
 export CARGO_TERM_COLOR=never
-# A cold build gains nothing from the incremental cache, which takes time and 10 GB to write.
-export CARGO_PROFILE_RELEASE_INCREMENTAL="${CARGO_PROFILE_RELEASE_INCREMENTAL:-false}"
 # Lint while compiling, except in a target folder that somebody works in: Cargo would not share its crates with the wrapper's.
-if [ "$CARGO_PROFILE_RELEASE_INCREMENTAL" = false ]; then
+if [ "${CARGO_PROFILE_RELEASE_INCREMENTAL:-false}" = false ]; then
     export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/compile-and-lint
-    # Fewer units duplicate less inlined code. More of them pay off only in incremental builds or on many cores.
-    export CARGO_PROFILE_RELEASE_CODEGEN_UNITS="${CARGO_PROFILE_RELEASE_CODEGEN_UNITS:-4}"
 else
     unset RUSTC_WORKSPACE_WRAPPER
 fi

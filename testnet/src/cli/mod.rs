@@ -352,6 +352,9 @@ async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
 
 /// Runs the subcommand, or the main job up to its printed report.
 async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
+    if cfg!(debug_assertions) && matches!(args.command, Some(Command::Bench(_) | Command::Run(_))) {
+        note(format_args!("note: this build is only partly optimized; measure speed with `cargo run --release`"));
+    }
     let plain = mesh.launcher().clone().with_speculation(false);
     match &args.command {
         Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
