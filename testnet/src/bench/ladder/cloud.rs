@@ -10,8 +10,9 @@ use super::files::Files;
 /// The Hub's strictest rate limit for model downloads: anonymous API calls per five minutes. Its limit for `resolve`
 /// URLs is 3,000.
 const HUB_REQUESTS_MAX: usize = 500;
-/// Maximum ratio of downloaded to used bytes. Headers, samples and spot checks add about 1 %.
-const OVERHEAD_MAX: f64 = 1.05;
+/// Maximum ratio of downloaded to used bytes. Headers, samples and spot checks add about 1 %. The rest is for experts
+/// that rise before the calibration, and that the calibrated plan lowers again.
+const OVERHEAD_MAX: f64 = 1.25;
 
 /// Fails if a request failed, weights were downloaded twice or the Hub's rate limit was exceeded. `hub_requests`
 /// excludes requests to the CDN.
@@ -81,8 +82,8 @@ mod tests {
 
     #[test]
     fn constant_precision_or_unused_downloads_fail_the_run() {
-        judge_rungs([3.0, 4.0, 5.0, 4.0], 1.02).unwrap();
-        assert!(judge_rungs([3.0, 4.0, 5.0, 4.0], 1.06).is_err());
+        judge_rungs([3.0, 4.0, 5.0, 4.0], 1.25).unwrap();
+        assert!(judge_rungs([3.0, 4.0, 5.0, 4.0], 1.26).is_err());
         for bits in [[3.0, 3.0, 5.0, 3.0], [3.0, 4.0, 4.0, 3.0], [3.0, 4.0, 5.0, 5.0]] {
             assert!(judge_rungs(bits, 1.0).is_err(), "{bits:?}");
         }
