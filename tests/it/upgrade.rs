@@ -28,7 +28,8 @@ async fn unpack(release: &str, spec: fn(&str) -> NodeSpec) -> (Mesh, Value) {
     std::fs::create_dir(&unpacked).unwrap();
     let mut tar = Command::new("tar");
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{release}.tar.gz"));
-    tar.arg("--no-same-owner").arg("-xzf").arg(archive).arg("-C").arg(&unpacked);
+    // With `-m`, files get the present time. Cached prompts would otherwise have expired.
+    tar.arg("--no-same-owner").arg("-xmzf").arg(archive).arg("-C").arg(&unpacked);
     run(tar).await.printed();
     for name in ["b", "c"] {
         std::fs::rename(unpacked.join(name), mesh.add(spec(name)).unwrap().data()).unwrap();
@@ -38,11 +39,15 @@ async fn unpack(release: &str, spec: fn(&str) -> NodeSpec) -> (Mesh, Value) {
     (mesh, serde_json::from_slice(&std::fs::read(unpacked.join("expected.json")).unwrap()).unwrap())
 }
 
+async fn request(mesh: &Mesh, index: usize, route: &str, body: &Value) -> Value {
+    let (code, reply) = post(&format!("{}/v1/{route}", mesh.nodes()[index].api().unwrap()), body.to_string()).await;
+    assert_eq!(code, 200, "{reply}");
+    reply
+}
+
 async fn complete(mesh: &Mesh, index: usize, model: &str, expected: &Value) -> Value {
     let body = json!({"model": model, "prompt": expected["prompt"], "max_tokens": 12, "temperature": 0});
-    let (code, reply) = post(&format!("{}/v1/completions", mesh.nodes()[index].api().unwrap()), body.to_string()).await;
-    assert_eq!(code, 200, "{reply}");
-    reply["choices"][0]["text"].clone()
+    request(mesh, index, "completions", &body).await["choices"][0]["text"].take()
 }
 
 fn serves(status: &Status) -> bool {
@@ -129,6 +134,12 @@ async fn folders_of_2090dfa_open_without_loss() {
     opens_without_loss("2090dfa").await;
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn folders_of_ad11968_open_without_loss() {
+    opens_without_loss("ad11968").await;
+}
+
 async fn shown(data: &Path, command: &str) -> Value {
     serde_json::from_str(coel_at(data, command.split(' ').chain(["--json"])).await.printed()).unwrap()
 }
@@ -200,6 +211,12 @@ async fn stages_models_and_training_of_2090dfa_open_without_loss() {
     stages_models_and_training_open_without_loss("2090dfa").await;
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn stages_models_and_training_of_ad11968_open_without_loss() {
+    stages_models_and_training_open_without_loss("ad11968").await;
+}
+
 async fn unregistered(data: &Path) -> Vec<Value> {
     let models = shown(data, "model ls").await;
     let listed = models.as_array().unwrap().iter();
@@ -211,10 +228,9 @@ fn serves_at(status: &Status, rung: Precision) -> bool {
     serves(status) && status.placement.values().flatten().all(|replica| replica.serves == Some(rung))
 }
 
-#[tokio::test]
-async fn ladders_disk_replicas_updates_and_local_imports_of_2090dfa_open_without_loss() {
+async fn ladders_disk_replicas_updates_and_local_imports_open_without_loss(release: &str) {
     let _turn = turn().await;
-    let (mut mesh, expected) = unpack("2090dfa-replicas", spec).await;
+    let (mut mesh, expected) = unpack(&format!("{release}-replicas"), spec).await;
     let [b, c] = [0, 1].map(|index| mesh.nodes()[index].data());
 
     // Without the voter, node c serves only from its own disk: its replica of the updated model, and the model that it
@@ -251,6 +267,69 @@ async fn ladders_disk_replicas_updates_and_local_imports_of_2090dfa_open_without
     coel_at(&b, ["model", "precision", "Q4_0"]).await.printed();
     until(&mut mesh, 2, "the lowest rung serves", |status| serves_at(status, Precision::Q4)).await;
     assert_eq!(complete(&mesh, 2, "ladder", &expected).await, expected["lowest_rung_text"]);
+}
+
+#[tokio::test]
+async fn ladders_disk_replicas_updates_and_local_imports_of_2090dfa_open_without_loss() {
+    ladders_disk_replicas_updates_and_local_imports_open_without_loss("2090dfa").await;
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn ladders_disk_replicas_updates_and_local_imports_of_ad11968_open_without_loss() {
+    ladders_disk_replicas_updates_and_local_imports_open_without_loss("ad11968").await;
+}
+
+/// Repeats a recorded chat, checks its text, and returns the number of cached tokens.
+async fn repeat_chat(mesh: &Mesh, index: usize, chat: &Value) -> u64 {
+    let reply = request(mesh, index, "chat/completions", &chat["request"]).await;
+    assert_eq!(reply["choices"][0]["message"]["content"], chat["text"]);
+    reply["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+}
+
+#[tokio::test]
+async fn encoders_and_cached_prompts_of_ad11968_open_without_loss() {
+    let _turn = turn().await;
+    let roomy = |name: &str| NodeSpec { memory_bytes: 256 << 20, kv_tokens: 1024, ..spec(name) };
+    let (mut mesh, expected) = unpack("ad11968-encoders", roomy).await;
+    let chats = expected["chats"].as_array().unwrap();
+    // Until a node has loaded the model, it hands requests to its peer, which has another cache.
+    let is_loaded = |status: &Status| {
+        status.readiness.ready && status.leader.is_some() && status.own.ledger.is_some_and(|it| it.trunk_bytes > 0)
+    };
+    for index in 0..2 {
+        mesh.node(index).start(&Start::Again).await.unwrap();
+    }
+    for index in 0..2 {
+        assert_same_mesh(&until(&mut mesh, index, "the old mesh serves", is_loaded).await, &expected);
+    }
+
+    // All instruction sets compute the same bits and share their cache keys, so these hit on any CPU.
+    for chat in chats {
+        let cached_tokens = repeat_chat(&mesh, 0, chat).await;
+        assert!(cached_tokens > 0);
+        assert_eq!(cached_tokens, chat["cached_tokens"]);
+    }
+    // Without the cache, the image has to pass through the tower.
+    coel_at(&mesh.nodes()[0].data(), ["cache", "clear"]).await.printed();
+    for chat in chats {
+        assert_eq!(repeat_chat(&mesh, 1, chat).await, 0);
+    }
+
+    for index in 0..2 {
+        assert_same_models(&mesh, index, &expected).await;
+        let reply = request(&mesh, index, "embeddings", &expected["embedding"]["request"]).await;
+        assert_eq!(reply["data"][0]["embedding"], expected["embedding"]["vector"]);
+        let data = mesh.nodes()[index].data();
+        coel_at(&data, ["weights", "verify"]).await.printed();
+        for model in ["seeing", "vectors"] {
+            let rows = shown(&data, &format!("weights ls --model {model}")).await["slices"].take();
+            let is_encoder_here = |row: &Value| row["part"] == "encoder" && row["here"] == true;
+            assert!(rows.as_array().unwrap().iter().any(is_encoder_here), "{rows}");
+        }
+        assert_eq!(shown(&data, "status").await["own"]["bytes_fetched"], 0);
+    }
+    assert_same_digest(&mut mesh).await;
 }
 
 fn contents(folder: &Path) -> BTreeMap<PathBuf, blake3::Hash> {

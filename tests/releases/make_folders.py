@@ -1,16 +1,18 @@
 #!/usr/bin/env python3
 """Writes archives beside this script, each with two data folders made by a release's binary, for tests/it/upgrade.rs.
 
-Usage: make_folders.py RELEASE BINARY [--only single|models|replicas]
+Usage: make_folders.py RELEASE BINARY [--only single|models|replicas|encoders]
 
 RELEASE.tar.gz has one model on the default settings. RELEASE-models.tar.gz needs 8d6fda7 or later, and has a model in
 two stages with an adapter, a GGUF model, an interrupted training run and a predictor. RELEASE-replicas.tar.gz needs
 2090dfa or later, and has a ladder, an updated model that is only on the disks, and a model that was added in local mode.
+RELEASE-encoders.tar.gz needs ad11968 or later, and has a vision tower, an embedding model and cached prompts.
 
 Build BINARY in a checkout of RELEASE with `cargo build --release -p coel-node`.
 """
 
 import argparse
+import base64
 import json
 import shutil
 import signal
@@ -201,13 +203,69 @@ def replicas(folder: Path, binary: Path) -> Json:
             node.stop()
 
 
+def chats() -> list[Json]:
+    """Two requests of several KV pages without a common page. The second begins with an image."""
+    png = base64.b64encode((ROOT / "model/tests/vision/first.png").read_bytes()).decode()
+    image = {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{png}"}}
+    text = {"type": "text", "text": "0123456789" * 28}
+    options = {"model": "seeing", "max_tokens": 8, "temperature": 0, "ignore_eos": True}
+    return [options | {"messages": [{"role": "user", "content": content}]} for content in ([text], [image, text])]
+
+
+def has_encoder(node: Node, model: str) -> bool:
+    rows = json.loads(node.run("weights", "ls", "--model", model, "--json"))["slices"]
+    return any(row["part"] == "encoder" and row["here"] for row in rows)
+
+
+def runs_alone(status: Json) -> bool:
+    """Whether the node computes its own requests, and so uses its own cache."""
+    ledger = status["own"]["ledger"]
+    return bool(status["readiness"]["ready"] and ledger and ledger["trunk_bytes"])
+
+
+def encoders(folder: Path, binary: Path) -> Json:
+    b, c = nodes = [Node(folder, name, binary, "256MiB", 1024) for name in "bc"]
+    sources = {"seeing": "model/tests/vision/idefics3", "vectors": "model/encoder/tests/text/bert"}
+    try:
+        b.start("up", "--new")
+        b.until("a leader", lambda status: status["leader"])
+        c.start("join", b.run("invite").splitlines()[0])
+        c.until("a leader", lambda status: status["leader"])
+        for name, source in sources.items():
+            copy = shutil.copytree(ROOT / source, folder / name)
+            b.run("model", "pull", copy.as_uri(), "--name", name, "--wait")
+            shutil.rmtree(copy)
+            # The tower is then in the snapshot, and the embedding model in an entry after it.
+            pass_snapshot(b)
+        c.until("copies of the encoders", lambda status: is_idle(status) and all(has_encoder(c, it) for it in sources))
+        b.until("a loaded model", runs_alone)
+        # This leaves the number of a clear, which must not be taken for a new one.
+        b.run("cache", "clear")
+        cached = []
+        for request in chats():
+            message = b.post("chat/completions", request)["choices"][0]["message"]
+            usage = b.post("chat/completions", request)["usage"]
+            tokens = usage["prompt_tokens_details"]["cached_tokens"]
+            cached.append({"request": request, "text": message["content"], "cached_tokens": tokens})
+        embed = {"model": "vectors", "input": "Shelf 3 holds 9 books."}
+        return identity(b.status()) | {
+            "texts": {"seeing": b.complete("seeing")},
+            "settings": {"model ls": setting(b, "model ls", [*SETTINGS["model ls"], "kind"])},
+            "chats": cached,
+            "embedding": {"request": embed, "vector": b.post("embeddings", embed)["data"][0]["embedding"]},
+        }
+    finally:
+        for node in nodes:
+            node.stop()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("release")
     parser.add_argument("binary", type=Path)
-    parser.add_argument("--only", choices=["single", "models", "replicas"])
+    parser.add_argument("--only", choices=["single", "models", "replicas", "encoders"])
     args = parser.parse_args()
-    for make, suffix in [(single, ""), (models, "-models"), (replicas, "-replicas")]:
+    for make, suffix in [(single, ""), (models, "-models"), (replicas, "-replicas"), (encoders, "-encoders")]:
         if args.only not in (None, make.__name__):
             continue
         archive = Path(__file__).with_name(f"{args.release}{suffix}.tar.gz")

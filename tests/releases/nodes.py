@@ -84,12 +84,15 @@ class Node:
             time.sleep(0.2)
         raise RuntimeError(f"{self.name} never reached: {what}\n{last}\n{self.log.read_text()[-3000:]}")
 
-    def complete(self, model: str = MODEL) -> str:
-        body = json.dumps({"model": model, "prompt": PROMPT, "max_tokens": 12, "temperature": 0}).encode()
-        url = f"http://127.0.0.1:{self.api}/v1/completions"
-        request = urllib.request.Request(url, body, {"content-type": "application/json"})
+    def post(self, route: str, body: Json) -> Json:
+        url = f"http://127.0.0.1:{self.api}/v1/{route}"
+        request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"})
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=HANG_LIMIT_S) as reply:
-            return str(json.load(reply)["choices"][0]["text"])
+            return dict(json.load(reply))
+
+    def complete(self, model: str = MODEL) -> str:
+        body = {"model": model, "prompt": PROMPT, "max_tokens": 12, "temperature": 0}
+        return str(self.post("completions", body)["choices"][0]["text"])
 
 
 def is_settled(status: Json, members: int) -> bool:
