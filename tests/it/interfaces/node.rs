@@ -75,6 +75,7 @@ pub async fn exposed() -> Interfaces {
     found.command("weights export", "", &[folder.path().join("export").as_os_str(), on_node[0], on_node[1]]).await;
     found.metrics(&get(&format!("{api}/metrics")).await.1);
     found.encoder_routes(&api, &data).await;
+    found.model_commands(&on_node).await;
     node.kill();
     found.local_commands(&model, folder.path()).await;
     found.0
@@ -116,6 +117,19 @@ impl Found {
                 return;
             }
             tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Runs the commands about a model and its cache, and at last removes the model.
+    async fn model_commands(&mut self, on_node: &[&OsStr]) {
+        for name in
+            ["ps", "model default", "model precision", "model context", "model replicas", "cache ls", "cache clear"]
+        {
+            self.command(name, "", on_node).await;
+        }
+        self.command("model alias", &format!("other {MODEL}"), on_node).await;
+        for name in ["model template", "model load", "model unload", "model rm"] {
+            self.command(name, MODEL, on_node).await;
         }
     }
 
@@ -164,8 +178,12 @@ impl Found {
         let stored = format!("{responses}/{}", created["id"].as_str().unwrap());
         self.request("GET /v1/responses/{id}", client.get(&stored)).await;
         self.request("DELETE /v1/responses/{id}", client.delete(&stored)).await;
-        for path in ["/api/version", "/api/tags", "/api/ps"] {
+        for path in ["/api/version", "/api/tags", "/api/ps", "/v1/coel/nodes"] {
             self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
+        }
+        // The mesh has this model, so the pull downloads nothing.
+        for (path, body) in [("/api/pull", json!({"model": MODEL})), ("/v1/coel/markdown", json!({"text": "a"}))] {
+            self.request(&format!("POST {path}"), client.post(format!("{api}{path}")).json(&body)).await;
         }
         let options = json!({"temperature": 0, "num_predict": 3});
         let body = json!({"model": MODEL, "options": options, "stream": false});
