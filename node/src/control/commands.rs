@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::adapters::AdapterRequest;
 use super::leave::{leave, resident};
 use super::plan::plan;
+use super::progress::{self, Note};
 use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, models, settings, weights};
 use crate::base::lifecycle::Lifecycle;
 pub use crate::compat::tasks::converse;
@@ -216,9 +217,6 @@ pub(crate) async fn converse_with(
     conversation.say(&answer.map_or_else(Reply::Failed, Reply::Done)).await;
 }
 
-/// A progress callback: the phase, the units done, and the total.
-type Note = Box<dyn FnMut(&str, u64, u64) + Send>;
-
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
 pub(super) async fn run_with_progress<T, F>(
     conversation: &mut Conversation,
@@ -229,12 +227,8 @@ where
     T: serde::Serialize,
     F: Future<Output = Result<T, String>>,
 {
-    let (sender, progress) = mpsc::channel(16);
-    // An update is dropped if the channel is full; later ones supersede it.
-    let note = move |what: &str, done, total| {
-        let _ = sender.try_send(Reply::Progress { what: what.to_owned(), done, total });
-    };
-    let work = work(Box::new(note));
+    let (note, progress) = progress::channel();
+    let work = work(note);
     forward_replies(conversation, progress, waits, async { json(&work.await?) }).await
 }
 

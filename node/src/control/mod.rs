@@ -17,6 +17,7 @@ mod leave;
 pub(crate) mod models;
 mod node_file;
 mod plan;
+mod progress;
 mod protocol;
 mod scope;
 mod server;
