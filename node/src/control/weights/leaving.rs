@@ -35,12 +35,15 @@ const FILES_PER_REPORT: usize = 64;
 pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: &Talk) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
-    // Weights arrive after the manifest, so without it there is nothing to hand over.
-    let is_embedder = node.view.mesh().default_record().details.embedder.is_some();
-    if !is_embedder && run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_none() {
-        return Ok(());
-    }
-    let stock = Stock::of(node).await?;
+    let has_manifest = node.view.mesh().default_record().details.embedder.is_some()
+        || run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_some();
+    // This fetches a missing manifest, because a pull's helper gets its weights before the manifest.
+    let stock = match Stock::of(node).await {
+        Ok(stock) => stock,
+        // No live member can say which blobs are the model's.
+        Err(_) if !has_manifest => return Ok(()),
+        Err(why) => return Err(why),
+    };
     for stock in stock.tower().into_iter().chain([stock]) {
         hand_over_stock(node, &stock, checks, talk).await?;
     }

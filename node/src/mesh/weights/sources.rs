@@ -98,11 +98,16 @@ impl MeshView {
             let meta = self.registry().get(model)?;
             coel_placement::internal::expert_position(&meta.sizes, expert)
         });
-        let stores = |facts: &MemberFacts, slice| {
+        // Whether the member stores a slice, if its advert says.
+        let listed = |facts: &MemberFacts, slice| {
             let holds =
                 facts.offer.as_ref().and_then(|offer| offer.holds.as_ref()).filter(|holds| holds.model() == model);
-            holds.zip(index).is_some_and(|(holds, index)| holds.has(index, slice))
+            holds.zip(index).map(|(holds, index)| holds.has(index, slice))
         };
+        let stores = |facts: &MemberFacts, slice| listed(facts, slice) == Some(true);
+        // A pull leaves parts on its helpers, which advertise them only later. Wait for them even if they reply late.
+        let is_in_cloud = cloud_location(state, model, Some(wanted)).is_some();
+        let may_have_exact = |facts: &MemberFacts| listed(facts, Slice::Exact).unwrap_or(is_in_cloud);
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
         // For a ladder, any member may have just downloaded the range. Ranking every member at least as `Derives` makes
         // the fetch wait for their replies before it reads the cloud.
@@ -114,7 +119,7 @@ impl MeshView {
                 Likelihood::Serves
             } else if facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model)) {
                 Likelihood::Complete
-            } else if is_ladder || derives.contains(node) || stores(facts, Slice::Exact) {
+            } else if is_ladder || derives.contains(node) || may_have_exact(facts) {
                 Likelihood::Derives
             } else {
                 Likelihood::Unknown
