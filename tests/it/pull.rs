@@ -18,19 +18,23 @@ pub async fn hub() -> Hub {
     Hub::start(REPOSITORY, fixture()).await.unwrap()
 }
 
-fn on(hub: &Hub, name: &str) -> NodeSpec {
+pub fn on(hub: &Hub, name: &str) -> NodeSpec {
     NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec(name) }
 }
 
 /// A mesh of these nodes, without a model.
 pub async fn mesh(hub: &Hub, names: &[&str]) -> Mesh {
+    mesh_of(names.iter().map(|name| on(hub, name)).collect()).await
+}
+
+pub async fn mesh_of(mut nodes: Vec<NodeSpec>) -> Mesh {
+    let count = nodes.len();
     let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(on(hub, names[0])).await.unwrap();
-    let invite = mesh.invite(names.len() as u32).await.unwrap();
-    mesh.join(names[1..].iter().map(|name| on(hub, name)).collect(), &invite).await.unwrap();
-    for node in 0..names.len() {
-        until(&mut mesh, node, "all nodes are up", |status| status.nodes.len() == names.len() && are_there(status))
-            .await;
+    mesh.create(nodes.remove(0)).await.unwrap();
+    let invite = mesh.invite(count as u32).await.unwrap();
+    mesh.join(nodes, &invite).await.unwrap();
+    for node in 0..count {
+        until(&mut mesh, node, "all nodes are up", |status| status.nodes.len() == count && are_there(status)).await;
     }
     mesh
 }

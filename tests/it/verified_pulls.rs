@@ -4,15 +4,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use coel_cloud::internal::{damage, list_hashes};
+use coel_cloud::internal::{damage, hold_from, list_hashes, release};
 use coel_cloud::testing::{COMMIT, Fault, Hub};
 use coel_node::service::ModelInfo;
+use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::cache_commands;
-use crate::pull::{REPOSITORY, bytes, hub, mesh, pull};
+use crate::pull::{REPOSITORY, bytes, hub, mesh, mesh_of, on, pull};
 use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, interrupt, run, start, turn, unloaded, until};
 
 const WEIGHTS: &str = "model.safetensors";
@@ -125,25 +126,35 @@ async fn a_checked_pull_survives_the_loss_of_a_helper() {
     assert_eq!(model.id, id(&coel_at(&data, ["model", "import", fixture().to_str().unwrap()]).await));
 }
 
+/// A puller and a helper, each with its own Hub. The puller's stalls within the file's first part, so until it is
+/// released, a pull cannot end and none of the helper's parts is hashed.
+async fn stalled_puller_and_helper() -> (Mesh, [Hub; 2]) {
+    let hubs = [hub().await, hub().await];
+    // Without published hashes, the puller would download a random number of the helper's parts again to check them.
+    hubs.iter().for_each(|hub| list_hashes(hub).unwrap());
+    hold_from(&hubs[0], 1 << 20);
+    (mesh_of(vec![on(&hubs[0], "a"), on(&hubs[1], "b")]).await, hubs)
+}
+
 #[tokio::test]
 async fn a_helper_that_leaves_waits_for_the_pull_and_hands_over_its_share() {
     let _turn = turn().await;
-    let hub = hub().await;
-    let mut mesh = mesh(&hub, &["a", "b"]).await;
-    let ([puller, helper], (weights, described)) = ([0, 1].map(|node| mesh.nodes()[node].data()), bytes());
-    hub.limit(weights / 120);
+    let (mut mesh, hubs) = stalled_puller_and_helper().await;
+    let [puller, helper] = [0, 1].map(|node| mesh.nodes()[node].data());
     let leaving = async {
         until(&mut mesh, 1, "it helps", |status| status.importing.as_ref().is_some_and(|it| it.done > 0)).await;
         let mut leave = start(&helper, ["leave"]);
         let mut said = BufReader::new(leave.stderr.take().unwrap()).lines();
         while !said.next_line().await.unwrap().expect("it waits").contains("waiting for a running import") {}
-        hub.limit(0);
+        release(&hubs[0]);
         while said.next_line().await.unwrap().is_some() {}
         assert!(leave.wait().await.unwrap().success());
     };
     tokio::join!(coel_at(&puller, ["model", "pull", REPOSITORY]), guarded(leaving)).0.printed();
     coel_at(&puller, ["chat", QUESTION]).await.printed();
-    assert!(hub.bytes_sent() <= weights + 2 * described, "{} bytes for {weights}", hub.bytes_sent());
+    let (weights, described) = bytes();
+    let sent: u64 = hubs.iter().map(Hub::bytes_sent).sum();
+    assert!(sent <= weights + 2 * described, "{sent} bytes for {weights}\n{}", mesh.last_words().await);
 }
 
 #[tokio::test]
@@ -180,38 +191,43 @@ fn files_below(path: &Path) -> usize {
     fs::read_dir(path).map_or(usize::from(path.exists()), |all| all.flatten().map(|it| files_below(&it.path())).sum())
 }
 
-#[tokio::test]
-async fn gc_clears_a_helper_after_an_abandoned_pull_and_a_restarted_helper_rejoins_the_next_pull() {
-    let _turn = turn().await;
-    let hub = hub().await;
-    list_hashes(&hub).unwrap();
-    let mut mesh = mesh(&hub, &["a", "b"]).await;
-    let (data, helper) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
-    let (blobs, partial) = (helper.join("blobs"), helper.join("partial"));
-    hub.limit(bytes().0 / 8);
-    let pulling = start(&data, PULL);
-    until(&mut mesh, 1, "b has parts", |_| files_below(&blobs) > 0).await;
-    interrupt(pulling).await;
-    until(&mut mesh, 1, "b has stopped", |status| status.importing.is_none()).await;
-    // A node keeps its leftovers while any member advertises an import, and the end of one takes time to be gossiped.
-    for node in [&data, &helper] {
+/// Waits until every node knows of this many members' work.
+async fn until_working(mesh: &Mesh, members: usize) {
+    for node in mesh.nodes() {
         cache_commands::until(async || {
-            let status: Value = serde_json::from_str(coel_at(node, ["status", "--json"]).await.printed()).unwrap();
-            status["progress"].as_array().unwrap().is_empty()
+            let shown = coel_at(&node.data(), ["status", "--json"]).await;
+            let status: Value = serde_json::from_str(shown.printed()).unwrap();
+            status["progress"].as_array().unwrap().len() == members
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn gc_clears_a_helper_after_an_abandoned_pull_and_a_restarted_helper_rejoins_the_next_pull() {
+    let _turn = turn().await;
+    let (mut mesh, hubs) = stalled_puller_and_helper().await;
+    let [data, helper] = [0, 1].map(|node| mesh.nodes()[node].data());
+    let [blobs, partial] = ["blobs", "partial"].map(|folder| helper.join(folder));
+    // The helper stalls too, so that it has unfinished parts.
+    hold_from(&hubs[1], bytes().0 / 3);
+    let pulling = start(&data, PULL);
+    until(&mut mesh, 1, "b has parts", |_| files_below(&blobs) > 0).await;
+    // A node keeps its leftovers while any member advertises an import, so both its start and its end must be gossiped.
+    until_working(&mesh, 2).await;
+    interrupt(pulling).await;
+    until_working(&mesh, 0).await;
     let preview = coel_at(&data, ["weights", "gc", "--dry-run", "--json"]).await;
     assert!(preview.printed().contains("would go on node b") && files_below(&blobs) > 0, "{preview:?}");
     coel_at(&data, ["weights", "gc"]).await.printed();
     assert_eq!(files_below(&blobs) + files_below(&partial), 0);
 
-    // The file begins with its largest part, so none of the helper's first parts is hashed yet.
     let restart = async {
-        until(&mut mesh, 1, "b has reported parts", |_| files_below(&blobs) > 24).await;
+        // It gets more than its first six batches, of up to two parts with three blobs each, only after a report.
+        until(&mut mesh, 1, "b has reported parts", |_| files_below(&blobs) > 6 * 2 * 3).await;
         mesh.node(1).kill();
         mesh.node(1).start(&Start::Again).await.unwrap();
-        hub.limit(0);
+        hubs.iter().for_each(release);
     };
     tokio::join!(coel_at(&data, PULL), restart).0.printed();
     let log = fs::read_to_string(mesh.nodes()[0].log()).unwrap();

@@ -48,6 +48,8 @@ pub use waits::{Wait, Waits};
 /// Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::testing::controls::{hold_from, release};
+
     pub use crate::gguf::choose_projector;
     pub use crate::repository::hub::{bypass_cache, published_sha256};
     pub use crate::testing::controls::{damage, delay, list_hashes};

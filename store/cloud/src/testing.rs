@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -70,6 +71,8 @@ struct Shared {
     weights: SocketAddr,
     bytes: AtomicU64,
     rate: AtomicU64,
+    /// The offset in any file from which bytes are held back.
+    held_from: watch::Sender<u64>,
     state: Mutex<State>,
 }
 
@@ -134,6 +137,7 @@ impl Hub {
             weights: weights.local_addr()?,
             bytes: AtomicU64::new(0),
             rate: AtomicU64::new(0),
+            held_from: watch::Sender::new(u64::MAX),
             state: Mutex::new(state),
         });
         let address = hub.local_addr()?;
@@ -332,6 +336,16 @@ impl Shared {
         state.faults.pop_front().or(regular)
     }
 
+    /// Waits until a file's bytes before `end` may be sent. Fails if the client hangs up first.
+    async fn until_released(&self, end: u64, client: &mut TcpStream) -> io::Result<()> {
+        let mut held_from = self.held_from.subscribe();
+        tokio::select! {
+            biased;
+            _ = held_from.wait_for(|offset| end <= *offset) => Ok(()),
+            _ = client.read_u8() => Err(io::ErrorKind::ConnectionAborted.into()),
+        }
+    }
+
     /// Waits until the rate limit allows sending `bytes`.
     async fn pace(&self, bytes: usize) {
         let rate = self.rate.load(Ordering::Relaxed);
@@ -477,6 +491,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
             block[(*offset - start) as usize] ^= 1;
             *times -= 1;
         }
+        shared.until_released(start + bytes as u64, stream).await?;
         shared.pace(bytes).await;
         stream.write_all(&block[..bytes]).await?;
         shared.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -501,6 +516,16 @@ pub(crate) mod controls {
     /// Flips a bit of a file's byte at `offset`, the next `times` that it is sent.
     pub fn damage(hub: &Hub, name: &str, offset: u64, times: u32) {
         hub.shared.state().damage = (hub.shared.folder.join(name), offset, times);
+    }
+
+    /// Stalls every response before it reaches `offset` in its file, until [`release`].
+    pub fn hold_from(hub: &Hub, offset: u64) {
+        hub.shared.held_from.send_replace(offset);
+    }
+
+    /// Continues the responses that [`hold_from`] has stalled.
+    pub fn release(hub: &Hub) {
+        hold_from(hub, u64::MAX);
     }
 
     /// Delays the start of every response.
