@@ -11,8 +11,9 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 use serde_json::{Value, json};
 
+use crate::cache_commands::until;
 use crate::pull::{REPOSITORY, mesh};
-use crate::support::{Ended, POLL, guarded, lone_node, post, run, turn, unloaded};
+use crate::support::{Ended, lone_node, post, run, turn, unloaded};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model").join(name)
@@ -41,7 +42,17 @@ fn id(ended: Ended, words: &str) -> String {
     ended.printed().split_whitespace().last().unwrap().to_owned()
 }
 
+/// Waits until `node` has applied what any running node has. A command waits only briefly for slow members.
+async fn catch_up(mesh: &Mesh, node: usize) {
+    for other in mesh.nodes() {
+        if let Ok(ahead) = other.status().await {
+            until(async || mesh.nodes()[node].status().await.unwrap().applied >= ahead.applied).await;
+        }
+    }
+}
+
 async fn listed(mesh: &Mesh, node: usize, line: &str) -> Value {
+    catch_up(mesh, node).await;
     serde_json::from_str(coel(mesh, node, &format!("{line} --json")).await.printed()).unwrap()
 }
 
@@ -87,12 +98,7 @@ async fn an_embedding_model_is_checked_copied_updated_and_removed() {
     for line in ["model default tiny", "model template tiny", "model precision q8 --model tiny", "model inspect copy"] {
         coel(mesh, 0, line).await.refused(1, &["embedding model", "needs a chat model"]);
     }
-    guarded(async {
-        while encoder(mesh, 1).await["here"] != true {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    until(async || encoder(mesh, 1).await["here"] == true).await;
     coel(mesh, 1, "weights gc").await.printed();
     let before = encoder(mesh, 1).await;
     assert_eq!(before["here"], true, "gc keeps a replica");
@@ -105,6 +111,8 @@ async fn an_embedding_model_is_checked_copied_updated_and_removed() {
     assert!(after["here"] == true && after["blob"] != before["blob"], "{after}");
     let url = format!("{}/v1/embeddings", mesh.nodes()[1].api().unwrap());
     assert_eq!(post(&url, json!({"model": "tiny", "input": "a"}).to_string()).await.0, 200);
+    // The old version is deleted in the background, and `rm` waits only for the new one.
+    until(async || fs::read_to_string(mesh.nodes()[1].log()).unwrap().contains("deleted a removed model")).await;
     assert_eq!(listed(mesh, 0, "rm tiny").await["absent"], json!([]));
     let left = listed(mesh, 1, "weights gc --dry-run").await;
     assert_eq!(left["did"], json!({}), "{left}");
@@ -160,12 +168,7 @@ async fn an_export_without_the_log_has_the_tower_or_says_that_it_does_not() {
         let mut names = fs::read_dir(&data).unwrap().flatten().filter_map(|it| it.file_name().into_string().ok());
         names.find(|name| name.starts_with("model-encoder-") && name.ends_with("cbor"))
     };
-    guarded(async {
-        while find_note().is_none() {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    until(async || find_note().is_some()).await;
     mesh.node(0).stop().await;
     fs::remove_dir_all(data.join("log")).unwrap();
 

@@ -1,27 +1,63 @@
 //! Outside load: peers see it, and expert calls go to the idle replica.
 
+use std::time::Duration;
+
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_store::Split;
-use coel_testnet::ask;
 use coel_testnet::mesh::Mesh;
 
 use crate::precision::is_settled;
-use crate::support::{MODEL, QUESTION, exclusive_turn, fixture, get, guarded, launcher, sized, spec, until};
+use crate::stages::client;
+use crate::support::{MODEL, continue_tokens, exclusive_turn, fixture, guarded, launcher, sized, spec, until};
 
 const HOME: usize = 2;
+/// The age at which a home forgets a host's measured speed.
+const SPEEDS_EXPIRE: Duration = Duration::from_secs(2);
+/// The time for which a home avoids a host after a timeout.
+const COOL_DOWN: Duration = Duration::from_secs(10);
+/// A host without free CPU costs 27 ms more per call, so it is rightly preferred to one that is about that far away.
+const ROUND_TRIP_MS_MAX: f64 = 20.0;
 
-async fn rows_served(mesh: &Mesh, host: usize) -> u64 {
-    let (_, metrics) = get(&format!("{}/metrics", mesh.nodes()[host].api().unwrap())).await;
-    metrics.lines().find_map(|line| line.strip_prefix("coel_rows_served_total ")?.parse().ok()).unwrap()
+async fn metric(mesh: &Mesh, node: usize, name: &str) -> f64 {
+    client(mesh, node).metrics().await.unwrap().get(name).unwrap()
 }
 
-/// The home's reply, and the rows that each of the two hosts computed for it.
-async fn chat(mesh: &Mesh) -> (String, [u64; 2]) {
-    let before = [rows_served(mesh, 0).await, rows_served(mesh, 1).await];
-    let reply = ask::chat(&mesh.nodes()[HOME].api().unwrap(), MODEL, QUESTION, |_| ()).await.unwrap();
-    (reply.text, [rows_served(mesh, 0).await - before[0], rows_served(mesh, 1).await - before[1]])
+async fn rows_served(mesh: &Mesh) -> [f64; 2] {
+    [metric(mesh, 0, "coel_rows_served_total").await, metric(mesh, 1, "coel_rows_served_total").await]
+}
+
+/// The prompt is one token, because the many rows of a longer one would be shared with a busy host.
+async fn reply(mesh: &Mesh) -> String {
+    continue_tokens(&mesh.nodes()[HOME].api().unwrap(), &[5], 4, |_| ()).await.unwrap().text
+}
+
+/// A reply whose hosts were chosen by their gossiped load alone, and the rows that each host computed for it.
+///
+/// A home also weighs speeds, round trips and timeouts, which it measures, and which this machine's real load distorts.
+async fn reply_by_gossip(mesh: &Mesh, idle: usize) -> (String, [f64; 2]) {
+    let failed_calls = async || metric(mesh, HOME, "coel_expert_calls_failed_total").await;
+    let is_near = async || {
+        let status = mesh.nodes()[HOME].status().await.unwrap();
+        let host = status.nodes.iter().find(|node| node.name == mesh.nodes()[idle].name()).unwrap();
+        host.rtt_ms.is_some_and(|ms| ms < ROUND_TRIP_MS_MAX)
+    };
+    let mut failed_before = 0.0;
+    loop {
+        tokio::time::sleep(SPEEDS_EXPIRE).await;
+        let before = rows_served(mesh).await;
+        let was_near = is_near().await;
+        let text = reply(mesh).await;
+        let failed = failed_calls().await;
+        if failed > failed_before {
+            failed_before = failed;
+            tokio::time::sleep(COOL_DOWN).await;
+        } else if was_near && is_near().await {
+            let after = rows_served(mesh).await;
+            return (text, [0, 1].map(|host| after[host] - before[host]));
+        }
+    }
 }
 
 #[tokio::test]
@@ -42,7 +78,7 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
         status.own.ledger.is_some_and(|it| it.trunk_bytes > 0)
     })
     .await;
-    let (expected, _) = chat(&mesh).await;
+    let expected = reply(&mesh).await;
 
     for (busy, idle) in [(0, 1), (1, 0)] {
         let (name, file) = (mesh.nodes()[busy].name().to_owned(), mesh.nodes()[busy].data().join("load.json"));
@@ -57,10 +93,9 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
         };
         std::fs::write(&file, r#"{"memory": 0.2, "compute": 0}"#).unwrap();
         until(&mut mesh, HOME, "the load is gossiped", sees((0.2, 0.0))).await;
-        let (reply, rows) = chat(&mesh).await;
+        let (reply, rows) = guarded(reply_by_gossip(&mesh, idle)).await;
         assert_eq!(reply, expected);
-        // Some rows of a long prompt may still go to the busy host.
-        assert!(rows[idle] > 2 * rows[busy], "{name} is busy: {rows:?}");
+        assert!(rows[idle] > 0.0 && rows[busy] == 0.0, "{name} is busy: {rows:?}");
         std::fs::remove_file(&file).unwrap();
         until(&mut mesh, HOME, "the load has ended", sees((1.0, 1.0))).await;
     }

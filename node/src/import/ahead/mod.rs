@@ -174,6 +174,9 @@ impl Ahead {
         while self.backlog() > Some(0) {
             std::thread::sleep(OUTBOX_POLL);
         }
+        if self.backlog().is_none() {
+            info!(sent_bytes = self.preload.outbox_bytes().1, "no longer waiting for slow peers");
+        }
     }
 
     /// Stops the peers' downloads, which would otherwise disturb the benchmarks that the leader's plan is based on.
