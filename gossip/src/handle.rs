@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::driver::neighbours::{self, GOSSIP};
 use crate::driver::{Command, DesiredState, Driver};
 use crate::error::{DialError, Duplicate, FactsTooLarge, OpenError, RequestError, ServeError, StartError};
+use crate::membership::counts::UpdateCounts;
 use crate::membership::identified::{Identified, printable};
 use crate::membership::message::FACTS_BYTES_MAX;
 use crate::membership::status::Status;
@@ -124,6 +125,10 @@ impl Handle {
     /// The load that was set last.
     pub fn status(&self) -> Option<Status> {
         self.desired.borrow().status
+    }
+
+    pub(crate) fn update_counts(&self) -> UpdateCounts {
+        *lock(&self.endpoint.update_counts)
     }
 
     /// Sets this node's opaque metadata, at most [`FACTS_BYTES_MAX`] bytes. It is published if it has changed, which

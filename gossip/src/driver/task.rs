@@ -569,7 +569,9 @@ impl Driver {
     }
 
     fn feed_state(&mut self, input: state::Input) {
-        for output in self.state.handle(input, Instant::now(), &mut self.rng) {
+        let outputs = self.state.handle(input, Instant::now(), &mut self.rng);
+        *lock(&self.endpoint.update_counts) = self.state.update_counts();
+        for output in outputs {
             match output {
                 state::Output::Send { to, message } => {
                     if let Some(writer) = self.writers.get(&to) {

@@ -20,6 +20,7 @@
 //! values.
 
 pub mod addresses;
+pub(crate) mod counts;
 pub mod hash;
 pub(crate) mod identified;
 pub mod liveness;

@@ -31,6 +31,7 @@ use copies::{DuplicateCheck, Processes};
 use push::Update;
 use watching::{RESELECT_DELAY, Watch};
 
+use super::counts::UpdateCounts;
 use super::hash::tag;
 use super::liveness::Liveness;
 use super::message::{Advert, Message, Stamp, Versioned};
@@ -163,6 +164,10 @@ impl State {
 
     pub fn record(&self, peer: &PeerId) -> Option<&Record> {
         self.records.get(peer)
+    }
+
+    pub(crate) fn update_counts(&self) -> UpdateCounts {
+        self.publisher.counts()
     }
 
     /// The goodbye message to send at shutdown.

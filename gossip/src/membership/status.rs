@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::counts::UpdateCounts;
+
 /// A node's headroom, in 255ths: `0` is exhausted, `255` is idle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
@@ -71,24 +73,38 @@ pub struct Publisher {
     policy: Policy,
     current: Option<Status>,
     sent: Option<(Status, Instant)>,
+    counts: UpdateCounts,
 }
 
 impl Publisher {
     pub fn new(policy: Policy) -> Publisher {
-        Publisher { policy, current: None, sent: None }
+        Publisher { policy, current: None, sent: None, counts: UpdateCounts::default() }
     }
 
     /// Returns the status to send now, if any; the caller sends it.
     pub fn handle(&mut self, input: Input, now: Instant) -> Option<Status> {
         if let Input::Set(status) = input {
-            self.current = Some(status);
+            self.set(status);
         }
         let current = self.current?;
         if !self.due(current, now) {
             return None;
         }
         self.sent = Some((current, now));
+        self.counts.sent += 1;
         Some(current)
+    }
+
+    pub(crate) fn counts(&self) -> UpdateCounts {
+        self.counts
+    }
+
+    fn set(&mut self, status: Status) {
+        let previous = self.current.replace(status);
+        if previous != Some(status) {
+            let replaces_waiting = previous.is_some_and(|previous| self.is_significant(previous));
+            self.counts.suppressed += u64::from(replaces_waiting) + u64::from(!self.is_significant(status));
+        }
     }
 
     /// Whether a status is waiting for the gap to pass.
@@ -97,11 +113,13 @@ impl Publisher {
     }
 
     fn due(&self, current: Status, now: Instant) -> bool {
-        let Some((sent, at)) = self.sent else { return true };
-        let quiet = now.saturating_duration_since(at);
-        if quiet < self.policy.gap {
-            return false;
-        }
+        let has_gap_passed = self.sent.is_none_or(|(_, at)| now.saturating_duration_since(at) >= self.policy.gap);
+        has_gap_passed && self.is_significant(current)
+    }
+
+    /// Whether `current` differs enough from the status that peers have.
+    fn is_significant(&self, current: Status) -> bool {
+        let Some((sent, _)) = self.sent else { return true };
         let low = |status: Status| status.memory < self.policy.low_memory;
         low(sent) != low(current)
             || sent.memory.abs_diff(current.memory) >= self.policy.threshold
@@ -183,6 +201,26 @@ mod tests {
         assert_eq!(publisher.handle(Input::Set(status(12, 200)), early), None);
         assert_eq!(publisher.handle(Input::Tick, now + gap), Some(status(12, 200)));
         assert_eq!(publisher.handle(Input::Tick, now + gap * 2), None);
+    }
+
+    #[test]
+    fn each_change_counts_once_as_sent_or_as_suppressed() {
+        let start = Instant::now();
+        let mut publisher = published(status(100, 100), start);
+        for (case, input, second, sent, suppressed) in [
+            ("small", Input::Set(status(103, 100)), 1, 1, 1),
+            ("repeated", Input::Set(status(103, 100)), 1, 1, 1),
+            ("large", Input::Set(status(150, 100)), 1, 2, 1),
+            ("waiting", Input::Set(status(170, 100)), 1, 2, 1),
+            ("replaced", Input::Set(status(190, 100)), 1, 2, 2),
+            ("released", Input::Tick, 2, 3, 2),
+            ("waiting again", Input::Set(status(50, 100)), 2, 3, 2),
+            ("undone", Input::Set(status(190, 100)), 2, 3, 4),
+            ("idle", Input::Tick, 3, 3, 4),
+        ] {
+            publisher.handle(input, start + second * SECOND);
+            assert_eq!(publisher.counts(), UpdateCounts { sent, suppressed }, "{case}");
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::link::Link;
 use super::substreams::Substreams;
 use crate::error::Duplicate;
+use crate::membership::counts::UpdateCounts;
 use crate::membership::identified::IdentifiedPeers;
 use crate::membership::view::Peers;
 
@@ -59,6 +60,8 @@ pub(crate) struct Endpoint {
     pub peers: watch::Sender<Peers>,
     /// The latest identify message of each peer; written by the driver.
     pub identified: Mutex<IdentifiedPeers>,
+    /// Written by the driver.
+    pub update_counts: Mutex<UpdateCounts>,
     /// Members that a caller is waiting for. The driver connects to them or probes their connections.
     pub wanted: mpsc::Sender<PeerId>,
     /// Non-members that tried a members-only protocol.
@@ -88,6 +91,7 @@ impl Endpoint {
             listening: watch::Sender::new(listening),
             peers: watch::Sender::default(),
             identified: Mutex::default(),
+            update_counts: Mutex::default(),
             wanted,
             unauthorized: broadcast::Sender::new(unauthorized_max),
             duplicate_status: watch::Sender::default(),

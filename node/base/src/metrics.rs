@@ -421,6 +421,10 @@ pub struct LoadMetrics {
     pub frozen: Gauge,
     pub paged_bytes: Counter,
     pub prefix_cache_bytes: Counter,
+    #[doc(hidden)]
+    pub updates_sent: Counter,
+    #[doc(hidden)]
+    pub updates_suppressed: Counter,
 }
 
 impl LoadMetrics {
@@ -448,6 +452,10 @@ impl LoadMetrics {
         ] {
             registry.register_with_unit(name, help, Unit::Bytes, counter.clone());
         }
+        let help = "Changes of this node's load that it gossiped";
+        registry.register("gossip_updates_sent", help, load.updates_sent.clone());
+        let help = "Changes of this node's load that were too small or too brief to gossip";
+        registry.register("gossip_updates_suppressed", help, load.updates_suppressed.clone());
         load
     }
 }

@@ -3,8 +3,10 @@
 use std::io::{self, Write};
 
 use coel_api::internal::ModelKind;
+use coel_model::kernels::is_batch_invariant;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
+use coel_model::serve::setup::ExecutorKind;
 use coel_store::{Bounds, NodeId, Preference};
 
 use super::narrow::wrapped;
@@ -13,7 +15,7 @@ use crate::config::Size;
 use crate::deployment::generation::CacheHits;
 use crate::mesh::now_ms;
 use crate::mesh::view::progress::without_progress;
-use crate::monitor::status::{FullStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
+use crate::monitor::status::{FullStatus, GossipStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
 
 /// The text output of `coel status`.
 pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
@@ -211,6 +213,13 @@ fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     writeln!(out, "mesh      {}", line(&status.mesh))?;
     let leader = status.leader.map_or("no leader".into(), |node| format!("leader {}", line(&name_of(status, node))));
     writeln!(out, "log       {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
+    if let Some(GossipStatus { updates_sent, updates_suppressed }) = status.extra.own.gossip {
+        writeln!(out, "gossip    load updates: {updates_sent} sent, {updates_suppressed} suppressed")?;
+    }
+    for device in &status.extra.own.devices {
+        let executor = if is_batch_invariant(&device.class) { ExecutorKind::Tuned } else { ExecutorKind::Burn };
+        writeln!(out, "device    {}, {executor} executor", line(&device.class))?;
+    }
     for note in &status.extra.notes {
         writeln!(out, "note      {}", line(note))?;
     }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::PlacementDetails;
+use super::{GossipStatus, PlacementDetails};
 use crate::base::metrics::{LoadMetrics, Metrics, ModelFigures};
 use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
@@ -74,6 +74,9 @@ pub(crate) fn update_placement(view: &MeshView, metrics: &Metrics) {
         memory_headroom.set(f64::from(status.memory) / 255.0);
         compute_headroom.set(f64::from(status.compute) / 255.0);
     }
+    let gossip = GossipStatus::of(view);
+    metrics.load.updates_sent.inner().store(gossip.updates_sent, Ordering::Relaxed);
+    metrics.load.updates_suppressed.inner().store(gossip.updates_suppressed, Ordering::Relaxed);
     if let Some(own) = details.allowance(view.node()) {
         allowance_bytes.set(own.memory_bytes as i64);
         busy.set(own.busy.into());

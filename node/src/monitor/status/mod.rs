@@ -7,6 +7,7 @@ mod deployment;
 mod details;
 mod devices;
 mod extended;
+mod gossip;
 mod gpus;
 mod labels;
 mod ladder;
@@ -35,6 +36,7 @@ pub use details::{NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
 pub use extended::Extended;
+pub(crate) use gossip::GossipStatus;
 pub(crate) use gpus::GpuFallback;
 pub(crate) use ladder::LadderStatus;
 pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
@@ -121,6 +123,8 @@ pub struct OwnDetails {
     /// Like [`OwnStatus::rss_before_bytes`], but without the executable's resident pages, whose count varies with the
     /// state of the page cache.
     pub data_before_bytes: u64,
+    /// `None` for a node of a release that does not count its updates.
+    pub(crate) gossip: Option<GossipStatus>,
 }
 
 /// The process's resident memory without the executable's pages. It is measured at the first call, during startup, and

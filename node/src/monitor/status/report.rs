@@ -74,6 +74,7 @@ impl StatusView {
             adapter_bytes: self.loaded.adapters().loaded_bytes(),
             encoder_bytes: 0,
             gpu_fallbacks: Vec::new(),
+            gossip: Some(super::GossipStatus::of(&self.view)),
             wire: WireStatus {
                 mode,
                 kl_nats: costs.map(|costs| costs.nats(mode)),

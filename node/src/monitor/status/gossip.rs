@@ -1,0 +1,20 @@
+//! How many changes of its load this node has gossiped since it started.
+
+use coel_gossip::internal::update_counts;
+use serde::{Deserialize, Serialize};
+
+use crate::mesh::MeshView;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GossipStatus {
+    pub updates_sent: u64,
+    /// Changes that were too small or too brief to send.
+    pub updates_suppressed: u64,
+}
+
+impl GossipStatus {
+    pub fn of(view: &MeshView) -> Self {
+        let counts = update_counts(view.gossip());
+        Self { updates_sent: counts.sent, updates_suppressed: counts.suppressed }
+    }
+}
