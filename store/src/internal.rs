@@ -11,6 +11,7 @@ pub use crate::disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;
 pub use crate::log::folder::recover::Recovery;
+pub use crate::log::reader::{Content, LogItem, LogReader, ReadError, Replay, RetainedEntry};
 pub use crate::manifest::nesting::Nesting;
 pub use crate::runtime::share_timer;
 pub use crate::size::Rounded;

@@ -10,7 +10,7 @@ use crate::config::StartArgs;
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["run", "chat", "launch", "pull", "ls", "ps", "rm"]),
     ("Node commands", &["up", "stop", "status", "doctor", "service"]),
-    ("Mesh commands", &["invite", "join", "plan", "leave", "forget", "kick", "recover"]),
+    ("Mesh commands", &["invite", "join", "plan", "history", "leave", "forget", "kick", "recover"]),
     ("Model commands", &["model", "weights", "cache", "train", "adapter"]),
     ("Standalone commands", &["generate", "eval", "bench", "predictor"]),
 ];

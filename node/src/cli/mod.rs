@@ -14,6 +14,7 @@ mod detach;
 mod doctor;
 mod draft;
 mod help;
+mod history;
 mod inspect;
 mod launch;
 mod local;
@@ -179,6 +180,10 @@ enum Command {
     Service(service::Service),
     /// Compare the current placement with a new plan, or plan for machines that you describe.
     Plan(plan::PlanArgs),
+    /// List the entries of the placement log: what the mesh agreed on, and who proposed it.
+    ///
+    /// Shows the committed entries that this node retains, oldest first. Older ones are compacted into a snapshot.
+    History(history::History),
     /// Chat with a model of the running node.
     Chat {
         /// Name, id or alias of one of the mesh's models [default: the default model].
@@ -442,6 +447,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Doctor(doctor) => block_on(doctor.run()),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),
+        Command::History(history) => block_on(history.run()),
         Command::Chat { model, chat, data, api_key } => {
             block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
         }

@@ -125,6 +125,7 @@ pub(crate) async fn converse_with(
     let request = match incoming {
         Incoming::Request(request) => request,
         Incoming::Training => return super::training::converse(conversation, training).await,
+        Incoming::History(request) => return request.handle(conversation, node.view.log()).await,
         Incoming::Settings(request) => {
             let reply = async { json(&settings::handle(&scoped()?.view, request).await?) }.await;
             return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;

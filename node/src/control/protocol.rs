@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::adapters::AdapterRequest;
 use super::cache::CacheRequest;
+use super::history::HistoryRequest;
 use super::models::ModelRequest;
 use super::settings::SettingsRequest;
 use super::{training, weights};
@@ -109,6 +110,7 @@ pub(super) enum Incoming {
     Adapter(AdapterRequest),
     Model(ModelRequest),
     Cache(CacheRequest),
+    History(HistoryRequest),
 }
 
 impl Incoming {
@@ -139,6 +141,7 @@ impl Incoming {
                 }
                 serde_json::from_str(line).map(|Import { dir, name }| Self::Request(Request::Import { dir, name }))
             }
+            Ok(Tag { r#do }) if r#do == HistoryRequest::TAG => serde_json::from_str(line).map(Self::History),
             Ok(Tag { r#do }) if r#do == training::TAG => Ok(Self::Training),
             _ => serde_json::from_str(line).map(Self::Request),
         }

@@ -1,5 +1,6 @@
-//! Status and dashboard. They read the rest of the node, and the serving path never imports them.
+//! Status, history and dashboard. They read the rest of the node, and the serving path never imports them.
 
 pub mod dashboard;
+pub(crate) mod history;
 pub(crate) mod q8_gain;
 pub mod status;

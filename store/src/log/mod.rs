@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`handle`] | [`Log`], the public API |
 //! | [`follow`] | publishes the leader, the voters and fatal errors |
+//! | [`reader`] | replays the retained entries, to list them |
 //! | [`lag`] | replication lag |
 //! | [`local`] | state shared by the other modules |
 //! | [`raft`] | openraft's types, storage, runtime and network |
@@ -33,6 +34,7 @@ mod handle;
 mod lag;
 mod local;
 mod raft;
+pub(crate) mod reader;
 mod rollback;
 mod timing;
 mod voting;

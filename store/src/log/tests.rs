@@ -3,6 +3,7 @@
 mod damage;
 mod follow;
 mod power_cut;
+mod reader;
 mod replay;
 mod suite;
 

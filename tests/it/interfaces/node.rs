@@ -24,7 +24,7 @@ const UP: &str =
     "coel up --new --api 127.0.0.1:0 --listen /ip4/127.0.0.1/tcp/0 --mdns false --memory 512MiB --kv-tokens 512";
 
 /// Commands that take `--json` and `--data`.
-const NODE_COMMANDS: [&str; 10] = [
+const NODE_COMMANDS: [&str; 11] = [
     "invite",
     "invite ls",
     "model ls",
@@ -33,6 +33,7 @@ const NODE_COMMANDS: [&str; 10] = [
     "weights verify",
     "weights gc",
     "plan",
+    "history",
     "doctor",
     "status",
 ];

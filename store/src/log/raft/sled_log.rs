@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::{Arc, Mutex};
 
 /// Maximum size of an encoded entry. A placement of 6,144 experts with two replicas each takes about 0.5 MB.
@@ -236,6 +236,19 @@ impl SledLog {
     /// The log id of an entry in an open database, if it is there.
     pub fn log_id_in(disk: Disk, index: u64) -> Option<LogId> {
         Some(Self { disk, durable: Arc::default() }.entry(index).ok()?.0.log_id)
+    }
+
+    /// The first entry within `indices` in an open database. Entries that are purged meanwhile are skipped.
+    pub fn first_in(disk: Disk, indices: RangeInclusive<u64>) -> Result<Option<Entry>, StoreError> {
+        let log = Self { disk, durable: Arc::default() };
+        for key in log.disk.keys(&entry_key(*indices.start()), &entry_key(indices.end().saturating_add(1))) {
+            let Some(index) = index_of(&key?) else { continue };
+            match log.entry(index) {
+                Err(StoreError::Hole(_)) => {}
+                read => return read.map(|(entry, _)| Some(entry)),
+            }
+        }
+        Ok(None)
     }
 
     /// The stored vote and the last log id. With no entries, that is the last purged id.

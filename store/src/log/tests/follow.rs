@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A transport that reaches no node.
-struct Nobody;
+pub(super) struct Nobody;
 
 impl Transport for Nobody {
     fn call(&self, _: Peer, _: NodeId, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {

@@ -1,0 +1,95 @@
+//! The request of `coel history`, and the stream of lines that answers it.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use coel_os::channel::Stream;
+use coel_store::Log;
+use coel_store::internal::{LogItem, LogReader, mesh_state};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+
+use super::{ControlError, Conversation, connect, explain_older};
+use crate::base::system::run_blocking;
+use crate::monitor::history::HistoryEntry;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do", rename = "history")]
+pub(crate) struct HistoryRequest {
+    /// Whether to keep sending entries as they are applied.
+    pub follow: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum HistoryItem {
+    Entry(HistoryEntry),
+    /// The indices of entries that this node no longer has.
+    Compacted(RangeInclusive<u64>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum HistoryReply {
+    Item(HistoryItem),
+    End,
+    /// Encoded like [`Reply::Failed`](super::Reply::Failed), which an older node sends.
+    Failed(String),
+}
+
+/// The client's end of the stream.
+pub(crate) struct HistoryStream(Lines<BufReader<Stream>>);
+
+impl HistoryRequest {
+    pub(super) const TAG: &str = "history";
+
+    pub(crate) async fn ask(self, data: &Path) -> Result<HistoryStream, ControlError> {
+        let (_, stream) = connect(data.into(), self).await?;
+        Ok(HistoryStream(BufReader::new(stream).lines()))
+    }
+
+    /// Reads an entry only once the previous one is sent, so nothing queues up for a slow client.
+    pub(super) async fn handle(self, mut conversation: Conversation, log: &Log) {
+        let mut state = mesh_state(&log.unscoped());
+        let mut reader = LogReader::new(log);
+        loop {
+            let reply;
+            (reply, reader) = run_blocking(move || (read(&mut reader), reader)).await;
+            if self.follow && matches!(reply, HistoryReply::End) {
+                tokio::select! {
+                    changed = state.changed() => if changed.is_err() { return },
+                    () = conversation.closed() => return,
+                }
+                continue;
+            }
+            let line = serde_json::to_string(&reply).expect("replies are plain data") + "\n";
+            let is_sent = conversation.stream.write_all(line.as_bytes()).await.is_ok();
+            if !is_sent || !matches!(reply, HistoryReply::Item(_)) {
+                return;
+            }
+        }
+    }
+}
+
+fn read(reader: &mut LogReader) -> HistoryReply {
+    match reader.read() {
+        Ok(Some(LogItem::Entry(entry))) => HistoryReply::Item(HistoryItem::Entry(HistoryEntry::of(&entry))),
+        Ok(Some(LogItem::Compacted(indices))) => HistoryReply::Item(HistoryItem::Compacted(indices)),
+        Ok(None) => HistoryReply::End,
+        Err(error) => HistoryReply::Failed(error.to_string()),
+    }
+}
+
+impl HistoryStream {
+    /// The next item, or `None` after the last one.
+    pub(crate) async fn next(&mut self) -> Result<Option<HistoryItem>, ControlError> {
+        let broken = |error: &dyn std::fmt::Display| ControlError::Broken(error.to_string());
+        let line = self.0.next_line().await.map_err(|error| broken(&error))?;
+        let line = line.ok_or_else(|| broken(&"it closed the connection"))?;
+        match serde_json::from_str(&line).map_err(|error| broken(&error))? {
+            HistoryReply::Item(item) => Ok(Some(item)),
+            HistoryReply::End => Ok(None),
+            HistoryReply::Failed(reason) => Err(explain_older(ControlError::Refused(reason))),
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Words each kind of entry as a clause whose subject is the entry's author. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::internal::{MeshState, RetainedEntry};
+use coel_store::{
+    Assignment, Attachment, Command, ExpertId, Layout, ModelId, Move, NodeId, NodeLabels, Precision, ResidencyChange,
+    Stage, Update, Wish,
+};
+
+use super::replicas::{changes, experts};
+use crate::base::rung_names::RungNames;
+use crate::config::Size;
+use crate::monitor::status::MoveStatus;
+
+/// The states around one entry, which name its nodes, models and rungs.
+pub(super) struct Describer<'a> {
+    before: Option<&'a MeshState>,
+    after: &'a MeshState,
+    labels: NodeLabels,
+}
+
+impl<'a> Describer<'a> {
+    pub fn new(entry: &'a RetainedEntry) -> Self {
+        let before = entry.replay.as_ref().map(|replay| &replay.before);
+        let members = before.into_iter().chain([&entry.state]).flat_map(|state| &state.members);
+        let labels = NodeLabels::new(members.map(|(node, member)| (*node, member.name.as_str())));
+        Self { before, after: &entry.state, labels }
+    }
+
+    pub fn node(&self, node: NodeId) -> String {
+        self.labels.of(node)
+    }
+
+    /// The model that an entry applies to if it names none.
+    pub fn implied_model(&self) -> Option<ModelId> {
+        self.before.and_then(|state| state.implied.or(state.default))
+    }
+
+    pub fn group(&self, voters: &[BTreeSet<NodeId>], learners: &BTreeSet<NodeId>) -> String {
+        let list = |nodes: &BTreeSet<NodeId>| self.labels.list(nodes.iter().copied());
+        let verb = if voters.len() > 1 { "changes the voters from" } else { "sets the voters to" };
+        let learners = if learners.is_empty() { String::new() } else { format!("; learners: {}", list(learners)) };
+        format!("{verb} {}{learners}", Vec::from_iter(voters.iter().map(list)).join(" to "))
+    }
+
+    pub fn command(&self, command: &Command, model: Option<ModelId>) -> String {
+        let rungs = self.rungs(model);
+        match command {
+            Command::CreateMesh { .. } => "creates the mesh".into(),
+            Command::Join { name, .. } => format!("admits {name} by invite"),
+            Command::Readdress { name, addresses, .. } => {
+                format!("announces the name {name} and {} address(es)", addresses.len())
+            }
+            Command::Invite { uses, .. } => format!("opens an invite for {uses} node(s)"),
+            Command::Revoke { .. } => "revokes an invite".into(),
+            Command::Leaving { leaving: true, .. } => "prepares to leave".into(),
+            Command::Leaving { leaving: false, .. } => "stays in the mesh".into(),
+            Command::Leave { .. } => "leaves the mesh".into(),
+            Command::Forget { node } => format!("forgets {}", self.node(*node)),
+            Command::Kick { node } => format!("kicks {} and revokes all invites", self.node(*node)),
+            Command::Readmit { .. } => "takes a new id, because its log was rolled back".into(),
+            Command::RegisterModel { model, .. } => format!("registers {}", model.name),
+            Command::Place { model, replicas, .. } => {
+                self.about(Some(*model), &joined(&self.replicas(*model, replicas), "keeps the placement"))
+            }
+            Command::Precisions { bounds, preference } => self
+                .about(model, &format!("sets the precision to {} (prefer {preference})", rungs.bounds_text(*bounds))),
+            Command::Prefer { experts: ids, precision } => {
+                self.about(model, &format!("asks for {} at {}", experts(ids), rungs.name(*precision)))
+            }
+            Command::Ready { experts, trunk, .. } => self.about(model, &ready(experts, *trunk, &rungs)),
+            Command::NotReady { experts: ids, .. } => self.about(model, &format!("stops serving {}", experts(ids))),
+        }
+    }
+
+    pub fn update(&self, update: &Update) -> String {
+        let about = |model: &ModelId, effect: &str| self.about(Some(*model), effect);
+        match update {
+            Update::Command { model, command } => self.command(command, Some(*model)),
+            Update::Replicas(count) => format!("sets the number of replicas to {count}"),
+            Update::Split(split) => format!("sets the split to {split}"),
+            Update::Sync => "checks that its log is current".into(),
+            Update::RegisterModel { model, .. } | Update::LegacyRegisterModel { model, .. } => {
+                format!("registers {}", model.name)
+            }
+            Update::Attach { model, attachment } => about(model, &attached(attachment)),
+            Update::SetDefault(model) => format!("makes {} the default", self.model(*model)),
+            Update::Alias { name, model: Some(model) } => format!("makes {name} an alias of {}", self.model(*model)),
+            Update::Alias { name, model: None } => format!("removes the alias {name}"),
+            Update::Pin { model, pinned: true } => format!("pins {}", self.model(*model)),
+            Update::Pin { model, pinned: false } => format!("unpins {}", self.model(*model)),
+            Update::Wish { model, wish: Wish::Remove } => format!("asks to remove {}", self.model(*model)),
+            Update::Wish { model, wish: Wish::Unload } => format!("asks to unload {}", self.model(*model)),
+            Update::Wish { model, .. } => format!("asks to load {}", self.model(*model)),
+            Update::Reside(change) => self.residency(change),
+            Update::Drained { model, .. } => about(model, "has finished its requests"),
+            Update::Freed { model, .. } => about(model, "has deleted the weights"),
+            Update::Context { model, tokens: 0 } => about(model, "leaves the context length to the planner"),
+            Update::Context { model, tokens } => about(model, &format!("reserves a context of {tokens} tokens")),
+            Update::Freeze(frozen) => self.about(self.implied_model(), freeze(*frozen)),
+            Update::FreezeModel { model, frozen } => about(model, freeze(*frozen)),
+            Update::Routing { model, .. } => about(model, "updates the routing counts that plans use"),
+            Update::RoutingCheckpoint { model, .. } => about(model, "saves the routing counts"),
+            Update::Moves(moves) => self.about(self.implied_model(), &self.moves(moves)),
+            Update::ModelMoves { model, moves } => about(model, &self.moves(moves)),
+            Update::Considered { model, offers } => about(model, &format!("has planned with {}", self.memory(offers))),
+            Update::Prepare { model, layout: None } => about(model, "withdraws the pending layout"),
+            Update::Prepare { model, layout: Some(layout) } => {
+                about(model, &format!("announces a layout that {}", self.layout(*model, layout)))
+            }
+            Update::Fetched { model, .. } => about(model, "has downloaded its part of the pending layout"),
+            Update::Deploy { model, layout, .. } => about(model, &self.layout(*model, layout)),
+            Update::Running { model, stages, .. } => {
+                let each = stages.values().map(|running| format!("runs {}", self.stage(*model, &running.stage)));
+                about(model, &joined(&Vec::from_iter(each), "runs no layers"))
+            }
+            Update::Adapter { model, name, versions, .. } => match versions.last() {
+                Some(version) => about(model, &format!("sets the adapter {name} to version {}", version.number)),
+                None => about(model, &format!("removes the adapter {name}")),
+            },
+            other => other.name().into(),
+        }
+    }
+
+    /// A model's name, or the start of its id if neither state knows it.
+    fn model(&self, id: ModelId) -> String {
+        let name = |state: &MeshState| match state.registration(id) {
+            Some(model) => Some(model.name.clone()),
+            None => state.removed.get(&id).map(|removed| removed.name.clone()),
+        };
+        name(self.after).or_else(|| self.before.and_then(name)).unwrap_or_else(|| format!("{:.12}", id.to_string()))
+    }
+
+    fn about(&self, model: Option<ModelId>, effect: &str) -> String {
+        model.map_or_else(|| effect.to_owned(), |model| format!("{}: {effect}", self.model(model)))
+    }
+
+    fn rungs(&self, model: Option<ModelId>) -> RungNames {
+        model.map(|model| RungNames::of(&self.after.record(model).details.rungs())).unwrap_or_default()
+    }
+
+    /// The changes to the earlier placement, or the whole new one if that is unknown.
+    fn replicas(&self, model: ModelId, replicas: &Assignment) -> Vec<String> {
+        let old = self.before.and_then(|state| state.placement_of(model));
+        changes(old, replicas, &self.labels, &self.rungs(Some(model)))
+    }
+
+    fn layout(&self, model: ModelId, layout: &Layout) -> String {
+        let mut clauses = Vec::new();
+        if self.before.is_none_or(|state| state.deployment(model).stages != layout.stages) {
+            let stages = layout.stages.iter();
+            let each =
+                stages.map(|(slot, stage)| format!("gives {} {}", self.node(slot.node), self.stage(model, stage)));
+            clauses.push(joined(&Vec::from_iter(each), "gives every node all layers"));
+        }
+        clauses.extend(self.replicas(model, &layout.replicas));
+        joined(&clauses, "keeps the placement")
+    }
+
+    fn stage(&self, model: ModelId, stage: &Stage) -> String {
+        let last = stage.layers.end.saturating_sub(1);
+        format!("layers {}-{last} at {}", stage.layers.start, self.rungs(Some(model)).name(stage.trunk))
+    }
+
+    fn moves(&self, moves: &[Move]) -> String {
+        let each = moves.iter().map(|one| MoveStatus::new(one, |node| self.labels.get(node)).text);
+        format!("records moves ({})", joined(&Vec::from_iter(each), "none"))
+    }
+
+    fn memory(&self, by_node: &BTreeMap<NodeId, u64>) -> String {
+        let each = by_node.iter().map(|(node, bytes)| format!("{} on {}", Size(*bytes), self.node(*node)));
+        each.reduce(|all, one| format!("{all}, {one}")).unwrap_or_else(|| "no memory".into())
+    }
+
+    fn residency(&self, change: &ResidencyChange) -> String {
+        let old = self.before.map(MeshState::residency).unwrap_or_default();
+        let mut clauses = Vec::new();
+        for (id, shares) in &change.loaded {
+            let memory = shares.as_ref().map_or_else(|| "all memory".into(), |shares| self.memory(shares));
+            let name = self.model(*id);
+            clauses.push(match old.get(id) {
+                _ if change.draining.contains(id) => format!("drains {name}"),
+                None => format!("loads {name} with {memory}"),
+                Some(resident) if resident.shares != *shares => format!("gives {name} {memory}"),
+                Some(_) => format!("keeps {name} loaded"),
+            });
+        }
+        let unloaded = old.keys().filter(|id| !change.loaded.contains_key(*id));
+        clauses.extend(unloaded.map(|id| format!("unloads {}", self.model(*id))));
+        clauses.extend(change.remove.iter().map(|id| format!("removes {}", self.model(*id))));
+        clauses.extend(change.dismiss.iter().map(|id| format!("dismisses the request for {}", self.model(*id))));
+        joined(&clauses, "loads no model")
+    }
+}
+
+fn joined(clauses: &[String], if_none: &str) -> String {
+    if clauses.is_empty() { if_none.to_owned() } else { clauses.join("; ") }
+}
+
+fn freeze(frozen: bool) -> &'static str {
+    if frozen { "freezes the precisions" } else { "unfreezes the precisions" }
+}
+
+fn ready(loaded: &BTreeMap<ExpertId, Precision>, has_trunk: bool, rungs: &RungNames) -> String {
+    let mut by_precision = BTreeMap::<Precision, Vec<ExpertId>>::new();
+    for (expert, precision) in loaded {
+        by_precision.entry(*precision).or_default().push(*expert);
+    }
+    let each = by_precision.iter().map(|(precision, ids)| format!("{} at {}", experts(ids), rungs.name(*precision)));
+    let parts = has_trunk.then(|| "the trunk".to_owned()).into_iter().chain(each);
+    format!(
+        "has loaded {}",
+        parts.reduce(|all, one| format!("{all} and {one}")).as_deref().unwrap_or("nothing further")
+    )
+}
+
+fn attached(attachment: &Attachment) -> String {
+    match attachment {
+        Attachment::Manifest { .. } => "adds slices".into(),
+        Attachment::Calibration(_) => "adds a calibration".into(),
+        Attachment::Urgency => "asks for slices or a calibration now".into(),
+        Attachment::Problem(Some(_)) => "reports that slicing or calibration failed".into(),
+        Attachment::Problem(None) => "clears the failure of slicing or calibration".into(),
+        Attachment::Ladder(ladder) => {
+            format!("sets the rungs to {}", RungNames::of(&ladder.rungs()).list().unwrap_or_default())
+        }
+        Attachment::Ranges(ranges) => format!("records the hashes of {} part(s) of a rung", ranges.entries.len()),
+        Attachment::Mtp(_) => "adds the multi-token prediction layer".into(),
+        Attachment::Tower(_) => "adds the vision tower".into(),
+        _ => "adds details".into(),
+    }
+}

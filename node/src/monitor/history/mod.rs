@@ -1,0 +1,67 @@
+//! The placement log's entries as `coel history` lists them. Pure.
+//!
+//! Invariant: an entry is described field by field, and never copied. Token hashes, locations, file contents and the
+//! text of import errors are left out, because they are secrets or may quote one. Names are not escaped here.
+
+mod effect;
+mod replicas;
+#[cfg(test)]
+mod tests;
+
+use coel_store::NodeId;
+use coel_store::internal::{Content, RetainedEntry};
+use serde::{Deserialize, Serialize};
+
+use effect::Describer;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HistoryEntry {
+    pub index: u64,
+    pub term: u64,
+    /// The author's name at that time.
+    pub author: Option<String>,
+    pub author_id: Option<NodeId>,
+    pub kind: String,
+    pub outcome: EntryOutcome,
+    pub effect: String,
+    /// The running hash of the log up to this entry, unless the outcome is unknown.
+    pub digest: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum EntryOutcome {
+    Applied,
+    /// It is committed, but changed nothing.
+    Refused,
+    /// It precedes the snapshot, so it cannot be replayed.
+    Unknown,
+}
+
+impl HistoryEntry {
+    pub fn of(entry: &RetainedEntry) -> Self {
+        let describer = Describer::new(entry);
+        let (kind, proposed) = match &entry.content {
+            Content::Elected => ("elected", "becomes the leader".to_owned()),
+            Content::Group { voters, learners } => ("voters", describer.group(voters, learners)),
+            Content::Command(command) => (command.name(), describer.command(command, describer.implied_model())),
+            Content::Update(update) => (update.name(), describer.update(update)),
+        };
+        let (outcome, effect) = match entry.replay.as_ref().map(|replay| &replay.refusal) {
+            Some(None) => (EntryOutcome::Applied, proposed),
+            Some(Some(refusal)) => (EntryOutcome::Refused, format!("refused ({refusal}): {proposed}")),
+            None => (EntryOutcome::Unknown, format!("proposed: {proposed}")),
+        };
+        let digest = u128::from_be_bytes(entry.state.applied.digest);
+        Self {
+            index: entry.index,
+            term: entry.term,
+            author: entry.author.map(|node| describer.node(node)),
+            author_id: entry.author,
+            kind: kind.to_owned(),
+            outcome,
+            effect,
+            digest: entry.replay.is_some().then(|| format!("{digest:032x}")),
+        }
+    }
+}
