@@ -7,7 +7,7 @@
 //! | `system`, [`progress`], [`ask`] | Child processes, terminal output, an API client |
 //! | `checkpoint`, [`network`], `faults` | Models and their budgets; emulated links; storage faults |
 //! | `cluster` | Node processes, and the mesh that they form |
-//! | `main_job`, [`laboratory`] | The main job; scenarios |
+//! | `main_job`, [`laboratory`], `tour` | The main job; scenarios; the tour |
 //! | `bench` | Benchmarks, the kill test and the soak test |
 //! | `cli` | The command line |
 //!
@@ -33,6 +33,7 @@ mod main_job;
 pub mod network;
 pub mod progress;
 mod system;
+mod tour;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -56,6 +56,7 @@ mod ladder;
 mod launch;
 mod lifecycle;
 mod local_mode;
+mod log_history;
 mod lossy;
 mod main_job;
 #[cfg(target_os = "linux")]
@@ -111,6 +112,7 @@ mod text;
 #[cfg(target_os = "linux")]
 mod threads;
 mod tidy;
+mod tour;
 mod traffic;
 mod training;
 mod training_stages;

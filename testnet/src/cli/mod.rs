@@ -107,6 +107,12 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Show how a mesh works, on three real nodes: joining, gossip, the placement log, failover and precision. Runs offline.
+    Tour {
+        /// Keep the temporary folder with the nodes' logs and print its path.
+        #[arg(long)]
+        keep: bool,
+    },
     /// Run a scenario: nodes, links, faults, a workload and expected results. Needs Linux.
     Run(Run),
     /// Run a benchmark. Those that shape links or control scheduling need Linux.
@@ -232,6 +238,7 @@ impl Args {
     fn keeps(&self) -> bool {
         self.keep
             || matches!(&self.command, Some(Command::Run(run)) if run.keep)
+            || matches!(&self.command, Some(Command::Tour { keep: true }))
             || matches!(&self.command, Some(Command::Bench(Bench::Ladder(ladder))) if ladder.keep)
     }
 
@@ -356,6 +363,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     match &args.command {
         Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
         Some(Command::Run(run)) => return run.run(mesh).await,
+        Some(Command::Tour { .. }) => return crate::tour::run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
         Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(&plain).await,
         Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use coel_cloud::Environment;
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::control::{self, NodeFile, Request};
 use coel_node::status::Status;
@@ -33,7 +34,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 /// A file in the data folder from which the node reads mock load values instead of measuring the machine. If the file
 /// is missing, the node reports no load.
-const LOAD_FILE: &str = "load.json";
+pub(crate) const LOAD_FILE: &str = "load.json";
 
 /// A node's configuration.
 #[derive(Debug, Clone, Default)]
@@ -317,12 +318,18 @@ impl Node {
 
     /// Runs `coel ARGS` on its data folder, and fails if the command does.
     pub(crate) async fn run(&self, args: &[&str]) -> Result<()> {
+        self.output(args).await.map(drop)
+    }
+
+    /// Like [`run`](Self::run), and returns the command's stdout. The command gets the node's cloud variables.
+    pub(crate) async fn output(&self, args: &[&str]) -> Result<String> {
         let (mut command, line) = (tokio::process::Command::from(self.launcher.coel(args)), args.join(" "));
         command.arg("--data").arg(self.data()).kill_on_drop(true);
+        command.envs(self.spec.env.iter().filter(|(name, _)| name.to_str().is_some_and(Environment::reads)).cloned());
         let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
         let output = output.with_context(|| format!("`coel {line}` did not end\n{}", self.tail()))??;
         ensure!(output.status.success(), "`coel {line}`: {}", String::from_utf8_lossy(&output.stderr).trim());
-        Ok(())
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// The node's view of itself and the mesh.

@@ -1,0 +1,78 @@
+//! `coel history` on real nodes: what it lists, what it leaves out, and how it follows the log.
+
+use std::process::Stdio;
+
+use coel_node::mesh::admission::invite::{Invite, token_hash};
+use coel_testnet::node::Start;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use crate::support::{POLL, coel_at, guarded, lone_node, spec, turn, unloaded};
+
+#[tokio::test]
+async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_restart() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let data = mesh.nodes()[0].data();
+    let mut follow = tokio::process::Command::from(unloaded(["history", "--follow", "--json", "--data"]));
+    follow.arg(&data).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
+    let mut follow = follow.spawn().unwrap();
+    let mut lines = BufReader::new(follow.stdout.take().unwrap()).lines();
+    let mut followed = Vec::<Value>::new();
+    let mut read_until = async |kind: &str| loop {
+        let line = guarded(lines.next_line()).await.unwrap().expect("it stopped following");
+        assert!(!line.contains('\u{202e}'), "{line}");
+        let entry: Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(entry["index"], followed.len());
+        followed.push(entry.clone());
+        if entry["kind"] == kind {
+            return entry;
+        }
+    };
+    assert_eq!(read_until("create-mesh").await["author"], "a");
+
+    let invite = mesh.invite(2).await.unwrap();
+    mesh.join(vec![spec("b\u{202e}")], &invite).await.unwrap();
+    coel_at(&mesh.nodes()[1].data(), ["model", "replicas", "3"]).await.printed();
+    let entry = read_until("replicas").await;
+    assert_eq!(entry["author"], "b\u{202e}");
+    assert_eq!(entry["effect"], "sets the number of replicas to 3");
+    assert!(entry["term"].as_u64() > Some(0) && entry["outcome"] == "applied", "{entry}");
+
+    assert!(mesh.node(0).stop().await);
+    assert_eq!(guarded(follow.wait()).await.unwrap().code(), Some(1));
+    coel_at(&data, ["history"]).await.refused(1, &["coel up"]);
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    let json = coel_at(&data, ["history", "--json"]).await;
+    assert!(serde_json::from_str::<Vec<Value>>(json.printed()).unwrap().starts_with(&followed), "{json:?}");
+    let table = coel_at(&data, ["history"]).await;
+    let hash = token_hash(&invite.parse::<Invite>().unwrap().token).to_string();
+    for text in [json.printed(), table.printed()] {
+        assert!(text.contains("opens an invite for 2") && text.contains("admits b"), "{text}");
+        assert!(![&invite, &hash[..12], "\u{202e}"].iter().any(|hidden| text.contains(hidden)), "{text}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn history_names_the_entries_that_were_compacted() {
+    let _turn = turn().await;
+    let mesh = lone_node().await;
+    for _ in 0..coel_store::Timing::default().snapshot_after + 10 {
+        mesh.invite(1).await.unwrap();
+    }
+    let compacted = guarded(async {
+        loop {
+            let listed = coel_at(&mesh.nodes()[0].data(), ["history", "--json"]).await;
+            if listed.stderr.starts_with("Entries 0 to ") {
+                return listed;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await;
+    let entries: Vec<Value> = serde_json::from_str(compacted.printed()).unwrap();
+    let last_dropped = entries[0]["index"].as_u64().unwrap() - 1;
+    assert!(compacted.stderr.contains(&format!(" to {last_dropped} were compacted")), "{}", compacted.stderr);
+    assert_eq!([&entries[0]["outcome"], &entries[entries.len() - 1]["outcome"]], ["unknown", "applied"]);
+}
