@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 pub use self::transcript::{Token, Transcript};
 
+pub(crate) mod scored;
 mod transcript;
 
 /// Timeout for a whole reply, as a guard against hangs. A request whose node is killed must end much sooner.
@@ -47,8 +48,14 @@ pub enum AskError {
 /// # Errors
 /// [`AskError`].
 pub async fn chat(api: &str, model: &str, question: &str, on_text: impl FnMut(&str)) -> Result<Answer, AskError> {
+    let (url, body) = chat_request(api, model, question);
+    stream(&url, body, on_text).await
+}
+
+/// The URL and the body of a single-turn chat at temperature 0.
+fn chat_request(api: &str, model: &str, question: &str) -> (String, Value) {
     let body = json!({"model": model, "temperature": 0, "messages": [{"role": "user", "content": question}]});
-    stream(&format!("{api}/v1/chat/completions"), body, on_text).await
+    (format!("{api}/v1/chat/completions"), body)
 }
 
 /// Sends `body` to a completions endpoint, with streaming enabled.
@@ -56,7 +63,16 @@ pub async fn chat(api: &str, model: &str, question: &str, on_text: impl FnMut(&s
 /// # Errors
 /// [`AskError`].
 pub async fn stream(url: &str, body: Value, on_text: impl FnMut(&str)) -> Result<Answer, AskError> {
-    let limit = tokio::time::timeout(REPLY_TIMEOUT, stream_unguarded(url, body, on_text, |_| ()));
+    stream_events(url, body, on_text, |_| ()).await
+}
+
+async fn stream_events(
+    url: &str,
+    body: Value,
+    on_text: impl FnMut(&str),
+    on_event: impl FnMut(&Value),
+) -> Result<Answer, AskError> {
+    let limit = tokio::time::timeout(REPLY_TIMEOUT, stream_unguarded(url, body, on_text, on_event));
     let overdue = || broken(url, &format!("the reply did not finish within {} s", REPLY_TIMEOUT.as_secs()));
     limit.await.unwrap_or_else(|_| Err(overdue()))
 }

@@ -9,7 +9,7 @@ use crate::cluster::mesh::Mesh;
 use crate::laboratory::load::LoadPlan;
 use crate::laboratory::scenario::Scenario;
 use crate::laboratory::{self, run_with_load};
-use crate::main_job::checks::{BlobSizes, Expected, import_failures};
+use crate::main_job::checks::{BlobSizes, Expected, import_failures, memory_failures};
 use crate::main_job::rejected;
 use crate::main_job::report::Report;
 use crate::system::process::Launcher;
@@ -39,7 +39,7 @@ pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
         mtp_bytes: 0,
         late_manifest_bytes: 0,
     };
-    import_failures(report, expected, sizes, rejected::rows(report))
+    [import_failures(report, expected, sizes, rejected::rows(report)), memory_failures(report, 0)].concat()
 }
 
 impl Scenario {

@@ -1,7 +1,7 @@
 //! Progress output: a spinner on a terminal, and plain lines elsewhere.
 //!
 //! It goes to stderr, so that stdout has only results. Without a spinner, a step's details are printed at most once per
-//! [`REPEAT`].
+//! [`REPEAT`]. No line is wider than [`COLUMNS`]: details are cut, and everything else is wrapped.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -13,6 +13,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 /// Interval between detail lines when stderr is not a terminal.
 const REPEAT: Duration = Duration::from_secs(5);
+const COLUMNS: usize = 100;
+/// The indentation of details and continued lines. The spinner is as wide.
+const INDENT: &str = "  ";
 const TICK: Duration = Duration::from_millis(100);
 
 /// The steps of a job, one at a time.
@@ -42,28 +45,28 @@ impl Progress {
         self.told = self.begun;
         if self.is_terminal {
             let style = ProgressStyle::with_template("{spinner} {wide_msg}").expect("a constant template");
-            let spinner = ProgressBar::new_spinner().with_style(style).with_message(self.step.clone());
+            let spinner = ProgressBar::new_spinner().with_style(style).with_message(cut(&self.step));
             spinner.enable_steady_tick(TICK);
             self.spinner = Some(spinner);
         } else {
-            note(format_args!("{} ...", self.step));
+            note(wrapped(&format!("{} ...", self.step)));
         }
     }
 
     /// Updates the progress of the current step.
     pub fn detail(&mut self, detail: &str) {
         if let Some(spinner) = &self.spinner {
-            spinner.set_message(format!("{}: {}", self.step, single_line(detail)));
+            spinner.set_message(cut(&format!("{}: {detail}", self.step)));
         } else if self.told.elapsed() >= REPEAT {
             self.told = Instant::now();
-            note(format_args!("  {detail}"));
+            note(format_args!("{INDENT}{}", cut(detail)));
         }
     }
 
     /// Shows a node's progress report: `what` is an activity and, after a comma, its unit.
     pub(crate) fn count(&mut self, what: &str, done: u64, total: u64) {
         if Wait::is_message(what) {
-            let show = || note(format_args!("  {}", single_line(what)));
+            let show = || note(wrapped(&format!("{INDENT}{}", single_line(what))));
             return self.spinner.as_ref().map_or_else(show, |spinner| spinner.suspend(show));
         }
         self.detail(&match what.rsplit_once(", ") {
@@ -77,7 +80,7 @@ impl Progress {
     pub fn done(&mut self, result: &str) {
         let seconds = self.begun.elapsed().as_secs_f64();
         self.clear();
-        note(format_args!("✓ {result} ({seconds:.1} s)"));
+        note(wrapped(&format!("✓ {result} ({seconds:.1} s)")));
     }
 
     /// Removes the spinner.
@@ -86,6 +89,46 @@ impl Progress {
             spinner.finish_and_clear();
         }
     }
+}
+
+/// The longest prefix of `line` that fits `columns`. East Asian scripts and emoji take two columns.
+fn fitting(line: &str, columns: usize) -> &str {
+    let mut width = 0;
+    let end = line.find(|char: char| {
+        width += if char >= '\u{2e80}' { 2 } else { 1 };
+        width > columns
+    });
+    &line[..end.unwrap_or(line.len())]
+}
+
+/// `text` as one line that fits after [`INDENT`], without its last clauses if necessary.
+fn cut(text: &str) -> String {
+    let line = single_line(text);
+    let kept = fitting(&line, COLUMNS - INDENT.len() - 1);
+    if kept.len() == line.len() {
+        return kept.to_owned();
+    }
+    kept.rsplit_once("; ").map_or_else(|| format!("{kept}…"), |(clauses, _)| clauses.to_owned())
+}
+
+/// Makes `text` printable, and breaks its long lines, at a space if possible.
+pub(crate) fn wrapped(text: &str) -> String {
+    let mut lines = Vec::new();
+    for mut rest in printable(text).split('\n') {
+        let mut indent = "";
+        loop {
+            let head = fitting(rest, COLUMNS - indent.len());
+            let space = head.rfind(' ').filter(|space| head.len() < rest.len() && *space > INDENT.len());
+            let (line, tail) = rest.split_at(space.unwrap_or(head.len()));
+            lines.push(format!("{indent}{line}"));
+            rest = tail.trim_start();
+            indent = INDENT;
+            if rest.is_empty() {
+                break;
+            }
+        }
+    }
+    lines.join("\n")
 }
 
 /// Prints a report with control characters made printable, since it may quote replies, names and errors. In JSON they
@@ -97,5 +140,21 @@ pub(crate) fn print_report(report: &str, is_json: bool) -> std::io::Result<()> {
 impl Default for Progress {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lines_are_wrapped_or_cut() {
+        let word = |chars| "x".repeat(chars);
+        assert_eq!(wrapped("\na b\n"), "\na b\n");
+        assert_eq!(wrapped(&format!("{} and so on", word(95))), format!("{} and\n  so on", word(95)));
+        assert_eq!(wrapped(&word(200)), format!("{}\n  {}\n  xx", word(100), word(98)));
+        assert_eq!(wrapped(&"語".repeat(51)), format!("{}\n  語", "語".repeat(50)));
+        assert_eq!(cut(&format!("a; b; {}", word(100))), "a; b");
+        assert_eq!([cut("a b"), cut(&word(200))], ["a b".to_owned(), format!("{}…", word(97))]);
     }
 }

@@ -58,6 +58,7 @@ mod lifecycle;
 mod local_mode;
 mod lossy;
 mod main_job;
+mod main_job_proof;
 #[cfg(target_os = "linux")]
 mod manual;
 mod many_experts;

@@ -30,6 +30,8 @@ async fn one_command_answers_and_leaves_nothing_behind() {
     let ended = run(command).await;
     let document: Value = serde_json::from_str(ended.printed()).unwrap();
     assert_eq!(document["answer"], "The capital of France is Paris.");
+    assert_eq!(document["reference"]["result"], "equal");
+    assert_eq!(document["reference"]["tokens"], document["completion_tokens"]);
     assert!(document["tokens_per_s"].as_f64().unwrap() > 0.0);
     assert!(document["epoch"].as_u64().unwrap() > 0);
     assert_eq!((document["coverage"].as_f64(), document["replicas_min"].as_u64()), (Some(1.0), Some(2)));
@@ -176,6 +178,7 @@ async fn a_node_without_a_model_is_alive_and_not_ready() {
 async fn testnet_exit_codes_separate_usage_errors_from_failures() {
     testnet(["--nodes", "0"]).await.refused(2, &["--nodes", "0"]);
     testnet(["--once", "--model", "/nowhere"]).await.refused(1, &["/nowhere"]);
+    testnet(["--once", "--device", "cuda:99"]).await.refused(1, &["cuda:99 cannot be used"]);
 }
 
 /// Checks that the CLI and `/metrics` of a serving mesh give the same reply and figures.

@@ -21,6 +21,7 @@ mod protocol;
 mod scope;
 mod server;
 pub mod settings;
+pub(crate) mod stored;
 pub(crate) mod template;
 #[cfg(test)]
 mod tests;

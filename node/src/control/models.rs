@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::commands::run_with_progress;
+use super::stored::StoredModel;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
+use crate::base::system::run_blocking;
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::pull::{pull_until, registered_as};
 use crate::import::{Importer, Until};
@@ -64,6 +66,9 @@ pub(crate) enum ModelRequest {
     /// Gives the model's load foreground priority until the command closes the connection.
     #[serde(rename = "model_await")]
     Await,
+    /// Replies with a [`StoredModel`].
+    #[serde(rename = "model_locate")]
+    Locate,
 }
 
 impl ModelRequest {
@@ -95,6 +100,11 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 /// runs at foreground priority. Older nodes refuse the request, which is harmless.
 pub async fn await_model(data: &Path, model: &str) -> impl Send + use<> {
     connect(Scope::new(data, model), ModelRequest::Await).await.ok()
+}
+
+/// Asks the node on `data` where it stores `model`.
+pub async fn locate_model(data: &Path, model: &str) -> Result<StoredModel, ControlError> {
+    ask(Scope::new(data, model), &ModelRequest::Locate, |_, _, _| ()).await
 }
 
 pub(crate) fn unknown_alias(alias: &str) -> String {
@@ -133,6 +143,14 @@ pub(super) async fn handle(
             .await?
         }
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
+        ModelRequest::Locate => {
+            let id = find()?.0;
+            let meta = importer.registry.get(id).ok_or("this node has not read the model's manifest yet")?;
+            let extra = view.mesh().record(id).details.files.clone();
+            let blobs = importer.blobs.clone();
+            let locate = move || serde_json::to_value(StoredModel::locate(&blobs, &meta.manifest, &extra));
+            run_blocking(locate).await.map_err(|error| error.to_string())?
+        }
         ModelRequest::Await => {
             let _waiter = view.waiters().wait_for_load(find()?.0);
             conversation.closed().await;

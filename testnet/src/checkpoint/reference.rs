@@ -1,4 +1,4 @@
-//! Compares replies with greedy decoding on tuned kernels in this process.
+//! Compares the text of replies with greedy decoding on tuned kernels in this process.
 //!
 //! The burn executor is not bit-exact, so its replies may diverge from the reference where the top two tokens are
 //! nearly tied. Any other difference is an error.
@@ -12,14 +12,12 @@ use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::{Emitted, GenerateParams, Sequence};
 use coel_model::tools::local::{LocalModel, LocalOptions};
-use serde::Serialize;
 
 /// Log-probabilities this close are a tie. The margin allows for different rounding in the F16 KV cache.
 const TIE_NATS: f32 = 0.02;
 
 /// Result of comparing a reply with the reference.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(tag = "result", rename_all = "snake_case")]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Comparison {
     Equal,
     /// Equal up to this token, where the reference has a near-tie.

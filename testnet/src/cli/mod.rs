@@ -12,8 +12,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
 use coel_model::nn::wire_costs::{WireCosts, WireSetting};
+use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::cli::console::{self, ReplyText, note, note_part};
+use coel_node::config::Size;
 use coel_node::runtime::signals::Stop;
 use coel_store::{Bounds, Split};
 
@@ -31,6 +33,7 @@ use crate::bench::{agreement, calls, crossover, household, links, memory, placem
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote::{self, Remote};
 use crate::cluster::flags::ExecutorArg;
+use crate::cluster::gpu::GpuShare;
 use crate::cluster::mesh::Mesh;
 use crate::faults::fault::Fault;
 use crate::laboratory::command::Run;
@@ -38,11 +41,12 @@ use crate::laboratory::{optimum, predictions};
 use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
 use crate::main_job::peaks::Peaks;
+use crate::main_job::proof::LocalEngine;
 use crate::main_job::rejected;
 use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
 use crate::main_job::{assigned, checks, next_steps};
-use crate::progress::{Progress, print_report};
+use crate::progress::{Progress, print_report, wrapped};
 use crate::system::process::{Launcher, NODE_ARGUMENT};
 use crate::system::{linux, namespaces};
 
@@ -84,6 +88,9 @@ struct Args {
     quality: WireSetting,
     #[command(flatten)]
     executor: ExecutorArg,
+    /// The nodes' device: `cpu`, `cuda:N`, `vulkan:N`, `metal:N`, or `auto` for a GPU that works. They share its memory equally.
+    #[arg(long, value_name = "DEVICE", default_value_t = Device::Cpu, conflicts_with = "agreement")]
+    device: Device,
     /// How the nodes divide the model: `experts`, `layers` (pipeline stages), or `auto` for the planner's choice.
     #[arg(long, value_name = "SPLIT", default_value_t = Split::Experts, conflicts_with = "agreement")]
     split: Split,
@@ -400,7 +407,11 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         None => {}
     }
     let mut progress = Progress::new();
-    let (job, remote) = prepare(args, &mut progress).await.inspect_err(|_| progress.clear())?;
+    main_job(args, mesh, &mut progress).await.inspect_err(|_| progress.clear())
+}
+
+async fn main_job(args: &Args, mesh: &mut Mesh, progress: &mut Progress) -> Result<()> {
+    let (job, remote) = prepare(args, progress).await?;
     if let Some(runs) = args.agreement {
         return agreement::measure(&Job { percent: 100, ..job }, mesh, usize::from(runs)).await;
     }
@@ -409,19 +420,25 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         None if job.fault.is_some() => Source::Copy,
         None => Source::Folder,
     };
+    mesh.set_gpu(gpu_share(args, &job, progress)?);
     let peaks = Peaks::watch(mesh.folder().to_owned());
-    let budget = job.assemble_with(source, args.quality, mesh, &mut progress).await?;
+    let budget = job.assemble_with(source, args.quality, mesh, progress).await?;
     let slices_later = !job.uses_calibration(&budget, args.quality) && job.fault.is_none();
     // Background slicing and calibration would change the figures while they are read. The node pauses that work for as
     // long as a command waits for the model.
     let _waiter = coel_node::internal::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
-    note(format_args!("\nnode-{}: {}", job.nodes, job.question));
-    let mut reply = ReplyText::new(args.json || std::io::stdout().is_terminal());
-    let (report, answer) = job.ask_for_answer(mesh, |text| show(&reply.push(text), args.json)).await?;
-    show(&format!("{}\n\n", reply.finish()), args.json);
-    let usage = Usage::of(mesh, remote.as_ref(), &peaks).await?;
-    let staging = Staging::of(mesh, &job.model, &answer).await?;
-    let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none()).await?;
+    progress.step("loading the nodes' files into one local engine");
+    let local = LocalEngine::load(mesh, &job, budget.kv_tokens).await?;
+    progress.done("one local engine has the same weights, to check the reply");
+    note(wrapped(&format!("\nnode-{}: {}", job.nodes, job.question)));
+    let mut shown = ReplyText::new(args.json || std::io::stdout().is_terminal());
+    let reply = job.ask_scored(mesh, |text| show(&shown.push(text), args.json)).await?;
+    show(&format!("{}\n\n", shown.finish()), args.json);
+    progress.step("checking the reply");
+    let report = job.report(mesh, &reply.answer).await?;
+    let usage = Usage::of(mesh, &report, remote.as_ref(), &peaks).await?;
+    let staging = Staging::of(mesh, &job.model, &reply.answer).await?;
+    let execution = Execution::of(mesh, &reply.answer).await?;
     let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report, &job.model, slices_later)?);
     let rejected = rejected::rows(&report);
     let of_mesh = match (args.split, &remote) {
@@ -429,16 +446,22 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes, rejected),
         _ => checks::any_split_failures(&report, &expected, sizes, staging.is_staged(), rejected),
     };
+    let of_memory = checks::memory_failures(&report, usage.driver_bytes());
+    // This comes last, because it may send another request.
+    let proof = local.prove(mesh, &job, &reply, progress).await?;
+    progress.clear();
     let summary = if staging.is_staged() { staging.summary(report.tokens_per_s) } else { report.summary() };
-    let parts = [report.table().to_string(), summary, usage.text()].into_iter().chain(execution.text());
-    let tables = parts.collect::<Vec<_>>().join("\n");
-    let failures = [of_mesh, usage.failures(), execution.failures(), staging.failures()];
-    verdict(&failures.concat()).inspect_err(|_| note(&tables))?;
+    let findings = [summary, execution.text(), usage.text(), proof.text()].join("\n");
+    let text = format!("{}\n{}", usage.table(&report, staging.is_staged()), wrapped(&findings));
+    let failures = [proof.failures(), of_mesh, of_memory, usage.failures(), execution.failures(), staging.failures()];
+    verdict(&failures.concat()).inspect_err(|_| note(&text))?;
+    progress.done("all checks passed");
     let mut document = serde_json::to_value(&report)?;
+    document["reference"] = proof.json();
     usage.add_to(&mut document);
     execution.add_to(&mut document);
     staging.add_to(&mut document);
-    let written = print_report(&if args.json { document.to_string() } else { tables }, args.json);
+    let written = print_report(&if args.json { document.to_string() } else { text }, args.json);
     if args.once {
         written?;
         note(next_steps::after_exit(args.model.as_deref()));
@@ -447,6 +470,20 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     // Ignore a failed write here: a mesh that stays up keeps running even if nothing reads its output.
     note(next_steps::while_running(&job, &report));
     Ok(())
+}
+
+/// Each node's share of `--device`, if that is a GPU.
+fn gpu_share(args: &Args, job: &Job, progress: &mut Progress) -> Result<Option<GpuShare>> {
+    if args.device == Device::Cpu {
+        return Ok(None);
+    }
+    progress.step(format!("checking --device {}", args.device));
+    let share = tokio::task::block_in_place(|| GpuShare::measure(args.device, args.executor(), &job.model, job.nodes))?;
+    progress.done(&match &share {
+        Some(share) => format!("each node may use {} of {}", Size(share.bytes), share.device),
+        None => "found no usable GPU, so the nodes use the CPU; `coel doctor` says why".into(),
+    });
+    Ok(share)
 }
 
 /// The job, and the remote checkpoint if the nodes are to pull one.
@@ -532,6 +569,7 @@ mod tests {
             ["--fault", "gremlins"],
             ["--executor", "fast"],
             ["--split", "rows"],
+            ["--device", "abacus"],
         ] {
             let error = Args::try_parse_from(["coel-testnet"].into_iter().chain(wrong)).unwrap_err();
             assert!(error.use_stderr() && error.to_string().contains(wrong[1]), "{error}");

@@ -15,6 +15,7 @@ use coel_store::Split;
 use tempfile::TempDir;
 
 use crate::checkpoint::budget::Budget;
+use crate::cluster::gpu::GpuShare;
 use crate::cluster::node::{Node, NodeSpec, Start};
 use crate::system::process::Launcher;
 
@@ -29,6 +30,7 @@ pub struct Mesh {
     // Declared before `folder`, so that the nodes are killed before their folder is removed.
     nodes: Vec<Node>,
     launcher: Launcher,
+    gpu: Option<GpuShare>,
     folder: TempDir,
 }
 
@@ -44,7 +46,7 @@ impl Mesh {
         let usable = std::fs::metadata(&base).map_err(fault::at(&base)).and_then(|_| target::check_folder(&base));
         let folder = usable.and_then(|()| tempfile::Builder::new().prefix("coel-").rand_bytes(6).tempdir_in(&base));
         let folder = folder.with_context(|| format!("cannot create a folder in {} (TMPDIR)", base.display()))?;
-        Ok(Self { nodes: Vec::new(), launcher, folder })
+        Ok(Self { nodes: Vec::new(), launcher, gpu: None, folder })
     }
 
     /// The parent of the nodes' folders.
@@ -62,6 +64,15 @@ impl Mesh {
         Budget::for_executor(dir, self.launcher.executor())
     }
 
+    /// Gives each node that is added from now on this share of a GPU.
+    pub(crate) fn set_gpu(&mut self, gpu: Option<GpuShare>) {
+        self.gpu = gpu;
+    }
+
+    pub(crate) fn gpu(&self) -> Option<&GpuShare> {
+        self.gpu.as_ref()
+    }
+
     /// Leaves the folder behind when the mesh ends.
     pub fn keep(&mut self) {
         self.folder.disable_cleanup(true);
@@ -72,6 +83,10 @@ impl Mesh {
     /// # Errors
     /// An I/O error.
     pub fn add(&mut self, spec: NodeSpec) -> Result<&mut Node> {
+        let spec = match &self.gpu {
+            Some(gpu) => gpu.apply(spec)?,
+            None => spec,
+        };
         let node = Node::new(self.folder.path(), self.launcher.clone(), spec)?;
         self.nodes.push(node);
         Ok(self.nodes.last_mut().expect("one was added"))

@@ -2,6 +2,7 @@
 
 pub mod client;
 pub(crate) mod flags;
+pub(crate) mod gpu;
 pub mod layout;
 pub mod mesh;
 pub mod node;

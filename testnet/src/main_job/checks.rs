@@ -39,7 +39,7 @@ pub(crate) struct BlobSizes {
     pub late_manifest_bytes: u64,
 }
 
-/// Describes each failed check of a run in which the first node imported the model.
+/// Describes each failed check of a run in which the first node imported the model, except for [`memory_failures`].
 pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let mut failures = common_failures(report, expected, sizes, rejected);
     failures.extend(fetched(report, sizes));
@@ -68,7 +68,7 @@ pub(crate) fn any_split_failures(
     let replicas = if is_staged { 1 } else { expected.replicas };
     let failures = [answered(report), covered(report, &Expected { replicas, ..*expected }), agreed(report)];
     let rows = if is_staged { Vec::new() } else { rows(report, expected, sizes, rejected) };
-    failures.into_iter().flatten().chain(rows).chain(within_budget(report)).collect()
+    failures.into_iter().flatten().chain(rows).collect()
 }
 
 fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
@@ -78,7 +78,6 @@ fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejec
     failures.extend(shared(report, expected, sizes));
     failures.extend(rows(report, expected, sizes, rejected));
     failures.extend(agreed(report));
-    failures.extend(within_budget(report));
     failures
 }
 
@@ -99,17 +98,15 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 }
 
 /// Checks that the importer fetched nothing, and that the others fetched their assigned bytes once. For a node with
-/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined. If the mesh's
-/// memory does not hold two exact replicas of every expert, one node may also have copied the rest of the model to its
-/// disk.
+/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined. One node may also
+/// have copied the rest of the model to its disk, which it starts once loading has paused for some seconds.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices before upgrading to
     // exact weights.
     let extra = sizes.mtp_bytes + sizes.late_manifest_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
-    let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
     let by_surplus =
         |index: &usize| report.nodes[*index].bytes_fetched.saturating_sub(report.nodes[*index].bytes_assigned);
-    let keeper = (1..report.nodes.len()).max_by_key(by_surplus).filter(|_| is_short);
+    let keeper = (1..report.nodes.len()).max_by_key(by_surplus);
     report.nodes.iter().enumerate().filter_map(move |(index, node)| {
         let expected = if index == 0 { 0 } else { node.bytes_assigned };
         let most = match index {
@@ -177,17 +174,19 @@ fn agreed(report: &Report) -> Option<String> {
     (states.len() > 1).then(|| format!("the log's state differs between nodes (applied, hash): {states:?}"))
 }
 
-fn within_budget(report: &Report) -> impl Iterator<Item = String> {
-    report.nodes.iter().flat_map(|node| {
+/// Checks each node's ledger and resident memory against its budget. A GPU's driver may add `driver_bytes` to the latter.
+pub(crate) fn memory_failures(report: &Report, driver_bytes: u64) -> Vec<String> {
+    let failures = report.nodes.iter().flat_map(|node| {
         let NodeReport { name, memory_bytes, memory_budget_bytes, rss_bytes, rss_before_bytes, .. } = node;
         let budget = Size(*memory_budget_bytes);
         let ledger = (memory_bytes > memory_budget_bytes || *memory_bytes == 0)
             .then(|| format!("{name} accounts for {} with a budget of {budget}", Size(*memory_bytes)));
         let grown = rss_bytes.saturating_sub(*rss_before_bytes);
-        let process = (grown > memory_budget_bytes + RSS_SLACK_BYTES || *rss_bytes == 0)
+        let process = (grown > memory_budget_bytes + RSS_SLACK_BYTES + driver_bytes || *rss_bytes == 0)
             .then(|| format!("{name} grew by {} (to {}) with a budget of {budget}", Size(grown), Size(*rss_bytes)));
         [ledger, process].into_iter().flatten()
-    })
+    });
+    failures.collect()
 }
 
 #[cfg(test)]
@@ -288,7 +287,7 @@ mod tests {
             BlobSizes {
                 smallest_expert_bytes: 2,
                 slice_bytes: 5,
-                copy_bytes: 20,
+                copy_bytes: 10,
                 mtp_bytes: 0,
                 late_manifest_bytes: 0,
             },
@@ -309,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_may_complete_a_copy_where_memory_holds_only_one_replica() {
+    fn only_one_node_may_complete_a_copy_on_its_disk() {
         let (mut report, sizes) = (
             run(),
             BlobSizes {
@@ -320,7 +319,7 @@ mod tests {
                 late_manifest_bytes: 0,
             },
         );
-        for (replicas, second, third, failures) in [(1, 20, 10, 0), (1, 21, 10, 1), (1, 20, 11, 1), (2, 20, 10, 1)] {
+        for (replicas, second, third, failures) in [(1, 20, 10, 0), (1, 21, 10, 1), (1, 20, 11, 1), (2, 20, 10, 0)] {
             (report.replicas_min, report.nodes[1].bytes_fetched, report.nodes[2].bytes_fetched) =
                 (replicas, second, third);
             assert_eq!(fetched(&report, sizes).count(), failures, "{second} and {third} bytes for {replicas}");

@@ -18,6 +18,7 @@ use coel_node::status::{FullStatus, Status};
 use coel_os::process::data_bytes;
 use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
+use crate::ask::scored::{self, ScoredAnswer};
 use crate::ask::{self, Answer};
 use crate::checkpoint::budget::Budget;
 use crate::checkpoint::remote::hub_variables;
@@ -32,7 +33,7 @@ use crate::main_job::assigned::{self, Assigned};
 use crate::main_job::checks::{self, Expected};
 use crate::main_job::rejected;
 use crate::main_job::report::{OutsideFacts, Report};
-use crate::progress::Progress;
+use crate::progress::{Progress, wrapped};
 
 /// Maximum status polls until all nodes have applied the same log index. An entry may still be replicating when the
 /// reply ends.
@@ -136,9 +137,9 @@ impl Job {
         let needed = budget.disk_bytes(self.nodes, self.percent, !matches!(source, Source::Folder));
         if let Some(free) = free_disk_bytes(mesh.folder()).ok().filter(|free| *free < needed) {
             let (needed, free, folder) = (Size(needed), Size(free), mesh.folder().display());
-            note(format_args!(
+            note(wrapped(&format!(
                 "warning: the nodes may need {needed} in {folder}, and {free} are free; TMPDIR moves it"
-            ));
+            )));
         }
         let outcome = self.steps(source, quality, mesh, progress, &budget).await;
         match outcome {
@@ -267,19 +268,21 @@ impl Job {
     /// # Errors
     /// The request fails, or a node has exited.
     pub async fn ask(&self, mesh: &mut Mesh, on_text: impl FnMut(&str)) -> Result<Report> {
-        Ok(self.ask_for_answer(mesh, on_text).await?.0)
+        let node = &mesh.nodes()[self.nodes - 1];
+        let answer = ask::chat(&node.api()?, &self.model_name, &self.question, on_text).await;
+        let answer = answer.with_context(|| format!("asking {}", node.name()))?;
+        self.report(mesh, &answer).await
     }
 
-    /// Like [`ask`](Self::ask), but also returns the reply as the client received it.
-    pub(crate) async fn ask_for_answer(&self, mesh: &mut Mesh, on_text: impl FnMut(&str)) -> Result<(Report, Answer)> {
-        let home = self.nodes - 1;
-        let api = mesh.nodes()[home].api()?;
-        let answer = ask::chat(&api, &self.model_name, &self.question, on_text).await;
-        let answer = answer.with_context(|| format!("asking {}", mesh.nodes()[home].name()))?;
-        Ok((self.report(mesh, home, &answer).await?, answer))
+    /// Sends the prompt to the last node, and asks for log-probabilities too.
+    pub(crate) async fn ask_scored(&self, mesh: &Mesh, on_text: impl FnMut(&str)) -> Result<ScoredAnswer> {
+        let node = &mesh.nodes()[self.nodes - 1];
+        let answer = scored::chat(&node.api()?, &self.model_name, &self.question, on_text).await;
+        answer.with_context(|| format!("asking {}", node.name()))
     }
 
-    async fn report(&self, mesh: &mut Mesh, home: usize, answer: &Answer) -> Result<Report> {
+    /// The report on the last node's `answer`, which must be the mesh's first.
+    pub(crate) async fn report(&self, mesh: &mut Mesh, answer: &Answer) -> Result<Report> {
         let mut rounds = 0;
         let statuses = loop {
             let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
@@ -304,7 +307,7 @@ impl Job {
             let data = node.data().display().to_string();
             facts.push((status, OutsideFacts { pid, data, rss_bytes, bytes_assigned }));
         }
-        let report = Report::new(&self.question, answer, home, &facts);
+        let report = Report::new(&self.question, answer, self.nodes - 1, &facts);
         rejected::save(mesh, &report).await?;
         Ok(report)
     }
@@ -312,12 +315,9 @@ impl Job {
     /// # Errors
     /// Lists every failed check.
     pub fn verify(&self, report: &Report, budget: &Budget) -> Result<()> {
-        verdict(&checks::import_failures(
-            report,
-            &self.expected(budget),
-            assigned::blob_sizes(report, &self.model, false)?,
-            rejected::rows(report),
-        ))
+        let sizes = assigned::blob_sizes(report, &self.model, false)?;
+        let of_mesh = checks::import_failures(report, &self.expected(budget), sizes, rejected::rows(report));
+        verdict(&[of_mesh, checks::memory_failures(report, 0)].concat())
     }
 
     pub(crate) fn expected(&self, budget: &Budget) -> Expected {

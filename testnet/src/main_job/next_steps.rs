@@ -1,19 +1,20 @@
 //! The commands that the main job suggests at its end.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use coel_model::gpu::internal::HAS_BACKENDS;
 use coel_node::internal::shell_word;
 
 use crate::main_job::job::Job;
 use crate::main_job::report::Report;
-use crate::system::process::NODE_ARGUMENT;
 
 /// The model of the README, which is suggested after a run on the bundled one.
 const PUBLISHED_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
+const INSTALL_HINT: &str = "\nTo get `coel`, run `cargo install --locked --path node` in a checkout.";
 
 /// The suggestions printed after a run with `--once`. `model` is the value of `--model`, if any.
 pub(crate) fn after_exit(model: Option<&Path>) -> String {
-    let (testnet, coel) = commands();
+    let Commands { testnet, coel, hint } = Commands::of_this_program();
     let (verb, model) = match model {
         Some(model) => ("Keep the mesh running", shell_word(&model.to_string_lossy())),
         None => ("Run a published model (2.7 GB)", PUBLISHED_MODEL.to_owned()),
@@ -22,7 +23,7 @@ pub(crate) fn after_exit(model: Option<&Path>) -> String {
         "\nTry next:\n  {verb}, and use its API and dashboard:\n    {testnet} --model {model}\n  \
          Chat on this machine alone:\n    {coel} run {model}\n  \
          Start a mesh, and invite another machine from a second terminal:\n    {coel} up --model {model}\n    \
-         {coel} invite"
+         {coel} invite{hint}"
     )
 }
 
@@ -35,32 +36,84 @@ pub(crate) fn while_running(job: &Job, report: &Report) -> String {
         "model": job.model_name,
         "messages": [{"role": "user", "content": "What is 12 times 11?"}],
     });
+    let Commands { coel, hint, .. } = Commands::of_this_program();
     format!(
         "\nThe mesh stays up until Ctrl-C. Every node serves the API:\n  curl --noproxy '*' \
-         {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\nand reports its status:\n  \
-         {coel} status --data {data}\nStop one with `kill -9 {pid}` and ask again: the others take over.",
-        coel = commands().1,
+         {api}/v1/chat/completions \\\n    -H 'content-type: application/json' \\\n    -d {body}\n\
+         and reports its status:\n  {coel} status --data {data}\n\
+         Stop one with `kill -9 {pid}` and ask again: the others take over.{hint}",
         api = first.api,
-        data = first.data,
+        body = shell_word(&body.to_string()),
+        data = shell_word(&first.data),
         pid = first.pid,
     )
 }
 
-/// The shell commands that run this program and `coel`. After `cargo run`, `coel` may not be built yet.
-fn commands() -> (String, String) {
-    let program = std::env::current_exe().unwrap_or_else(|_| "coel-testnet".into());
-    let quoted = |path: &Path| shell_word(&path.to_string_lossy());
-    let coel = match program.with_file_name(format!("coel{}", std::env::consts::EXE_SUFFIX)) {
-        coel if coel.exists() => quoted(&coel),
-        _ if std::env::var_os("CARGO").is_some() => "cargo run --release -p coel-node --".to_owned(),
-        _ => format!("{} {NODE_ARGUMENT}", quoted(&program)),
+/// The shell commands that run this program and `coel`.
+struct Commands {
+    testnet: String,
+    coel: String,
+    /// A last line, if `coel` must be installed first.
+    hint: &'static str,
+}
+
+impl Commands {
+    fn of_this_program() -> Self {
+        let program = std::env::current_exe().unwrap_or_else(|_| "coel-testnet".into());
+        let search_path: Vec<_> = std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
+        Self::of(&program, &search_path, std::env::var_os("CARGO").is_some())
+    }
+
+    fn of(program: &Path, search_path: &[PathBuf], is_run_by_cargo: bool) -> Self {
+        let folder = program.parent().unwrap_or(program);
+        let name = format!("coel{}", std::env::consts::EXE_SUFFIX);
+        let sibling = folder.join(&name);
+        // `coel` may not be built yet, or be left from an older build.
+        if folder.join(".cargo-lock").exists() && (is_run_by_cargo || !sibling.exists()) {
+            return Self { testnet: cargo_run(folder, "coel-testnet"), coel: cargo_run(folder, "coel-node"), hint: "" };
+        }
+        let testnet = shell_word(&program.to_string_lossy());
+        if sibling.exists() {
+            return Self { testnet, coel: shell_word(&sibling.to_string_lossy()), hint: "" };
+        }
+        let is_installed = search_path.iter().any(|folder| folder.join(&name).exists());
+        Self { testnet, coel: "coel".into(), hint: if is_installed { "" } else { INSTALL_HINT } }
+    }
+}
+
+/// Runs `package` with the profile and features of the build in `folder`. Any others would compile everything again.
+fn cargo_run(folder: &Path, package: &str) -> String {
+    let profile = match &*folder.file_name().unwrap_or_default().to_string_lossy() {
+        "debug" => String::new(),
+        "release" => " --release".into(),
+        other => format!(" --profile {}", shell_word(other)),
     };
-    (quoted(&program), coel)
+    let features = if HAS_BACKENDS { "" } else { " --no-default-features" };
+    format!("cargo run{profile}{features} -p {package} --")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_commands_reuse_the_present_build() {
+        let target = tempfile::tempdir().unwrap();
+        let commands = |folder: &str, file: &str, is_run_by_cargo| {
+            let folder = target.path().join(folder);
+            std::fs::create_dir_all(&folder).unwrap();
+            std::fs::write(folder.join(file), "").unwrap();
+            let Commands { coel, hint, .. } = Commands::of(&folder.join("coel-testnet"), &[], is_run_by_cargo);
+            coel.replace(" --no-default-features", "") + hint
+        };
+        let coel = format!("coel{}", std::env::consts::EXE_SUFFIX);
+        assert_eq!(commands("debug", ".cargo-lock", false), "cargo run -p coel-node --");
+        assert_eq!(commands("debug", &coel, true), "cargo run -p coel-node --");
+        assert_eq!(commands("release", ".cargo-lock", true), "cargo run --release -p coel-node --");
+        assert_eq!(commands("dist", ".cargo-lock", true), "cargo run --profile dist -p coel-node --");
+        assert_eq!(commands("bin", "other", false), format!("coel{INSTALL_HINT}"));
+        assert_eq!(commands("bin", &coel, false), shell_word(&target.path().join("bin").join(&coel).to_string_lossy()));
+    }
 
     #[test]
     fn the_suggestions_name_the_model_as_one_shell_word() {

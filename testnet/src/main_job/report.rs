@@ -159,7 +159,7 @@ impl Report {
         table
     }
 
-    fn is_dense(&self) -> bool {
+    pub(crate) fn is_dense(&self) -> bool {
         self.nodes.iter().all(|node| node.experts == 0)
     }
 
@@ -169,8 +169,8 @@ impl Report {
             return format!("{:.1} tokens/s; a dense model, whole on {} node(s)", self.tokens_per_s, self.replicas_min);
         }
         format!(
-            "{:.1} tokens/s; every expert on at least {} node(s); placement epoch {}; a row is one token through one expert",
-            self.tokens_per_s, self.replicas_min, self.epoch
+            "{:.1} tokens/s; every expert on at least {} node(s); a row is one token through one expert",
+            self.tokens_per_s, self.replicas_min
         )
     }
 }

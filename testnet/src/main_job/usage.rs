@@ -7,12 +7,14 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use coel_node::config::Size;
 use coel_os::file::Stamp;
-use comfy_table::{CellAlignment, Table, presets};
+use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde_json::Value;
 
 use crate::checkpoint::remote::Remote;
+use crate::cluster::gpu::GpuShare;
 use crate::cluster::mesh::Mesh;
 use crate::main_job::peaks::Peaks;
+use crate::main_job::report::Report;
 
 /// Peak memory allowed above a node's budget, including during the pull or import.
 pub(crate) const PEAK_SLACK_BYTES: u64 = 150 << 20;
@@ -24,6 +26,7 @@ pub(crate) struct Usage {
     nodes: Vec<NodeUsage>,
     /// For a pull: the size of one copy, and the most that may be downloaded.
     pull: Option<(u64, u64)>,
+    gpu: Option<GpuShare>,
 }
 
 #[derive(Debug)]
@@ -37,16 +40,17 @@ struct NodeUsage {
 
 impl Usage {
     /// Measures the running nodes.
-    pub(crate) async fn of(mesh: &Mesh, pulled: Option<&Remote>, peaks: &Peaks) -> Result<Self> {
+    pub(crate) async fn of(mesh: &Mesh, report: &Report, pulled: Option<&Remote>, peaks: &Peaks) -> Result<Self> {
         let client = reqwest::Client::builder().no_proxy().build()?;
         let mut nodes = Vec::new();
-        for node in mesh.nodes() {
+        for (node, reported) in mesh.nodes().iter().zip(&report.nodes) {
             let name = node.name().to_owned();
             let metrics = client.get(format!("{}/metrics", node.api()?)).send().await?.text().await?;
             let hub_bytes = metrics.lines().find_map(|line| line.strip_prefix(DOWNLOADED_METRIC)?.parse().ok());
             nodes.push(NodeUsage {
                 hub_bytes: hub_bytes.with_context(|| format!("{name} does not report its downloads"))?,
-                budget_bytes: node.spec().memory_bytes,
+                // With offload, `--memory` is only the host's part of the budget.
+                budget_bytes: mesh.gpu().map_or(node.spec().memory_bytes, |_| reported.memory_budget_bytes),
                 peak_rss_bytes: node
                     .pid()
                     .and_then(|pid| peaks.of(pid))
@@ -55,7 +59,17 @@ impl Usage {
                 name,
             });
         }
-        Ok(Self { pull: pulled.map(|remote| (remote.bytes(), remote.download_limit(nodes.len()))), nodes })
+        let pull = pulled.map(|remote| (remote.bytes(), remote.download_limit(nodes.len())));
+        Ok(Self { nodes, pull, gpu: mesh.gpu().copied() })
+    }
+
+    /// The resident memory that a GPU may add to each node.
+    pub(crate) fn driver_bytes(&self) -> u64 {
+        self.gpu.as_ref().map_or(0, GpuShare::host_allowance_bytes)
+    }
+
+    fn peak_limit_bytes(&self, node: &NodeUsage) -> u64 {
+        node.budget_bytes + PEAK_SLACK_BYTES + self.driver_bytes()
     }
 
     fn hub_bytes(&self) -> u64 {
@@ -64,12 +78,13 @@ impl Usage {
 
     /// Every limit that was exceeded.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let over = self.nodes.iter().filter(|node| node.peak_rss_bytes > node.budget_bytes + PEAK_SLACK_BYTES);
+        let over = self.nodes.iter().filter(|node| node.peak_rss_bytes > self.peak_limit_bytes(node));
         let over = over.map(|node| {
             format!(
-                "{} peaked at {} with a budget of {}",
+                "{} peaked at {} and may use {} with a budget of {}",
                 node.name,
                 Size(node.peak_rss_bytes),
+                Size(self.peak_limit_bytes(node)),
                 Size(node.budget_bytes)
             )
         });
@@ -84,29 +99,63 @@ impl Usage {
     pub(crate) fn add_to(&self, report: &mut Value) {
         report["hub_bytes"] = self.hub_bytes().into();
         report["checkpoint_bytes"] = self.pull.map(|(copy, _)| copy).into();
+        report["gpu_share_bytes"] = self.gpu.map(|gpu| gpu.bytes).into();
         for (index, usage) in self.nodes.iter().enumerate() {
             let node = &mut report["nodes"][index];
             node["hub_bytes"] = usage.hub_bytes.into();
             node["peak_rss_bytes"] = usage.peak_rss_bytes.into();
+            node["peak_limit_bytes"] = self.peak_limit_bytes(usage).into();
             node["disk_bytes"] = usage.disk_bytes.into();
         }
     }
 
-    /// A table of the nodes and, for a pull, a line on the download.
-    pub(crate) fn text(&self) -> String {
+    /// The main job's table, with one row per node. It fits 100 columns. Nodes do not count the rows that they compute
+    /// as a stage of a peer's request, so stages have no such column.
+    pub(crate) fn table(&self, report: &Report, is_staged: bool) -> Table {
+        const HEADER: [&str; 8] =
+            ["node", "experts", "rows", "downloaded", "from peers", "memory\nbudget", "peak\nmemory", "peak\nlimit"];
         let mut table = Table::new();
-        table.load_style(presets::UTF8_FULL_CONDENSED);
-        table.set_header(["node", "downloaded", "peak memory", "budget", "disk"]);
-        for node in &self.nodes {
-            let sizes = [node.hub_bytes, node.peak_rss_bytes, node.budget_bytes, node.disk_bytes];
-            table.add_row(std::iter::once(node.name.clone()).chain(sizes.map(|bytes| Size(bytes).to_string())));
+        table.load_style(presets::UTF8_FULL_CONDENSED).set_header(HEADER);
+        for (usage, node) in self.nodes.iter().zip(&report.nodes) {
+            table.add_row([
+                node.name.clone(),
+                node.precisions.to_string().replace(", ", "\n"),
+                (node.rows_local + node.rows_served).to_string(),
+                Size(usage.hub_bytes).to_string(),
+                Size(node.bytes_fetched).to_string(),
+                Size(usage.budget_bytes).to_string(),
+                Size(usage.peak_rss_bytes).to_string(),
+                Size(self.peak_limit_bytes(usage)).to_string(),
+            ]);
         }
-        table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
-        let Some((copy, _)) = self.pull else { return table.to_string() };
+        for (column, title) in table.column_iter_mut().zip(HEADER).skip(1) {
+            column.set_cell_alignment(CellAlignment::Right);
+            let is_empty = match title {
+                "experts" => report.is_dense(),
+                "rows" => report.is_dense() || is_staged,
+                "downloaded" => self.pull.is_none(),
+                _ => false,
+            };
+            if is_empty {
+                column.set_constraint(ColumnConstraint::Hidden);
+            }
+        }
+        table
+    }
+
+    /// The lines below the table: the limits and, for a pull, the download.
+    pub(crate) fn text(&self) -> String {
+        let limit = format!(
+            "Peak limit: the budget plus {} for the process{}. Disk used: {}.",
+            Size(PEAK_SLACK_BYTES + self.driver_bytes()),
+            if self.gpu.is_some() { " and the GPU's driver" } else { "" },
+            Size(self.nodes.iter().map(|node| node.disk_bytes).sum())
+        );
+        let Some((copy, _)) = self.pull else { return limit };
         let (downloaded, copies) = (self.hub_bytes(), self.hub_bytes() as f64 / copy as f64);
         let cached = if downloaded < copy { "; the rest was in the Hugging Face cache" } else { "" };
         format!(
-            "{table}\nDownloaded {} in all, {copies:.3} copies of the {} checkpoint{cached}.",
+            "{limit}\nDownloaded {}, {copies:.3} copies of the {} checkpoint{cached}.",
             Size(downloaded),
             Size(copy)
         )
@@ -130,7 +179,7 @@ mod tests {
     fn failures(hub_bytes: u64, peak_rss_bytes: u64) -> Vec<String> {
         let node =
             |name: &str| NodeUsage { name: name.into(), hub_bytes, budget_bytes: 9, peak_rss_bytes, disk_bytes: 1 };
-        Usage { nodes: vec![node("a"), node("b")], pull: Some((100, 110)) }.failures()
+        Usage { nodes: vec![node("a"), node("b")], pull: Some((100, 110)), gpu: None }.failures()
     }
 
     #[test]

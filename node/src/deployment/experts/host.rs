@@ -101,7 +101,7 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
             });
         }
     };
-    match serving.engine.sum_adapted_experts(call, format, &adapters).await {
+    match serving.engine.sum_adapted_experts(super::planted::apply(call), format, &adapters).await {
         Ok(Summed { sums, cpu_class }) => {
             let class = cpu_class.map_or(class.clone(), |cpu_class| format!("{class}{}{cpu_class}", class::AND));
             // The device name comes from the GPU driver, and homes accept only short, printable classes.

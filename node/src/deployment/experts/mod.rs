@@ -19,6 +19,7 @@
 //! | `watch` | tracks the replicas of a set of experts |
 //! | [`loopback`] | in-process calls, to measure their effect on a model's predictions |
 //! | [`host`] | the host's driver, which serves the calls of other nodes |
+//! | `planted` | wrong sums, for tests |
 //!
 //! The decoder sees none of this: it only requests experts and receives their outputs.
 //!
@@ -38,6 +39,7 @@ pub mod dispatch;
 pub mod host;
 pub mod hosts;
 pub mod loopback;
+pub(crate) mod planted;
 mod requests;
 pub mod wait;
 mod watch;

@@ -1,0 +1,181 @@
+//! Feeds a reply's tokens to a local engine, and checks at each step that the engine would have chosen the same one.
+//!
+//! The engine continues with the reply's token after a near-tie, so every token is checked.
+
+use anyhow::Result;
+use coel_model::nn::batch::Want;
+use coel_model::serve::engine::block_on;
+use coel_model::text::sampling::{Choice, Sampler, SamplingParams};
+use coel_model::text::sequence::{GenerateParams, Sequence};
+use coel_model::text::tokenizer::Tokenizer;
+use coel_model::tools::local::LocalModel;
+
+use crate::ask::scored::{ScoredAnswer, ScoredToken};
+
+/// Equal log-probabilities may differ this much after a round trip through JSON.
+const PRINTED_NATS: f32 = 1e-5;
+
+/// How far a reply may be from the local engine's.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Tolerance {
+    /// Tokens and log-probabilities must be equal.
+    None,
+    /// A token may be this many nats less likely than the engine's choice.
+    Ties(f32),
+}
+
+/// A reply that passed.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Agreement {
+    /// Including the end-of-text token.
+    pub tokens: usize,
+    /// The positions where the engine narrowly preferred another token.
+    pub near_ties: Vec<usize>,
+    /// The largest difference in a log-probability.
+    pub difference_nats: f32,
+}
+
+/// The first difference that the tolerance does not cover.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum Difference {
+    #[error("token {position} of the reply is {found:?}, but one local engine chooses {expected:?}")]
+    Token { position: usize, found: String, expected: String },
+    #[error("the log-probabilities at token {position} of the reply are {nats:.1e} nats off those of one local engine")]
+    Logprobs { position: usize, nats: f32 },
+    #[error("the text of the reply does not match its tokens, which spell {spelled:?}")]
+    Text { spelled: String },
+}
+
+/// Replays a greedy reply to a chat. Blocks.
+pub(super) fn replay(
+    model: &LocalModel,
+    prompt: &[u32],
+    reply: &ScoredAnswer,
+    tolerance: Tolerance,
+) -> Result<Result<Agreement, Difference>> {
+    let tokenizer = &model.text.tokenizer;
+    // Like a node at temperature 0, keep the model's own repetition penalty.
+    let greedy = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
+    let mut sampler = Sampler::new(greedy);
+    // The API does not list the end-of-text token.
+    let end = (reply.answer.finish_reason.as_deref() == Some("stop")).then_some(Step::End);
+    let steps: Vec<_> = reply.tokens.iter().map(Step::Token).chain(end).collect();
+    let params = GenerateParams { max_tokens: Some(steps.len().max(1)), ..GenerateParams::default() };
+    let sequence = Sequence::new(prompt.to_vec(), params, model.engine.kv_tokens(), tokenizer.clone())?;
+    let mut sequence = sequence.starting_text().chat_reply();
+    let mut session = model.engine.open_session(sequence.tokens_max())?;
+    let mut agreement = Agreement { tokens: steps.len(), ..Agreement::default() };
+    let mut spelled = String::new();
+    for (position, step) in steps.iter().enumerate() {
+        let mut logits = block_on(session.advance(sequence.next_input(), Want::Last))?.logits;
+        let mut pick =
+            |logits: &[f32]| sampler.pick(logits, prompt, sequence.completion(), None, Some(ScoredToken::TOP));
+        let best = pick(&logits)?;
+        let mut token = best.token;
+        if let Tolerance::Ties(nats) = tolerance
+            && !step.is(token, tokenizer)
+        {
+            // Raising the logit, instead of comparing log-probabilities, lets the repetition penalty count.
+            (0..).zip(&mut logits).filter(|(id, _)| step.is(*id, tokenizer)).for_each(|(_, logit)| *logit += nats);
+            token = pick(&logits)?.token;
+            agreement.near_ties.push(position);
+        }
+        if !step.is(token, tokenizer) {
+            let expected = tokenizer.token_text(best.token);
+            return Ok(Err(Difference::Token { position, found: step.text(), expected }));
+        }
+        let nats = step.distance(&best);
+        if tolerance == Tolerance::None && nats > PRINTED_NATS {
+            return Ok(Err(Difference::Logprobs { position, nats }));
+        }
+        agreement.difference_nats = agreement.difference_nats.max(nats);
+        spelled += &sequence.accept_choice(Choice { token, logprobs: None })?.text;
+    }
+    // The tokens also spell any reasoning, which is not part of the text.
+    Ok(if spelled.contains(reply.answer.text.trim()) { Ok(agreement) } else { Err(Difference::Text { spelled }) })
+}
+
+/// What the mesh produced at one position.
+enum Step<'a> {
+    Token(&'a ScoredToken),
+    End,
+}
+
+impl Step<'_> {
+    /// The API spells tokens, and several ids can have one spelling.
+    fn is(&self, id: u32, tokenizer: &Tokenizer) -> bool {
+        match self {
+            Self::Token(token) => tokenizer.token_bytes(id) == token.bytes,
+            Self::End => tokenizer.is_eos(id),
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Token(token) => String::from_utf8_lossy(&token.bytes).into_owned(),
+            Self::End => "<end of text>".into(),
+        }
+    }
+
+    /// The largest difference between the top log-probabilities here and in `local`.
+    fn distance(&self, local: &Choice) -> f32 {
+        let Self::Token(token) = self else { return 0.0 };
+        let local = local.logprobs.iter().flat_map(|logprobs| &logprobs.top);
+        local.zip(&token.top_logprobs).map(|((_, local), mesh)| (local - mesh.logprob).abs()).fold(0.0, f32::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_model::serve::device::Device;
+    use coel_model::text::chat::Message;
+
+    use super::*;
+    use crate::ask::Answer;
+    use crate::ask::scored::Alternative;
+
+    #[test]
+    fn only_a_near_tie_excuses_another_token() {
+        const QUESTION: &str = "What is the capital of France?";
+        let model = LocalModel::open(&crate::bundled_model(), Device::Cpu).unwrap();
+        let prompt = model.text.chat_prompt(&vec![Message::user(QUESTION)].into()).unwrap();
+        let spell = |id| model.text.tokenizer.token_bytes(id).to_vec();
+        let params = GenerateParams { sampling: SamplingParams::greedy(), logprobs: Some(2), ..Default::default() };
+        let mut tops = Vec::new();
+        let generated = model.chat(QUESTION, params, |step| tops.extend(step.logprobs.clone().map(|it| it.top)));
+        let text = generated.unwrap().text;
+        let check = |tolerance, change: &dyn Fn(&mut ScoredAnswer)| {
+            let tokens = tops.iter().map(|top| ScoredToken {
+                bytes: spell(top[0].0),
+                top_logprobs: [0, 1].map(|rank| Alternative { logprob: top[rank].1 }),
+            });
+            let answer = Answer { text: text.clone(), finish_reason: Some("stop".into()), ..Answer::default() };
+            let mut reply = ScoredAnswer { answer, tokens: tokens.collect() };
+            change(&mut reply);
+            replay(&model, &prompt, &reply, tolerance).unwrap()
+        };
+        assert_eq!(check(Tolerance::None, &|_| ()), Ok(Agreement { tokens: tops.len() + 1, ..Agreement::default() }));
+
+        let shifted = |reply: &mut ScoredAnswer| reply.tokens[2].top_logprobs[1].logprob += 0.001;
+        assert!(matches!(check(Tolerance::None, &shifted), Err(Difference::Logprobs { position: 2, .. })));
+        assert!(check(Tolerance::Ties(0.1), &shifted).is_ok());
+        let cut_short = check(Tolerance::Ties(0.1), &|reply| reply.tokens.truncate(3));
+        assert!(matches!(cut_short, Err(Difference::Token { position: 3, .. })));
+        let misspelled = check(Tolerance::None, &|reply| reply.answer.text = "Rome".into());
+        assert!(matches!(misspelled, Err(Difference::Text { .. })));
+
+        let gap = tops[0][0].1 - tops[0][1].1;
+        let runner_up = |reply: &mut ScoredAnswer| {
+            reply.answer = Answer::default();
+            reply.tokens.truncate(1);
+            reply.tokens[0].bytes = spell(tops[0][1].0);
+        };
+        assert_eq!(check(Tolerance::Ties(gap + 0.01), &runner_up).unwrap().near_ties, [0]);
+        assert!(matches!(check(Tolerance::Ties(gap - 0.01), &runner_up), Err(Difference::Token { position: 0, .. })));
+        let then_nonsense = check(Tolerance::Ties(gap + 0.01), &|reply| {
+            runner_up(reply);
+            reply.tokens.push(ScoredToken { bytes: b"no such token".into(), ..reply.tokens[0] });
+        });
+        assert!(matches!(then_nonsense, Err(Difference::Token { position: 1, .. })));
+    }
+}
