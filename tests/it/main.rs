@@ -59,6 +59,7 @@ mod local_mode;
 mod log_history;
 mod lossy;
 mod main_job;
+mod main_job_proof;
 #[cfg(target_os = "linux")]
 mod manual;
 mod many_experts;
