@@ -1,5 +1,6 @@
 //! Pulls from the cloud: a mesh downloads one copy cooperatively, resumes after a kill, and downloads lost blobs again.
 
+use coel_cloud::internal::list_hashes;
 use coel_cloud::testing::{Fault, Hub};
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
@@ -152,6 +153,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
 async fn pull_skips_a_known_model_and_refuses_an_oversized_one_early() {
     let _turn = turn().await;
     let (hub, other) = (hub().await, Copy::new());
+    list_hashes(&hub).unwrap();
     other.edit_weights(|_, data| data.fill(0));
     let other = Hub::start(REPOSITORY, other.dir()).await.unwrap();
     // The disk budget fits the slices of an imported model, but not a downloaded model as well.
@@ -181,10 +183,9 @@ async fn nearly_identical_model_is_pulled_as_a_separate_model() {
     let mesh = mesh(&hub, &["a", "b"]).await;
     let import = Request::Import { dir: fixture(), name: None };
     let first: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
-    let pull = Request::Pull { location: REPOSITORY.parse().unwrap(), name: Some("second".into()) };
-    let second: ModelInfo = guarded(mesh.nodes()[0].ask(&pull, |_, _, _| ())).await.unwrap();
-    assert!(second.name == "second" && second.id != first.id, "{second:?}");
-    let answer = coel_at(&mesh.nodes()[0].data(), ["chat", "--model", "second", QUESTION]).await;
+    let second: ModelInfo = guarded(mesh.nodes()[0].ask(&pull(), |_, _, _| ())).await.unwrap();
+    assert!(second.name == REPOSITORY && second.id != first.id, "{second:?}");
+    let answer = coel_at(&mesh.nodes()[0].data(), ["chat", "--model", REPOSITORY, QUESTION]).await;
     assert!(answer.printed().contains("Paris"), "{answer:?}");
 }
 

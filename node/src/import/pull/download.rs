@@ -10,6 +10,7 @@ use coel_store::{BlobEntry, ModelId, Slices};
 use futures::TryFutureExt;
 use tracing::warn;
 
+use super::guesses::Guesses;
 use super::lanes::Lanes;
 use super::part::{PartPuller, PullError};
 use super::verify::{Arrived, Check, checked_bytes};
@@ -46,6 +47,7 @@ pub(super) struct Download {
     /// The expected exact blob of each part, from the manifest of `model`. Empty unless a registered model is being
     /// verified.
     pub known: Vec<BlobEntry>,
+    pub guesses: Guesses,
     /// Whether the checkpoint resembles a registered model, and so may need no further disk space.
     pub is_familiar: bool,
     /// Set if cached weights may be loaded and sent while they are hashed.
@@ -63,6 +65,8 @@ pub(in crate::import) struct Downloaded {
     pub(super) blobs: Vec<Slices>,
     /// The tower in the model's own files, which is on this node.
     pub(super) tower: Result<BlobEntry, ImportError>,
+    /// The MTP layer, if the check needed it.
+    pub(super) mtp: Option<BlobEntry>,
     /// Whether every weight file has a published hash.
     pub(super) is_checked: bool,
     _held: (Lanes, Ahead),
@@ -111,6 +115,9 @@ impl Download {
                 }
                 return Ok(downloaded);
             };
+            if self.guesses.refute(&damaged) {
+                continue;
+            }
             if !self.damaged.is_empty() {
                 return Err(format!(
                     "{} is refused: {} does not match its published SHA-256 after a second download. Check \
@@ -137,6 +144,13 @@ impl Download {
         downloaded.blobs.iter().map(|slices| slices.exact.id).eq(self.known.iter().map(|blob| blob.id))
     }
 
+    /// The known or guessed blob of each part. Empty if there is none.
+    fn expected(&self, parts: &[Part]) -> Vec<Option<BlobEntry>> {
+        let blobs = parts.iter().enumerate().map(|(index, part)| self.known.get(index).or(self.guesses.blob(part)));
+        let blobs = Vec::from_iter(blobs.map(Option::<&BlobEntry>::cloned));
+        if blobs.iter().any(Option::is_some) { blobs } else { Vec::new() }
+    }
+
     /// Downloads and checks the weights once. Also returns the indices of the files that fail the check.
     async fn attempt(
         &self,
@@ -147,7 +161,8 @@ impl Download {
     ) -> Result<(Downloaded, Vec<usize>), ImportError> {
         let mut puller = importer.pulled.clone();
         (puller.makes_slices, puller.damaged) = (self.slicing != Slicing::Later, self.damaged.clone());
-        let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &self.known).await?;
+        let expected = self.expected(checkpoint.parts());
+        let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &expected).await?;
         let needed_bytes = lanes.needed_bytes();
         if !self.known.is_empty() && self.damaged.is_empty() && needed_bytes > 0 {
             if lanes.count() < importer.view.mesh().members.len() {
@@ -168,16 +183,24 @@ impl Download {
         let (decoder, share) = (checkpoint.decoder().filter(|_| !self.is_rung), needed_bytes / lanes.count() as u64);
         let (mut extras, mut tower) = (Vec::new(), Err("the checkpoint has no tower".into()));
         if let Some(found) = decoder.and(checkpoint.encoder()) {
-            let pulled = download_part(importer, puller.clone(), checkpoint, &found.part, TOWER, share, turn).await;
+            let pulled = match self.guesses.blob(&found.part) {
+                Some(blob) => Ok(Slices::exact_only(blob.clone())),
+                None => download_part(importer, puller.clone(), checkpoint, &found.part, TOWER, share, turn).await,
+            };
             extras.extend(pulled.iter().map(|slices| (found.part.clone(), slices.clone())));
             tower = pulled.map(|slices| slices.exact);
         }
+        let mut mtp = None;
         let (blobs, damaged, ahead) = match checkpoint.cached_paths().filter(|_| puller.takes_cached(checkpoint)) {
             Some(paths) => self.read_cached(importer, checkpoint, files, paths, turn).await?,
             None => {
                 // If this download fails, it is retried after the registration.
                 if let Some(part) = decoder.filter(|_| checked_bytes(files) > 0).and_then(mtp::part_of) {
-                    let pulled = download_part(importer, puller, checkpoint, &part, mtp::LAYER, share, turn).await;
+                    let pulled = match self.guesses.blob(&part) {
+                        Some(blob) => Ok(Slices::exact_only(blob.clone())),
+                        None => download_part(importer, puller, checkpoint, &part, mtp::LAYER, share, turn).await,
+                    };
+                    mtp = pulled.as_ref().ok().map(|slices| slices.exact.clone());
                     extras.extend(pulled.map(|slices| (part, slices)));
                 }
                 let (blobs, damaged) = lanes.pull(files, &extras, &self.what, turn).await?;
@@ -185,7 +208,10 @@ impl Download {
             }
         };
         let is_checked = files.iter().all(|file| file.sha256.is_some());
-        Ok((Downloaded { checkpoint: checkpoint.clone(), blobs, tower, is_checked, _held: (lanes, ahead) }, damaged))
+        Ok((
+            Downloaded { checkpoint: checkpoint.clone(), blobs, tower, mtp, is_checked, _held: (lanes, ahead) },
+            damaged,
+        ))
     }
 
     /// Hashes a fully cached checkpoint in place, as an import does, and concurrently checks its published SHA-256.
@@ -214,7 +240,7 @@ impl Download {
         });
         let hashed = &|bytes: u64| turn.set(&self.what, done.fetch_add(bytes, Relaxed) + bytes, total);
         let (blobs, arrived) = (importer.blobs.clone(), &Arrived::new(Vec::new()));
-        let check = Check { checkpoint, files, blobs, parts: &[], arrived, is_shared: false, hashed };
+        let check = Check { checkpoint, files, blobs, parts: &[], reused: &[], arrived, is_shared: false, hashed };
         let ((blobs, ahead), damaged) = tokio::try_join!(cut, check.damaged().map_err(|(_, why)| why.message))?;
         Ok((blobs, damaged, ahead))
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use coel_gossip::{FrameStream, Handle, PeerId};
 use coel_model::weights::parts::Part;
 use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, Slices};
+use coel_store::{BlobEntry, BlobId, Slices};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -55,8 +55,8 @@ pub(in crate::import) struct Lanes {
     nodes: Vec<Node>,
     /// Pending handshakes with members.
     greetings: FuturesUnordered<BoxFuture<'static, (String, Result<Offer, String>)>>,
-    /// The exact blob of each part, if the model is registered.
-    known: Vec<BlobEntry>,
+    /// The exact blob that each part is expected to have.
+    known: Vec<Option<BlobEntry>>,
     /// The parts that have yet to be assigned, in file order.
     open: Vec<usize>,
     /// The parts of lost members. They are not reassigned while a handshake is pending, since the member may return.
@@ -113,11 +113,11 @@ impl Lanes {
         importer: &Importer,
         checkpoint: &Arc<CloudCheckpoint>,
         puller: PartPuller,
-        known: &[BlobEntry],
+        known: &[Option<BlobEntry>],
     ) -> Result<Self, String> {
-        let (parts, ids) = (checkpoint.parts(), Vec::from_iter(known.iter().map(|blob| blob.id)));
+        let parts = checkpoint.parts();
         let kept = puller.kept(checkpoint).await.map_err(|error| error.to_string())?;
-        let (held, space_bytes) = (puller.held(ids).await, puller.space_bytes(checkpoint).await);
+        let (held, space_bytes) = (puller.held(ids_of(known)).await, puller.space_bytes(checkpoint).await);
         let is_cached =
             puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
         let (nodes, greetings, open, reserved, faults) = Default::default();
@@ -157,7 +157,8 @@ impl Lanes {
     /// Starts a handshake, which is repeated for `retry_for` if it fails.
     fn invite(&self, peer: PeerId, name: String, retry_for: Duration) {
         let (gossip, location) = (self.gossip.clone(), self.checkpoint.location().to_string());
-        let (makes_slices, ids) = (self.puller.makes_slices, Vec::from_iter(self.known.iter().map(|blob| blob.id)));
+        let makes_slices = self.puller.makes_slices;
+        let ids = ids_of(&self.known);
         let deadline = Instant::now() + retry_for;
         self.greetings.push(Box::pin(async move {
             loop {
@@ -200,7 +201,7 @@ impl Lanes {
             let is_held =
                 held.binary_search(&(index as u32)).is_ok() && !self.puller.is_damaged(&self.checkpoint.parts()[index]);
             // Do not reuse an entry whose chunk hashes are in an earlier manifest format, which `check` rejects.
-            match self.known.get(index).filter(|blob| is_held && blob.check().is_ok()) {
+            match self.known.get(index).and_then(Option::as_ref).filter(|blob| is_held && blob.check().is_ok()) {
                 Some(blob) => self.arrive(self.nodes.len() - 1, index, Slices::exact_only(blob.clone())),
                 None => self.open.push(index),
             }
@@ -363,7 +364,9 @@ impl Lanes {
         let work = &Work { checkpoint, files, puller: self.puller.clone(), checks: SpotChecks::of(total), events };
         let hashed = &|bytes: u64| _ = work.events.send(Event::Hashed(bytes));
         let (blobs, is_shared) = (self.puller.blobs.clone(), self.count() > 1);
-        let check = Check { checkpoint, files, blobs, parts: &parts, arrived, is_shared, hashed };
+        let reused = (0..self.known.len()).filter(|index| self.known[*index].is_some());
+        let reused = Vec::from_iter(reused.chain(sizes.len()..parts.len()));
+        let check = Check { checkpoint, files, blobs, parts: &parts, reused: &reused, arrived, is_shared, hashed };
         let (mut checking, mut damaged) = (check.damaged().boxed(), None);
         let (mut running, mut done, mut checked) = (FuturesUnordered::new(), total - bytes_of(&self.open, &sizes), 0);
         let (began, mut shown) = (Instant::now(), None);
@@ -433,6 +436,11 @@ impl Lanes {
         let message = format!("{missing} of {all} parts were not pulled: {why}. {RESUMES}");
         ImportError { message, is_outage: self.nodes.iter().any(|node| node.has_outage) }
     }
+}
+
+/// The id of each blob. A gap gets an id that no node has.
+fn ids_of(known: &[Option<BlobEntry>]) -> Vec<BlobId> {
+    known.iter().map(|blob| blob.as_ref().map(|blob| blob.id).unwrap_or_default()).collect()
 }
 
 fn bytes_of(indices: &[usize], sizes: &[u64]) -> u64 {

@@ -11,6 +11,7 @@
 mod batches;
 pub(super) mod download;
 mod encoders;
+mod guesses;
 pub mod helper;
 mod lanes;
 mod likeness;
@@ -45,6 +46,7 @@ use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use download::{Download, Downloaded, Slicing};
 use encoders::{Checked, attach_tower, pull_embedder, pull_tower};
+use guesses::Guesses;
 use likeness::is_like;
 
 const RECHECKING: &str = "pulling weights to check them, bytes";
@@ -152,7 +154,13 @@ async fn pull_model(
     // Report tokenizer and name errors before a download that may take hours.
     let text = load_text(checkpoint.headers().config(), &files, false);
     let text = text.map_err(|error| format!("{location}: {error}"))?;
-    for model in candidates.iter().filter(|model| is_meant(model) && is_enough(model)) {
+    // Samples cannot show that two files are equal. On the Hub, a version is a hash of the whole files.
+    let has_version = |model: &KnownModel| {
+        let (known, now) = (state.record(model.meta.id).details.provenance.as_ref(), &context.provenance);
+        let known = known.filter(|known| location.is_on_hub() || known.place == now.place);
+        now.version.is_some() && known.is_some_and(|known| known.version == now.version)
+    };
+    for model in candidates.iter().filter(|model| is_meant(model) && is_enough(model) && has_version(model)) {
         let (fetcher, meta) = (importer.fetcher.clone(), model.meta.clone());
         if is_from_there(&model)
             || importer.view.others(meta.id).1
@@ -201,7 +209,12 @@ async fn pull_model(
     };
     let (name, is_familiar) = (context.called.clone(), !candidates.is_empty() && !is_changed);
     let ahead = (candidates.is_empty() && context.predecessor().is_none()).then_some(until);
-    let mut download = Download { name, what, slicing, ahead, is_familiar, ..Download::default() };
+    let weight_files = checkpoint.weight_files().await?;
+    let guesses = match candidates.first() {
+        Some(model) => Guesses::of_model(importer, &checkpoint, &weight_files, model).await,
+        None => Guesses::by_file(importer, &checkpoint, &weight_files, &context.known).await?,
+    };
+    let mut download = Download { name, what, guesses, slicing, ahead, is_familiar, ..Download::default() };
     let downloaded = download.run(importer, checkpoint, turn).await?;
     // Load the tokenizer again if a file was damaged: a GGUF model's tokenizer is in the header, which may have been
     // affected.
@@ -244,6 +257,7 @@ async fn finish(
     let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
     debug!("assembled the model");
     (assembled.model.source, assembled.details.tower) = (source_of(&downloaded.checkpoint), tower);
+    assembled.details.mtp = downloaded.mtp.take().map(Arc::new);
     Ok(register(importer, assembled, turn).await?)
 }
 

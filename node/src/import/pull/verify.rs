@@ -17,6 +17,7 @@ use coel_os::file::FileExt;
 use coel_store::{Blobs, Slices};
 use tokio::sync::watch;
 
+use super::batches::BATCH_PARTS_MAX;
 use super::member::Member;
 use super::sha256::Sha256;
 use crate::base::system::run_blocking;
@@ -97,6 +98,8 @@ pub(super) struct Check<'a> {
     pub blobs: Arc<Blobs>,
     /// The parts that are read from blobs, once they have `arrived`.
     pub parts: &'a [&'a Part],
+    /// The indices of the parts whose blobs may have been made from other files.
+    pub reused: &'a [usize],
     pub arrived: &'a Arrived,
     /// Whether members may hold some of the parts.
     pub is_shared: bool,
@@ -117,11 +120,34 @@ impl Check<'_> {
         let mut damaged = Vec::new();
         for (index, tensors) in self.tensors().into_iter().enumerate() {
             let WeightFile { sha256: Some(published), bytes, local_ranges, .. } = &self.files[index] else { continue };
-            if self.hash(index, cover(*bytes, tensors, local_ranges)).await? != *published {
+            if self.hash(index, cover(*bytes, tensors, local_ranges)).await? != *published
+                || !self.has_headers(index).await?
+            {
                 damaged.push(index);
             }
         }
         Ok(damaged)
+    }
+
+    /// Whether the reused blobs of a file give its tensors the right names, types and shapes. A blob has those in a
+    /// header of its own, which the file's hash does not cover.
+    async fn has_headers(&self, file: usize) -> Result<bool, (usize, ImportError)> {
+        let is_in_file = |index: &usize| self.parts[*index].tensors.iter().any(|tensor| tensor.file == file);
+        let reused = Vec::from_iter(self.reused.iter().copied().filter(is_in_file));
+        let mut expected = Sha256::new(false);
+        let mut stored = Sha256::new(self.is_shared);
+        for batch in reused.chunks(BATCH_PARTS_MAX) {
+            let mut spans = VecDeque::new();
+            for &index in batch {
+                let header = self.parts[index].header();
+                expected = expected.over(&header);
+                spans.push_back((0..header.len() as u64, Origin::Part { index, at: 0 }));
+            }
+            while let Some(&(_, Origin::Part { index, .. })) = spans.front() {
+                stored = self.turn(stored, index, &mut spans).await?;
+            }
+        }
+        Ok(stored.finish() == expected.finish())
     }
 
     /// The ranges of each file that the parts hold.
