@@ -104,7 +104,11 @@ fn is_model(name: &str) -> bool {
 fn models<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
     let by_stem: BTreeMap<_, _> =
         names.iter().rev().filter(|name| is_model(name)).map(|name| (stem(name), *name)).collect();
-    DRAFTERS.into_iter().fold(by_stem.into_values().collect(), without)
+    let models = DRAFTERS.into_iter().fold(by_stem.into_values().collect(), without);
+    // Beside other models, a folder called `MTP` holds their draft layers.
+    let is_in_mtp_folder = |name: &&str| name.split('/').any(|folder| folder.eq_ignore_ascii_case("mtp"));
+    let (drafters, others): (Vec<_>, Vec<_>) = models.into_iter().partition(is_in_mtp_folder);
+    if others.is_empty() { drafters } else { others }
 }
 
 /// The `models` whose paths lack `word`, with or without a version number. If all have it, it is part of the model's
@@ -226,7 +230,7 @@ pub(crate) fn quantizations(
     Ok(rungs)
 }
 
-/// The models that match `wanted` best. If two differ only by `imatrix`, the one without it wins.
+/// The models that match `wanted` best. Those without `MTP` or `imatrix` in their paths win.
 fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
     let is = |text: &str| text.eq_ignore_ascii_case(wanted);
     let words = |text: &str| format!("-{}-", text.to_ascii_lowercase().replace(['.', '/'], "-"));
@@ -238,7 +242,7 @@ fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
         &|name| tag(name).and_then(|tag| tag.to_ascii_uppercase().strip_suffix("_MOE").map(is)) == Some(true),
     ];
     let mut found = rules.iter().map(|rule| models.iter().copied().filter(|name| rule(name)).collect::<Vec<_>>());
-    let found = found.find(|found| !found.is_empty()).unwrap_or_default();
+    let found = without(found.find(|found| !found.is_empty()).unwrap_or_default(), "mtp");
     let (weighted, plain): (Vec<_>, _) = found.into_iter().partition(|name| name.to_lowercase().contains("imatrix"));
     if plain.is_empty() { weighted } else { plain }
 }
@@ -381,6 +385,16 @@ mod tests {
         for named in ["a-MTP-Q2_K.gguf", "a-DSpark-Q2_K.gguf"] {
             assert_eq!(chosen(&[named, "dspark-a-Q8_0.gguf"], None).unwrap(), named);
         }
+    }
+
+    #[test]
+    fn a_tag_does_not_select_the_mtp_layer_beside_a_model() {
+        for drafter in ["MTP/a-Q8_0-MTP.gguf", "mtp/a-Q8_0.gguf", "a-MTP-Q8_0.gguf"] {
+            assert_eq!(chosen(&["a-Q8_0.gguf", drafter], Some("Q8_0")).unwrap(), "a-Q8_0.gguf");
+            assert_eq!(chosen(&["a-Q8_0.gguf", drafter], Some(drafter)).unwrap(), drafter);
+            assert_eq!(chosen(&[drafter], Some("Q8_0")).unwrap(), drafter);
+        }
+        assert!(chosen(&["a-Q4_0.gguf", "MTP/a-Q8_0.gguf"], Some("Q8_0")).unwrap_err().ends_with("available: Q4_0"));
     }
 
     #[test]
