@@ -18,6 +18,7 @@ mod chats;
 mod checkpoints;
 mod commands;
 mod context;
+mod convergence;
 mod copies;
 mod decoders;
 mod defaults;

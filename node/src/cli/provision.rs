@@ -179,7 +179,7 @@ async fn find_or_add(
         (WantedModel::Folder(folder), None) => folder.clone(),
         (WantedModel::Remote(location), None) => {
             until_leader().await?;
-            // A pull compares files and samples of the weights, and skips anything that the mesh already has.
+            // A pull compares hashes, and skips anything that the mesh already has.
             note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
             // A failed download must not stop a long-running node that has other models.
             match pull(data, location, gives_up).await {

@@ -14,7 +14,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use super::commands::run_with_progress;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
-use crate::import::pull::{pull_until, registered_as};
+use crate::import::pull::pull_until;
+use crate::import::recognition::registered_as;
 use crate::import::{Importer, Until};
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
@@ -52,7 +53,7 @@ pub(crate) enum ModelRequest {
     #[serde(rename = "model_template")]
     Template { source: Option<String> },
     /// Replies with the registered model that has the same contents as the checkpoint in `dir` (an absolute path).
-    /// Finds none if this node has lost weights of that model, so that the command imports the checkpoint again.
+    /// Finds none unless this node has hashed these very files, so that the command imports them.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
     /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
@@ -119,13 +120,7 @@ pub(super) async fn handle(
         Ok::<_, String>((id, deployment))
     };
     Ok(match request {
-        ModelRequest::Identify { dir } => {
-            let model = registered_as(importer, &dir.into()).await?;
-            match model.as_ref().and_then(|model| model.id.parse().ok()) {
-                Some(id) if importer.has_lost_weights(id).await => Value::Null,
-                _ => json!(model),
-            }
-        }
+        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
         ModelRequest::Pull { location } => {
             run_with_progress(conversation, importer.cloud.waits(), |note| {
                 pull_until(importer, &location, None, Until::Servable, note).map(Ok).boxed()

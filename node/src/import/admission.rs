@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coel_cloud::Location;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::internal::check_all_used;
@@ -65,6 +66,10 @@ pub(super) struct ImportContext {
     pub origin: Origin,
     /// Whether the predecessor is a damaged download of the same version.
     pub is_repair: bool,
+    /// The pinned location of a remote checkpoint.
+    pub source: Option<Location>,
+    /// An alias that names the source, and is taken from its model if that has other weights.
+    pub movable_alias: Option<String>,
 }
 
 impl ImportContext {
@@ -95,6 +100,8 @@ impl ImportContext {
                 ..Origin::default()
             },
             is_repair: false,
+            source: None,
+            movable_alias: None,
             asked,
             called,
             known,
@@ -105,6 +112,10 @@ impl ImportContext {
             ollama: None,
             provenance: Provenance::default(),
         }
+    }
+
+    pub fn model(&self, id: ModelId) -> Option<&KnownModel> {
+        self.known.iter().find(|model| model.meta.id == id)
     }
 
     /// Whether the user may mean `model`. If the user gave a different name, the checkpoint is assumed to be a new
@@ -139,7 +150,10 @@ impl ImportContext {
 
     /// Like [`Self::check_name`], for a checkpoint that replaces no model.
     pub fn check_name_for(&self, importer: &Importer, candidates: &[ModelId]) -> Result<(), String> {
-        let log = importer.view.mesh();
+        let mut log = importer.view.mesh();
+        if let Some(alias) = &self.movable_alias {
+            Arc::make_mut(&mut log).aliases.remove(alias);
+        }
         let check = |id: ModelId| {
             let registered = log.registration(id).map(|model| &model.name);
             log.check_registration(id, self.asked.as_ref().or(registered).unwrap_or(&self.called))

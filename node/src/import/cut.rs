@@ -86,6 +86,11 @@ impl<'a> Cut<'a> {
         &self.parts
     }
 
+    /// The blobs of all parts, if they were hashed before and their files have not changed.
+    pub fn recorded(&self) -> Option<Vec<Slices>> {
+        self.keys.iter().map(|key| self.blobs.noted(key).ok()?).collect()
+    }
+
     /// A quick check for the model of `manifest`: the parts have the same lengths, and each trunk part has the same
     /// first megabyte. It cannot distinguish models that differ only in experts.
     ///

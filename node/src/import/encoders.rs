@@ -4,7 +4,6 @@
 //! the import of its model.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
 use coel_model::internal::encoder::text::EmbedderConfig;
@@ -18,6 +17,7 @@ use super::Importer;
 use super::admission::ImportContext;
 use super::ahead::Ahead;
 use super::cut::Cut;
+use super::identity::Tower;
 use super::ollama::OllamaModel;
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
@@ -37,30 +37,34 @@ fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<Encode
     Ok(found.entry(hashed.map_err(|error| error.to_string())?.remove(0).exact))
 }
 
-/// Hashes the tower in the model's own files, or else the one in its projector file. Blocks.
+/// The tower in the model's own files, or else the one in its projector file. Blocks.
+pub(super) fn find_tower(model: &Checkpoint, ollama: Option<&OllamaModel>) -> Result<Option<FoundEncoder>, String> {
+    let own = FoundEncoder::tower(model, None);
+    if matches!(own, Ok(Some(_))) || !model.is_gguf() {
+        return own;
+    }
+    let beside = || Ok(projector_beside(model.dir()));
+    match ollama.map_or_else(beside, |it| it.projector.clone().transpose())? {
+        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why)),
+        None => own,
+    }
+}
+
+/// Finds and hashes the model's tower. Blocks.
 pub(super) fn import_tower(
     importer: &Importer,
     model: &Checkpoint,
     ollama: Option<&OllamaModel>,
     turn: &Turn,
-) -> Option<Arc<EncoderEntry>> {
+) -> Tower {
     let import = || {
-        let beside = || Ok(projector_beside(model.dir()));
-        let found = match FoundEncoder::tower(model, None) {
-            own @ Ok(Some(_)) => own?,
-            own if !model.is_gguf() => own?,
-            own => match ollama.map_or_else(beside, |it| it.projector.clone().transpose())? {
-                Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why))?,
-                None => own?,
-            },
-        };
-        let Some(found) = found else { return Ok(None) };
+        let Some(found) = find_tower(model, ollama)? else { return Ok(Tower::Absent) };
         let entry = hash(importer, &found, turn)?;
         let is_separate = ollama.is_none() && found.paths != model.weight_files();
         note_tower(&entry, found.paths[0].to_str().filter(|_| is_separate), turn);
-        Ok::<_, String>(Some(entry.into()))
+        Ok::<_, String>(Tower::Found(entry.into()))
     };
-    import().inspect_err(|why| note_no_tower(why, turn)).ok()?
+    import().inspect_err(|why| note_no_tower(why, turn)).unwrap_or(Tower::Unusable)
 }
 
 /// Prefixes a message with the path that it is about, unless it names that already.
@@ -106,6 +110,9 @@ pub(super) async fn register_embedder(
     context.provenance.replaces = predecessor(&state, &context.origin);
     let known = state.record(id).details.embedder.as_ref();
     let old = context.provenance.replaces.filter(|_| known.is_none());
+    if known.is_some() {
+        context.check_duplicate(&state, id)?;
+    }
     if old.is_none() {
         context.check_name_for(importer, known.map(|_| id).as_slice())?;
     }

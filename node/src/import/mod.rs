@@ -17,10 +17,13 @@ mod encoders;
 mod error;
 mod files;
 mod hash;
+mod identity;
 mod ladder;
 mod mtp;
+mod names;
 pub(crate) mod ollama;
 pub mod pull;
+pub(crate) mod recognition;
 mod registration;
 mod replacement;
 pub mod restore;
@@ -62,7 +65,7 @@ use cut::{Cut, CutError};
 use files::{load_text, read_files};
 use ollama::OllamaModel;
 use pull::part::PartPuller;
-use registration::{Hashed, add_source_alias, register};
+use registration::{Hashed, register};
 use turn::Turn;
 
 /// The work that an import completes before it registers the model.
@@ -119,17 +122,6 @@ impl Importer {
         self.view.update_or_local(Update::Attach { model, attachment }).await?;
         self.view.catch_up().await;
         Ok(())
-    }
-
-    /// Whether this node has stored weights of a model that it can no longer read, as after their file was moved.
-    pub(crate) async fn has_lost_weights(&self, model: ModelId) -> bool {
-        let (Some(meta), Self { blobs, fetcher, .. }) = (self.registry.registered(model), self.clone()) else {
-            return false;
-        };
-        run_blocking(move || {
-            meta.manifest.slices().any(|it| fetcher.is_expected(&it.exact.id) && !blobs.has(&it.exact.id))
-        })
-        .await
     }
 
     /// Tells the mesh which of a model's weights are on this disk.
@@ -201,7 +193,7 @@ pub(crate) async fn import_until(
         None => import_checkpoint(importer, dir, context, until, &turn).await?,
     };
     if is_tag {
-        add_source_alias(importer, &model, &called).await;
+        names::claim_source(importer, &model, &called, true, &turn).await?;
     }
     Ok(model)
 }
@@ -228,9 +220,9 @@ async fn import_checkpoint(
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
         let (hashed, ahead) = cut(&importing, &checkpoint, &context, until, &mut progress)?;
-        let mut assembled = hashed.assemble(&importing, &context, until, &mut progress)?;
+        let tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
+        let mut assembled = hashed.assemble(&importing, &context, &tower, until, &mut progress)?;
         assembled.details.mtp = mtp::hash(&importing, &checkpoint);
-        assembled.details.tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
         Ok::<_, String>((assembled, ahead))
     });
     let (assembled, _ahead) = assembled.await?;

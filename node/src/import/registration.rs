@@ -16,21 +16,22 @@ use coel_store::{
 use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::admission::ImportContext;
 use super::calibration::{calibrate, unmeasured};
 use super::files::{self, Files};
+use super::identity::Tower;
 use super::ladder::{hashing, stage_rung};
 use super::slices::{self, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
-use super::{Importer, Progress, Until};
+use super::{Importer, Progress, Until, names};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
-use crate::catalog::inventory::succession::check_importable;
 use crate::catalog::registry::ModelMeta;
+use crate::mesh::consensus::updates::UpdateError;
 
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.
@@ -66,15 +67,19 @@ impl Hashed {
         self,
         importer: &Importer,
         context: &ImportContext,
+        tower: &Tower,
         until: Until,
         progress: Progress<'_>,
     ) -> Result<Assembled, String> {
         let Self { mut manifest, mut announced, files, text } = self;
-        let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
+        let blobs = &importer.blobs;
+        let state = importer.view.mesh();
+        let identity = context.identify(&state, &manifest, tower, &files)?;
+        manifest.architecture = identity.architecture;
+        let source = manifest.source();
         let source_id = id_of(&source)?;
-        check_importable(&state, source_id)?;
         // A ladder's rungs take the place of slices.
-        let ladder = context.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
+        let ladder = context.ladder.clone().filter(|_| identity.registered.is_none());
         if ladder.is_some() || state.record(source_id).details.ladder.is_some() {
             manifest.clone_from(&source);
             announced.fill(None);
@@ -149,6 +154,7 @@ impl Hashed {
         }
         (details.files, details.attached) = (files::extra(&files), (!is_own).then_some(stored));
         (details.ladder, details.provenance) = (ladder, context.provenance_of(importer, own.id));
+        details.tower = tower.to_log(&state.record(own.id).details);
         let registered = state.registration(own.id).map(|model| &model.name).or(old.map(|old| &old.name));
         let name = context.asked.as_ref().or(registered).unwrap_or(&context.called).clone();
         let model = Model { name, manifest_bytes: own.bytes, ..measured };
@@ -164,6 +170,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
+    let takes_alias = context.movable_alias.as_ref() == Some(&name);
     let (mut links, mut rungs) = (Vec::new(), Vec::new());
     if let Some(old) = details.replaces() {
         let refusal = |why: String| format!("model '{name}' was not updated: {why}");
@@ -195,6 +202,9 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     details.files.clone_from(&logged_files);
 
     importer.offer_weights(meta).await;
+    if takes_alias {
+        names::release(importer, &name, turn).await?;
+    }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
@@ -213,28 +223,43 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     Ok(ModelInfo { id: id.to_string(), name })
 }
 
-/// Adds the name by which the model was requested as an alias, unless the name is in use.
-pub(super) async fn add_source_alias(importer: &Importer, model: &ModelInfo, name: &str) {
-    if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
-        return;
-    }
-    match importer.view.update_or_local(Update::Alias { name: name.into(), model: model.id.parse().ok() }).await {
-        Ok(()) => importer.view.until_applied_everywhere().await,
-        Err(error) => warn!(%error, "cannot add the source's name as an alias"),
-    }
+/// A registered model's id and name. Fails if the model is being removed.
+pub(super) fn present(importer: &Importer, id: ModelId) -> Result<ModelInfo, String> {
+    let state = importer.view.mesh();
+    let name = &state.registration(id).ok_or("the mesh has just removed this model; pull it again")?.name;
+    state.check_registration(id, name).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+    Ok(ModelInfo { id: id.to_string(), name: name.clone() })
 }
 
-/// Updates a registered model's extra files, which its id does not cover.
-pub(super) async fn update_extra_files(importer: &Importer, id: ModelId, files: &Files) -> Result<(), String> {
-    let (state, mut details) = (importer.view.mesh(), ModelDetails::default());
-    let Some(record) = state.models.get(&id) else { return Ok(()) };
-    details.files = files::keeping_user_template(&files::extra(files), &record.details.files);
-    if !details.files.is_empty() && details.files != record.details.files {
-        let model = Model::clone(&record.registration);
+/// Adds `details` to a registered model, and stores its manifest and `files` again if this node has lost them.
+pub(super) async fn amend(
+    importer: &Importer,
+    meta: &ModelMeta,
+    files: Files,
+    details: ModelDetails,
+) -> Result<ModelInfo, String> {
+    let id = meta.id;
+    let blobs = importer.blobs.clone();
+    let manifest = meta.manifest.clone();
+    run_blocking(move || {
+        let is_listed = |name: &str, bytes: &[u8]| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
+        let listed = files.into_iter().filter(|(name, bytes)| is_listed(name, bytes)).map(|(_, bytes)| bytes);
+        let (encoded, _) = manifest.encode().map_err(|error| error.to_string())?;
+        listed.chain([encoded]).filter(|bytes| !blobs.has(&BlobId::of(bytes))).try_for_each(|bytes| put(&blobs, &bytes))
+    })
+    .await?;
+    // Registering a model that was removed meanwhile would bring it back.
+    let info = present(importer, id)?;
+    if !details.is_empty() {
+        let model = Model::clone(&importer.view.mesh().record(id).registration);
         importer.view.update_or_local(Update::RegisterModel { id, model, details }).await?;
         importer.view.until_applied_everywhere().await;
+        importer.registry.refresh(id).await;
     }
-    Ok(())
+    if let Some(meta) = importer.registry.get(id) {
+        importer.offer_weights(meta).await;
+    }
+    Ok(info)
 }
 
 /// Builds the manifest of `parts`, which have these `blobs`.
@@ -250,12 +275,14 @@ pub(super) fn describe(architecture: &str, files: &Files, parts: &[Part], blobs:
     Manifest { format: FORMAT, architecture: architecture.to_owned(), files: files.collect(), trunk, experts }
 }
 
-/// Reuses the slices that `other` lists for identical exact weights, if they are on this disk.
+/// Reuses the slices that `other` lists for identical exact weights. If those weights are on this disk, the slices
+/// must be too.
 pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[SliceBytes], other: &Manifest) {
     for ((own, theirs), bytes) in manifest.slices_mut().zip(other.slices()).zip(announced) {
         if bytes.is_some() && own.base.is_none() && own.exact.same_content(&theirs.exact) {
             blobs.mark_used(theirs.blobs().map(|blob| blob.id));
-            if theirs.base.iter().chain(&theirs.refine).all(|slice| blobs.segments(slice).is_ok()) {
+            let are_here = theirs.base.iter().chain(&theirs.refine).all(|slice| blobs.segments(slice).is_ok());
+            if are_here || !blobs.has(&own.exact.id) {
                 (own.base, own.refine) = (theirs.base.clone(), theirs.refine.clone());
             }
         }

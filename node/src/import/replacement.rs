@@ -6,16 +6,18 @@ use std::sync::Arc;
 use coel_adapters::BaseModel;
 use coel_cloud::Location;
 use coel_model::weights::hub_cache;
-use coel_store::internal::Provenance;
-use coel_store::{BlobId, Bounds, ModelId, Segment};
+use coel_store::internal::{MeshState, Provenance};
+use coel_store::{BlobId, Bounds, Manifest, ModelId, Segment};
 
 use super::Importer;
 use super::admission::{ImportContext, KnownModel};
+use super::files::{self, Files};
+use super::identity::{Content, Identity, Registered, Relation, Tower, identify};
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
 use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::catalog::inventory::succession::{predecessor, revision};
+use crate::catalog::inventory::succession::{check_importable, own_source, predecessor, revision};
 use crate::placement::models::Unloadable;
 
 /// The prefix that ties a local path to this node, since other nodes may have different files at the same path.
@@ -136,30 +138,116 @@ impl ImportContext {
 
     /// The model that the checkpoint replaces if it has changed.
     pub fn predecessor(&self) -> Option<&KnownModel> {
-        self.known.iter().find(|model| Some(model.meta.id) == self.provenance.replaces)
+        self.model(self.provenance.replaces?)
     }
 
-    /// Records the version of the weight files, and returns whether it differs from the predecessor's. This catches
-    /// small changes that sampling would miss.
-    pub fn note_version(&mut self, importer: &Importer, checkpoint: &CloudCheckpoint) -> bool {
-        let version = version_of(checkpoint);
-        self.provenance.version = version;
-        let state = importer.view.mesh();
-        let before = self.provenance.replaces.and_then(|old| state.record(old).details.provenance.as_ref()?.version);
-        before.zip(version).is_some_and(|(before, now)| before != now)
+    /// Whether a server has confirmed that the checkpoint is current.
+    pub fn is_confirmed(&self) -> bool {
+        !self.origin.remote.is_empty()
     }
 
-    /// The provenance to register for `id`, or `None` to keep the recorded one. Importing a second copy of a checkpoint
-    /// keeps the recorded source, whereas importing a moved checkpoint updates it.
+    /// Records the pinned location and the version of the checkpoint that is registered.
+    pub fn note_source(&mut self, checkpoint: &CloudCheckpoint) {
+        self.source = Some(checkpoint.location().clone()).filter(|location| location.folder().is_none());
+        self.provenance.source = self.source.as_ref().map(ToString::to_string);
+        self.provenance.version = version_of(checkpoint);
+    }
+
+    /// Whether the model follows the command's source, under whichever name.
+    pub fn is_source_of(&self, state: &MeshState, id: ModelId) -> bool {
+        let record = state.record(id);
+        let is_same_commit = self.source.is_some() && own_source(record) == self.source;
+        self.origin.shares_source(record, true) || (record.details.provenance.is_none() && is_same_commit)
+    }
+
+    /// Whether `location` is the command's source at any revision.
+    pub fn is_same_repository(&self, location: &Location) -> bool {
+        self.source.as_ref().is_some_and(|source| source.without_revision() == location.without_revision())
+    }
+
+    pub fn relation(&self, state: &MeshState, id: ModelId) -> Relation {
+        if self.provenance.replaces == Some(id) {
+            return Relation::Predecessor;
+        }
+        let record = state.record(id);
+        let own = own_source(record);
+        let is_meant = match (&self.asked, &own) {
+            _ if self.provenance.replaces.is_some() => false,
+            (Some(name), _) => *name == record.registration.name,
+            (None, Some(_)) if self.is_confirmed() => self.is_source_of(state, id),
+            (None, Some(own)) => self.source.is_none() || self.is_same_repository(own),
+            (None, None) => true,
+        };
+        let tower = record.details.tower.as_ref().and_then(|it| it.source.as_ref()?.parse::<Location>().ok());
+        let is_released = record.details.provenance.as_ref().is_none_or(|it| it.source.is_none());
+        match own.zip(tower) {
+            _ if is_meant => Relation::Related,
+            Some((own, tower)) if is_released && own.without_revision() != tower.without_revision() => Relation::Mixed,
+            _ => Relation::Foreign,
+        }
+    }
+
+    /// Applies [`identify`] to the registered models.
+    pub fn identify(
+        &self,
+        state: &MeshState,
+        manifest: &Manifest,
+        tower: &Tower,
+        files: &Files,
+    ) -> Result<Identity, String> {
+        let models = state.models.iter().map(|(&id, record)| Registered {
+            id,
+            manifest: self.model(id).map(|model| &*model.meta.manifest),
+            details: &record.details,
+            relation: self.relation(state, id),
+        });
+        let identity = identify(&Content { manifest, tower, files: &files::extra(files) }, &Vec::from_iter(models))?;
+        if let Some(id) = identity.registered {
+            self.check_duplicate(state, id)?;
+        }
+        Ok(identity)
+    }
+
+    /// Refuses an update whose new version is the registered model `id`, because the name would keep the old version.
+    pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), String> {
+        check_importable(state, id)?;
+        match self.provenance.replaces {
+            Some(old) if old != id && state.named(&self.called) == Some(old) => Err(format!(
+                "model '{}' was not updated: the mesh has its new version as '{}'. Use that name, or remove one of \
+                 them with `coel model rm` and repeat the command",
+                self.called,
+                state.record(id).registration.name
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// The provenance to register for `id`, or `None` to keep the recorded one. A second copy of a checkpoint keeps the
+    /// recorded place, and becomes the mirror if it is remote. A moved checkpoint updates the place.
     pub fn provenance_of(&self, importer: &Importer, id: ModelId) -> Option<Box<Provenance>> {
         let state = importer.view.mesh();
-        let is_outdated = |known: &Provenance| {
-            let path = known.place.strip_prefix(&node_prefix(importer)).map(Path::new);
-            self.provenance.replaces == Some(id) || path.is_some_and(|path| path.is_absolute() && !path.exists())
+        let Some(record) = state.models.get(&id) else { return Some(self.provenance.clone().into()) };
+        let now = Provenance { replaces: record.details.replaces(), ..self.provenance.clone() };
+        let is_own = self.is_source_of(&state, id);
+        let Some(known) = record.details.provenance.as_deref() else {
+            return (self.source.is_none() || is_own || record.registration.source.is_none()).then(|| now.into());
         };
-        let replaces = self.provenance.replaces.filter(|_| !state.models.contains_key(&id));
-        let is_due = state.record(id).details.provenance.as_deref().is_none_or(is_outdated);
-        is_due.then(|| Box::new(Provenance { replaces, ..self.provenance.clone() }))
+        let path = known.place.strip_prefix(&node_prefix(importer)).map(Path::new);
+        let has_moved = path.is_some_and(|path| path.is_absolute() && !path.exists());
+        let is_checked = known.is_checked || now.is_checked;
+        let next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {
+            Provenance { place: now.place, version: now.version, ..known.clone() }
+        } else if !self.is_confirmed() {
+            Provenance { is_checked, ..known.clone() }
+        } else if has_moved {
+            now
+        } else if is_own {
+            Provenance { place: known.place.clone(), is_checked, ..now }
+        } else {
+            let source = own_source(record).map(|source| source.to_string());
+            Provenance { source, mirror: now.source, is_checked, ..known.clone() }
+        };
+        (next != *known).then(|| next.into())
     }
 
     /// Refuses a new version that would break the predecessor's aliases, adapters, training, rungs or precision, or

@@ -50,5 +50,5 @@ pub use waits::{Wait, Waits};
 pub mod internal {
     pub use crate::gguf::choose_projector;
     pub use crate::repository::hub::{bypass_cache, published_sha256};
-    pub use crate::testing::controls::{damage, delay, list_hashes};
+    pub use crate::testing::controls::{damage, delay, list_hashes, squash};
 }

@@ -82,6 +82,8 @@ struct State {
     /// Signed URLs of earlier generations have expired.
     generation: u64,
     sends_hashes: bool,
+    /// The only commit that exists.
+    commit: String,
     /// The SHA-256 in the description, by file name.
     listed: BTreeMap<String, String>,
     /// A file, the offset of a byte in it, and how many more times that byte is sent wrong.
@@ -122,6 +124,7 @@ impl Hub {
             token: None,
             generation: 0,
             sends_hashes: false,
+            commit: COMMIT.into(),
             listed: BTreeMap::new(),
             damage: Default::default(),
             delay: Duration::ZERO,
@@ -257,7 +260,8 @@ impl Shared {
         if token.is_some_and(|token| request.headers.get("authorization") != Some(&format!("Bearer {token}"))) {
             return Answer::status(401);
         }
-        let is_revision = |revision: &str| revision == "main" || revision == COMMIT;
+        let commit = self.state().commit.clone();
+        let is_revision = |revision: &str| revision == "main" || revision == commit;
         if let Some(revision) = path.strip_prefix(&format!("/api/models/{}/revision/", self.name)) {
             return if is_revision(revision) { self.description() } else { Answer::status(404) };
         }
@@ -305,7 +309,8 @@ impl Shared {
             Some(hash) => json!({"rfilename": name, "size": bytes, "lfs": {"sha256": hash}}),
             None => json!({"rfilename": name, "size": bytes}),
         });
-        let description = json!({"id": self.name, "sha": COMMIT, "siblings": files.collect::<Vec<_>>()});
+        let commit = self.state().commit.clone();
+        let description = json!({"id": self.name, "sha": commit, "siblings": files.collect::<Vec<_>>()});
         Answer::text("application/json", description.to_string())
     }
 
@@ -496,6 +501,12 @@ pub(crate) mod controls {
             hub.shared.state().listed.insert(name, hash);
         }
         Ok(())
+    }
+
+    /// Publishes the folder's files with their hashes as commit `number`, and deletes the previous commit. Blocks.
+    pub fn squash(hub: &Hub, number: u32) -> io::Result<()> {
+        hub.shared.state().commit = format!("{number:040}");
+        list_hashes(hub)
     }
 
     /// Flips a bit of a file's byte at `offset`, the next `times` that it is sent.

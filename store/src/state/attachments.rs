@@ -71,6 +71,13 @@ pub struct Provenance {
     /// Whether the pulled files matched their published SHA-256.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_checked: bool,
+    /// The pinned location that `place` last resolved to. Earlier releases recorded it only as [`Model::source`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// The pinned location of the latest pull, if that found the same model at another place. Nodes download from there,
+    /// but it cannot update the model.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<String>,
 }
 
 /// An addition to a registered model. It does not change the model's id.

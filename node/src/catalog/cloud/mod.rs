@@ -286,7 +286,9 @@ impl CloudModels {
 
 /// Identifies a model without encoding its manifest.
 fn origin_key(manifest: &Manifest) -> blake3::Hash {
-    blake3::hash(&manifest.blobs().flat_map(|blob| blob.id.0).collect::<Vec<_>>())
+    // Variants have the same blobs, and differ in their architecture.
+    let ids = manifest.blobs().flat_map(|blob| blob.id.0);
+    blake3::hash(&Vec::from_iter(ids.chain(manifest.architecture.bytes())))
 }
 
 impl CloudModel {

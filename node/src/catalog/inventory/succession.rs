@@ -46,6 +46,12 @@ fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
     }
 }
 
+/// The pinned location of the source that updates a model. Nodes may be downloading from a mirror instead.
+pub(crate) fn own_source(record: &ModelRecord) -> Option<Location> {
+    let mirrored = record.details.provenance.as_ref().filter(|it| it.mirror.is_some());
+    mirrored.map_or(&record.registration.source, |it| &it.source).as_ref()?.parse().ok()
+}
+
 impl Origin {
     /// Whether the command refers to the model called `name`. A custom name matches only if the user gives it again.
     fn means(&self, name: &str) -> bool {
@@ -54,11 +60,11 @@ impl Origin {
         name == self.called || (!self.is_named && [name, file].iter().any(|it| self.default_names.contains(*it)))
     }
 
-    fn shares_source(&self, record: &ModelRecord, is_named: bool) -> bool {
+    pub(crate) fn shares_source(&self, record: &ModelRecord, is_named: bool) -> bool {
         let place = record.details.provenance.as_ref().map(|it| it.place.as_str());
-        let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| &rung.location);
-        let mut files =
-            rungs.chain([&record.registration.source]).flatten().filter_map(|it| it.parse::<Location>().ok());
+        let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).filter(|(_, rung)| !rung.is_registered);
+        let rungs = rungs.filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok());
+        let mut files = rungs.chain(own_source(record));
         let is_pulled = |known: Location| {
             self.remote.iter().any(|(asked, file)| {
                 follows(place, asked, is_named) && file.without_revision() == known.without_revision()

@@ -17,12 +17,12 @@ use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::standalone;
 use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::files::Files;
-use crate::import::pull::is_file_of;
+use crate::import::pull::rungs::may_be_file_of;
 use crate::import::registration::describe;
 use crate::import::{ImportError, Importer};
 use crate::placement::Liveness;
 
-/// The file that an already registered model was imported from. The other files are added to that model as rungs.
+/// The file that a registered model seems to be from. If its hashes confirm that, the other files become its rungs.
 pub(super) struct Anchor {
     pub model: KnownModel,
     pub location: Location,
@@ -116,7 +116,7 @@ pub(super) async fn resolve(
     for model in context.extensible(importer) {
         let Some(index) = suspect(importer, &model, &listed, first) else { continue };
         let file = open(importer, first, &listed[index].location).await?;
-        if is_file_of(importer, &file, &model).await? {
+        if may_be_file_of(importer, &file, &model).await? {
             kept.insert(index);
             let ladder = importer.view.mesh().record(model.meta.id).details.ladder.clone();
             for (_, rung) in ladder.iter().flat_map(|ladder| ladder.iter()).filter(|(_, rung)| !rung.is_registered) {

@@ -16,19 +16,21 @@ use std::sync::Arc;
 use coel_api::service::ModelInfo;
 use coel_cloud::Location;
 use coel_store::internal::{Ladder, MeshState, Rounded, Rung};
-use coel_store::{Attachment, Manifest, ModelId, Precision, Slices};
+use coel_store::{Attachment, Bounds, Manifest, ModelId, Precision, Slices};
 
 use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
-use super::pull::{is_file_of, pull_checkpoint, pull_rung, recheck, recheck_rung};
+use super::pull::pull_checkpoint;
+use super::pull::rungs::{is_outdated, may_be_file_of, pull_rung, recheck_rung};
 use super::staging::{Link, stage};
 use super::turn::Turn;
 use super::{ImportError, Importer, Until, default_name, import_checkpoint};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
+use crate::catalog::inventory::succession::own_source;
 
 /// Imports two or more local files.
 pub(super) async fn import(
@@ -59,7 +61,7 @@ pub(super) async fn import(
     }
     for model in context.extensible(importer) {
         for file in &files {
-            if anchor.is_none() && is_file_of(importer, &file.checkpoint, &model).await? {
+            if anchor.is_none() && may_be_file_of(importer, &file.checkpoint, &model).await? {
                 anchor = Some(Anchor { model: model.clone(), location: file.checkpoint.location().clone() });
             }
         }
@@ -105,43 +107,73 @@ async fn add(
     let is_anchor = |file: &RungFile| anchor.as_ref().is_some_and(|it| it.location == *file.checkpoint.location());
     let (index, before) = (files.iter().position(is_anchor).unwrap_or(0), importer.view.mesh());
     files[index].rung.is_registered = true;
-    let known = anchor.as_ref().and_then(|it| before.record(it.model.meta.id).details.ladder.clone());
-    let ladder = merge(known.as_deref(), files.iter().map(|file| file.rung.clone()).collect())?;
+    let ladder = merge(None, files.iter().map(|file| file.rung.clone()).collect())?;
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
-    let name = anchor.as_ref().map_or(&context.called, |it| &it.model.name);
-    turn.note(&format!("the rungs of {name} are {}", rungs.join(", ")));
+    turn.note(&format!("the rungs of {} are {}", context.called, rungs.join(", ")));
     for file in files.iter().filter(|file| !file.rung.is_registered) {
-        let path = file.checkpoint.location().folder().filter(|_| anchor.is_none());
+        let path = file.checkpoint.location().folder();
         context.local_rungs.extend(path.map(|path| (file.rung.clone(), path.to_owned())));
         for model in &context.known {
-            if is_file_of(importer, &file.checkpoint, model).await? {
+            if may_be_file_of(importer, &file.checkpoint, model).await? {
                 context.origin.unchanged.insert(model.meta.id);
             }
         }
     }
     context.find_predecessor(importer);
     context.has_rungs = true;
-    context.ladder = anchor.is_none().then(|| Arc::new(ladder));
+    // If the anchor turns out to be a new model and is not the lowest rung, `extend` adds the ladder.
+    context.ladder = (index == 0).then(|| Arc::new(ladder));
 
     let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());
-    let model = match (location.folder(), &anchor) {
+    let model = match location.folder() {
         // Import even a registered file again, since it may have moved.
-        (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
-        (None, Some(anchor)) if until != Until::Complete => {
-            Box::pin(recheck(importer, &anchor.model, &checkpoint, context, until, turn)).await?
-        }
-        (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
+        Some(path) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
+        None => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
+    let outdated = Box::pin(outdated_rungs(importer, id, &files, location)).await?;
     // Of the further rungs, only the lowest is downloaded whole.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
     if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none())
+        && !outdated.iter().any(|newer| newer.name == rung.name)
         && let Some((blobs, _helpers)) = Box::pin(recheck_rung(importer, id, rung, turn)).await?
     {
         replace_hashes(importer, id, rung, blobs, turn).await?;
     }
-    Box::pin(extend(importer, id, files, &before, until, turn)).await?;
+    Box::pin(extend(importer, id, files, outdated, &before, until, turn)).await?;
     Ok(model)
+}
+
+/// The rungs among `files` that replace an earlier commit in the model's ladder. Only the model's own source can do that,
+/// which has just resolved to `registered`.
+async fn outdated_rungs(
+    importer: &Importer,
+    model: ModelId,
+    files: &[RungFile],
+    registered: &Location,
+) -> Result<Vec<Rung>, ImportError> {
+    let state = importer.view.mesh();
+    let record = state.record(model);
+    let is_own = own_source(record).as_ref() == Some(registered);
+    let Some(ladder) = record.details.ladder.as_ref().filter(|_| is_own) else { return Ok(Vec::new()) };
+    let mut newer = Vec::new();
+    for file in files {
+        let known = ladder.iter().find(|(_, rung)| !rung.is_registered && rung.name == file.rung.name);
+        if let Some((_, known)) = known
+            && is_outdated(importer, known, &file.checkpoint).await?
+        {
+            newer.push(file.rung.clone());
+        }
+    }
+    Ok(newer)
+}
+
+/// `ladder` with the `newer` rungs in place of their namesakes, and with its registered file at `source`.
+fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, String> {
+    let current = ladder.iter().map(|(_, rung)| newer.iter().find(|it| it.name == rung.name).unwrap_or(rung).clone());
+    let mut rungs = Vec::from_iter(current);
+    rungs.iter_mut().filter(|rung| rung.is_registered).for_each(|rung| rung.location = source.cloned());
+    Ladder::new(rungs)
 }
 
 /// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.
@@ -208,11 +240,13 @@ fn merge(known: Option<&Ladder>, named: Vec<Rung>) -> Result<Ladder, String> {
     Ladder::new(rungs)
 }
 
-/// Gives a registered model the rungs that it lacks. `before` is the state from before this command.
+/// Gives a registered model the rungs that it lacks, and the `newer` commits of those that it has.
+/// `before` is the state from before this command.
 async fn extend(
     importer: &Importer,
     model: ModelId,
     files: Vec<RungFile>,
+    newer: Vec<Rung>,
     before: &MeshState,
     until: Until,
     turn: &Turn,
@@ -223,7 +257,10 @@ async fn extend(
     for rung in named.iter_mut().filter(|rung| rung.is_registered) {
         rung.location.clone_from(&record.registration.source);
     }
-    let (ladder, data) = (merge(record.details.ladder.as_deref(), named)?, importer.data.clone());
+    let logged = record.details.ladder.as_deref();
+    let known = logged.map(|it| relocated(it, &newer, record.registration.source.as_ref())).transpose()?;
+    let ladder = merge(known.as_ref(), named)?;
+    let data = importer.data.clone();
     // Match locations without their revision, since the log may name an earlier commit of the same file.
     for location in ladder.iter().filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok()) {
         let mut online =
@@ -266,8 +303,12 @@ async fn extend(
     }
     let data = importer.data.clone();
     run_blocking(move || note.write(&data, model)).await?;
-    if now != ladder.rungs() {
+    if logged.map(Ladder::without_hashes) != Some(ladder.without_hashes()) {
         importer.attach(model, Attachment::Ladder(ladder.without_hashes())).await?;
+    }
+    for rung in newer {
+        let advice = if record.precision.bounds == Bounds::AUTO { "" } else { "; check `coel model precision`" };
+        turn.note(&format!("rung {} is now read from the current commit{advice}", rung.name));
     }
     for (rung, blobs, _helpers) in whole {
         hashing::record(importer, model, rung, blobs).await?;

@@ -45,8 +45,10 @@ pub(super) struct Download {
     /// The registered model that the weights are for.
     pub model: Option<ModelId>,
     /// The expected exact blob of each part, from the manifest of `model`. Empty unless a registered model is being
-    /// verified.
+    /// verified or completed.
     pub known: Vec<BlobEntry>,
+    /// Whether this only checks a whole model, and so must not download weights that an absent member may have.
+    pub is_optional: bool,
     pub guesses: Guesses,
     /// Whether the checkpoint resembles a registered model, and so may need no further disk space.
     pub is_familiar: bool,
@@ -164,7 +166,7 @@ impl Download {
         let expected = self.expected(checkpoint.parts());
         let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &expected).await?;
         let needed_bytes = lanes.needed_bytes();
-        if !self.known.is_empty() && self.damaged.is_empty() && needed_bytes > 0 {
+        if self.is_optional && self.damaged.is_empty() && needed_bytes > 0 {
             if lanes.count() < importer.view.mesh().members.len() {
                 return Err(
                     "some of its weights may be on a member that cannot take part; pull again when all can".into()

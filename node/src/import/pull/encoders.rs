@@ -5,18 +5,19 @@
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
+use coel_store::BlobEntry;
 use coel_store::internal::EncoderEntry;
-use coel_store::{Attachment, BlobEntry};
 
 use super::download::{Download, TOWER, download_part};
+use super::survey::live_blobs;
 use super::verify::checked_bytes;
 use super::{RECHECKING, known_blobs, source_of};
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::inventory::succession::predecessor;
 use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::encoders::{note_no_tower, note_tower, register_embedder};
+use crate::import::identity::Tower;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
@@ -46,11 +47,7 @@ async fn pulled_before(importer: &Importer, model: &CloudCheckpoint, source: &Cl
             && (!read.is_gguf || (&entry.config, &entry.files) == (&read.config, &read.files))
     };
     let weights = state.encoders().map(|(_, entry)| entry).find(is_same)?.weights.clone();
-    let (blobs, id) = (importer.blobs.clone(), weights.id);
-    blobs.mark_used([id]);
-    let is_held = run_blocking(move || blobs.has(&id)).await
-        || importer.disk().held_by_peers(&[id]).await.values().any(|held| held.contains(&id));
-    is_held.then_some(weights)
+    live_blobs(importer, vec![weights.clone()]).await.contains(&weights.id).then_some(weights)
 }
 
 /// Downloads and checks an embedding model or an `mmproj` file. Also returns the checkpoint whose header was checked.
@@ -73,6 +70,7 @@ pub(super) async fn pull_embedder(
     turn: &Turn,
 ) -> Result<ModelInfo, ImportError> {
     opened.encoder_source().await?;
+    context.note_source(&opened);
     // Report a name error before the download.
     let (state, config) = (importer.view.mesh(), &found(&opened)?.config);
     let alike = Vec::from_iter(state.encoders().filter(|(_, entry)| entry.config == *config).map(|(id, _)| id));
@@ -96,14 +94,30 @@ pub(super) enum Checked<'a> {
     With(&'a KnownModel),
 }
 
-/// Gets the tower of `model` onto the mesh's disks. `None` if there is none.
+/// Gets the tower of `model` onto the mesh's disks. A failure is only noted, unless it is an outage, after which the
+/// pull resumes.
 pub(super) async fn pull_tower(
     importer: &Importer,
     model: &Arc<CloudCheckpoint>,
     checked: Checked<'_>,
     turn: &Turn,
-) -> Result<Option<Arc<EncoderEntry>>, ImportError> {
-    let Some(source) = model.encoder_source().await? else { return Ok(None) };
+) -> Result<Tower, ImportError> {
+    match Box::pin(fetch_tower(importer, model, checked, turn)).await {
+        Err(why) if !why.is_outage => {
+            note_no_tower(&why.message, turn);
+            Ok(Tower::Unusable)
+        }
+        pulled => pulled,
+    }
+}
+
+async fn fetch_tower(
+    importer: &Importer,
+    model: &Arc<CloudCheckpoint>,
+    checked: Checked<'_>,
+    turn: &Turn,
+) -> Result<Tower, ImportError> {
+    let Some(source) = model.encoder_source().await? else { return Ok(Tower::Absent) };
     let (source, weights) = match (checked, pulled_before(importer, model, &source).await) {
         (Checked::Already(Ok(weights)), _) | (_, Some(weights)) => (source, weights),
         _ if source.decoder().is_none() => download(importer, source, TOWER, turn).await?,
@@ -124,19 +138,5 @@ pub(super) async fn pull_tower(
     };
     let tower = entry(model, &source, weights)?;
     note_tower(&tower, source.files().first().filter(|_| source.decoder().is_none()).map(|it| it.name.as_str()), turn);
-    Ok(Some(tower.into()))
-}
-
-/// Gives a registered model the tower of `opened`, which has the same language model. A failure is only noted.
-pub(super) async fn attach_tower(importer: &Importer, model: &KnownModel, opened: &Arc<CloudCheckpoint>, turn: &Turn) {
-    let attach = async {
-        let tower = pull_tower(importer, opened, Checked::With(model), turn).await?;
-        let known = importer.view.mesh().record(model.meta.id).details.tower.clone();
-        if let Some(tower) = tower.filter(|tower| known.as_ref() != Some(tower)) {
-            importer.attach(model.meta.id, Attachment::Tower(tower)).await?;
-            importer.view.until_applied_everywhere().await;
-        }
-        Ok::<_, String>(())
-    };
-    attach.await.unwrap_or_else(|why| note_no_tower(&why, turn));
+    Ok(Tower::Found(tower.into()))
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use coel_model::weights::parts::{Part, PartKind};
+use coel_store::internal::Rung;
 use coel_store::{BlobEntry, ModelId};
 use coel_transfer::sources::Priority;
 
@@ -49,9 +50,15 @@ impl Guesses {
         model: &KnownModel,
     ) -> Self {
         let guess = |part: &Part| Some((part.kind.clone(), guess_from(model, part, files)?));
-        let mut guesses = Self { parts: checkpoint.parts().iter().filter_map(guess).collect(), ..Self::default() };
-        guesses.add_extras(importer, checkpoint, files, model.meta.id).await;
-        guesses
+        let parts = checkpoint.parts().iter().filter_map(guess).collect();
+        Self { parts, ..Self::of_extras(importer, checkpoint, files, model.meta.id).await }
+    }
+
+    /// Guesses that the checkpoint is the file of `rung`.
+    pub fn of_rung(checkpoint: &CloudCheckpoint, files: &[WeightFile], rung: &Rung) -> Self {
+        let guess =
+            |(index, part): (u32, &Part)| Some((part.kind.clone(), Guess::new(part, rung.recorded(index)?, files)?));
+        Self { parts: (0..).zip(checkpoint.parts()).filter_map(guess).collect(), ..Self::default() }
     }
 
     /// Takes each weight file from the first of `models` that matches a sample of it.
@@ -81,18 +88,19 @@ impl Guesses {
             }
         }
         if let Some(donor) = donor {
-            guesses.add_extras(importer, checkpoint, files, donor).await;
+            guesses.extras = Self::of_extras(importer, checkpoint, files, donor).await.extras;
         }
         Ok(guesses)
     }
 
-    async fn add_extras(
-        &mut self,
+    /// Guesses that the checkpoint has the tower and the MTP layer of the model `id`.
+    pub async fn of_extras(
         importer: &Importer,
         checkpoint: &CloudCheckpoint,
         files: &[WeightFile],
         id: ModelId,
-    ) {
+    ) -> Self {
+        let mut guesses = Self::default();
         let details = importer.view.mesh().record(id).details.clone();
         let tower = checkpoint.encoder().map(|it| it.part.clone()).zip(details.tower.as_ref().map(|it| &it.weights));
         let layer = mtp::part_of(checkpoint.headers()).zip(details.mtp.as_deref());
@@ -101,9 +109,10 @@ impl Guesses {
                 && let Some(guess) = Guess::new(&part, blob, files)
                 && bring_here(importer, id, &part, blob).await
             {
-                self.extras.insert(part.kind, guess);
+                guesses.extras.insert(part.kind, guess);
             }
         }
+        guesses
     }
 
     pub fn blob(&self, part: &Part) -> Option<&BlobEntry> {

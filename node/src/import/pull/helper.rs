@@ -76,6 +76,10 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
     if location.folder().is_some() {
         return Err("a local folder cannot be pulled by another machine".into());
     }
+    if wants_kept(&first) {
+        // The files may have changed since an earlier pull, whose parts must not be offered for the new version.
+        helper.cloud.forget(&location);
+    }
     let checkpoint = helper.cloud.open(&location).await.map_err(|error| error.to_string())?;
     let bytes = checkpoint.parts().iter().map(Part::data_bytes).sum();
     let helping = &*helping.insert(helper.imports.help(&location.to_string(), bytes));

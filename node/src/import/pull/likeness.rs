@@ -1,4 +1,4 @@
-//! Compares a remote checkpoint with known blobs by sampling chunks.
+//! Compares a remote checkpoint with known blobs by their chunk hashes. A sample can only show that they differ.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,7 @@ use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::import::ImportError;
 use crate::import::cut::{are_parts_of, slices_in};
+use crate::import::turn::Turn;
 
 /// Maximum number of parts from which a random chunk is compared.
 const COMPARED: usize = 16;
@@ -43,6 +44,27 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
                 return Ok(false);
             }
         }
+    }
+    Ok(true)
+}
+
+/// Whether every chunk of the checkpoint matches `manifest`. This reads all weights, so it is for local folders.
+pub(super) async fn is_equal(
+    checkpoint: &CloudCheckpoint,
+    manifest: &Manifest,
+    turn: &Turn,
+) -> Result<bool, ImportError> {
+    let total = checkpoint.parts().iter().map(Part::data_bytes).sum();
+    let mut done = 0;
+    for part in checkpoint.parts() {
+        let Some(slices) = slices_in(manifest, &part.kind) else { return Ok(false) };
+        for chunk in 0..slices.exact.chunks.len() as u32 {
+            if !has_chunk(checkpoint, part, &slices.exact, chunk).await? {
+                return Ok(false);
+            }
+        }
+        done += part.data_bytes();
+        turn.set("hashing weights, bytes", done, total);
     }
     Ok(true)
 }

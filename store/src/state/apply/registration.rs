@@ -78,11 +78,11 @@ pub(super) fn register(
 
 fn check(model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
     check_details(details)?;
-    at_most(
-        "bytes of the model's source",
-        details.provenance.as_ref().map_or(0, |it| it.place.len()),
-        PLACE_BYTES_MAX,
-    )?;
+    if let Some(provenance) = &details.provenance {
+        for place in provenance.source.iter().chain(&provenance.mirror).chain([&provenance.place]) {
+            at_most("bytes of the model's source", place.len(), PLACE_BYTES_MAX)?;
+        }
+    }
     check_gate_energy(model, &details.gate_energy)?;
     at_most("bytes of the model's name", model.name.len(), NAME_BYTES_MAX)?;
     at_most("layers of the model", model.popularity.len(), usize::from(u16::MAX))?;
@@ -150,6 +150,10 @@ fn register_again(record: &mut ModelRecord, id: ModelId, model: &Model, details:
         for counts in [&mut record.routing, &mut record.routing_checkpoint] {
             counts.take_if(|counts| !same_shape(counts, &model.popularity));
         }
+    }
+    // `model.source` is not used, because the entries of earlier releases must keep their effect.
+    if let Some(source) = details.provenance.as_ref().and_then(|it| it.mirror.as_ref().or(it.source.as_ref())) {
+        Arc::make_mut(&mut record.registration).source = Some(source.clone());
     }
     Arc::make_mut(&mut record.details).update(details);
     Ok(())

@@ -1,0 +1,182 @@
+//! Decides whether hashed weights are a registered model or a new one. Pure.
+//!
+//! A model's id is the hash of its manifest, which lists neither the tower nor the extra tokenizer files. A checkpoint
+//! that differs from a registered model only in those is a *variant*: its manifest's architecture ends with a hash of
+//! them, so it has an id of its own and shares every blob.
+
+use std::sync::Arc;
+
+use coel_model::internal::USER_TEMPLATE;
+use coel_store::internal::EncoderEntry;
+use coel_store::{BlobId, Manifest, ModelDetails, ModelId};
+
+use super::registration::id_of;
+use crate::catalog::registry::ExtraFiles;
+
+/// Separates a variant's hash from the name of its architecture.
+const VARIANT: char = '+';
+
+/// A checkpoint's vision tower.
+pub(super) enum Tower {
+    Absent,
+    /// The checkpoint has one that is unsupported or damaged.
+    Unusable,
+    Found(Arc<EncoderEntry>),
+}
+
+impl Tower {
+    pub fn entry(&self) -> Option<&Arc<EncoderEntry>> {
+        if let Self::Found(entry) = self { Some(entry) } else { None }
+    }
+
+    /// The entry to log for a model that has `known`. A local copy leaves a cloud source in place.
+    pub fn to_log(&self, known: &ModelDetails) -> Option<Arc<EncoderEntry>> {
+        let entry = self.entry()?;
+        known.tower.as_ref().is_none_or(|known| entry.source.is_some() && known != entry).then(|| entry.clone())
+    }
+}
+
+/// Everything that determines a checkpoint's output.
+pub(super) struct Content<'a> {
+    pub manifest: &'a Manifest,
+    pub tower: &'a Tower,
+    pub files: &'a ExtraFiles,
+}
+
+/// How a registered model relates to the command's source, closest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Relation {
+    /// The command updates it if it has changed.
+    Predecessor,
+    /// It is from the same source, or may be a copy. The command may add to it.
+    Related,
+    /// The command must not change its output.
+    Foreign,
+    /// Like `Foreign`, but an earlier release has given it the tower of another source, so it equals no checkpoint.
+    Mixed,
+}
+
+/// A registered model.
+pub(super) struct Registered<'a> {
+    pub id: ModelId,
+    /// `None` if no member has it.
+    pub manifest: Option<&'a Manifest>,
+    pub details: &'a ModelDetails,
+    pub relation: Relation,
+}
+
+pub(super) struct Identity {
+    /// The architecture that the checkpoint's manifest must have.
+    pub architecture: String,
+    /// The model that the checkpoint is, unless it is new.
+    pub registered: Option<ModelId>,
+}
+
+pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Result<Identity, String> {
+    let plain = without_variant(content.manifest);
+    let siblings = models.iter().filter_map(|model| Some((model, model.manifest?)));
+    let siblings = Vec::from_iter(siblings.filter(|(_, manifest)| without_variant(manifest).same_content(&plain)));
+    let matching = siblings.iter().filter(|(model, _)| content.matches(model));
+    let closest = matching.min_by_key(|(model, _)| {
+        (model.relation != Relation::Predecessor, model.details.tower.is_some() != content.tower.entry().is_some())
+    });
+    if let Some((model, manifest)) = closest {
+        return Ok(Identity { architecture: manifest.architecture.clone(), registered: Some(model.id) });
+    }
+    let mut hash = content.variant_hash();
+    let mut manifest = plain.clone();
+    loop {
+        let id = id_of(&manifest)?;
+        let holder = models.iter().find(|model| model.id == id);
+        let is_free = siblings.is_empty() || manifest.architecture != plain.architecture;
+        if holder.map_or(is_free, |model| content.matches(model)) {
+            return Ok(Identity { architecture: manifest.architecture, registered: holder.map(|model| model.id) });
+        }
+        manifest.architecture = format!("{}{VARIANT}{hash}", plain.architecture);
+        // That id may belong to a variant that has gained a tower or other files since.
+        hash = BlobId::of(&hash.0);
+    }
+}
+
+fn without_variant(manifest: &Manifest) -> Manifest {
+    let architecture = manifest.architecture.split(VARIANT).next().unwrap_or_default().to_owned();
+    Manifest { architecture, ..manifest.source() }
+}
+
+impl Content<'_> {
+    /// Whether this is `model`, given that their manifests list the same blobs.
+    fn matches(&self, model: &Registered<'_>) -> bool {
+        let has_tower = match (self.tower, &model.details.tower) {
+            (Tower::Found(own), Some(known)) => own.weights.id == known.weights.id && own.config == known.config,
+            (Tower::Found(_), None) | (Tower::Absent, Some(_)) => model.relation < Relation::Foreign,
+            (Tower::Unusable, Some(_)) => false,
+            (Tower::Absent | Tower::Unusable, None) => true,
+        };
+        let has_files = model.details.files.iter().filter(|(name, _)| *name != USER_TEMPLATE).eq(self.files);
+        match model.relation {
+            // The log can replace a model's extra files, but cannot delete the last one.
+            Relation::Predecessor => has_tower && (has_files || !self.files.is_empty()),
+            Relation::Related => has_tower,
+            Relation::Foreign => has_tower && has_files,
+            Relation::Mixed => false,
+        }
+    }
+
+    fn variant_hash(&self) -> BlobId {
+        let tower = self.tower.entry().map(|entry| (entry.weights.id.to_string(), &entry.config));
+        BlobId::of(serde_json::json!([tower, self.files]).to_string().as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::BlobEntry;
+
+    use super::Relation::{Foreign, Mixed, Predecessor, Related};
+    use super::*;
+    use crate::import::registration::describe;
+
+    fn tower(weights: u8, config: &str) -> Tower {
+        let entry = EncoderEntry { weights: BlobEntry::of(&[weights]), config: config.into(), ..Default::default() };
+        Tower::Found(entry.into())
+    }
+
+    /// Whether a checkpoint is the model that has the same weights, the tower `known` and no extra files.
+    fn is_same(known: &Tower, relation: Relation, tower: &Tower, files: &ExtraFiles) -> bool {
+        let manifest = &describe("llama", &Default::default(), &[], Vec::new());
+        let id = id_of(manifest).unwrap();
+        let mut details = ModelDetails::default();
+        details.tower = known.entry().cloned();
+        details.files.insert(USER_TEMPLATE.into(), "custom".into());
+        let content = Content { manifest, tower, files };
+        assert_eq!(identify(&content, &[]).unwrap().architecture, "llama", "alone, it has its released id");
+        let [held, lost] = [Some(manifest), None]
+            .map(|manifest| identify(&content, &[Registered { id, manifest, details: &details, relation }]).unwrap());
+        assert_eq!((&held.architecture, held.registered), (&lost.architecture, lost.registered));
+        assert_eq!(held.architecture == "llama", held.registered.is_some());
+        held.registered.is_some()
+    }
+
+    #[test]
+    fn only_a_related_model_gains_a_tower_and_none_changes_its_own() {
+        for (known, found, expected) in [
+            (tower(1, "a"), tower(1, "a"), [true, true, true, false]),
+            (tower(1, "a"), tower(2, "a"), [false; 4]),
+            (tower(1, "a"), tower(1, "b"), [false; 4]),
+            (tower(1, "a"), Tower::Unusable, [false; 4]),
+            (tower(1, "a"), Tower::Absent, [true, true, false, false]),
+            (Tower::Absent, tower(1, "a"), [true, true, false, false]),
+            (Tower::Absent, Tower::Unusable, [true, true, true, false]),
+        ] {
+            let relations = [Predecessor, Related, Foreign, Mixed];
+            assert_eq!(relations.map(|relation| is_same(&known, relation, &found, &[].into())), expected);
+        }
+    }
+
+    #[test]
+    fn another_source_with_other_extra_files_is_another_model() {
+        let files = [("chat_template.json".into(), "{}".into())].into();
+        let found = [Predecessor, Foreign].map(|relation| is_same(&Tower::Absent, relation, &Tower::Absent, &files));
+        assert_eq!(found, [true, false]);
+    }
+}

@@ -1,0 +1,91 @@
+//! Makes the name that a command asked for select the model that it added.
+
+use coel_api::service::ModelInfo;
+use coel_cloud::Location;
+use coel_store::Update;
+
+use super::Importer;
+use super::admission::ImportContext;
+use super::cut::are_parts_of;
+use super::turn::Turn;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+
+/// The name by which a Hub location selects its model.
+pub(super) fn source_name(location: &Location) -> Option<String> {
+    location.is_on_hub().then(|| location.to_string().trim_start_matches("hf://").to_owned())
+}
+
+impl ImportContext {
+    /// Interprets the aliases that a pull of `asked` names.
+    pub fn resolve_aliases(&mut self, importer: &Importer, asked: &Location, opened: &CloudCheckpoint) {
+        let state = importer.view.mesh();
+        // An earlier pull has made this --name an alias, so repeating that pull must update its model.
+        if let Some(&id) = self.asked.as_ref().and_then(|name| state.aliases.get(name))
+            && self.is_source_of(&state, id)
+        {
+            self.called.clone_from(&state.record(id).registration.name);
+            self.origin.called.clone_from(&self.called);
+            self.asked = Some(self.called.clone());
+            self.find_predecessor(importer);
+        }
+        let Some(name) = source_name(asked).filter(|_| self.is_confirmed()) else { return };
+        let Some(model) = state.aliases.get(&name).and_then(|id| self.model(*id)) else { return };
+        // A pull only ever made an alias for a model of the same shape. Any other is the user's.
+        let manifest = &model.meta.manifest;
+        let has_shape = match asked.is_ladder() {
+            true => manifest.slices().count() == opened.parts().len(),
+            false => are_parts_of(manifest, opened.parts()),
+        };
+        let keeps_both_versions = self.asked.is_some() && self.is_source_of(&state, model.meta.id);
+        self.movable_alias = (has_shape && !keeps_both_versions).then_some(name);
+    }
+}
+
+/// Makes `name` select `model`. It may be an alias of another model only if `may_move` is set.
+pub(super) async fn claim(
+    importer: &Importer,
+    model: &ModelInfo,
+    name: &str,
+    may_move: bool,
+    turn: &Turn,
+) -> Result<(), String> {
+    let state = importer.view.mesh();
+    let id = model.id.parse().ok();
+    let holder = state.find(name);
+    if holder == id || name == model.name || (holder.is_none() && name.eq_ignore_ascii_case(&model.name)) {
+        return Ok(());
+    }
+    let refusal = |why: String| format!("the mesh has these weights as '{}', but not as '{name}': {why}", model.name);
+    if holder.is_some() && !(may_move && state.aliases.contains_key(name)) {
+        return Err(refusal("that selects another model. Remove that model or alias, or choose another name".into()));
+    }
+    importer.view.update_or_local(Update::Alias { name: name.into(), model: id }).await.map_err(refusal)?;
+    importer.view.until_applied_everywhere().await;
+    turn.note(&format!("{name} is now an alias of {}, which has the same weights", model.name));
+    Ok(())
+}
+
+/// Like [`claim`], for the name of the command's source. If that is free and cannot become an alias, the command says
+/// so and goes on, so that `coel run` works without a quorum.
+pub(super) async fn claim_source(
+    importer: &Importer,
+    model: &ModelInfo,
+    name: &str,
+    may_move: bool,
+    turn: &Turn,
+) -> Result<(), String> {
+    let Err(why) = claim(importer, model, name, may_move, turn).await else { return Ok(()) };
+    let is_impossible = importer.view.is_local() || importer.view.quorum_lost().is_some() || name.contains(' ');
+    if !is_impossible || importer.view.mesh().find(name).is_some() {
+        return Err(why);
+    }
+    turn.note(&why);
+    Ok(())
+}
+
+/// Deletes the alias `name`, so that a new model can be registered under it.
+pub(super) async fn release(importer: &Importer, name: &str, turn: &Turn) -> Result<(), String> {
+    importer.view.update_or_local(Update::Alias { name: name.into(), model: None }).await?;
+    turn.note(&format!("{name} was an alias of a different model, and is now a model of its own"));
+    Ok(())
+}

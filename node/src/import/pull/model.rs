@@ -1,0 +1,315 @@
+//! Carries out the [plan](super::plan) of a chat model's pull.
+//!
+//! Every plan ends with hashed weights and a tower, whose identity decides whether a model is amended or registered.
+
+use std::sync::Arc;
+
+use coel_api::service::ModelInfo;
+use coel_cloud::Location;
+use coel_model::text::model::TextModel;
+use coel_store::{BlobEntry, Manifest, ModelDetails, ModelId};
+use tracing::{debug, warn};
+
+use super::download::{Download, Downloaded, Slicing};
+use super::encoders::{Checked, pull_tower};
+use super::guesses::Guesses;
+use super::likeness::is_like;
+use super::plan::{Plan, plan};
+use super::{RECHECKING, known_blobs, source_of};
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
+use crate::catalog::inventory::succession::own_source;
+use crate::import::admission::{ImportContext, KnownModel};
+use crate::import::files::{self, Files, load_text, read_files};
+use crate::import::identity::{Relation, Tower};
+use crate::import::registration::{Hashed, amend, describe, present, register};
+use crate::import::turn::Turn;
+use crate::import::{ImportError, Importer, Until, ladder, mtp, staging};
+
+/// The pull of one checkpoint.
+pub(super) struct Pull<'a> {
+    pub importer: &'a Importer,
+    pub checkpoint: Arc<CloudCheckpoint>,
+    pub files: Files,
+    pub weight_files: Vec<WeightFile>,
+    pub context: ImportContext,
+    pub until: Until,
+    pub turn: &'a Turn,
+}
+
+/// Pulls and registers the checkpoint that `location` resolved to.
+pub(in crate::import) async fn pull_checkpoint(
+    importer: &Importer,
+    location: &Location,
+    checkpoint: Arc<CloudCheckpoint>,
+    mut context: ImportContext,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, ImportError> {
+    context.note_source(&checkpoint);
+    let state = importer.view.mesh();
+    let mut known = std::mem::take(&mut context.known);
+    known.sort_by_key(|model| context.relation(&state, model.meta.id));
+    context.known = known;
+    let files = read_files(checkpoint.headers())?;
+    let weight_files = checkpoint.weight_files().await?;
+    let pull = Pull { importer, checkpoint: checkpoint.clone(), files, weight_files, context, until, turn };
+    let plan = plan(&Box::pin(pull.survey()).await?);
+    debug!(?plan, "planned the pull");
+    let model = match plan {
+        Plan::Keep(id) => Box::pin(pull.keep(id)).await?,
+        Plan::Check(id) => Box::pin(pull.check(id)).await?,
+        Plan::Repair(id) => Box::pin(pull.repair(id)).await?,
+        Plan::Fetch { twin } => Box::pin(pull.fetch(location, twin)).await?,
+    };
+    if let Ok(id) = model.id.parse() {
+        mtp::pull(importer, &checkpoint, id, turn).await;
+    }
+    Ok(model)
+}
+
+impl Pull<'_> {
+    fn model(&self, id: ModelId) -> Result<KnownModel, String> {
+        present(self.importer, id)?;
+        Ok(self.context.model(id).expect("plans name only known models").clone())
+    }
+
+    async fn keep(mut self, id: ModelId) -> Result<ModelInfo, ImportError> {
+        let model = self.model(id)?;
+        self.context.provenance.is_checked = self.is_checked(id);
+        let tower = pull_tower(self.importer, &self.checkpoint, Checked::With(&model), self.turn).await?;
+        let state = self.importer.view.mesh();
+        let had_tower =
+            state.record(id).details.tower.is_some() && self.context.relation(&state, id) < Relation::Foreign;
+        if had_tower && matches!(tower, Tower::Unusable) {
+            return Err(format!("model '{}' was not updated: its vision tower could not be pulled", model.name).into());
+        }
+        // A variant needs the weights pinned and checked like a download.
+        let Some(same) = self.identify(&model.meta.manifest, &tower)? else { return Box::pin(self.repair(id)).await };
+        if let Some(notice) = unchecked_notice(&self.weight_files).filter(|_| self.context.source.is_some()) {
+            self.turn.note(&notice);
+        }
+        self.amend(&same, &tower, None).await
+    }
+
+    async fn check(self, id: ModelId) -> Result<ModelInfo, ImportError> {
+        let model = self.model(id)?;
+        let mut download = Download { is_optional: true, ..self.download_of(&model, RECHECKING).await };
+        match download.run(self.importer, self.checkpoint.clone(), self.turn).await {
+            Err(why) if download.damaged.is_empty() => {
+                self.turn.note(&format!("{} stays unchecked: {why}", model.name));
+                Box::pin(self.keep(id)).await
+            }
+            outcome => self.compare(&model, &download, outcome).await,
+        }
+    }
+
+    async fn repair(self, id: ModelId) -> Result<ModelInfo, ImportError> {
+        let model = self.model(id)?;
+        let mut download = self.download_of(&model, "pulling missing weights, bytes").await;
+        let outcome = download.run(self.importer, self.checkpoint.clone(), self.turn).await;
+        self.compare(&model, &download, outcome).await
+    }
+
+    /// A download that reuses the stored weights of `model`.
+    async fn download_of(&self, model: &KnownModel, what: &str) -> Download {
+        Download {
+            name: model.name.clone(),
+            what: what.into(),
+            model: Some(model.meta.id),
+            known: known_blobs(&model.meta.manifest, &self.checkpoint),
+            guesses: Guesses::of_extras(self.importer, &self.checkpoint, &self.weight_files, model.meta.id).await,
+            ..Download::default()
+        }
+    }
+
+    /// Finishes a download that should have given `model`. If it has not, it replaces that damaged or misread model.
+    async fn compare(
+        mut self,
+        model: &KnownModel,
+        download: &Download,
+        outcome: Result<Downloaded, ImportError>,
+    ) -> Result<ModelInfo, ImportError> {
+        let downloaded = outcome.map_err(|why| match download.damaged.is_empty() {
+            true => why,
+            false => ImportError {
+                message: format!("model '{}' is damaged, and was not repaired: {why}", model.name),
+                ..why
+            },
+        })?;
+        let id = model.meta.id;
+        let is_first_check = downloaded.is_checked && !self.is_checked(id);
+        let has_files = !is_first_check || model.has_files(&read_files(downloaded.checkpoint.headers())?);
+        let is_intact = download.is_known(&downloaded) && has_files;
+        if is_intact && is_first_check {
+            self.turn.note(&format!("{} matches its published SHA-256", model.name));
+        }
+        let state = self.importer.view.mesh();
+        let record = state.record(id);
+        if !is_intact && own_source(record).is_some_and(|own| self.context.is_same_repository(&own)) {
+            self.context.asked = None;
+            self.context.is_repair = true;
+            self.context.provenance.replaces = Some(id);
+            if let Some(known) = &record.details.provenance {
+                self.context.provenance.place.clone_from(&known.place);
+            }
+        }
+        Box::pin(self.finish(downloaded, is_intact.then_some(&*model.meta.manifest), None)).await
+    }
+
+    async fn fetch(self, location: &Location, twin: Option<ModelId>) -> Result<ModelInfo, ImportError> {
+        let Self { importer, checkpoint, context, weight_files, turn, .. } = &self;
+        // Report tokenizer, name and size errors before a download that may take hours.
+        let text = load_text(checkpoint.headers().config(), &self.files, false);
+        let text = text.map_err(|error| format!("{location}: {error}"))?;
+        let mut alike = Vec::new();
+        for model in &context.known {
+            if model.has_files(&self.files) && is_like(checkpoint, &model.meta.manifest).await? {
+                alike.push(model.clone());
+            }
+        }
+        self.admit(location, &alike).await?;
+        checkpoint.check_ngram_hash().await?;
+        if twin.is_none() {
+            checkpoint.check_head().await?;
+        }
+        let guesses = match twin.and_then(|id| context.model(id)).or(alike.first()) {
+            Some(model) => Guesses::of_model(importer, checkpoint, weight_files, model).await,
+            None => Guesses::by_file(importer, checkpoint, weight_files, &context.known).await?,
+        };
+        if let Some(old) = context.provenance.replaces.filter(|_| twin.is_none()) {
+            staging::warn_of_small_disks(importer, old, turn).await;
+        }
+        let slicing = match self.until {
+            Until::Exact => Slicing::Later,
+            Until::Complete if context.ladder.is_none() => Slicing::Now,
+            _ => Slicing::IfShared,
+        };
+        let mut download = Download {
+            name: context.called.clone(),
+            what: self.phase(location).await,
+            slicing,
+            guesses,
+            is_familiar: self.is_cached() && (twin.is_some() || !alike.is_empty()),
+            ahead: (alike.is_empty() && context.predecessor().is_none()).then_some(self.until),
+            ..Download::default()
+        };
+        let downloaded = download.run(importer, checkpoint.clone(), turn).await?;
+        // A GGUF model's tokenizer is in the header, which may have been damaged too.
+        let text = download.damaged.is_empty().then_some(text);
+        Box::pin(self.finish(downloaded, None, text)).await
+    }
+
+    fn is_cached(&self) -> bool {
+        self.checkpoint.parts().iter().all(|part| self.checkpoint.cached_files(part).is_some())
+    }
+
+    /// Checks that the mesh would accept the checkpoint, which may turn out to be one of the `alike` models.
+    async fn admit(&self, location: &Location, alike: &[KnownModel]) -> Result<(), String> {
+        let named = self.importer.view.mesh().find(&self.context.called);
+        if !alike.iter().any(|model| Some(model.meta.id) == named) {
+            self.context.check_name(self.importer, alike)?;
+        }
+        if !alike.is_empty() {
+            return Ok(());
+        }
+        let advice = match self.context.has_rungs {
+            false => ladder::listing::suggestion(self.importer, location, &self.checkpoint).await,
+            true => None,
+        };
+        let importer = self.importer.clone();
+        let checkpoint = self.checkpoint.clone();
+        let context = self.context.clone();
+        let is_cached = self.is_cached();
+        match (run_blocking(move || context.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
+            (Err(why), Some(advice)) => Err(format!("{why}. {advice}")),
+            (Ok(()), Some(advice)) => {
+                self.turn.note(&advice);
+                Ok(())
+            }
+            (checked, None) => checked,
+        }
+    }
+
+    /// The phase that the download reports.
+    async fn phase(&self, asked: &Location) -> String {
+        let changed = self.importer.cloud.changed(&self.checkpoint).await.join(" and ");
+        if !changed.is_empty() {
+            warn!(files = changed, "files changed since the last pull; their weights are pulled again");
+            return format!("pulling weights of changed files again ({changed}), bytes");
+        }
+        let verb = if self.is_cached() { "reading cached" } else { "pulling" };
+        match self.checkpoint.location().gguf().filter(|file| asked.gguf() != Some(file)) {
+            Some(file) => {
+                format!("{verb} weights of {}, bytes", file.rsplit('/').next().unwrap_or(file).replace(',', " "))
+            }
+            None => format!("{verb} weights, bytes"),
+        }
+    }
+
+    /// The registered model that has this content, unless it must be assembled. Fails if a new one cannot have its name.
+    fn identify(&mut self, manifest: &Manifest, tower: &Tower) -> Result<Option<KnownModel>, String> {
+        let identity = self.context.identify(&self.importer.view.mesh(), manifest, tower, &self.files)?;
+        let Some(id) = identity.registered else {
+            return self.context.check_name(self.importer, &[]).map(|()| None);
+        };
+        // The model keeps its name. Another one that was asked for becomes an alias.
+        self.context.asked = Some(present(self.importer, id)?.name);
+        Ok(self.context.model(id).filter(|_| self.is_prepared(id)).cloned())
+    }
+
+    /// Registers downloaded weights. `known` is their manifest if they are known to be a registered model's.
+    async fn finish(
+        mut self,
+        mut downloaded: Downloaded,
+        known: Option<&Manifest>,
+        text: Option<TextModel>,
+    ) -> Result<ModelInfo, ImportError> {
+        let checkpoint = downloaded.checkpoint.clone();
+        self.files = read_files(checkpoint.headers())?;
+        self.context.provenance.is_checked = downloaded.is_checked;
+        let blobs = std::mem::take(&mut downloaded.blobs);
+        let mtp = downloaded.mtp.take().map(Arc::new);
+        let tower = pull_tower(self.importer, &checkpoint, Checked::Already(downloaded.tower), self.turn).await?;
+        let manifest =
+            describe(checkpoint.headers().spec().family().name(), &self.files, checkpoint.parts(), blobs.clone());
+        if let Some(same) = self.identify(known.unwrap_or(&manifest), &tower)? {
+            return self.amend(&same, &tower, mtp).await;
+        }
+        let Self { importer, files, context, until, turn, .. } = self;
+        let importing = importer.clone();
+        let mut progress = turn.progress();
+        let assembled = run_blocking(move || {
+            let headers = checkpoint.headers();
+            let text = text.map_or_else(|| load_text(headers.config(), &files, false), Ok)?;
+            let hashed = Hashed::new(headers.spec(), checkpoint.parts(), blobs, files, text);
+            hashed.assemble(&importing, &context, &tower, until, &mut progress)
+        });
+        let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
+        debug!("assembled the model");
+        assembled.model.source = source_of(&downloaded.checkpoint);
+        assembled.details.mtp = mtp;
+        Ok(register(importer, assembled, turn).await?)
+    }
+
+    /// Logs whatever the registered `model` lacks of this pull.
+    async fn amend(
+        self,
+        model: &KnownModel,
+        tower: &Tower,
+        mtp: Option<Arc<BlobEntry>>,
+    ) -> Result<ModelInfo, ImportError> {
+        let logged = self.importer.view.mesh().record(model.meta.id).details.clone();
+        let mut details = ModelDetails::default();
+        details.provenance = self.context.provenance_of(self.importer, model.meta.id);
+        details.mtp = mtp.filter(|mtp| logged.mtp.as_ref() != Some(mtp));
+        // An unconfirmed snapshot may be older than the model.
+        let is_current = self.context.source.is_none() || self.context.is_confirmed();
+        details.tower = tower.to_log(&logged).filter(|_| is_current || logged.tower.is_none());
+        let extra = files::keeping_user_template(&files::extra(&self.files), &logged.files);
+        if is_current && extra != logged.files {
+            details.files = extra;
+        }
+        Ok(amend(self.importer, &model.meta, self.files, details).await?)
+    }
+}

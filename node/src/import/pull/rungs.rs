@@ -1,0 +1,105 @@
+//! Pulls and checks the additional rungs of a ladder.
+
+use std::sync::Arc;
+
+use coel_cloud::Location;
+use coel_store::internal::Rung;
+use coel_store::{ModelId, Slices};
+
+use super::RECHECKING;
+use super::download::{Download, Downloaded};
+use super::guesses::Guesses;
+use super::likeness::is_like;
+use super::survey::live_blobs;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::import::admission::KnownModel;
+use crate::import::replacement::version_of;
+use crate::import::turn::Turn;
+use crate::import::{ImportError, Importer, read_files};
+
+/// Checks the recorded parts of a complete additional rung against its published SHA-256. If they are damaged, returns
+/// the right ones like [`pull_rung`].
+pub(in crate::import) async fn recheck_rung(
+    importer: &Importer,
+    model: ModelId,
+    rung: &Rung,
+    turn: &Turn,
+) -> Result<Option<(Vec<Slices>, Downloaded)>, ImportError> {
+    let Some(source) = rung.location.as_ref().and_then(|it| it.parse::<Location>().ok()) else { return Ok(None) };
+    let name = format!("rung {}", rung.name);
+    let known = Vec::from_iter((0..).map_while(|part| rung.recorded(part).cloned()));
+    let live = live_blobs(importer, known.clone()).await;
+    let is_optional = known.iter().all(|blob| live.contains(&blob.id));
+    let mut download = Download {
+        name,
+        what: RECHECKING.into(),
+        model: Some(model),
+        known,
+        is_optional,
+        is_rung: true,
+        ..Download::default()
+    };
+    let checked = async { download.run(importer, importer.cloud.open(&source).await?, turn).await }.await;
+    let name = &download.name;
+    match checked {
+        Ok(it) if !it.is_checked => {}
+        Ok(it) if download.is_known(&it) => turn.note(&format!("{name} matches its published SHA-256")),
+        Err(why) if is_optional && download.damaged.is_empty() => turn.note(&format!("{name} stays unchecked: {why}")),
+        Ok(mut it) => return Ok(Some((std::mem::take(&mut it.blobs), it))),
+        Err(why) => {
+            return Err(ImportError { message: format!("{name} is damaged, and was not repaired: {why}"), ..why });
+        }
+    }
+    Ok(None)
+}
+
+/// Pulls a complete additional rung of `model`. Members keep their parts until the second result is dropped.
+pub(in crate::import) async fn pull_rung(
+    importer: &Importer,
+    checkpoint: &Arc<CloudCheckpoint>,
+    model: ModelId,
+    rung: &str,
+    turn: &Turn,
+) -> Result<(Vec<Slices>, Downloaded), ImportError> {
+    let (name, what) = (checkpoint.location().model_name(), format!("pulling weights of {rung}, bytes"));
+    let files = checkpoint.weight_files().await?;
+    let ladder = importer.view.mesh().record(model).details.ladder.clone();
+    let earlier = ladder.as_ref().and_then(|ladder| ladder.iter().find(|(_, known)| known.name == rung));
+    let guesses = earlier.map(|(_, known)| Guesses::of_rung(checkpoint, &files, known)).unwrap_or_default();
+    let mut download = Download { name, what, guesses, model: Some(model), is_rung: true, ..Download::default() };
+    let mut downloaded = download.run(importer, checkpoint.clone(), turn).await?;
+    Ok((std::mem::take(&mut downloaded.blobs), downloaded))
+}
+
+/// Whether `model` was pulled from this file, or matches samples of it. This only guides the choice of rungs.
+pub(in crate::import) async fn may_be_file_of(
+    importer: &Importer,
+    file: &CloudCheckpoint,
+    model: &KnownModel,
+) -> Result<bool, ImportError> {
+    let state = importer.view.mesh();
+    let record = state.record(model.meta.id);
+    if file.location().is_pinned() && record.registration.source == Some(file.location().to_string()) {
+        return Ok(true);
+    }
+    let version = record.details.provenance.as_ref().and_then(|it| it.version);
+    let has_version = version.is_some() && version == version_of(file);
+    Ok(model.has_files(&read_files(file.headers())?) && (has_version || is_like(file, &model.meta.manifest).await?))
+}
+
+/// Whether `file` is a later commit of `rung`, whose own commit is gone or may have other content.
+pub(in crate::import) async fn is_outdated(
+    importer: &Importer,
+    rung: &Rung,
+    file: &CloudCheckpoint,
+) -> Result<bool, ImportError> {
+    let Some(old) = rung.location.as_ref().and_then(|it| it.parse::<Location>().ok()) else { return Ok(false) };
+    if old == *file.location() || old.without_revision() != file.location().without_revision() {
+        return Ok(false);
+    }
+    match importer.cloud.open(&old).await.map_err(ImportError::from) {
+        Ok(old) => Ok(version_of(&old).is_none_or(|version| Some(version) != version_of(file))),
+        Err(why) if why.is_outage => Err(why),
+        Err(_) => Ok(true),
+    }
+}
