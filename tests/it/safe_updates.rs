@@ -192,16 +192,15 @@ async fn a_waiting_run_moves_to_the_new_version() {
     until_said("Serving tiny ").await;
 }
 
-#[tokio::test]
-#[ignore = "slow; run by .ci/full slow"]
-async fn a_returning_member_keeps_the_old_version_while_the_new_one_is_offline() {
-    let _turn = turn().await;
+/// A router, a stopped desk with the old version of a model, and a stopped laptop with the only copy of the new one.
+async fn updated_while_the_desk_was_off() -> Mesh {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let router = mesh.create(NodeSpec { memory_bytes: 0, ..spec("router") }).await.unwrap().data();
     coel_at(&router, ["model", "replicas", "1"]).await.printed();
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("desk"), spec("laptop")], &invite).await.unwrap();
-    let (desk, laptop, path) = (mesh.nodes()[1].data(), mesh.nodes()[2].data(), mesh.folder().join("tiny.gguf"));
+    let laptop = mesh.nodes()[2].data();
+    let path = mesh.folder().join("tiny.gguf");
     let import = ["model", "import", path.to_str().unwrap()];
     write(&path, version(0, true));
     coel_at(&laptop, import).await.printed();
@@ -211,7 +210,32 @@ async fn a_returning_member_keeps_the_old_version_while_the_new_one_is_offline()
     coel_at(&laptop, import).await.printed();
     until(&mut mesh, 0, "the old version is removed", |it| it.models.len() == 1).await;
     mesh.node(2).stop().await;
+    mesh
+}
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn forgetting_the_only_holder_of_the_new_version_keeps_the_old_one() {
+    let _turn = turn().await;
+    let mut mesh = updated_while_the_desk_was_off().await;
+    let is_down = |status: &coel_node::status::Status| status.nodes.iter().all(|node| node.liveness != "up");
+    until(&mut mesh, 0, "the laptop is gone", is_down).await;
+    coel_at(&mesh.nodes()[0].data(), ["forget", "laptop"]).await.printed();
+    let desk = mesh.nodes()[1].data();
+    let log = mesh.nodes()[1].log();
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 1, "the purge waits", |_| fs::read_to_string(&log).unwrap().contains("lack its new version"))
+        .await;
+    coel_at(&desk, ["model", "restore", "--name", "old"]).await.printed();
+    coel_at(&desk, ["chat", "--model", "old", "Hello", "--max-tokens", "1"]).await.printed();
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_returning_member_keeps_the_old_version_while_the_new_one_is_offline() {
+    let _turn = turn().await;
+    let mut mesh = updated_while_the_desk_was_off().await;
+    let desk = mesh.nodes()[1].data();
     let log = mesh.nodes()[1].log();
     let has_logged = |text: &str| fs::read_to_string(&log).unwrap().contains(text);
     mesh.node(1).start(&Start::Again).await.unwrap();

@@ -95,3 +95,21 @@ async fn gc_without_a_quorum_keeps_unknown_weights() {
     assert!(ended.printed().contains("unknown weights kept"), "{ended:?}");
     assert!(mesh.node(1).stop().await && Blobs::open(&data).unwrap().has(&id));
 }
+
+#[tokio::test]
+async fn gc_keeps_a_model_of_a_lost_log_until_it_is_restored() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let data = mesh.nodes()[0].data();
+    let hub = crate::pull::hub().await;
+    coel_at(&data, ["pull", &hub.web()]).await.printed();
+    drop(hub);
+    assert!(mesh.node(0).stop().await);
+    fs::remove_dir_all(data.join("log")).unwrap();
+    mesh.node(0).start(&Start::New).await.unwrap();
+    let other = fixture().join("../tests/gguf/granite-moe.gguf");
+    coel_at(&data, ["model", "import", other.to_str().unwrap()]).await.printed();
+    assert!(coel_at(&data, ["weights", "gc"]).await.printed().contains("coel model restore"));
+    coel_at(&data, ["model", "restore", "--name", "old"]).await.printed();
+    assert!(coel_at(&data, ["chat", "--model", "old", QUESTION]).await.printed().contains("Paris"));
+}

@@ -13,6 +13,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::commands::run_with_progress;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
+use crate::base::system::run_blocking;
+use crate::catalog::blob_users::manifest_blobs;
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::pull::pull_until;
 use crate::import::recognition::registered_as;
@@ -161,7 +163,14 @@ pub(super) async fn handle(
             if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
                 return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
             }
+            let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
+            let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
             let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
+            // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
+            if is_unregistered {
+                let blobs = importer.blobs.clone();
+                run_blocking(move || blobs.purge(&manifests)).await.map_err(|error| error.to_string())?;
+            }
             let labels = view.mesh().labels();
             let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
             json!(Removed {

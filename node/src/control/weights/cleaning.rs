@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coel_store::{BlobError, Blobs};
 use tokio::time::Instant;
 
-use super::leftovers::keep_unknown;
+use super::leftovers::{keep_unknown, unlisted_notice};
 use super::stock::Stock;
 use super::{Did, Report, Step, Stocks, Talk};
 use crate::base::system::run_blocking;
@@ -33,7 +33,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     let (stock, judging) = (stocks.any(), stocks.clone());
     // Track blob use, because an import that begins meanwhile may reuse blobs that now belong to no model.
     let _tracker = stock.blobs.track();
-    let (mut judged, notice) = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
+    let (mut judged, notices) = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
     offer_inventories(stocks).await;
     let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
     let worth = |file: WeightFile| census.plan.worth.get(&file.id).copied();
@@ -109,7 +109,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
         let (size, replicas) = (Size(bytes), census.facts.replicas);
         format!("{size} kept so that the weights stay on {replicas} disks; `coel model replicas` changes that")
     });
-    let outcome = outcome.into_iter().chain(notice).reduce(|first, second| format!("{first}. {second}"));
+    let outcome = outcome.into_iter().chain(notices).reduce(|first, second| format!("{first}. {second}"));
     Ok(Report { outcome, ..talk.report(limit) })
 }
 
@@ -162,13 +162,17 @@ async fn confirm(stock: &Stock, going: &mut [Judged]) -> Checks {
     checks
 }
 
-fn judge_files(stocks: &Stocks) -> Result<(Vec<Judged>, Option<String>), BlobError> {
+fn judge_files(stocks: &Stocks) -> Result<(Vec<Judged>, Vec<String>), BlobError> {
     let (files, mut ledger) = (stored_files(&stocks.any().blobs)?, stocks.ledger());
     ledger.here = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
     // A stopped node cannot confirm that other copies still exist.
     for (stock, shares) in stocks.models.iter().filter(|(stock, _)| stock.running.is_some()) {
         shares.holders(stock).add_claims(&stock.manifest, &mut ledger.claims);
     }
-    let notice = if stocks.is_stale { keep_unknown(&files, &mut ledger) } else { None };
-    Ok((ledger.judge(&files), notice))
+    let restorable = &stocks.restorable() - &ledger.reserved.ids;
+    let bytes = files.iter().filter(|file| restorable.contains(&file.id)).map(|file| file.bytes).sum();
+    ledger.reserved.ids.extend(restorable);
+    let unknown = if stocks.is_stale { keep_unknown(&files, &mut ledger) } else { None };
+    let notices = unknown.into_iter().chain((bytes > 0).then(|| unlisted_notice(bytes)));
+    Ok((ledger.judge(&files), notices.collect()))
 }

@@ -52,6 +52,13 @@ fn used_on_disk(data: &Path, blobs: &Blobs, log: &MeshState) -> UsedBlobs {
     used
 }
 
+pub(super) fn unlisted_notice(bytes: u64) -> String {
+    format!(
+        "{} belongs to unlisted models; `coel model restore` lists them again, and `coel rm` then frees it",
+        Size(bytes)
+    )
+}
+
 pub(crate) fn leftover_notice(bytes: u64) -> Option<String> {
     (bytes > 0).then(|| format!("{} on this disk belongs to no model; `coel weights gc` frees it", Size(bytes)))
 }
@@ -108,10 +115,7 @@ pub(super) async fn run(
     let (unused, kept) = (bytes(true), bytes(false));
     let outcome = (kept > 0).then(|| match is_importing {
         true => format!("{} is kept while an import is running", Size(kept)),
-        false => format!(
-            "{} belongs to unlisted models; `coel model restore` lists them again, and `coel rm` then frees it",
-            Size(kept)
-        ),
+        false => unlisted_notice(kept),
     });
     let Task::Gc { keep_bytes, dry_run } = task else {
         return Err(

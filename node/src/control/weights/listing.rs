@@ -144,7 +144,9 @@ pub(super) async fn list(
         let labels = stock.state.labels().into_map();
         let single_copies = stock.running.as_ref().map(|running| SingleCopy::all(&running.view)).unwrap_or_default();
         let files = stored_files(&stock.blobs).map_err(|error| error.to_string())?;
-        let leftover_bytes = stocks.ledger().leftover_bytes(&files);
+        let mut ledger = stocks.ledger();
+        ledger.reserved.ids.extend(stocks.restorable());
+        let leftover_bytes = ledger.leftover_bytes(&files);
         Ok(FullListing {
             model: stock.model.to_string(),
             node,

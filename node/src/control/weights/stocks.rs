@@ -13,7 +13,7 @@ use super::stock::NO_MODEL;
 use super::stock::Stock;
 use super::{Shares, Step};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::{OnDisk, UsedBlobs, manifest_of, models_on_disk};
+use crate::catalog::blob_users::{OnDisk, UsedBlobs, manifest_blobs, manifest_of, models_on_disk};
 use crate::catalog::inventory::ledger::{Ledger, Tenant};
 use crate::catalog::unregistered::{self, Unregistered};
 
@@ -133,6 +133,27 @@ impl Stocks {
             used.add_logged(details);
         }
         used
+    }
+
+    /// The blobs that only unlisted models use, which `coel model restore` could register. A lost log or a change of mesh
+    /// leaves such models, so their absence from the log is no reason to delete them. Reads files.
+    pub fn restorable(&self) -> BTreeSet<BlobId> {
+        let Stock { data, blobs, running, .. } = self.any();
+        let live = running.as_ref().map(|running| running.view.unscoped().mesh());
+        let Some(log) = live.or_else(|| self.logged.clone()) else { return BTreeSet::new() };
+        let mut used = UsedBlobs::default();
+        for OnDisk { id, attached, manifest } in models_on_disk(blobs) {
+            let is_listed = log.ids().any(|(listed, _)| listed == id || attached.is_some_and(|it| it.id == listed));
+            let mut weights = manifest.slices().flat_map(|slices| slices.base.iter().chain([&slices.exact]));
+            if !is_listed && weights.any(|blob| blobs.has(&blob.id)) {
+                used.ids.extend(manifest.blobs().map(|blob| blob.id).chain(manifest_blobs(id, attached)));
+                used.add_noted(data, id);
+            }
+        }
+        for (stock, _) in &self.models {
+            stock.manifest.blobs().for_each(|blob| _ = used.ids.remove(&blob.id));
+        }
+        used.ids
     }
 
     /// Builds the ledger of the blobs that this disk must keep. The caller adds the local and the peers' copies. Reads

@@ -269,13 +269,12 @@ impl Disk {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Whether the removed model `old` was replaced by a version that needs weights from a member that is away.
+    /// Whether the removed model `old` was replaced by a version that neither the live members nor a cloud source
+    /// can provide.
     pub async fn lacks_successor(&self, old: ModelId, name: &str) -> bool {
         let log = self.log();
         let Some(new) = successor(&log, old, name) else { return false };
-        let up = self.view.plan_facts().up();
-        let are_all_up = log.members.keys().all(|node| *node == self.view.node() || up.contains(node));
-        if are_all_up || log.record(new).registration.source.is_some() || self.view.others(new).1 {
+        if log.record(new).registration.source.is_some() || self.view.others(new).1 {
             return false;
         }
         let embedder = log.record(new).details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
