@@ -344,3 +344,31 @@ async fn an_adapter_chat_template_takes_precedence_over_the_model_override() {
     assert_eq!(prompt_tokens(MODEL).await, usual);
     mesh.shut_down().await;
 }
+
+#[tokio::test]
+async fn removing_a_model_saves_its_adapters_and_removing_an_adapter_deletes_its_examples() {
+    let _turn = turn().await;
+    let mesh = crate::support::lone_node().await;
+    let data = mesh.nodes()[0].data();
+    let model = fixture();
+    let import = ["model", "import", model.to_str().unwrap(), "--name", MODEL];
+    coel_at(&data, import).await.printed();
+    adapter(&mesh, 0, &["import", &folder(&mesh, "facts", &random_adapter(2, 1))]).await;
+    let expected = reply(&mesh, 0, FACTS).await;
+
+    let saved = data.join("removed-adapters");
+    std::fs::write(&saved, "not a folder").unwrap();
+    coel_at(&data, ["rm", MODEL]).await.refused(1, &["was not removed", "facts@1"]);
+    std::fs::remove_file(&saved).unwrap();
+    let removed = coel_at(&data, ["rm", MODEL]).await;
+    let saved = std::fs::read_dir(saved).unwrap().next().unwrap().unwrap().path();
+    assert!(removed.stderr.contains(saved.to_str().unwrap()) && removed.stderr.contains("Removed"), "{removed:?}");
+    coel_at(&data, import).await.printed();
+    adapter(&mesh, 0, &["import", saved.to_str().unwrap(), "--name", "facts"]).await;
+    assert_same(&reply(&mesh, 0, FACTS).await, &expected);
+
+    let examples = data.join("training/facts/examples");
+    std::fs::create_dir_all(&examples).unwrap();
+    adapter(&mesh, 0, &["rm", "facts"]).await;
+    assert!(!examples.exists());
+}

@@ -160,6 +160,9 @@ impl AdapterCommand {
             Self::Rm { adapter, client } => {
                 let current = adapters::remove(client.scope(), &adapter).await?;
                 current.iter().for_each(warn);
+                if current.is_none() {
+                    super::adapter_files::delete_examples(client.scope(), &adapter).await?;
+                }
                 match current {
                     _ if client.output.json => return print::json(&json!({ "removed": adapter, "current": current })),
                     Some(Published { version, .. }) => {

@@ -3,6 +3,7 @@
 //! Data goes to stdout; progress, logs and errors go to stderr. Exit codes: 0 success, 1 failure, 2 usage error.
 
 mod adapter;
+mod adapter_files;
 #[doc(hidden)]
 pub mod arguments;
 mod bench;

@@ -128,6 +128,7 @@ impl Named {
 
     /// `coel model rm`.
     pub async fn remove(self) -> Result<(), Failure> {
+        super::adapter_files::save_all(Scope::new(&self.client.data.dir, &self.model)).await?;
         let removed: Removed = self.send(ModelRequest::Remove).await?;
         if self.client.output.json {
             return print::json(&removed);

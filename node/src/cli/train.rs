@@ -136,7 +136,7 @@ impl Train {
     }
 
     fn node_work_dir(&self, name: &str) -> PathBuf {
-        self.data.dir.join("training").join(name)
+        super::adapter_files::work_dir(&self.data.dir, name)
     }
 
     /// Loads the adapter of `--from`, and returns it with the path of its work folder. That folder exists only if the

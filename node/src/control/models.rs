@@ -163,6 +163,12 @@ pub(super) async fn handle(
             if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
                 return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
             }
+            // The command cannot have saved the adapters yet.
+            if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
+                return Err(
+                    "this node has just started and has not read the model's adapters; try again in a moment".into()
+                );
+            }
             let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
             let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
             let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;

@@ -170,7 +170,7 @@ fn judge_files(stocks: &Stocks) -> Result<(Vec<Judged>, Vec<String>), BlobError>
         shares.holders(stock).add_claims(&stock.manifest, &mut ledger.claims);
     }
     let restorable = &stocks.restorable() - &ledger.reserved.ids;
-    let bytes = files.iter().filter(|file| restorable.contains(&file.id)).map(|file| file.bytes).sum();
+    let bytes: u64 = files.iter().filter(|file| restorable.contains(&file.id)).map(|file| file.bytes).sum();
     ledger.reserved.ids.extend(restorable);
     let unknown = if stocks.is_stale { keep_unknown(&files, &mut ledger) } else { None };
     let notices = unknown.into_iter().chain((bytes > 0).then(|| unlisted_notice(bytes)));
